@@ -13,7 +13,7 @@ from typing import Any
 
 from decoupled_diloco.benchmarks.measured import Measured, table, up
 from decoupled_diloco.common.config import RunSettings, TaskSettings
-from decoupled_diloco.common.fragmentation import plan_of_run
+from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.common.fragments import Layout
 from decoupled_diloco.simulator.bandwidth import Traffic, traffic
 
@@ -21,7 +21,7 @@ from decoupled_diloco.simulator.bandwidth import Traffic, traffic
 def predicted(run: Measured, learners: int) -> Traffic:
     settings = json.loads((run.folder / "settings.json").read_text())
     state = json.loads(next(run.folder.glob("global/version-0/state.json")).read_text())
-    plan = plan_of_run(Layout.from_wire(state["layout"]), state["P"], state["plan_digest"])
+    plan = balanced_plan(Layout.from_wire(state["layout"]), state["P"])
     lengths = [fragment.length for fragment in plan.fragments]
     return traffic(RunSettings.from_map(settings["run"]), lengths, learners, TaskSettings.from_map(settings["task"]))
 

@@ -39,8 +39,6 @@ SILENT_BEATS = 3
 """A peer that is silent for this many beats is lost."""
 FILE_HASHES = ("model_config_hash", "tokenizer_hash")
 """Settings without an option: they are computed from the files of --model-config and --tokenizer."""
-ADDED = ("outer_optimizer", "task", "merge_ns", *FILE_HASHES)
-"""Settings that a map leaves out at their defaults: tapes, folders and programs from before them do not know them."""
 FLAGS = {
     "directory": "--dir",
     "join_timeout_seconds": "--join-timeout",
@@ -146,14 +144,12 @@ class Settings:
 
     def to_map(self) -> dict[str, Any]:
         """Plain map, as it is sent and stored."""
-        left_out = [name for name in ADDED if getattr(self, name, None) == getattr(type(self), name, None)]
-        return {name: value for name, value in asdict(self).items() if name not in left_out}
+        return asdict(self)
 
     @classmethod
     def from_map(cls, rows: Mapping[str, Any]) -> Self:
         """Malformed if a key is missing or unknown, or a value has the wrong type or is out of bounds."""
         types = cls.types()
-        rows = {**{name: getattr(cls, name) for name in ADDED if name in types}, **rows}
         if rows.keys() != types.keys():
             raise Malformed("settings", f"expected exactly {', '.join(types)}")
         for name, value in rows.items():

@@ -49,18 +49,6 @@ def balanced_plan(layout: Layout, fragments: int) -> Plan:
     return plan
 
 
-def plan_of_run(layout: Layout, fragments: int, digest: str) -> Plan:
-    """The plan of a run that exists already, by its digest; "" = a new run. Errors as of `balanced_plan`.
-
-    A run that was begun before tensors were cut continues with whole ones. If neither plan has the digest (another
-    model, or another version of this package), the result is that of `balanced_plan`.
-    """
-    plan = balanced_plan(layout, fragments)
-    if digest not in ("", plan.digest) and (whole := whole_tensor_plan(layout, fragments)).digest == digest:
-        return whole
-    return plan
-
-
 def whole_tensor_plan(layout: Layout, fragments: int) -> Plan:
     """Largest tensor first, each into the fragment that has the fewest bytes so far."""
     tensors = layout.trainable

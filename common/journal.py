@@ -21,7 +21,8 @@ from .errors import SettingError, TapeError
 from .log import get_logger
 from .wire import Who
 
-VERSION = 1
+VERSION = 2
+"""Increase it when the events, the settings or the arithmetic of merges change. Other versions are refused."""
 FOLDER = "tape"
 """The tape's folder inside a run's folder, with `diloco up --tape`."""
 Row = dict[str, Any]
@@ -125,7 +126,7 @@ def _read(path: Path) -> JournalFile | None:
         return None
     if not rows or rows[0]["what"] != "tape" or rows[0].get("version") != VERSION:
         theirs = rows[0].get("version") if rows else None
-        other = f"a tape of version {theirs}, but this program reads version {VERSION}"
+        other = f"a tape of version {theirs}, but this program reads version {VERSION}; use the one that wrote it"
         raise TapeError(f"{path} is {'not a tape' if theirs is None else other}")
     return JournalFile(path, rows[0], tuple(rows[1:]))
 

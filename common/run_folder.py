@@ -124,7 +124,10 @@ class RunFolder:
             settings, data_hash = RunSettings.from_map(rows["run"]), str(rows["data_hash"])
             return Setup(settings=settings, task=task, data_hash=data_hash, local=rows.get("local"))
         except (KeyError, TypeError, AttributeError, Malformed) as error:
-            raise SettingError(f"{self.name}/settings.json is not a run's settings ({error})") from error
+            raise SettingError(
+                f"{self.name}/settings.json is not a run's settings ({error}); if a different version of this package "
+                "wrote it, use that version"
+            ) from error
 
     def write_setup(self, setup: Setup) -> None:
         task = None if setup.task is None else setup.task.to_map()

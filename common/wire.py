@@ -26,7 +26,7 @@ try:
 except ImportError:
     from zlib import crc32
 
-PROTOCOL = 4
+PROTOCOL = 5
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""

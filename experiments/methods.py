@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from ..common.codec import CODECS
-from ..common.config import RunSettings, TaskSettings
+from ..common.config import FILE_HASHES, RunSettings, Settings, TaskSettings
 from ..common.errors import Diverged, SettingError
 from ..learner.local_model import LocalModel
 from ..learner.task.catalogue import make_task
@@ -55,6 +55,15 @@ TOKEN_TOLERANCE = 0.002
 """Relative tolerance of equal tokens."""
 MAX_STRETCH = 32
 """Maximum factor by which a run is lengthened."""
+
+
+_HASHED_IF_SET = ("outer_optimizer", "task", "merge_ns", *FILE_HASHES)
+"""Settings whose defaults are not part of a cell's identity, so that adding one does not invalidate docs/results/."""
+
+
+def _hashed(settings: Settings) -> dict[str, Any]:
+    rows = settings.to_map().items()
+    return {name: value for name, value in rows if name not in _HASHED_IF_SET or value != getattr(type(settings), name)}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,9 +108,12 @@ class Cell:
         """Hash of all fields of this cell, defaults included: 16 hex digits."""
         own = {f.name: getattr(self, f.name) for f in fields(self)}
         made = {
-            "settings": self.run_settings(0).to_map(), "task": self.task.to_map(), "variant": vars(self.variant),
-            "cluster": self.cluster_plan().to_map(), "failures": vars(FailureModel(**self.failures)),
-        }  # fmt: skip
+            "settings": _hashed(self.run_settings(0)),
+            "task": _hashed(self.task),
+            "variant": vars(self.variant),
+            "cluster": _hashed(self.cluster_plan()),
+            "failures": vars(FailureModel(**self.failures)),
+        }
         whole = own | made | {"revision": REVISION}
         return hashlib.sha256(json.dumps(whole, sort_keys=True).encode()).hexdigest()[:16]
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from ..common.config import RunSettings, TaskSettings
 from ..common.digests import digest
 from ..common.errors import Malformed, Refused
-from ..common.fragmentation import plan_of_run
+from ..common.fragmentation import balanced_plan
 from ..common.fragments import Fragment, Plan
 from ..common.log import get_logger
 from ..common.wire import Beat, Hello, Seed, Welcome, split
@@ -142,7 +142,7 @@ class JoinRequest:
 
     def _plan_of(self, welcome: Welcome) -> Plan:
         """The plan of the welcome. Raises Refused if this side derives or uses a different one."""
-        plan = plan_of_run(self.me.layout, welcome.fragments, welcome.plan_digest)
+        plan = balanced_plan(self.me.layout, welcome.fragments)
         if plan.digest != welcome.plan_digest or (self.plan is not None and self.plan.digest != plan.digest):
             raise Refused(
                 f"run {self.me.run} splits the model into {welcome.fragments} fragments differently from "

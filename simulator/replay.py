@@ -31,7 +31,6 @@ from ..learner.run_progress import Progress
 from ..learner.task.catalogue import make_task
 from ..learner.task.task import Task
 from ..learner.unconfirmed_deltas import encode_answer
-from ..syncer.aggregate import ARITHMETIC
 from ..syncer.journal import Answer, ReplayedRounds, RoundEvent
 from ..syncer.merger import Merger
 from ..syncer.round_events import Called, Contribution
@@ -85,17 +84,12 @@ class _Replay:
     ) -> None:
         self._tape, self._on_progress = tape, on_progress
         self._replayed = ReplayedRounds(tape.syncer)
-        if tape.syncer.head.get("arithmetic", 1) != ARITHMETIC:
-            raise SettingError(
-                f"{tape.syncer.path} was made by a version that computes or identifies merges differently, so its "
-                "training cannot be repeated to the bit; give --decisions"
-            )
         settings, task = self._replayed.settings, make_task(_task(tape.syncer), data, model_files)
         if tape.syncer["data_hash"] not in ("", task.data.sha256):
             raise SettingError(
                 f"{tape.syncer.path} is of a run on another text than {task.data.source}; give the same --data"
             )
-        model = version_zero(settings, task, plan_digest=tape.syncer["plan_digest"])
+        model = version_zero(settings, task)
         plan = model.plan
         if tape.syncer["plan_digest"] != plan.digest:
             raise TapeError(

@@ -226,16 +226,15 @@ def in_cluster(
 
 
 def version_zero(
-    settings: RunSettings, task: Task, merge: MergeKind = "rda", model: nn.Module | None = None, plan_digest: str = ""
+    settings: RunSettings, task: Task, merge: MergeKind = "rda", model: nn.Module | None = None
 ) -> GlobalModel:
     """Initial global model of a run with these settings. SettingError if they do not fit the task's model.
 
-    merge: mean = the weighted mean for all tensors. model: the initial model; None = from the seed. plan_digest: that
-    of a run that exists already.
+    merge: mean = the weighted mean for all tensors. model: the initial model; None = from the seed.
     """
     model = model or task.model(settings.seed)
     layout = layout_of(model, merge=dict.fromkeys(dict(model.named_parameters()), merge) if merge == "mean" else None)
-    plan = plan_for(layout, settings, plan_digest)
+    plan = plan_for(layout, settings)
     if merge == "mean":  # the same fragments as with RDA, which leaves the built-in model's tensors whole
         plan = whole_tensor_plan(layout, plan.P)
     local = LocalModel(model, plan)

@@ -19,7 +19,7 @@ from torch import Tensor
 from ..common.config import RunSettings, SyncerConfig
 from ..common.digests import digest
 from ..common.errors import Malformed, SettingError
-from ..common.fragmentation import default_fragments, plan_of_run
+from ..common.fragmentation import balanced_plan, default_fragments
 from ..common.fragments import Layout, Plan
 from ..common.printable import printable
 from ..common.wire import Alive, Assembly, Hello, Seed, Welcome, Who, most_learners, unpack_layout
@@ -75,9 +75,9 @@ def _layout_in(payload: bytes) -> Layout:
     return unpack_layout(payload)
 
 
-def plan_for(layout: Layout, settings: RunSettings, digest: str = "") -> Plan:
-    """The run's plan; SettingError if the settings cannot cut this layout. digest: the plan's, if the run exists."""
-    return plan_of_run(layout, settings.fragments or default_fragments(layout, settings.sync_every), digest)
+def plan_for(layout: Layout, settings: RunSettings) -> Plan:
+    """The run's plan; SettingError if the settings cannot cut this layout."""
+    return balanced_plan(layout, settings.fragments or default_fragments(layout, settings.sync_every))
 
 
 def most_members(fragments: int, calls: int) -> int:

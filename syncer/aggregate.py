@@ -5,7 +5,7 @@ RDA averages directions and norms separately, so that M nearly orthogonal outer 
 where the plain mean gives R / sqrt(M). Both are weighted sums of the outer gradients; for RDA, the factors follow from
 their inner products.
 
-The arithmetic (`ARITHMETIC`) is in f64, with each operation rounded by itself. An inner product is summed over each
+The arithmetic is in f64, with each operation rounded by itself. An inner product is summed over each
 block of ALIGN elements first, and then over the blocks in their order. A weighted sum adds the outer gradients in the
 given order, and its result is rounded once. For the codecs int4 and int8 the sum over a block is exact, so that every
 path and every machine gives the same bits. Callers sort contributors by (name, incarnation), which makes the result
@@ -30,8 +30,6 @@ from ..common.errors import Malformed
 from ..common.flat_vectors import holes, new_vector
 from ..common.fragments import ALIGN, SMALL_TENSOR, Fragment
 
-ARITHMETIC = 3
-"""Version of how merges are computed (since 2) and identified (since 3), in tapes and checkpoints."""
 CANCELLED = 1e-6
 """If the sum of unit vectors is shorter than this share of the sum of weights, it has no meaningful direction."""
 F64 = NDArray[np.float64]

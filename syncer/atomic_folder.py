@@ -2,7 +2,7 @@
 
     NAME/tensors.safetensors   flat vectors
     NAME/state.json            everything else
-    NAME/manifest.json         {"format": 1, "files": {name: [bytes, sha256]}}, written last
+    NAME/manifest.json         {"format": 2, "files": {name: [bytes, sha256]}}, written last
 
 A folder is written under a temporary name next to its path; after every file is synced it is renamed.
 """
@@ -18,11 +18,12 @@ from typing import Any
 
 from torch import Tensor
 
-from ..common.errors import Malformed
+from ..common.errors import Malformed, SettingError
 from ..common.files import WRITING, sync
 from .tensor_file import read_tensors, write_tensors
 
-FORMAT = 1
+FORMAT = 2
+"""Increase it when the content of a checkpoint or its meaning changes. Other formats are refused."""
 TENSORS, STATE, MANIFEST = "tensors.safetensors", "state.json", "manifest.json"
 REMOVING = ".removing-"
 """Prefix of a folder's name while it is being removed."""
@@ -56,12 +57,15 @@ def write_folder(path: Path, tensors: Mapping[str, Tensor], state: Mapping[str, 
 
 def read_folder(path: Path, wanted: Callable[[str], bool] = lambda _: True) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """The tensors with a `wanted` name (in memory of their own) and the state. Malformed("damaged") if any byte of the
-    folder differs from what was written.
+    folder differs from what was written; SettingError if it has a different format.
     """
     try:
         manifest = json.loads((path / MANIFEST).read_text("utf-8"))
         if manifest["format"] != FORMAT:
-            raise Malformed("damaged", f"{path} has format {manifest['format']}, this version reads {FORMAT}")
+            raise SettingError(
+                f"{path} has format {manifest['format']}, but this version of the package reads format {FORMAT}; "
+                "use the version that wrote it, or start a new run in a different directory"
+            )
         for name in (TENSORS, STATE):
             size, sha256 = manifest["files"][name]
             if (path / name).stat().st_size != size or _sha256(path / name) != sha256:

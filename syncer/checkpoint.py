@@ -30,7 +30,6 @@ from ..common.run_folder import CHECKPOINT
 from ..common.static_tensor_format import replaced
 from . import atomic_folder
 from .admission import plan_for
-from .aggregate import ARITHMETIC
 from .global_model import GlobalModel, Snapshot
 
 
@@ -126,8 +125,6 @@ class Checkpoint:
     number: int
     snapshot: Snapshot
     bookkeeping: dict[str, Any]
-    arithmetic: int
-    """Version of the arithmetic of the merges before it; 1 in checkpoints that do not name it."""
     warnings: tuple[str, ...]
     """One sentence for each newer checkpoint that was skipped because it was damaged."""
 
@@ -139,8 +136,6 @@ class Restored:
     state: GlobalModel
     bookkeeping: dict[str, Any] | None = None
     """None: there is no checkpoint yet, the state is version 0."""
-    arithmetic: int = ARITHMETIC
-    """As in the checkpoint; the run continues with today's."""
     warnings: tuple[str, ...] = ()
 
 
@@ -188,7 +183,7 @@ class Checkpoints(_OwnedDirectory):
         }
         state = {
             "run": snapshot.run, "plan_digest": snapshot.plan_digest, "versions": list(snapshot.versions),
-            "arithmetic": ARITHMETIC, "bookkeeping": dict(bookkeeping),
+            "bookkeeping": dict(bookkeeping),
         }  # fmt: skip
         size = atomic_folder.write_folder(self._path(CHECKPOINT, number), tensors, state)
         for old in self._numbers(CHECKPOINT)[:-KEPT]:
@@ -229,22 +224,20 @@ class Checkpoints(_OwnedDirectory):
                 public=tuple(tensors.pop("public") for tensors in fragments),
                 residual=tuple(tensors.pop("residual") for tensors in fragments), optimizer_state=tuple(fragments),
             )  # fmt: skip
-            bookkeeping, arithmetic = state["bookkeeping"], int(state.get("arithmetic", 1))
+            bookkeeping = state["bookkeeping"]
         except (KeyError, IndexError, TypeError) as error:
             raise Malformed("damaged", f"{path} lacks {error}") from error
         if self._lock is not None:
             for bad in damaged:
                 self._path(CHECKPOINT, bad).rename(self._path(DAMAGED, bad))
         warnings = tuple(f"{error}; checkpoint {number} is used instead" for error in damaged.values())
-        return Checkpoint(
-            number=number, snapshot=snapshot, bookkeeping=bookkeeping, arithmetic=arithmetic, warnings=warnings
-        )
+        return Checkpoint(number=number, snapshot=snapshot, bookkeeping=bookkeeping, warnings=warnings)
 
     def restore(self, settings: RunSettings) -> Restored | None:
         """The newest state of this run, None if it was never seeded.
 
         SettingError if version 0 is damaged, or missing although there are checkpoints; if every checkpoint is damaged;
-        if they belong to another run or plan than `settings` describe; or if a newer version of the package wrote them.
+        if they belong to another run or plan than `settings` describe; or if they have a different format.
         """
         if not self.is_seeded():
             return None
@@ -261,7 +254,7 @@ class Checkpoints(_OwnedDirectory):
                 "or start a new run in another directory"
             ) from error
         static = tensors["static"].numpy().tobytes() if "static" in tensors else b""
-        plan = plan_for(layout, settings, plan_digest)
+        plan = plan_for(layout, settings)
         if (run, plan_digest) != (settings.run, plan.digest):
             raise SettingError(
                 f"{self.directory} holds run {run!r} with {state['P']} fragments, but "
@@ -270,14 +263,9 @@ class Checkpoints(_OwnedDirectory):
             )
         if newest is None:
             return Restored(state=GlobalModel.from_version_zero(plan, settings, vectors, static))
-        if newest.arithmetic > ARITHMETIC:
-            raise SettingError(
-                f"{self.directory} was written by a newer version of this package, whose merges round differently; "
-                "resume the run with that version"
-            )
         model = GlobalModel(plan, settings, newest.snapshot, static)
         warnings = newest.warnings + self._restore_buffers(model)
-        return Restored(state=model, bookkeeping=newest.bookkeeping, arithmetic=newest.arithmetic, warnings=warnings)
+        return Restored(state=model, bookkeeping=newest.bookkeeping, warnings=warnings)
 
     # --- buffers -----------------------------------------------------------------------------------------------------
     def write_buffers(self, layout: Layout, learner: str, moved: Mapping[int, bytes | memoryview]) -> None:

@@ -14,7 +14,6 @@ from ..common.config import RunSettings
 from ..common.errors import Malformed, TapeError
 from ..common.journal import BROKEN, JournalFile, JournalWriter, Row
 from ..common.wire import Alive
-from .aggregate import ARITHMETIC
 from .membership import Member
 from .round_events import COVERED, Action, Called, Contribution, Drained, Lost, Merge, Unmet
 from .rounds import Rounds
@@ -248,7 +247,7 @@ def open_tape(
         return None
     return JournalWriter(
         folder, f"syncer-{epoch}", of="syncer", run=settings.run, epoch=epoch, settings=settings.to_map(),
-        parameters=list(parameters), arithmetic=ARITHMETIC,
+        parameters=list(parameters),
         **{"task": None, "data_hash": "", "plan_digest": "", **head},
     )  # fmt: skip
 

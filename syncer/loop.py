@@ -19,7 +19,6 @@ from ..common.kernels import load_kernels
 from ..common.registry_preflight import redis_advice
 from ..common.wire import Plane
 from . import actions
-from .aggregate import ARITHMETIC
 from .checkpoint import Checkpoints
 from .checkpoint_writer import CheckpointWriter
 from .core import Phase, SyncerCore
@@ -98,12 +97,6 @@ class Syncer:
         if restored is not None:
             for warning in restored.warnings:
                 telemetry.warn("checkpoint_damaged", sentence=warning)
-            if restored.arithmetic < ARITHMETIC:
-                sentence = (
-                    "an older version of this package began this run; from now on merges are computed or identified "
-                    "differently"
-                )
-                telemetry.warn("arithmetic_changed", sentence=sentence)
             merger = self._merger_of(restored.state, start.epoch, restored.bookkeeping)
             core.serve(merger)
             t = merger.rounds.t

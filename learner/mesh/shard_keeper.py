@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ...common.errors import DilocoError, PeerLost
 from ...common.flat_vectors import DTYPE_OF, bytes_of, new_vector
-from ...common.fragmentation import plan_of_run
+from ...common.fragmentation import balanced_plan
 from ...common.fragments import Fragment, Plan
 from ..background_thread import give_way_to_training, one_thread_for_torch
 from ..identity import Identity
@@ -86,8 +86,8 @@ class ShardKeeper:
         finally:
             self._stream.close()
 
-    def _begin(self, fragments: int, digest: str) -> None:
-        self.plan = plan_of_run(self._me.layout, fragments, digest)
+    def _begin(self, fragments: int) -> None:
+        self.plan = balanced_plan(self._me.layout, fragments)
 
     @cached_property
     def _model(self) -> LocalModel:

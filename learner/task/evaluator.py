@@ -21,7 +21,7 @@ from torch import nn
 from ...common.config import LearnerConfig, RunSettings, check_bounds
 from ...common.errors import SettingError
 from ...common.files import write_json
-from ...common.fragmentation import plan_of_run
+from ...common.fragmentation import balanced_plan
 from ...common.fragments import Layout
 from ...common.huggingface_files import NO_FILES, HuggingFaceFiles
 from ...common.log import get_logger
@@ -122,7 +122,7 @@ class Evaluator:
         if not (saved := RunFolder(self._folder).version_zero).exists():
             return False
         state, tensors = json.loads((saved / "state.json").read_text()), load_file(saved / "tensors.safetensors")
-        plan = plan_of_run(Layout.from_wire(state["layout"]), state["P"], state["plan_digest"])
+        plan = balanced_plan(Layout.from_wire(state["layout"]), state["P"])
         LocalModel(self._model, plan).show([tensors[f"public.{p}"] for p in range(plan.P)])
         return True
 

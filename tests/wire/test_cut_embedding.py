@@ -7,8 +7,7 @@ from threading import Thread
 
 import pytest
 import torch
-from decoupled_diloco.common.fragmentation import balanced_plan, whole_tensor_plan
-from decoupled_diloco.common.fragments import Plan
+from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.learner.local_model import LocalModel
 from decoupled_diloco.learner.model_layout import layout_of
 from decoupled_diloco.learner.session import join
@@ -47,12 +46,10 @@ def train(address: str, into: list[Tied]) -> None:
 LAYOUT = layout_of(Tied())
 
 
-@pytest.mark.parametrize(
-    "plan", [balanced_plan(LAYOUT, 3), whole_tensor_plan(LAYOUT, 3)], ids=["cut", "begun before tensors were cut"]
-)
 def test_a_run_continues_with_the_plan_of_its_version_zero_to_one_final_model(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, plan: Plan
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    plan = balanced_plan(LAYOUT, 3)
     monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.2)
     local_model, store = LocalModel(Tied(), plan), Checkpoints(tmp_path / "global")
     vectors = [local_model.vector(fragment) for fragment in plan.fragments]

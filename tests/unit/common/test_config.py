@@ -50,7 +50,7 @@ def test_settings_come_through_the_wire_as_they_were_and_nothing_else_does() -> 
     assert TaskSettings.from_map(TaskSettings(width=64).to_map()) == TaskSettings(width=64)
     whole = settings.to_map()
     for wrong in (
-        {k: v for k, v in whole.items() if k != "steps"},
+        *({k: v for k, v in whole.items() if k != missing} for missing in whole),
         whole | {"more": 1},
         whole | {"steps": "7"},
         whole | {"steps": True},
@@ -59,13 +59,6 @@ def test_settings_come_through_the_wire_as_they_were_and_nothing_else_does() -> 
     ):
         with pytest.raises(Malformed, match="settings"):
             RunSettings.from_map(wrong)
-
-
-def test_the_outer_optimizer_is_sent_and_saved_only_where_it_is_not_the_first_one() -> None:
-    assert "outer_optimizer" not in RunSettings().to_map()
-    other = RunSettings(outer_optimizer="adam")
-    assert other.to_map() == RunSettings().to_map() | {"outer_optimizer": "adam"}
-    assert RunSettings.from_map(other.to_map()) == other
 
 
 def test_a_whole_number_that_arrives_for_a_fraction_is_taken_as_one() -> None:

@@ -9,7 +9,7 @@ import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.flat_vectors import rows_of, views
-from decoupled_diloco.common.fragmentation import balanced_plan, cut_plan, plan_of_run, whole_tensor_plan
+from decoupled_diloco.common.fragmentation import balanced_plan, cut_plan, whole_tensor_plan
 from decoupled_diloco.common.fragments import ALIGN, Layout, Plan, TensorSpec
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -102,13 +102,6 @@ def test_the_rules_do_not_change_since_runs_and_other_processes_depend_on_them()
     whole = "04356ab08d5f964f06af1215d8600a0c657da2f740390b796f08a6dc112fa698"
     cut = "0f09cccb44ff3eed88a12a45f5b17c625e38c39946f1c9daa9bdb3751db5911b"
     assert (whole_tensor_plan(UNEVEN_LAYOUT, 4).digest, balanced_plan(UNEVEN_LAYOUT, 4).digest) == (whole, cut)
-
-
-def test_a_run_that_was_begun_before_tensors_were_cut_keeps_its_plan() -> None:
-    whole, cut = whole_tensor_plan(UNEVEN_LAYOUT, 4), balanced_plan(UNEVEN_LAYOUT, 4)
-    assert plan_of_run(UNEVEN_LAYOUT, 4, whole.digest).digest == whole.digest
-    for digest in ("", cut.digest, "0" * 64):
-        assert plan_of_run(UNEVEN_LAYOUT, 4, digest).digest == cut.digest
 
 
 @pytest.mark.parametrize("fragments", [0, 8])

@@ -12,13 +12,12 @@ import torch
 from decoupled_diloco.common.config import LearnerConfig, RunSettings
 from decoupled_diloco.common.digests import digest, model_hash
 from decoupled_diloco.common.errors import Orphaned, Refused
-from decoupled_diloco.common.fragmentation import balanced_plan, whole_tensor_plan
+from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.common.fragments import Layout, TensorSpec
 from decoupled_diloco.common.wire import Alive, Beat, Fetch, Goodbye, Hello, Keyframe, Message, Plane, Welcome, split
 from decoupled_diloco.learner.alive_and_goodbye import ByteCounts
 from decoupled_diloco.learner.core import LearnerCore, Phase
 from decoupled_diloco.learner.identity import Identity
-from decoupled_diloco.learner.join_protocol import JoinRequest
 from decoupled_diloco.learner.mailbox import Mailbox
 from logged import logged
 
@@ -301,17 +300,3 @@ def test_an_observer_says_what_its_model_is_meanwhile_and_a_finished_run_has_no_
         assert watching.mailbox.final
         train_on(watching, 112.0, 200.0)
         assert len(events("syncer_silent")) == 1
-
-
-def test_a_run_that_was_begun_before_tensors_were_cut_is_joined_with_its_plan() -> None:
-    layout = Layout(tuple(TensorSpec(name=f"{n}", shape=(n, 128), dtype="float32", merge="mean") for n in (90, 9, 1)))
-    whole, cut = whole_tensor_plan(layout, 3), balanced_plan(layout, 3)
-    assert whole.digest != cut.digest
-    for plan in (whole, cut):
-        request = JoinRequest(replace(ME, layout=layout), Mailbox(), None)
-        welcome = Welcome(
-            run="r", name="me", incarnation=7, epoch=1, verdict="welcome", fragments=3, plan_digest=plan.digest
-        )
-        admitted = request.receive(welcome, beat())
-        assert admitted is not None
-        assert admitted.plan.digest == plan.digest

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable, Iterator
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +12,9 @@ import pytest
 import torch
 from child import output_of
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.syncer.aggregate import ARITHMETIC
+from decoupled_diloco.syncer.atomic_folder import FORMAT
 from decoupled_diloco.syncer.checkpoint import Checkpoints
 from decoupled_diloco.syncer.global_model import GlobalModel, Snapshot
-from safetensors.torch import load_file, save_file
 from states import LAYOUT, PLAN, STATIC, advance, fresh, seeded, settings, vectors
 
 
@@ -178,36 +176,15 @@ def test_a_checkpoint_is_written_and_read_without_a_copy_of_the_model(tmp_path: 
     assert read < 64 + 8
 
 
-def rewrite(place: Path, **changes: Any) -> None:
-    """Write a checkpoint again, its tensors by the safetensors library, with these values in its state; None: without
-    that value.
-    """
-    save_file(load_file(place / "tensors.safetensors"), place / "tensors.safetensors")
-    state = json.loads((place / "state.json").read_text()) | changes
-    (place / "state.json").write_text(json.dumps({name: value for name, value in state.items() if value is not None}))
-    contents = {name: (place / name).read_bytes() for name in ("tensors.safetensors", "state.json")}
-    files = {name: [len(content), sha256(content).hexdigest()] for name, content in contents.items()}
-    (place / "manifest.json").write_text(json.dumps({"format": 1, "files": files}))
-
-
-def test_a_run_that_an_older_version_began_continues_with_the_arithmetic_of_today(checkpoints: Checkpoints) -> None:
-    saved = save_rounds(checkpoints, 1)
-    restored = checkpoints.restore(settings())
-    assert restored is not None
-    assert restored.arithmetic == ARITHMETIC
-    rewrite(checkpoints.directory / "checkpoint-000000000001", arithmetic=None)
-    restored = checkpoints.restore(settings())
-    assert restored is not None
-    assert (restored.arithmetic, restored.bookkeeping) == (1, {"rounds": 1})
-    assert same(restored.state.snapshot(), saved[1])
-
-
-def test_a_run_whose_merges_a_newer_version_made_is_refused(checkpoints: Checkpoints) -> None:
-    save_rounds(checkpoints, 1)
-    rewrite(checkpoints.directory / "checkpoint-000000000001", arithmetic=ARITHMETIC + 1)
-    with pytest.raises(SettingError, match="written by a newer version of this package"):
+@pytest.mark.parametrize("other", [FORMAT - 1, FORMAT + 1])
+@pytest.mark.parametrize("folder", ["version-0", "checkpoint-000000000002"])
+def test_a_different_format_is_refused_and_left_untouched(checkpoints: Checkpoints, folder: str, other: int) -> None:
+    save_rounds(checkpoints, 2)
+    manifest = checkpoints.directory / folder / "manifest.json"
+    manifest.write_text(json.dumps(json.loads(manifest.read_text()) | {"format": other}))
+    with pytest.raises(SettingError, match=f"{folder} has format {other}, .* use the version that wrote it"):
         checkpoints.restore(settings())
-    assert folders_of(checkpoints) == ["checkpoint-000000000001", "version-0"]
+    assert folders_of(checkpoints) == ["checkpoint-000000000001", "checkpoint-000000000002", "version-0"]
 
 
 def flip_a_bit(place: Path) -> None:
@@ -227,11 +204,6 @@ def change_a_number(place: Path) -> None:
     (place / "state.json").write_text(json.dumps(state))
 
 
-def another_format(place: Path) -> None:
-    manifest = json.loads((place / "manifest.json").read_text())
-    (place / "manifest.json").write_text(json.dumps({**manifest, "format": 2}))
-
-
 def empty(place: Path) -> None:
     shutil.rmtree(place)
     place.mkdir()
@@ -241,7 +213,6 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
     "a flipped bit": flip_a_bit,
     "a file cut short": cut_short,
     "a changed number": change_a_number,
-    "another format": another_format,
     "no manifest": lambda place: (place / "manifest.json").unlink(),
     "an empty manifest": lambda place: (place / "manifest.json").write_text(""),
     "a manifest of another kind": lambda place: (place / "manifest.json").write_text("[1, 2]"),

@@ -80,15 +80,14 @@ def test_an_exported_model_seeds_a_run_with_other_cuts(tmp_path: Path) -> None:
         assert all(torch.equal(a, b) for a, b in zip(vectors, flat(plan, values(0)), strict=True))
 
 
-@pytest.mark.parametrize("plan", [CUT, WHOLE], ids=["cut", "begun before tensors were cut"])
-def test_a_run_resumes_with_the_plan_that_it_was_begun_with(tmp_path: Path, plan: Plan) -> None:
-    store, model = Checkpoints(tmp_path), model_of(plan)
+def test_a_run_with_cut_tensors_resumes(tmp_path: Path) -> None:
+    store, model = Checkpoints(tmp_path), model_of(CUT)
     store.lock()
     store.write_version_zero(model)
     for saves in range(2):
         restored = store.restore(model.settings)
         assert restored is not None
-        assert restored.state.plan.digest == plan.digest
+        assert restored.state.plan.digest == CUT.digest
         assert (restored.bookkeeping is None) == (saves == 0)
         assert all(torch.equal(a, b) for a, b in zip(restored.state.public, model.public, strict=True))
         merged(model, [saves])

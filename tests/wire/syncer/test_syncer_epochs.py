@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.errors import SettingError, Superseded
 from decoupled_diloco.common.wire import Beat, Update
-from decoupled_diloco.syncer import checkpoint, end_of_run
-from decoupled_diloco.syncer.aggregate import ARITHMETIC
+from decoupled_diloco.syncer import end_of_run
 from decoupled_diloco.syncer.checkpoint import Checkpoints
 from logged import logged
 from syncer_run import SyncerRun, syncer_run
@@ -47,28 +46,6 @@ def test_a_killed_syncer_resumes_under_a_higher_epoch_with_higher_versions(tmp_p
         wait_for(lambda: a.hello().verdict == "welcome", "it is welcomed again")
         a.step()
         a.answer(a.call())
-
-
-def test_a_run_that_older_arithmetic_began_continues_and_the_log_says_so_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with logged(tmp_path) as events, syncer_run(tmp_path / "run") as run:
-        a = run.learner("a")
-        a.join()
-        with monkeypatch.context() as patch:
-            patch.setattr(checkpoint, "ARITHMETIC", ARITHMETIC - 1)
-            a.answer(a.call())
-            run.stop()
-        assert not events("arithmetic_changed")
-        run.start()
-        before = sum(versions(run))
-        wait_for(lambda: a.hello().verdict == "welcome", "it is welcomed again")
-        wait_for(answers_until(run, a, lambda: sum(versions(run)) > before), "another merge")
-        run.stop()
-        run.start()
-        assert sum(versions(run)) > before
-        (event,) = events("arithmetic_changed")
-        assert "an older version" in event["sentence"]
 
 
 def test_an_empty_directory_never_begins_a_run_that_is_served_elsewhere(tmp_path: Path) -> None:

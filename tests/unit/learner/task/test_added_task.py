@@ -86,14 +86,5 @@ def test_an_installed_package_brings_its_own(
     assert 'own_broken.py", line 1' in capsys.readouterr().err
 
 
-def test_runs_of_the_default_task_are_as_those_of_versions_that_knew_no_other() -> None:
-    rows = TaskSettings().to_map()
-    assert set(rows) == {"layers", "width", "sequence_length", "batch_sequences", "inner_lr"}
-    assert TaskSettings.from_map(rows) == TaskSettings()
-    assert SETTINGS.to_map() == rows | {
-        "task": "parabola",
-        "sequence_length": 1,
-        "batch_sequences": 32,
-        "inner_lr": 0.1,
-    }
+def test_the_settings_of_an_added_task_survive_a_round_trip() -> None:
     assert TaskSettings.from_map(SETTINGS.to_map()) == SETTINGS
