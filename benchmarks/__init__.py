@@ -1,1 +1,1 @@
-"""Benchmarks: those of `diloco bench`, and a script for each other measured figure of the documentation."""
+"""The benchmarks that `diloco bench` runs."""

@@ -73,7 +73,7 @@ def test_parts_import_one_another_under_the_package_s_name_only(path: Path) -> N
 
 def test_every_folder_with_code_is_listed_as_a_package_and_no_other() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
-    folders = {path.parent.relative_to(ROOT) for path in sources()}
+    folders = {path.parent.relative_to(ROOT) for path in sources() if not ids(path).startswith("benchmarks/scripts/")}
     expected = {NAME} | {".".join((NAME, *folder.parts)) for folder in folders}
     assert set(settings["packages"]) == expected
     for folder in folders:

@@ -42,7 +42,7 @@ PAGE = (DOCS / "results.md").read_text(encoding="utf-8")
 TROUBLESHOOTING = (DOCS / "troubleshooting.md").read_text(encoding="utf-8")
 LINES = set(PAGE.splitlines())
 BLOCK_SIZE = "block-size"
-"""Results of benchmarks/block_size.py, which no suite can give: the size is a constant of the wire."""
+"""Results of benchmarks/scripts/block_size.py, which no suite can give: the size is a constant of the wire."""
 FILES = sorted(path for path in (DOCS / "results").glob("*.jsonl") if path.stem != BLOCK_SIZE)
 NUMBER = r"[+-]?\d+(?:\.\d+)?"
 FIGURE = re.compile(

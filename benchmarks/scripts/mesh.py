@@ -1,6 +1,6 @@
 """Time in session.step(), and memory, of learners that are one process each, and of one that is a mesh of as many.
 
-    .venv/bin/python -P benchmarks/mesh.py [--million 50] [--processes 2] [--end 100]
+    .venv/bin/python -P benchmarks/scripts/mesh.py [--million 50] [--processes 2] [--end 100]
 
 For each way to train (alone, ddp, fsdp) it starts a broker, a syncer and that many training processes on this machine,
 and prints for each of them:
@@ -97,7 +97,7 @@ def measure(given: argparse.Namespace, way: str) -> list[tuple[float, float, flo
         for rank in range(size):
             os.environ["RANK"] = str(rank)
             options = json.dumps(vars(given) | {"way": way, "address": address})
-            run.start(f"rank-{rank}", "benchmarks.mesh", os.getpid(), run.folder, f"rank-{rank}", options)
+            run.start(f"rank-{rank}", "benchmarks.scripts.mesh", os.getpid(), run.folder, f"rank-{rank}", options)
         ranks = run.gather("done", [f"rank-{rank}" for rank in range(size)])
     all_in = list(map(max, zip(*(rank["entered"] for rank in ranks), strict=False)))
     return [

@@ -1,6 +1,6 @@
 """Bytes of the simulator against a real run: what the sockets of one `diloco up` counted, beside the prediction.
 
-    python benchmarks/wire_bytes.py [-- options of diloco up]
+    python benchmarks/scripts/up/wire_bytes.py [-- options of diloco up]
 
 The learner that sent version 0 sent the model once more than the others, so it is left out.
 """
@@ -11,7 +11,7 @@ import argparse
 import json
 from typing import Any
 
-from decoupled_diloco.benchmarks.measured import Measured, table, up
+from decoupled_diloco.benchmarks.scripts.up.measured import Measured, table, up
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.common.fragments import Layout

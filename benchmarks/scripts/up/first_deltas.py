@@ -1,6 +1,6 @@
 """First round of fresh starts: whether it closes with the first delta of every learner, and how soon.
 
-    python benchmarks/first_deltas.py [--starts 20] [-- options of diloco up]
+    python benchmarks/scripts/up/first_deltas.py [--starts 20] [-- options of diloco up]
 
 The quorum is all learners, so that the first round cannot close without each learner's first delta; an answer that
 the syncer did not list within a second would be sent again (`resent`). Seconds count from the start of
@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from decoupled_diloco.benchmarks.measured import Measured, up
+from decoupled_diloco.benchmarks.scripts.up.measured import Measured, up
 
 LEARNERS = 2
 

@@ -1,6 +1,6 @@
 """Cost per inner step of the session's checks of model and optimizers.
 
-    .venv/bin/python benchmarks/session_checks.py [--tensors 100] [--seconds 5]
+    .venv/bin/python benchmarks/scripts/session_checks.py [--tensors 100] [--seconds 5]
 
 Prints microseconds of the training thread per step, as medians of ten stretches: in a usual step, in a step that checks
 the whole model (once a second), and both together at 10 ms per step. The hook is the cost that every optimizer step of

@@ -1,6 +1,6 @@
 """Containers: time until training starts, size of the broker's image, and rebuild time after a code change.
 
-    python benchmarks/compose.py [--starts 3]
+    python benchmarks/scripts/compose.py [--starts 3]
 
 Needs a Docker Engine with Compose v2. Removes the projects, images and volumes that it creates, but not the build
 cache. Seconds to the first merge count from `docker compose up`, with images built and nothing else running,
@@ -20,7 +20,7 @@ from datetime import datetime
 from pathlib import Path
 from statistics import median
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 PROJECT = "diloco-benchmark"
 PORTS = "15550-15553"
 BASE = "python:3.11-slim"

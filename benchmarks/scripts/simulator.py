@@ -1,7 +1,7 @@
 """Cost of the simulator: seconds for the whole Table 1 and for a cost-only run, memory by number of chips, and a
 training run's time profile.
 
-    python benchmarks/simulator.py
+    python benchmarks/scripts/simulator.py
 
 Uses one core. The share of forward and backward passes is measured in a virtual run of the built-in model, at its
 default size and at the size of the suites of `diloco compare`.

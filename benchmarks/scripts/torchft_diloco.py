@@ -3,8 +3,8 @@ same model of square linear layers, the same learners, f32 all-reduce by gloo ov
 
     python3 -m venv torchft && torchft/bin/pip install "torch<2.14" "torchft==0.2.0" "opentelemetry-sdk==1.39.*" \
         "opentelemetry-exporter-otlp-proto-http==1.39.*"
-    torchft/bin/python benchmarks/peers/torchft_diloco.py sync --million 10 --learners 2
-    torchft/bin/python benchmarks/peers/torchft_diloco.py stall --million 10 --learners 2
+    torchft/bin/python benchmarks/scripts/torchft_diloco.py sync --million 10 --learners 2
+    torchft/bin/python benchmarks/scripts/torchft_diloco.py stall --million 10 --learners 2
 
 Prints one JSON object with medians over the rounds. sync: seconds of the step in which the whole model is synchronized.
 stall: seconds that 20 steps, with one synchronization, take longer than 20 steps alone.

@@ -1,6 +1,6 @@
 """Memory growth over a long run: resident memory of every process, with a small model and thousands of merges.
 
-    python benchmarks/long_run.py [--merges 5000]
+    python benchmarks/scripts/up/long_run.py [--merges 5000]
 
 Prints for each process MiB after a tenth of the run, halfway and at the end, and the growth over the last half.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 import argparse
 from statistics import median
 
-from decoupled_diloco.benchmarks.measured import Sample, table, up
+from decoupled_diloco.benchmarks.scripts.up.measured import Sample, table, up
 
 
 def around(rows: list[Sample], share: float) -> float:

@@ -3,7 +3,7 @@
 A plain torch loop with the built-in model, text, batches and schedule, and nothing of the pipeline. Compare a learner's
 step time in `diloco up --json` with `step_seconds`, and `val_loss_last` with `val_loss`, at the same settings.
 
-    .venv/bin/python -P benchmarks/lone_learner.py --steps 600 --seed 0
+    .venv/bin/python -P benchmarks/scripts/lone_learner.py --steps 600 --seed 0
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Figures of the default run, measured from outside, for the README's table.
 
-    python benchmarks/default_run.py [--runs 3] [--steps N] [-- options of diloco up]
+    python benchmarks/scripts/up/default_run.py [--runs 3] [--steps N] [-- options of diloco up]
 
 Prints medians over the runs: final loss, goodput, stall share, participation, uptime, bytes relative to the plan,
 CPU time of broker and syncer as a share of the wall time, and seconds from `diloco up` to the first merge.
@@ -13,7 +13,7 @@ import json
 from statistics import median
 from typing import Any
 
-from decoupled_diloco.benchmarks.measured import Measured, table, up
+from decoupled_diloco.benchmarks.scripts.up.measured import Measured, table, up
 
 KEYFRAME_BYTES, BLOCK, SCALE_BYTES = 4, 128, 2
 

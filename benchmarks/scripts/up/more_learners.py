@@ -1,6 +1,7 @@
 """Benefit of more learners: final loss of 1, 2 and 4 learners with the same steps, paired by seed.
 
-    python benchmarks/more_learners.py [--seeds 3] [--learners 1 2 4] [--out FILE.jsonl] [-- options of diloco up]
+    python benchmarks/scripts/up/more_learners.py [--seeds 3] [--learners 1 2 4] [--out FILE.jsonl]
+        [-- options of diloco up]
 
 One learner is `diloco up --learners 1`: outer rate 1 without momentum and f32 both ways, so that the global model IS
 the learner's own. Results are appended to --out, and runs that it already has are not repeated.
@@ -12,7 +13,7 @@ import argparse
 import json
 from pathlib import Path
 
-from decoupled_diloco.benchmarks.measured import table, up
+from decoupled_diloco.benchmarks.scripts.up.measured import table, up
 
 
 def main() -> None:

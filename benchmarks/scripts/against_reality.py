@@ -1,6 +1,6 @@
 """Goodput and participation of the simulator against those of a real run whose learners are killed at random.
 
-    python benchmarks/against_reality.py [--learners 2] [--steps 400] [--mean-life 25] [--seeds 3]
+    python benchmarks/scripts/against_reality.py [--learners 2] [--steps 400] [--mean-life 25] [--seeds 3]
 
 A real `diloco up --tape` runs, and each of its learners is killed (kill -9) after times drawn from a seed; `up`
 restarts it. From the tape a virtual run gets only when each incarnation began, its step time, and when it ended.

@@ -1,6 +1,6 @@
 """Cost of int4's block size: held-out loss and bytes per parameter, for blocks of 32 to 512 values that share a scale.
 
-    python benchmarks/block_size.py [--seeds 3] [--jobs 2] [--out docs/results/block-size.jsonl]
+    python benchmarks/scripts/block_size.py [--seeds 3] [--jobs 2] [--out docs/results/block-size.jsonl]
 
 The block size is a constant of the wire format (ALIGN in common/fragments.py), so each size runs in its own processes,
 in which that constant is changed before anything else is loaded. M = 4, int4 both ways, T = 480, the model

@@ -1,0 +1,1 @@
+"""Scripts that run `diloco up` and measure its processes from outside."""
