@@ -23,11 +23,18 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 
 
 class DilocoCallback(TrainerCallback):  # type: ignore[misc]
-    """Joins the run at `address` when training begins, and ends training with the run.
+    """Joins the run at `address` when training begins, and stops training when the run finishes.
+
+    Trainer.train() raises the same errors as join() and Session.step().
+
+    Args:
+        address: The broker's address, tcp://HOST:PORT.
+        **options: Keyword arguments for join(), such as `key`.
+
+    Example::
 
         Trainer(model, args, train_dataset=..., callbacks=[DilocoCallback("tcp://10.0.0.5:5550")]).train()
 
-    options: further arguments of join(), such as `key`. train() raises what join() and Session.step() raise.
     """
 
     session: Session

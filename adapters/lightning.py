@@ -28,11 +28,18 @@ IMPORTED = [name for name in LIBRARIES if name in sys.modules]
 
 
 class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBRARIES)):  # type: ignore[misc]
-    """Joins the run at `address` when training begins, and ends training with the run.
+    """Joins the run at `address` when training begins, and stops training when the run finishes.
+
+    Trainer.fit() raises the same errors as join() and Session.step().
+
+    Args:
+        address: The broker's address, tcp://HOST:PORT.
+        **options: Keyword arguments for join(), such as `key`.
+
+    Example::
 
         Trainer(callbacks=[DilocoCallback("tcp://10.0.0.5:5550")]).fit(module, batches)
 
-    options: further arguments of join(), such as `key`. fit() raises what join() and Session.step() raise.
     """
 
     def __init__(self, address: str, **options: Any) -> None:

@@ -22,20 +22,31 @@ CLOSE_SECONDS = 3.0
 
 
 class Observer:
-    """The public model of a live run, kept up to date by a network thread.
+    """Follows the global model of a live run without training it.
+
+    The constructor blocks until the global model has arrived. A network thread then keeps it up to date.
+
+    Args:
+        address: The broker's address, tcp://HOST:PORT.
+        model: A module with the same layout as the run's model. The constructor writes its frozen parameters and
+            buffers; afterwards only `load` modifies it.
+        run: The run's name, as in `join`.
+        name: The observer's name, as in `join`.
+        key: Path to a key file with the observer or learner role, if the broker requires one.
+        buffers: The value that the run's learners pass to `join`.
+        join_timeout_seconds: How long to wait without progress before raising PeerLost.
+
+    Raises:
+        SettingError: An argument or the model is invalid.
+        Refused: The run rejected this observer.
+        PeerLost: The broker or the syncer did not respond within `join_timeout_seconds`.
+        LimitReached: The operating system has no more sockets or threads.
+
+    Example::
 
         with Observer("tcp://HOST:5550", model) as observer:
-            versions = observer.load()      # now `model` holds the newest public weights
+            versions = observer.load()  # the model now holds the latest global weights
 
-    address: tcp://HOST:PORT of the broker.
-    model: a module with the layout of the run's model. Only the constructor (static tensors) and `load` write it.
-    run, name: as of `join`. key: a key file of role observer or learner, for a broker that requires keys.
-    buffers: as of `join`, the same as the run's learners.
-    join_timeout_seconds: longest time without progress before PeerLost is raised.
-
-    The constructor blocks until the public model has arrived. It raises what `join` raises: SettingError, Refused,
-    PeerLost, LimitReached. Every other call raises the failure of the network thread, and DilocoError in a process that
-    was forked from this one.
     """
 
     @outside_inference_mode
@@ -64,7 +75,7 @@ class Observer:
 
     @property
     def beat(self) -> Beat:
-        """The newest beat of the syncer."""
+        """The syncer's latest heartbeat."""
         self.check()
         if self._mailbox.beat is None:
             raise DilocoError("no beat has been received")
@@ -78,7 +89,7 @@ class Observer:
 
     @property
     def finished(self) -> bool:
-        """The run is over, and `load` writes its final model."""
+        """Whether the run has finished, so that `load` writes its final model."""
         return self._mailbox.final is not None
 
     @property
@@ -87,14 +98,27 @@ class Observer:
         return tuple(public.version for public in self._mailbox.public)
 
     def load(self) -> tuple[int, ...]:
-        """Write the newest public model into the model. Returns the version of each fragment."""
+        """Load the latest global weights into the model.
+
+        Returns:
+            The version of each fragment.
+
+        Raises:
+            DilocoError: The network thread failed, or the caller is a forked process.
+
+        """
         self.check()
         public = self._mailbox.public
         self._local_model.show([fragment.vector for fragment in public])
         return tuple(fragment.version for fragment in public)
 
     def check(self) -> None:
-        """Raise the failure of the network thread, if it has failed; DilocoError in a forked process."""
+        """Check that the observer is still usable.
+
+        Raises:
+            DilocoError: The network thread failed, or the caller is a forked process.
+
+        """
         self._owner.check("a call of the observer")
         failure = self._mailbox.failure
         if failure is not None:

@@ -78,9 +78,43 @@ def join(
     tape: Path | str | None = None,
     public_device: torch.device | str = "cpu",
 ) -> Session:
-    """Join the run at `address` (tcp://HOST:PORT). On return the model holds the run's global weights.
+    """Join a run and load its global weights into `model`.
 
-    Call it once, before the training loop, in the process that trains. It blocks until the model has arrived.
+    Call it once, before the training loop, in the process that trains. It blocks until the weights have arrived.
+    The processes of an initialized torch.distributed group form one learner (see docs/mesh.md): each process calls
+    join() and then step(), with its own token count.
+
+    Args:
+        address: The broker's address, tcp://HOST:PORT.
+        model: The module to train, with at most 100,000 tensors.
+        optimizer: The optimizer, or a sequence of optimizers. Their groups must contain exactly the trainable
+            parameters. An optimizer that is created later for the same parameters is detected. If None, every call
+            to step() counts as a step.
+        name: The learner's name, [a-z0-9-]. Defaults to the key's name, the host name and four random characters.
+        run: The run's name. Defaults to the key's run, or else to the only run on the broker.
+        masters: Maps the name of a bf16 or f16 parameter to the f32 tensor that the optimizer updates in its place.
+        merge: Maps a parameter name to "rda" or "mean". Defaults to "mean" for embeddings and "rda" otherwise.
+        buffers: With "local", each learner keeps its own buffers. With "mean", all learners adopt the weighted mean
+            of each persistent f32, bf16 or f16 buffer, such as BatchNorm statistics. Must be the same on all learners.
+        data_hash: SHA-256 of the dataset, if the run checks it.
+        key: Path to a key file, if the broker requires one (see `diloco keys new`).
+        join_timeout_seconds: How long to wait without progress before raising PeerLost.
+        orphan_timeout_seconds: How long to train without a syncer heartbeat before step() raises Orphaned.
+        directory: Where step() saves the parameters before it raises Orphaned. Defaults to the working directory.
+        tape: Directory for this learner's event tape (see docs/tapes.md). By default, no tape is written.
+        public_device: Where to keep the copy of the global model: "cpu", or the model's CUDA device. On the device it
+            takes 4 bytes per parameter, and only encoded differences cross the bus.
+
+    Returns:
+        The session. Use it as a context manager, or call its close() method.
+
+    Raises:
+        SettingError: An argument or the model is invalid.
+        Refused: The run rejected this learner.
+        PeerLost: The broker or the syncer did not respond within `join_timeout_seconds`.
+        LimitReached: The operating system has no more sockets or threads.
+
+    Example::
 
         with decoupled_diloco.join("tcp://10.0.0.5:5550", model, optimizer) as session:
             for inputs, targets in batches:
@@ -90,30 +124,6 @@ def join(
                     break
         # the model holds the final global weights
 
-    Processes of one initialized torch.distributed group are one learner (see docs/mesh.md): each calls join() and then
-    step(), with its own tokens.
-
-    model: the module to train, of at most 100,000 tensors.
-    optimizer: the optimizer, or a sequence of them. Each trainable parameter must be in their groups, and nothing else.
-        One that is made later for the same parameters is detected. None = optimizers are not watched, and each call of
-        step() counts as a step.
-    name: this learner's name, [a-z0-9-]; None = made from the key's name, the host name and four random characters.
-    run: the run's name; '' = the key's run, else the only one at the address.
-    masters: parameter name -> f32 tensor that the optimizer steps instead of a bf16 or f16 parameter.
-    merge: parameter name -> "rda" or "mean", to override the default (mean for embeddings, rda for all others).
-    buffers: "mean" = the run keeps the learners' weighted mean of each persistent buffer in f32, bf16 or f16, such as
-        BatchNorm's statistics, and all learners adopt it; "local" = each keeps its own. The same for all learners.
-    data_hash: SHA-256 of the data set, if the run compares it.
-    key: key file, for a broker that requires keys (see diloco keys new).
-    join_timeout_seconds: longest time without progress before PeerLost is raised.
-    orphan_timeout_seconds: longest time without a beat of the syncer; then step() saves the parameters and raises.
-    directory: folder in which step() saves the parameters then; None = the current one.
-    tape: folder in which an event tape of this learner is written (see docs/tapes.md); None = no tape.
-    public_device: where the public model is held: "cpu", or the model's own CUDA device. There it takes 4 bytes a
-        parameter, and only encoded differences cross the bus.
-
-    Raises SettingError (an argument or the model is invalid), Refused (the run rejects this learner), PeerLost (no
-    broker or syncer answers for `join_timeout_seconds`), LimitReached (sockets or threads are exhausted).
     """
     mesh = find_mesh(join_timeout_seconds)
     try:
@@ -140,9 +150,17 @@ def join(
 
 
 class Session:
-    """One learner's membership in a run, from join() to close(). Made by join().
+    """One learner's membership in a run, from join() to close(). Created by join().
 
-    Call everything here from the thread that joined; step() and global_weights() raise DilocoError in another one.
+    Use a session only from the thread that called join().
+
+    Attributes:
+        name: The learner's name.
+        run: The run's name.
+        settings: The run's settings, as sent by the syncer.
+        data_seed: A seed from 0 to 2^32 - 1 for the order of this learner's training data. Random at each join.
+        finished: Whether the run has finished and the model holds the final global weights.
+
     """
 
     def __init__(self, link: SessionLink, joined: Joined, local_model: LocalModel, optimizer: Optimizers) -> None:
@@ -151,9 +169,7 @@ class Session:
         self.settings: RunSettings = joined.settings
         self.task: TaskSettings | None = joined.task
         self.data_seed = link.me.incarnation % 2**32
-        """int from 0 to 2^32 - 1: seeds the order of this learner's training data. Random, and new at each join."""
         self.finished = False
-        """bool: the run is over, and the model holds the final global weights."""
         self._owner = Owner(f"session of {self.name}")
         self._link, self._mailbox, self._local_model = link, link.mailbox, local_model
         self._journal = LearnerJournal(link.config.tape, link.me, joined)
@@ -185,19 +201,26 @@ class Session:
     # --- public ---------------------------------------------------------------------------------------------------
     @outside_inference_mode
     def step(self, tokens: int, loss: float | Tensor | None = None) -> bool:
-        """Call after each optimizer step. Returns False once the run is over; then the model is the final one.
+        """Record an optimizer step and exchange fragments with the run. Call it after each optimizer step.
 
         A call without an optimizer step since the last one (a micro-batch, or a step that a gradient scaler skipped)
         does not count as a step; the tokens of micro-batches are counted with the step that learns from them.
 
-        tokens: number of tokens (or samples) that this step was trained on, 0 or more.
-        loss: the step's loss, a float or a tensor of one element; None if not at hand. For the run's displays, and to
-            detect at once that it is not finite. A tensor on an accelerator is not waited for.
+        Args:
+            tokens: The number of tokens (or samples) trained on since the last call, 0 or more.
+            loss: The step's loss, as a float or a one-element tensor. It is reported to the run and used to detect
+                divergence early. A tensor on an accelerator is read asynchronously.
 
-        Raises SettingError (an invalid argument, or a change after join() that only this learner would train), Diverged
-        (loss or parameters are not finite, again after a reset), Orphaned (no beat for the orphan timeout; the
-        parameters were saved), DilocoError (the session is closed, its network thread failed, or this is another
-        process or thread).
+        Returns:
+            True while the run continues. False once it has finished; the model then holds the final global weights.
+
+        Raises:
+            SettingError: An argument is invalid, or the set of trained parameters changed after join().
+            Diverged: The loss or the parameters are non-finite again after a reset to the global weights.
+            Orphaned: No syncer heartbeat arrived within the orphan timeout. The parameters have been saved.
+            DilocoError: The session is closed, its network thread failed, or the caller is a different process or
+                thread.
+
         """
         self._owner.check("step()")
         if self._closed or self._swapped:
@@ -238,7 +261,7 @@ class Session:
 
     @property
     def progress(self) -> Progress:
-        """Progress of the run: `.step` of `.steps` global steps, `.fraction` from 0 to 1. Advances between beats, too.
+        """Progress of the run: `.step` of `.steps` global steps, `.fraction` from 0 to 1. Advances between heartbeats.
 
         Compute the learning rate from it, so that all learners follow one schedule.
         """
@@ -260,7 +283,7 @@ class Session:
 
     @property
     def tokens(self) -> int:
-        """Tokens that those steps were trained on."""
+        """Tokens trained on since join()."""
         return self._counters.now.tokens
 
     @property
@@ -270,12 +293,17 @@ class Session:
 
     @contextmanager
     def global_weights(self) -> Iterator[tuple[int, ...]]:
-        """Context manager. In its block the model holds the newest public global weights, for an evaluation; afterwards
-        its own again, bit for bit. Yields the version of each fragment.
+        """Temporarily load the latest global weights into the model, for example to evaluate them.
 
-        Needs memory for a second copy of the trainable parameters on their device. The time in the block counts as
-        neither training nor waiting. Raises DilocoError inside such a block, after close(), and in another process or
-        thread.
+        The local weights are restored exactly on exit, which needs memory for a second copy of the trainable
+        parameters on their device. Time inside the block counts as neither training nor waiting.
+
+        Yields:
+            The version of each fragment.
+
+        Raises:
+            DilocoError: The call is nested, follows close(), or comes from a different process or thread.
+
         """
         self._owner.check("global_weights()")
         self._owner.check_thread("global_weights()")
@@ -305,11 +333,14 @@ class Session:
     def close(self, reason: str = "left") -> None:
         """Leave the run. Call it at the end, or use the session as a context manager.
 
-        reason: "left", "stopped", "diverged" or "failed". With "left" mid-run, open calls are answered once more.
-        Takes 5 s at most, less for the other reasons, and 2 s if no broker answers. After the end of a run in which
-        training has changed buffers, it also waits, 30 s at most, until the syncer has those of one learner.
+        Takes at most 5 s, or 2 s if the broker does not respond. If the run has finished and training changed any
+        buffers, it also waits up to 30 s for the syncer to receive the buffers of one learner. Has no effect on a
+        closed session or in a forked process.
 
-        Closing twice has no effect, nor has closing in a process that was forked from the one that joined.
+        Args:
+            reason: "left", "stopped", "diverged" or "failed". With "left", the learner first answers the syncer's
+                open calls for deltas.
+
         """
         if self._closed or not self._owner.here:
             return

@@ -1,6 +1,6 @@
 """Decoupled DiLoCo: train one model on compute that is far apart, unequal and unreliable.
 
-The public API. Names are imported on first use, so that the broker, which needs no torch, never loads it.
+The public API. Names that need torch are imported on first use, so that the broker never loads it.
 """
 
 from __future__ import annotations
@@ -8,14 +8,28 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from .common.errors import DilocoError, Diverged, LimitReached, Orphaned, PeerLost, Refused, SettingError
+
 if TYPE_CHECKING:
-    from .common.errors import DilocoError
+    from .learner.observer import Observer
     from .learner.session import Session, join
 
 __version__ = "0.1.0"
-__all__ = ["DilocoError", "Session", "__version__", "join"]
+__all__ = [
+    "DilocoError",
+    "Diverged",
+    "LimitReached",
+    "Observer",
+    "Orphaned",
+    "PeerLost",
+    "Refused",
+    "Session",
+    "SettingError",
+    "__version__",
+    "join",
+]
 
-_MODULES = {"join": ".learner.session", "Session": ".learner.session", "DilocoError": ".common.errors"}
+_MODULES = {"join": ".learner.session", "Session": ".learner.session", "Observer": ".learner.observer"}
 
 
 def __getattr__(name: str) -> Any:
