@@ -4,22 +4,24 @@ VENV := .venv
 BIN := $(VENV)/bin
 DONE := $(VENV)/.installed
 EXTRAS := $(VENV)/.extras-installed
+INSTALL := pip install --quiet --disable-pip-version-check --constraint constraints.txt
+UPGRADE ?= --upgrade
 # Three test processes, also on two cores, a file at a time, the slowest files first: tests spend much of their time waiting.
 SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Each of the hundreds of processes that the tests start would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast check setup test-tools test-extras test-extras-smoke test-compose test-gpu test-search test-network test-fuzz clean
+.PHONY: help run test test-fast check setup test-tools test-extras test-extras-smoke test-compose test-gpu test-search test-network test-fuzz test-wheel pins clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
 
-setup: $(DONE)   ## create .venv and install (again only if pyproject.toml has changed)
+setup: $(DONE)   ## create .venv and install (again only if the dependencies have changed)
 
-$(DONE): pyproject.toml
+$(DONE): pyproject.toml constraints.txt
 	@test -x $(BIN)/python || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version)'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[dev]'
+	$(BIN)/$(INSTALL) --editable '.[dev]'
 	@touch $(DONE)
 
 run: setup       ## train a small language model with 2 learners on this machine
@@ -40,7 +42,7 @@ test-tools: setup ## run the tests that need a C++ compiler, redis-cli or a priv
 	$(BIN)/pytest -m tools
 
 $(EXTRAS): $(DONE)
-	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[huggingface,lightning]' pytorch-lightning
+	$(BIN)/$(INSTALL) --editable '.[huggingface,lightning]' pytorch-lightning
 	@touch $(EXTRAS)
 
 test-extras: $(EXTRAS) ## install the libraries that the adapters are for, and test the adapters with them
@@ -63,6 +65,25 @@ test-network: setup ## try 1,000 schedules of lost messages, partitions, deaths 
 
 test-fuzz: setup ## send invalid frames to a live run for a minute
 	$(BIN)/pytest -m fuzz
+
+# By default, `build` creates the sdist and then builds the wheel from it. A stale egg-info would add files to both.
+test-wheel: setup ## build the sdist and a wheel, install the wheel into an empty environment, and train with it
+	rm -rf *.egg-info
+	set -e; unset PYTHONPATH; scratch=$$(mktemp -d); trap 'rm -rf "$$scratch"' EXIT; \
+	$(BIN)/python -m build --quiet --outdir "$$scratch/dist"; \
+	$(BIN)/python -m venv "$$scratch/venv"; \
+	"$$scratch"/venv/bin/$(INSTALL) "$$scratch"/dist/*.whl; \
+	cd "$$scratch"; venv/bin/diloco up --steps 48
+
+# torch and the packages that only torch needs stay unpinned: the right build depends on the machine.
+# This target does not depend on `setup`, which fails while the pins conflict with pyproject.toml.
+pins:            ## upgrade the versions in constraints.txt (with UPGRADE= only those that have to change)
+	set -e; scratch=$$(mktemp -d); trap 'rm -rf "$$scratch"' EXIT; \
+	$(PYTHON) -m venv "$$scratch"; \
+	"$$scratch/bin/pip" install --quiet --disable-pip-version-check 'uv>=0.10'; \
+	echo torch > "$$scratch/excludes.txt"; \
+	"$$scratch/bin/uv" pip compile pyproject.toml --quiet $(UPGRADE) --all-extras --universal --python-version 3.11 \
+		--excludes "$$scratch/excludes.txt" --no-annotate --custom-compile-command 'make pins' -o constraints.txt
 
 clean:           ## remove .venv, build files and caches
 	rm -rf $(VENV) build *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

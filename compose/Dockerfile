@@ -20,8 +20,8 @@ COPY . .
 RUN pip wheel --no-deps --no-build-isolation --wheel-dir /package .
 
 FROM base AS broker
-COPY compose/requirements-broker.txt /requirements/
-RUN pip install -r /requirements/requirements-broker.txt
+COPY constraints.txt compose/requirements-broker.txt /requirements/
+RUN pip install -c /requirements/constraints.txt -r /requirements/requirements-broker.txt
 COPY --from=package /package /package
 RUN pip install --no-deps /package/*.whl
 USER 10001:10001
@@ -33,9 +33,9 @@ CMD ["broker", "--host", "0.0.0.0", "--keys", "/keys/broker"]
 FROM base AS torch
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 RUN pip install --index-url "${TORCH_INDEX}" "torch>=2.6,<2.14"
-COPY compose/requirements-broker.txt compose/requirements-learner.txt /requirements/
+COPY constraints.txt compose/requirements-broker.txt compose/requirements-learner.txt /requirements/
 ARG EXTRA=""
-RUN pip install -r /requirements/requirements-learner.txt ${EXTRA}
+RUN pip install -c /requirements/constraints.txt -r /requirements/requirements-learner.txt ${EXTRA}
 COPY --from=package /package /package
 RUN pip install --no-deps /package/*.whl
 ENV MPLCONFIGDIR=/tmp/matplotlib

@@ -78,5 +78,5 @@ def test_an_image_is_made_of_the_package_alone() -> None:
     allowed = {line[1:] for line in (ROOT / ".dockerignore").read_text("utf-8").splitlines() if line.startswith("!")}
     packages = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["packages"]
     parts = {package.split(".")[1] for package in packages if "." in package}
-    assert allowed >= parts | {"LICENSE", "README.md", "pyproject.toml", "py.typed", "__init__.py"}
+    assert allowed >= parts | {"LICENSE", "README.md", "pyproject.toml", "constraints.txt", "py.typed", "__init__.py"}
     assert allowed & {"tests", "docs", "keys", "runs", ".git", ".venv"} == set()
