@@ -8,7 +8,11 @@ from .printable import printable
 
 
 class DilocoError(Exception):
-    """Base class of all errors that this package raises on purpose. `exit_code` is the exit code of the command."""
+    """Base class of this package's errors.
+
+    Attributes:
+        exit_code: The exit code of a `diloco` command that fails with this error.
+    """
 
     exit_code = 1
 
@@ -18,7 +22,7 @@ class DilocoError(Exception):
 
 
 class SettingError(DilocoError):
-    """Invalid setting, file or argument; nothing has started."""
+    """A setting, file or argument is invalid."""
 
     exit_code = 2
 
@@ -60,7 +64,7 @@ class Superseded(DilocoError):
 
 
 class Orphaned(DilocoError):
-    """No beat arrived for the orphan timeout; the learner has saved its parameters and stops."""
+    """No syncer heartbeat arrived within the orphan timeout. The message says where the parameters were saved."""
 
     exit_code = 5
 
@@ -72,8 +76,10 @@ class SaveFailed(DilocoError):
 
 
 class Diverged(DilocoError):
-    """A learner's loss or parameters are not finite, even after a reset to the global model; or the merged model is
-    repeatedly not finite.
+    """Training produced non-finite values and could not recover.
+
+    Either a learner's loss or parameters are non-finite again after a reset to the global model, or merges repeatedly
+    give non-finite results.
     """
 
     exit_code = 7

@@ -179,7 +179,7 @@ def test_a_checkpoint_is_written_and_read_without_a_copy_of_the_model(tmp_path: 
 @pytest.mark.parametrize("other", [FORMAT - 1, FORMAT + 1])
 @pytest.mark.parametrize("folder", ["version-0", "checkpoint-000000000002"])
 def test_a_different_format_is_refused_and_left_untouched(checkpoints: Checkpoints, folder: str, other: int) -> None:
-    save_rounds(checkpoints, 2)
+    save_rounds(checkpoints, 1, 2)
     manifest = checkpoints.directory / folder / "manifest.json"
     manifest.write_text(json.dumps(json.loads(manifest.read_text()) | {"format": other}))
     with pytest.raises(SettingError, match=f"{folder} has format {other}, .* use the version that wrote it"):
