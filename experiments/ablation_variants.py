@@ -18,10 +18,10 @@ from ..learner.mailbox import Arrival, Joined
 from ..learner.task.task import Task
 from ..simulator.learners import TaskTrainee
 from ..simulator.network import EPOCH
+from ..syncer.fragment_store import FragmentStore
 from ..syncer.global_model import GlobalModel, MergeResult
-from ..syncer.merger import Merger
 from ..syncer.outer_optimizer import make_outer_optimizer
-from ..syncer.round_events import Merge
+from ..syncer.round_events import ClosedRound
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,19 +73,19 @@ class Ablation:
 UNCHANGED = Ablation()
 
 
-class AblatedMerger(Merger):
+class AblatedStore(FragmentStore):
     """Merges with a variant's outer step, and with or without its error feedback."""
 
     def __init__(self, model: GlobalModel, variant: Ablation) -> None:
         super().__init__(model, EPOCH)
         self._variant = variant
 
-    def compute(self, merge: Merge) -> MergeResult:
+    def merge(self, closed: ClosedRound) -> MergeResult:
         settings = self.model.settings
         self.model.outer_optimizer = make_outer_optimizer(
-            self._variant.outer(settings, min(1.0, merge.call.t / settings.steps))
+            self._variant.outer(settings, min(1.0, closed.call.t / settings.steps))
         )
-        result = super().compute(merge)
+        result = super().merge(closed)
         return result if self._variant.feedback else replace(result, residual=torch.zeros_like(result.residual))
 
 

@@ -30,7 +30,7 @@ from ..simulator.settings import ClusterPlan, FailureModel
 from ..simulator.virtual_run import VirtualRun, counting_run, in_cluster, version_zero
 from ..syncer.aggregate import token_weight
 from ..syncer.outer_optimizer import make_outer_optimizer
-from .ablation_variants import UNCHANGED, AblatedMerger, Ablation, RetainingTrainee
+from .ablation_variants import UNCHANGED, AblatedStore, Ablation, RetainingTrainee
 
 Method = Literal["data-parallel", "lone", "synchronous", "decoupled"]
 METHODS: tuple[Method, ...] = get_args(Method)
@@ -241,7 +241,7 @@ def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
         settings = replace(settings, steps=_steps_for_equal_tokens(plan, failures, settings, task))
     state = version_zero(settings, task, cell.variant.merge, model)
     trainee_of = partial(RetainingTrainee if cell.variant.keeps else TaskTrainee, task=task)
-    outcome = in_cluster(VirtualRun(AblatedMerger(state, cell.variant), trainee_of, ()), plan, failures).run()
+    outcome = in_cluster(VirtualRun(AblatedStore(state, cell.variant), trainee_of, ()), plan, failures).run()
     LocalModel(model, state.plan).show(state.public)
     names = ("uptime", "merge_participation", "useful_share", "tokens_merged", "merges", "cycles")
     figures = {name: getattr(outcome.figures, name) for name in names}

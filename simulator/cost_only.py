@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from ..common.fragments import Fragment
@@ -13,9 +13,9 @@ from ..learner.link import SessionLink
 from ..learner.mailbox import Arrival, Capture, Joined, TrainingStatus
 from ..learner.static_tensor_changes import StaticChanges
 from ..learner.step_times import StepTimer
+from ..syncer.fragment_store import FragmentStore
 from ..syncer.global_model import MergeResult
-from ..syncer.merger import Merger
-from ..syncer.round_events import Contribution, Merge
+from ..syncer.round_events import ClosedRound, Contribution
 from .network import Line, SharedCopy, VirtualCore
 
 NO_VALUES: dict[str, Any] = {"size": 0, "chunk": 0, "chunks": 1, "crc": 0, "payload": b""}
@@ -52,14 +52,14 @@ class CountingCopy(SharedCopy):
         return super().requests(now) if now > self._line.busy_until else iter(())
 
 
-class CountingMerger(Merger):
+class CountingStore(FragmentStore):
     """Merges deltas without values: the model stays as it is, and only its versions change."""
 
-    def assemble(self, delta: Delta) -> Contribution:
+    def assemble(self, delta: Delta, live: Collection[str]) -> Contribution:  # noqa: ARG002
         return Contribution.announced(delta)
 
-    def compute(self, merge: Merge) -> MergeResult:
-        model, fragment = self.model, merge.call.fragment
+    def merge(self, closed: ClosedRound) -> MergeResult:
+        model, fragment = self.model, closed.call.fragment
         version, public = model.versions[fragment], model.public[fragment]
         return MergeResult(
             fragment=fragment, version=version + 1, base_version=version, payload=memoryview(b""),

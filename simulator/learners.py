@@ -129,10 +129,10 @@ class Population:
 
         def begin() -> None:
             self._schedule(name, incarnations)
-            settings = self._network.merger.model.settings
+            settings = self._network.store.model.settings
             me = Identity(
                 run=settings.run, name=name, incarnation=incarnation_of(settings.seed, name, number),
-                layout=self._network.merger.model.plan.layout, data_hash=self._network.syncer.config.data_hash,
+                layout=self._network.store.model.plan.layout, data_hash=self._network.syncer.config.data_hash,
             )  # fmt: skip
             link = VirtualLink(self._network, self._config_of(name), me)
             link.on_joined = partial(self._live, first, life)

@@ -27,9 +27,11 @@ from ..learner.global_model_copy import GlobalModelCopy
 from ..learner.identity import Identity
 from ..learner.mailbox import Joined, Mailbox
 from ..syncer.actions import End, Save, Send, StartMerge
+from ..syncer.coordinator import Coordinator
 from ..syncer.core import SyncerCore
+from ..syncer.fragment_store import FragmentStore
 from ..syncer.global_model import MergeResult
-from ..syncer.merger import Merger
+from ..syncer.round_events import ClosedRound
 
 EPOCH = 1
 LEAST_MERGE_SECONDS = 0.001
@@ -72,7 +74,8 @@ class VirtualNetwork:
     def __init__(
         self,
         config: SyncerConfig,
-        merger: Merger,
+        coordinator: Coordinator,
+        store: FragmentStore,
         path: NetworkPath,
         *,
         core: type[VirtualCore] | None = None,
@@ -81,14 +84,15 @@ class VirtualNetwork:
         size_of: Callable[[Message], int] = payload_bytes,
         on_beat: Callable[[float, int], object] = lambda now, t: None,  # noqa: ARG005
     ) -> None:
-        """merger: with version 0. core: of the learners. beat_seconds: longer for long steps. merge_seconds: of each
+        """store: with version 0. core: of the learners. beat_seconds: longer for long steps. merge_seconds: of each
         merge. size_of: bytes that a message takes on a line. on_beat: called with the time and global step t.
         """
         self.now = 0.0
-        self.path, self.merger, self._size_of, self._on_beat = path, merger, size_of, on_beat
+        self.path, self._size_of, self._on_beat = path, size_of, on_beat
         self.core_type, self.beat_seconds, self.merge_seconds = core or VirtualCore, beat_seconds, merge_seconds
         self.syncer = SyncerCore(config, EPOCH, number=1, real=0.0, beat_seconds=beat_seconds)
-        self.syncer.serve(merger)
+        self.coordinator, self.store = coordinator, store
+        self.syncer.serve(coordinator, store)
         self.at_finish: Callable[[], object] = lambda: None
         """Called when the final model is there; learners still have to fetch it."""
         self.vectors: OrderedDict[str, Tensor] = OrderedDict()
@@ -110,7 +114,7 @@ class VirtualNetwork:
         while not self.syncer.ended:
             self.now, _, action = heapq.heappop(self._events)
             action()
-        self.merger.journal.close()
+        self.coordinator.close()
         if self._error is not None:
             raise self._error
 
@@ -139,27 +143,27 @@ class VirtualNetwork:
             match self.syncer.actions.popleft():
                 case Send(message, plane):
                     self._broadcast(message, plane or message.PLANE)
-                case StartMerge(merge):
-                    result = self._computed(merge)
-                    self.at(self.now + self.merge_seconds, partial(self._merged, merge, result))
+                case StartMerge(closed):
+                    result = self._computed(closed)
+                    self.at(self.now + self.merge_seconds, partial(self._merged, closed, result))
                 case Save() if self.syncer.awaits_save:
                     self.syncer.finish(self.now)
                     self.at_finish()
                 case End(error):
                     self._error = error
 
-    def _computed(self, merge: Any) -> MergeResult | MergeFailed:
+    def _computed(self, closed: ClosedRound) -> MergeResult | MergeFailed:
         try:
-            return self.merger.compute(merge)
+            return self.store.merge(closed)
         except MergeFailed as failed:
             return failed
 
-    def _merged(self, merge: Any, result: MergeResult | MergeFailed) -> None:
+    def _merged(self, closed: ClosedRound, result: MergeResult | MergeFailed) -> None:
         if isinstance(result, MergeResult):
             self.vectors[result.digest] = result.public
-            while len(self.vectors) > VECTORS_KEPT * self.merger.model.plan.P:
+            while len(self.vectors) > VECTORS_KEPT * self.store.model.plan.P:
                 self.vectors.popitem(last=False)
-        self.syncer.merged(merge, result, self.now, self.merge_seconds)
+        self.syncer.merged(closed, result, self.now, self.merge_seconds)
         self._carry_out()
         self._tick_by(self.now)  # the slot is free for another call now
 

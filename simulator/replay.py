@@ -31,8 +31,8 @@ from ..learner.run_progress import Progress
 from ..learner.task.catalogue import make_task
 from ..learner.task.task import Task
 from ..learner.unconfirmed_deltas import encode_answer
+from ..syncer.fragment_store import FragmentStore
 from ..syncer.journal import Answer, ReplayedRounds, RoundEvent
-from ..syncer.merger import Merger
 from ..syncer.round_events import Called, Contribution
 from .learners import DetachedLink, TaskTrainee
 from .virtual_run import version_zero
@@ -97,8 +97,7 @@ class _Replay:
                 "or it was changed"
             )
         epoch, wanted = int(tape.syncer["epoch"]), _merged_answers(tape.syncer)
-        self._merger = Merger(model, epoch)
-        self._replayed.rounds = self._merger.rounds
+        self._store = FragmentStore(model, epoch)
         self._context = _ReplayContext(settings, task, plan, model.static, epoch, wanted, _count_uses(tape))
         for p, vector in enumerate(model.public):
             self._context.add_version(p, PublicFragment(0, vector, digest(vector)))
@@ -122,7 +121,7 @@ class _Replay:
             decisions += len(actions) if row["what"] == "tick" else 0
             for action in actions:
                 if isinstance(action, Called):
-                    call = self._merger.rounds.wire_call(action.call)
+                    call = self._replayed.rounds.wire_call(action.call)
                     self._context.calls[call.slot, call.attempt] = call
             if row["what"] == "end":
                 model_hash = self._check_end(number, row)
@@ -145,7 +144,7 @@ class _Replay:
         ours: Contribution | None = None
         try:
             for chunk in self._learner(*taped.who).until(key, taped.steps_to, self._context):
-                ours = self._merger.assemble(chunk)
+                ours = self._store.assemble(chunk, live=())
         except Malformed as error:
             raise self._tape.syncer.error(number, f"rejected in the replay: {error}") from error
         if ours is None:
@@ -166,19 +165,19 @@ class _Replay:
         return self._learners[who]
 
     def _replay_merge(self, number: int, row: Row) -> None:
-        merge = self._merger.rounds.merge_of(row["slot"])
-        fragment, result = merge.call.fragment, self._merger.compute(merge)
+        merge = self._replayed.rounds.merge_of(row["slot"])
+        fragment, result = merge.call.fragment, self._store.merge(merge)
         if result.digest != row.get("digest"):
             sentence = f"version {result.version} of fragment {fragment} differs bitwise from the tape"
             raise self._tape.syncer.error(number, sentence + self._likely_cause())
         # the norm filter gets no norms: its rejections are not on the tape, and its statistics depend on them
-        self._merger.model.commit(result)
+        self._store.model.commit(result)
         public = PublicFragment(result.version, result.public, result.digest, merge.contributors)
         self._context.add_version(fragment, public)
 
     def _replay_failure(self, number: int, row: Row) -> None:
         with suppress(MergeFailed):
-            self._merger.compute(self._merger.rounds.merge_of(row["slot"]))
+            self._store.merge(self._replayed.rounds.merge_of(row["slot"]))
             raise self._tape.syncer.error(number, "a merge that failed succeeds in the replay")
 
     def _likely_cause(self) -> str:
@@ -189,7 +188,7 @@ class _Replay:
         return "; it was made on another machine, or it was changed"
 
     def _check_end(self, number: int, row: Row) -> str:
-        state = self._merger.model
+        state = self._store.model
         state.finalize()
         found = state.model_hash()
         if found != row.get("model_hash"):

@@ -20,6 +20,7 @@ from ..common.errors import SettingError
 from ..common.fragmentation import balanced_plan, whole_tensor_plan
 from ..common.fragments import ALIGN, Layout, MergeKind, TensorSpec
 from ..common.huggingface_files import NO_FILES, HuggingFaceFiles
+from ..common.journal import JournalWriter
 from ..common.run_figures import LearnerFigures, RunFigures
 from ..common.wire import Delta, Keyframe, Message, Update
 from ..learner.link import SessionLink
@@ -29,11 +30,12 @@ from ..learner.model_layout import layout_of
 from ..learner.task.catalogue import make_task
 from ..learner.task.task import Task
 from ..syncer.admission import plan_for
+from ..syncer.coordinator import Coordinator
+from ..syncer.fragment_store import FragmentStore
 from ..syncer.global_model import GlobalModel
 from ..syncer.journal import open_tape
-from ..syncer.merger import Merger
 from ..syncer.run_metrics import learner_rows, run_figures
-from .cost_only import CountingCore, CountingMerger, CountingTrainee
+from .cost_only import CountingCore, CountingStore, CountingTrainee
 from .learner_lifetimes import VirtualMember, members_of
 from .learners import Population, TaskTrainee, Trainee
 from .network import EPOCH, LEAST_MERGE_SECONDS, NetworkPath, VirtualCore, VirtualNetwork, payload_bytes
@@ -68,8 +70,8 @@ class RunOutcome:
 class VirtualRun:
     """One run, from version 0 until every learner has the final model."""
 
-    merger: Merger
-    """With version 0, and with the syncer's tape if there is one."""
+    store: FragmentStore
+    """With version 0."""
     trainee_of: TraineeOf
     members: Sequence[VirtualMember]
     path: NetworkPath = NetworkPath()
@@ -87,17 +89,24 @@ class VirtualRun:
     core: type[VirtualCore] = VirtualCore
     """Of the learners."""
     size_of: Callable[[Message], int] = payload_bytes
+    syncer_tape: JournalWriter | None = None
+
+    def __post_init__(self) -> None:
+        model = self.store.model
+        sizes = [fragment.parameters for fragment in model.plan.fragments]
+        self.coordinator = Coordinator(model.settings, sizes, EPOCH, self.syncer_tape, versions=model.versions)
 
     def run(self) -> RunOutcome:
         """SettingError if the learners cannot finish the run, Diverged if a model is repeatedly not finite."""
-        settings, merger, began = self.merger.model.settings, self.merger, time.perf_counter()
+        settings, coordinator, began = self.store.model.settings, self.coordinator, time.perf_counter()
         check_quorum(settings, len(self.members))
         config = SyncerConfig(
             settings=settings, task=None, broker="tcp://virtual:1", directory=Path(), data_hash=self.data_hash
         )
         network = VirtualNetwork(
             config,
-            merger,
+            coordinator,
+            self.store,
             self.path,
             core=self.core,
             beat_seconds=self.beat_seconds,
@@ -112,10 +121,10 @@ class VirtualRun:
         self._outcome: RunOutcome | None = None
 
         def finish() -> None:
-            rounds = copy.copy(merger.rounds)
+            rounds = copy.copy(coordinator.rounds)
             rounds.ledger = copy.deepcopy(rounds.ledger)
             rounds.ledger.close_all()
-            figures = run_figures(rounds, merger.metrics, "finished", network.now)
+            figures = run_figures(rounds, coordinator.metrics, "finished", network.now)
             goodput, worked = self._population.goodput(), self._population.worked_seconds
             self._outcome = RunOutcome(
                 figures, learner_rows(rounds), network.syncer.end_of_run.model_hash, network.now, round(goodput, 4),
@@ -135,7 +144,7 @@ class VirtualRun:
         if self._outcome is not None:
             return
         self.on_progress(t)
-        steps, limited = self.merger.model.settings.steps, math.isfinite(self.horizon_seconds)
+        steps, limited = self.store.model.settings.steps, math.isfinite(self.horizon_seconds)
         if not self._population.expected:
             within = f" within {self.horizon_seconds:,.0f} virtual seconds" if limited else ""
             raise SettingError(f"all learners have left at step {t} of {steps}, and none returns{within}")
@@ -167,7 +176,7 @@ def run(
     trained, model = training_run(settings, task, tape=tape), task.model(settings.seed)
     first = task.evaluate(model, "B", "full", settings.seed)
     outcome = in_cluster(trained, plan, failures, on_progress=on_progress).run()
-    LocalModel(model, trained.merger.model.plan).show(trained.merger.model.public)
+    LocalModel(model, trained.store.model.plan).show(trained.store.model.public)
     last = task.evaluate(model, "B", "full", settings.seed)
     return _figures(outcome) | {"val_loss_first": round(first, 6), "val_loss_last": round(last, 6)}
 
@@ -181,7 +190,12 @@ def training_run(settings: RunSettings, task: Task, *, tape: Path | None = None)
         "data_hash": task.data.sha256,
     }
     return VirtualRun(
-        _merger(model, tape, **about), partial(TaskTrainee, task=task), (), tape=tape, data_hash=task.data.sha256
+        FragmentStore(model, EPOCH),
+        partial(TaskTrainee, task=task),
+        (),
+        tape=tape,
+        data_hash=task.data.sha256,
+        syncer_tape=_syncer_tape(model, tape, **about),
     )
 
 
@@ -206,19 +220,26 @@ def counting_run(
         return sizes.get(type(message), 0)
 
     trainee_of = partial(CountingTrainee, tokens_per_step=tokens_per_step)
-    return VirtualRun(_merger(model, tape, CountingMerger), trainee_of, (), core=CountingCore, size_of=size_of)
+    return VirtualRun(
+        CountingStore(model, EPOCH),
+        trainee_of,
+        (),
+        core=CountingCore,
+        size_of=size_of,
+        syncer_tape=_syncer_tape(model, tape),
+    )
 
 
 def in_cluster(
     run: VirtualRun, plan: ClusterPlan, failures: FailureModel, *, on_progress: Callable[[int], None] = lambda _: None
 ) -> VirtualRun:
     """`run` with the learners and the network of `plan`. SettingError for settings that conflict."""
-    settings = run.merger.model.settings
+    settings = run.store.model.settings
     step_seconds = plan.step(failures.step_seconds) * plan.slowest
     horizon = MAX_STRETCH * (settings.steps * step_seconds + ROUND_TRIPS * 2 * plan.latency_seconds)
     run.members, run.horizon_seconds = members_of(plan, failures, settings.seed, horizon), horizon
     run.path = NetworkPath(latency_seconds=plan.latency_seconds, megabit=plan.megabit)
-    model = run.merger.model.plan
+    model = run.store.model.plan
     fragment = (plan.params if plan.cost_only else model.parameters) / model.P
     run.merge_seconds = max(LEAST_MERGE_SECONDS, plan.merge_ns * 1e-9 * fragment)
     run.on_progress, run.beat_seconds = on_progress, min(MAX_BEAT_SECONDS, max(BEAT_SECONDS, step_seconds / 2))
@@ -251,9 +272,9 @@ def check_quorum(settings: RunSettings, learners: int) -> None:
         )
 
 
-def _merger(model: GlobalModel, tape: Path | None, kind: type[Merger] = Merger, **about: Any) -> Merger:
+def _syncer_tape(model: GlobalModel, tape: Path | None, **about: Any) -> JournalWriter | None:
     sizes = [fragment.parameters for fragment in model.plan.fragments]
-    return kind(model, EPOCH, open_tape(tape, model.settings, sizes, epoch=EPOCH, **about))
+    return open_tape(tape, model.settings, sizes, epoch=EPOCH, **about)
 
 
 def _figures(outcome: RunOutcome) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from ..common.fragments import Plan
 from ..common.wire import Message, Plane, Who
 from .final_buffers import ReceivedBuffers
 from .global_model import GlobalModel, Snapshot
-from .round_events import Merge
+from .round_events import ClosedRound
 
 
 @dataclass(frozen=True)
@@ -25,9 +25,9 @@ class Send:
 
 @dataclass(frozen=True)
 class StartMerge:
-    """Call Merger.compute, here or in another thread, then SyncerCore.merged with its result."""
+    """Call FragmentStore.merge, here or in another thread, then SyncerCore.merged with its result."""
 
-    merge: Merge
+    closed: ClosedRound
 
 
 @dataclass(frozen=True)

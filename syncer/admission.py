@@ -24,10 +24,10 @@ from ..common.fragments import Layout, Plan
 from ..common.printable import printable
 from ..common.wire import Alive, Assembly, Hello, Seed, Welcome, Who, most_learners, unpack_layout
 from .actions import Actions, ReadModel, StoreVersionZero
+from .coordinator import Coordinator
 from .global_model import GlobalModel
 from .journal import Join
 from .membership import SILENCE_SECONDS, Membership
-from .merger import Merger
 from .rejections import SENDERS
 
 STUCK_SECONDS = 60.0
@@ -110,14 +110,14 @@ class Admission:
         self.greeted: dict[str, int] = {}
         """Name -> incarnation of the last thousand senders of a valid Hello: only these get unrequested answers."""
 
-    def hello(self, hello: Hello, merger: Merger | None, now: float, *, finished: bool) -> Reply | None:
+    def hello(self, hello: Hello, coordinator: Coordinator | None, now: float, *, finished: bool) -> Reply | None:
         """Take a Hello. Returns the answer that is due; None if a file has to be read first."""
         self.greeted.pop(hello.name, None)
         self.greeted[hello.name] = hello.incarnation
         if len(self.greeted) > SENDERS:
             del self.greeted[next(iter(self.greeted))]
         chosen = self.seeding
-        reply = self.reply(hello, merger.rounds.members if merger else Membership(), now, finished=finished)
+        reply = self.reply(hello, coordinator.members if coordinator else Membership(), now, finished=finished)
         if reply.verdict == "seed" and self._config.init is not None and self.seeding is not None:
             self._actions.append(ReadModel(self._config.init, self.seeding.plan, hello.who))
             return None
@@ -125,8 +125,8 @@ class Admission:
             self._actions.event("refused", learner=hello.name, reason=reply.reason)
         if self.seeding is not None and self.seeding is not chosen:
             self._actions.event("seeding", learner=hello.name)
-        if merger is not None and reply.verdict == "welcome" and hello.role == "learner":
-            self._join(hello, merger, now)
+        if coordinator is not None and reply.verdict == "welcome" and hello.role == "learner":
+            self._join(hello, coordinator, now)
         return reply
 
     def welcome(self, who: Who, reply: Reply) -> None:
@@ -232,9 +232,9 @@ class Admission:
             return True
         return now - seeding.heard_at >= SILENCE_SECONDS
 
-    def _join(self, hello: Hello, merger: Merger, now: float) -> None:
-        is_new = merger.rounds.members.get(hello.who) is None
-        member = merger.journal.apply(Join(now, hello.name, hello.incarnation))
+    def _join(self, hello: Hello, coordinator: Coordinator, now: float) -> None:
+        is_new = coordinator.members.get(hello.who) is None
+        member = coordinator.handle(Join(now, hello.name, hello.incarnation))
         member.host, member.device, member.pid = hello.host, hello.device, hello.pid
         if is_new:
             self._actions.event("joined", learner=hello.name, incarnation=hello.incarnation, host=hello.host)

@@ -40,7 +40,7 @@ def token_weight(tokens: int, steps: int) -> float:
     return tokens * tokens / steps if steps else 0.0
 
 
-class Merged(NamedTuple):
+class Aggregate(NamedTuple):
     """The aggregate of several outer gradients."""
 
     delta: Tensor
@@ -50,7 +50,7 @@ class Merged(NamedTuple):
 
 
 @torch.no_grad()
-def merge(fragment: Fragment, deltas: Sequence[Tensor], weights: Sequence[float]) -> Merged:
+def merge(fragment: Fragment, deltas: Sequence[Tensor], weights: Sequence[float]) -> Aggregate:
     """Aggregate outer gradients of one fragment.
 
     deltas: flat f32 or f64 vectors, finite, or checked payloads of codec int4 (uint8). weights: >= 0; deltas of weight
@@ -74,7 +74,7 @@ def merge(fragment: Fragment, deltas: Sequence[Tensor], weights: Sequence[float]
     for hole in holes(fragment, delta):
         if len(hole):
             hole.zero_()
-    return Merged(delta, math.sqrt(max(0.0, np.einsum("ti,tij,tj->", factors, products, factors))))
+    return Aggregate(delta, math.sqrt(max(0.0, np.einsum("ti,tij,tj->", factors, products, factors))))
 
 
 def _factors(fragment: Fragment, products: F64, shares: F64) -> F64:

@@ -17,14 +17,15 @@ from ..common.wire import Alive, Beat, Buffers, Delta, Fetch, Goodbye, Hello, Id
 from .actions import Actions, End, PublishStatus, Rejected, Save, StartMerge
 from .admission import Admission, Reply
 from .checkpoint_writer import StoredBuffers
+from .coordinator import Coordinator
 from .end_of_run import EndOfRun
+from .fragment_store import FragmentStore
 from .global_model import MergeResult
 from .journal import End as RunEnded
-from .journal import Forget, Leave, Pause, Report, Tick
+from .journal import Failed, Forget, Leave, Pause, Tick
 from .membership import RESET_AFTER, Member
-from .merger import Merger
 from .rejections import Rejections, describe_rejection, sender_from_topic
-from .round_events import Called, Drained, Lost, Merge, Unmet
+from .round_events import Called, ClosedRound, Drained, Lost, Unmet
 from .stall_diagnosis import StallMonitor, broker_stall, seed_stall, stall_reason
 
 
@@ -50,9 +51,10 @@ class SyncerCore:
         """number: random number of this syncer process, published in its beats."""
         self.config, self.settings, self.epoch = config, config.settings, epoch
         self.actions = Actions()
-        self.joins = Admission(config, epoch, self.actions)
-        self.merger: Merger | None = None
+        self.admission = Admission(config, epoch, self.actions)
+        self.coordinator: Coordinator | None = None
         """None until there is a version 0."""
+        self._store: FragmentStore | None = None
         self.end_of_run = EndOfRun(config, epoch, self.actions)
         self.rejections = Rejections()
         self.stall_monitor = StallMonitor()
@@ -79,21 +81,27 @@ class SyncerCore:
             return Phase.FINISHED
         if self.ended or self._stop_at is not None:
             return Phase.STOPPING
-        if self.merger is None:
-            return Phase.SEEDING if self.joins.seeding else Phase.WAITING
-        return Phase.RUNNING if self.merger.rounds.state == "running" else Phase.DRAINING
+        if self.coordinator is None:
+            return Phase.SEEDING if self.admission.seeding else Phase.WAITING
+        return Phase.RUNNING if self.coordinator.rounds.state == "running" else Phase.DRAINING
 
-    def serve(self, merger: Merger) -> None:
+    @property
+    def store(self) -> FragmentStore:
+        """Available whenever there is a coordinator."""
+        assert self._store is not None  # noqa: S101 `serve` sets both
+        return self._store
+
+    def serve(self, coordinator: Coordinator, store: FragmentStore) -> None:
         """There is a model, new or resumed: from now on learners can be welcomed."""
-        self.merger, self._saved_step = merger, merger.rounds.t
-        self.joins.plan, self.joins.seeding = merger.model.plan, None
+        self.coordinator, self._store, self._saved_step = coordinator, store, coordinator.rounds.t
+        self.admission.plan, self.admission.seeding = store.model.plan, None
 
     def finish(self, real: float, *, is_resumed: bool = False) -> None:
         """The final model is saved, or its saving failed, for which the end does not wait."""
-        assert self.merger is not None  # noqa: S101 only a merger has a final model
-        model_hash = self.merger.model.model_hash()
+        assert self.coordinator is not None  # noqa: S101 only a seeded run has a final model
+        model_hash = self.store.model.model_hash()
         self.end_of_run.finish(model_hash, real, is_resumed=is_resumed)
-        self.merger.journal.apply(RunEnded(model_hash))
+        self.coordinator.handle(RunEnded(model_hash))
         self._beat_at = real
         if not is_resumed:
             self.actions.event("finished", step=self.settings.steps, model_hash=model_hash)
@@ -102,8 +110,8 @@ class SyncerCore:
         """A stop is requested: open rounds are finished, and then the run ends."""
         if self._stop_at is None:
             self._stop_at = real
-            if self.merger is not None:
-                self.merger.journal.apply(Pause())
+            if self.coordinator is not None:
+                self.coordinator.handle(Pause())
 
     # --- messages ----------------------------------------------------------------------------------------------------
     def receive(self, message: Message, now: float, real: float) -> None:
@@ -117,34 +125,36 @@ class SyncerCore:
                 self.rejections.accepted(message.who, message.KIND)  # of a delta, only the last chunk shows it
 
     def _dispatch(self, message: Message, now: float, real: float) -> None:
-        merger = self.merger
+        coordinator = self.coordinator
         match message:
             case _ if message.run != self.settings.run:
                 raise Malformed("run", f"a {message.KIND} of {message.run}")
             case Hello():
                 self._hello(message, now, real)
             case Seed():
-                if merger is None:  # else a repeated chunk of version 0
-                    self.joins.seed(message, now)
+                if coordinator is None:  # else a repeated chunk of version 0
+                    self.admission.seed(message, now)
             case Alive():
-                if merger is not None:
-                    self._alive(message, merger, now)
+                if coordinator is not None:
+                    self._alive(message, coordinator, now)
             case Goodbye():
                 self._goodbye(message, now)
             case Delta():
-                if merger is None:
+                if coordinator is None:
                     raise Malformed("early", "the run has no version 0 yet")
-                if merger.take(message):
+                coordinator.check_header(message)
+                contribution = self.store.assemble(message, [member.name for member in coordinator.members.live()])
+                if contribution is not None and coordinator.accept(contribution):
                     self.rejections.accepted(message.who, message.KIND)
             case Fetch():
                 self.end_of_run.confirmations.record_request(message.who, real)
-                if merger is not None and message.epoch == self.epoch:
+                if coordinator is not None and message.epoch == self.epoch:
                     self.end_of_run.requested_at = now
-                    merger.retransmissions.request(message, now)
+                    self.store.retransmissions.request(message, now)
             case Buffers():
-                if merger is None:
+                if coordinator is None:
                     raise Malformed("early", "the run has no version 0 yet")
-                self.end_of_run.take_buffers(message, merger.model, now)
+                self.end_of_run.take_buffers(message, self.store.model, now)
             case Beat():
                 self._other_beat(message, real)
             case _:
@@ -152,35 +162,34 @@ class SyncerCore:
 
     def _hello(self, hello: Hello, now: float, real: float) -> None:
         self.end_of_run.requested_at = now
-        reply = self.joins.hello(hello, self.merger, now, finished=self.phase is Phase.FINISHED)
+        reply = self.admission.hello(hello, self.coordinator, now, finished=self.phase is Phase.FINISHED)
         if reply is not None and reply.verdict == "finished":
             reply = self.end_of_run.hello(hello, real)
         if reply is not None:
-            self.joins.welcome(hello.who, reply)
+            self.admission.welcome(hello.who, reply)
 
-    def _alive(self, alive: Alive, merger: Merger, now: float) -> None:
-        members = merger.rounds.members
+    def _alive(self, alive: Alive, coordinator: Coordinator, now: float) -> None:
+        members = coordinator.members
         was = members.get(alive.who)
         was_lost = was is not None and was.state == "lost"
-        member = merger.journal.apply(Report(now, alive))
+        member = coordinator.report(alive, now)
         if member is None:
             if was is None:
-                self.joins.answer_stranger(alive, members)
+                self.admission.answer_stranger(alive, members)
             raise Malformed("stranger", "not a member")
         if was_lost:
             self.actions.event("returned", learner=member.name)
-        merger.metrics.record_first_step(now, alive.since_first_step_seconds)
-        if alive.epoch == self.epoch and merger.differs(alive):
+        if alive.epoch == self.epoch and self.store.differs(alive):
             self._reset(member, "its copy of the public model differs from the run's", now)
 
     def _goodbye(self, goodbye: Goodbye, now: float) -> None:
-        merger = self.merger
-        member = merger.rounds.members.get(goodbye.who) if merger else None
-        known = member is not None or self.joins.greeted.get(goodbye.name) == goodbye.incarnation
+        coordinator = self.coordinator
+        member = coordinator.members.get(goodbye.who) if coordinator else None
+        known = member is not None or self.admission.greeted.get(goodbye.name) == goodbye.incarnation
         confirms = self.end_of_run.goodbye(goodbye, now, known=known)
-        if merger is None or member is None or member.state == "left":
+        if coordinator is None or member is None or member.state == "left":
             return  # a repeated Goodbye
-        merger.journal.apply(Leave(*goodbye.who, goodbye.local_steps, goodbye.tokens))
+        coordinator.handle(Leave(*goodbye.who, goodbye.local_steps, goodbye.tokens))
         self.actions.event("left", learner=goodbye.name, reason=goodbye.reason, tokens=goodbye.tokens)
         if goodbye.reason == "finished" and not confirms:
             self.actions.warn("model_hash_differs", learner=goodbye.name, theirs=goodbye.model_hash[:16])
@@ -210,48 +219,49 @@ class SyncerCore:
         (name, incarnation), kind, detail = who, about["message"], about.get("detail", "")
         known: int | None
         self.actions.append(Rejected(name, reason, about))
-        member = self.merger.rounds.members.by_name.get(name) if self.merger else None
+        member = self.coordinator.members.by_name.get(name) if self.coordinator else None
         if member is not None and incarnation in (None, member.incarnation):
             incarnation = known = member.incarnation
             if member.reject(kind, reason):
                 self._reset(member, f"{RESET_AFTER} rejected answers in a row, the last one: {detail}", now)
         else:
-            known = self.joins.greeted.get(name)
+            known = self.admission.greeted.get(name)
         if known is not None and incarnation in (None, known):
             notice = self.rejections.rejected((name, known), kind, describe_rejection(reason, detail), now)
             if notice:
-                self.joins.welcome((name, known), Reply("notice", notice))
+                self.admission.welcome((name, known), Reply("notice", notice))
 
     def _reset(self, member: Member, why: str, now: float) -> None:
         """Command a learner to drop its state and fetch every fragment, unless that was done a moment ago."""
         if member.order_reset(now):
             self.actions.warn("reset", learner=member.name, reason=why)
-            self.joins.welcome(member.who, Reply("reset", why))
+            self.admission.welcome(member.who, Reply("reset", why))
 
     # --- results of actions ------------------------------------------------------------------------------------------
-    def merged(self, merge: Merge, result: MergeResult | MergeFailed, now: float, seconds: float) -> None:
+    def merged(self, closed: ClosedRound, result: MergeResult | MergeFailed, now: float, seconds: float) -> None:
         """The result of a StartMerge, which took `seconds`."""
-        assert self.merger is not None  # noqa: S101 it has started the merge
-        fragment = merge.call.fragment
+        assert self.coordinator is not None  # noqa: S101 it has started the merge
+        fragment = closed.call.fragment
         if isinstance(result, MergeFailed):
-            self.actions.warn("merge_failed", fragment=fragment, slot=merge.call.slot, detail=str(result))
+            self.actions.warn("merge_failed", fragment=fragment, slot=closed.call.slot, detail=str(result))
             try:
-                self.actions.send(self.merger.failed(merge, now))
+                retry = self.coordinator.handle(Failed(now, closed.call.slot))
+                self.actions.send(self.coordinator.rounds.wire_call(retry.call))
             except Diverged as diverged:
                 self._end(diverged)
             return
-        for update in self.merger.merged(merge, result, now, seconds):
+        t = self.coordinator.commit(closed, result.digest, now, seconds)
+        for update in self.store.commit(closed, result, t):
             self.actions.send(update)
-        for answer in merge.answers:
+        for answer in closed.answers:
             self.rejections.accepted(answer.who, Delta.KIND)
-        for answer in merge.unreported:
+        for answer in closed.unreported:
             self._count_rejection(answer.who, "unreported", {"message": Delta.KIND, "fragment": fragment}, now)
 
     def buffers_stored(self, stored: StoredBuffers, now: float) -> None:
         """The result of a StoreBuffers."""
-        assert self.merger is not None  # noqa: S101 only a finished run accepts buffers
         try:
-            self.end_of_run.buffers_stored(stored, self.merger.model, now)
+            self.end_of_run.buffers_stored(stored, self.store.model, now)
         except Malformed as wrong:
             self._reject(stored.received.last, wrong, now)
 
@@ -259,25 +269,29 @@ class SyncerCore:
     @property
     def awaits_save(self) -> bool:
         """Every fragment had its last round, and the final model is being saved; then call `finish`."""
-        return self.merger is not None and self.merger.rounds.state == "drained" and self.phase is not Phase.FINISHED
+        return (
+            self.coordinator is not None
+            and self.coordinator.rounds.state == "drained"
+            and self.phase is not Phase.FINISHED
+        )
 
     def idle_seconds(self, now: float, real: float) -> float:
         """Seconds until something is due without a message."""
         due = [self._beat_at - real]
-        if self.merger is not None and self.phase is not Phase.FINISHED:
-            due.append(self.merger.rounds.next_deadline(now) - now)
-        if self.merger is not None and self.merger.retransmissions.due_at is not None:
-            due.append(self.merger.retransmissions.due_at - now)
+        if self.coordinator is not None and self.phase is not Phase.FINISHED:
+            due.append(self.coordinator.rounds.next_deadline(now) - now)
+        if self.coordinator is not None and self.store.retransmissions.due_at is not None:
+            due.append(self.store.retransmissions.due_at - now)
         return max(0.0, min(due))
 
     def tick(self, now: float, real: float) -> None:
         """Do whatever is due."""
         if self.ended:
             return
-        if self.merger is not None:
+        if self.coordinator is not None:
             if self.phase is not Phase.FINISHED:
-                self._tick_rounds(self.merger, now)
-            for message in self.merger.retransmissions.due(now, self.merger.rounds.t):
+                self._tick_rounds(self.coordinator, now)
+            for message in self.store.retransmissions.due(now, self.coordinator.rounds.t):
                 self.actions.send(message)
         buffers = self.end_of_run.buffers
         buffers.select_source(now)
@@ -287,36 +301,36 @@ class SyncerCore:
             self._publish_beat(now, real)
         self._end_if_over(now, real)
 
-    def _tick_rounds(self, merger: Merger, now: float) -> None:
-        for action in merger.journal.apply(Tick(now)):
+    def _tick_rounds(self, coordinator: Coordinator, now: float) -> None:
+        for action in coordinator.handle(Tick(now)):
             match action:
                 case Called(call):
-                    self.actions.send(merger.rounds.wire_call(call))
-                case Merge():
+                    self.actions.send(coordinator.rounds.wire_call(call))
+                case ClosedRound():
                     self.actions.append(StartMerge(action))
                 case Lost(member):
                     self.actions.event("lost", learner=member.name, incarnation=member.incarnation)
                 case Unmet(call):
                     self.actions.warn("drain_unmet", fragment=call.fragment, attempt=call.attempt)
                 case Drained():
-                    merger.finalize()
+                    self.store.finalize()
                     self.save(phase=Phase.FINISHED)
-        if merger.rounds.state != "running":
-            self.end_of_run.confirmations.expect(member.who for member in merger.rounds.members.live())
-        if self.settings.checkpoint_every and merger.rounds.t - self._saved_step >= self.settings.checkpoint_every:
+        if coordinator.rounds.state != "running":
+            self.end_of_run.confirmations.expect(member.who for member in coordinator.members.live())
+        if self.settings.checkpoint_every and coordinator.rounds.t - self._saved_step >= self.settings.checkpoint_every:
             self.save()
 
     def _end_if_over(self, now: float, real: float) -> None:
         """End if the run has finished and all learners know it, or a stop was requested and no round is open."""
-        merger = self.merger
-        if merger is not None and self.phase is Phase.FINISHED:
-            merger.rounds.members.silent(now)
-            live = [member.who for member in merger.rounds.members.live()]
+        coordinator = self.coordinator
+        if coordinator is not None and self.phase is Phase.FINISHED:
+            coordinator.handle(Tick(now))  # no round is left, but silent learners still time out
+            live = [member.who for member in coordinator.members.live()]
             if self.end_of_run.is_complete(live, now, real) or self._stop_at is not None:
                 self._end()
         elif self._stop_at is not None:
             in_time = real - self._stop_at < self.config.stop_seconds
-            if merger is None or not merger.rounds.calls or merger.rounds.hopeless() or not in_time:
+            if coordinator is None or not coordinator.rounds.calls or coordinator.rounds.hopeless() or not in_time:
                 self._end()
 
     def _end(self, error: DilocoError | None = None) -> None:
@@ -325,16 +339,22 @@ class SyncerCore:
 
     def save(self, phase: Phase | None = None) -> None:
         """Write a checkpoint."""
-        if self.merger is not None:
-            self._saved_step = self.merger.rounds.t
-            bookkeeping = {"phase": (phase or self.phase).value, "epoch": self.epoch, **self.merger.bookkeeping()}
-            self.actions.append(Save(self.merger.model.snapshot(), bookkeeping, self._saved_step))
+        if self.coordinator is not None:
+            self._saved_step = self.coordinator.rounds.t
+            bookkeeping = {"phase": (phase or self.phase).value, "epoch": self.epoch, **self.coordinator.bookkeeping()}
+            self.actions.append(Save(self.store.model.snapshot(), bookkeeping, self._saved_step))
 
     # --- beats -------------------------------------------------------------------------------------------------------
     def beat(self, now: float) -> Beat:
         """The state of the run for all its processes."""
-        merger, buffers = self.merger, self.end_of_run.buffers
-        model = {"t": 0, "step_seconds": 0.0} if merger is None else merger.status(now)
+        coordinator, buffers = self.coordinator, self.end_of_run.buffers
+        model: dict[str, Any] = {"t": 0, "step_seconds": 0.0}
+        if coordinator is not None:
+            model = {
+                "t": coordinator.rounds.step(now), "step_seconds": coordinator.members.typical_step_seconds(),
+                "versions": tuple(self.store.model.versions), "fingerprint": self.store.model.plan.layout.fingerprint,
+                "calls": coordinator.rounds.wire_calls(),
+            }  # fmt: skip
         beat = Beat(
             state=self.phase.value, model_hash=self.end_of_run.model_hash, buffer_source=buffers.source,
             buffers_held=buffers.held, **self._about, **model,
@@ -348,12 +368,14 @@ class SyncerCore:
         if self.phase in (Phase.FINISHED, Phase.STOPPING):
             self.stall_monitor = StallMonitor()
         else:
-            rounds = self.merger.rounds if self.merger else None
+            rounds = self.coordinator.rounds if self.coordinator else None
             reason = broker_stall(self.config.broker, self.broker_problem, real - self._echo_at)
             if reason is None:
-                reason = stall_reason(rounds, self.rejections, now) if rounds else seed_stall(self.joins.seeding, now)
+                reason = (
+                    stall_reason(rounds, self.rejections, now) if rounds else seed_stall(self.admission.seeding, now)
+                )
             change = self.stall_monitor.update(reason, rounds and sum(rounds.versions), real)
             if change is not None:
                 self.actions.append(change)
-        forgotten = self.merger.journal.apply(Forget()) if self.merger else ()
+        forgotten = self.coordinator.handle(Forget()) if self.coordinator else ()
         self.actions.append(PublishStatus(tuple(member.name for member in forgotten)))

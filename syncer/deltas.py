@@ -13,8 +13,7 @@ from ..common.codec import CODECS
 from ..common.errors import Malformed
 from ..common.wire import Assembly, Delta, Who
 from .global_model import GlobalModel
-from .round_events import Contribution, Merge
-from .rounds import Rounds
+from .round_events import ClosedRound, Contribution
 
 NORM_FACTOR = 100.0
 NORM_WINDOW = 32
@@ -71,30 +70,22 @@ class NormFilter:
 class DeltaAssembler:
     """Assembles deltas from chunks. Memory: at most one payload for each member and open call."""
 
-    def __init__(self, rounds: Rounds, model: GlobalModel) -> None:
-        self._rounds, self._model = rounds, model
+    def __init__(self, model: GlobalModel) -> None:
+        self._model = model
         self._norm_filter = NormFilter(model.plan.P, most_steps=2 * model.settings.sync_every)
         self._assemblies: dict[tuple[Who, int], tuple[tuple[int, int, int], Assembly]] = {}
         """One for each learner and fragment, with the slot, attempt and size that it belongs to."""
 
-    def take(self, delta: Delta) -> Contribution | None:
+    def take(self, delta: Delta, live: Collection[str]) -> Contribution | None:
         """The contribution that this chunk completes; None while chunks are missing. Malformed if it is invalid."""
-        rounds = self._rounds
-        if delta.epoch != rounds.epoch:
-            raise Malformed("epoch", f"{delta.epoch}, now {rounds.epoch}")
-        if delta.fragment >= len(rounds.versions):
-            raise Malformed("fragment", f"{delta.fragment} of {len(rounds.versions)}")
-        announced = Contribution.announced(delta)
-        if reason := rounds.refusal(announced):  # before memory is taken for it
-            raise Malformed(reason)
         payload = self._assemble(delta)
-        return None if payload is None else self._decoded(announced, delta.codec, payload)
+        return None if payload is None else self._decoded(Contribution.announced(delta), delta.codec, payload, live)
 
-    def merged(self, merge: Merge) -> None:
+    def merged(self, closed: ClosedRound) -> None:
         """These answers were merged, and their call is closed: drop what belongs to it."""
-        for answer in merge.answers:
+        for answer in closed.answers:
             self._norm_filter.merged(answer.fragment, answer.norm, self._steps(answer))
-        for key in [k for k in self._assemblies if k[1] not in self._rounds.calls]:
+        for key in [k for k in self._assemblies if k[1] == closed.call.fragment]:
             del self._assemblies[key]
 
     def _assemble(self, delta: Delta) -> memoryview | None:
@@ -116,9 +107,8 @@ class DeltaAssembler:
         """The steps that the norm of its delta grows with; averaged buffers are measured from 0, so theirs does not."""
         return 1 if self._model.plan.fragments[answer.fragment].is_averaged else answer.steps
 
-    def _decoded(self, announced: Contribution, codec: str, payload: memoryview) -> Contribution:
+    def _decoded(self, announced: Contribution, codec: str, payload: memoryview, live: Collection[str]) -> Contribution:
         gradient, length = self._model.decode(announced.fragment, codec, payload, announced.base_version)
-        live = [member.name for member in self._rounds.members.live()]
         steps = self._steps(announced)
         if self._norm_filter.is_implausible(announced.fragment, length, steps, announced.who[0], live):
             raise Malformed("norm", f"{length:.3g}, per step over 100 times the usual norm of this fragment's merges")

@@ -7,24 +7,24 @@ import shlex
 
 from ..common.files import write_text
 from ..common.fragments import TRAINABLE_DTYPES
+from .coordinator import Coordinator
 from .core import Phase, SyncerCore
 from .final_buffers import FinalBuffers
 from .final_confirmations import describe_missing
-from .merger import Merger
 from .model_file import save_model
 from .run_metrics import learner_rows, run_figures
 from .telemetry import Telemetry
 from .transport import Transport
 
 
-def export(core: SyncerCore, merger: Merger, transport: Transport, telemetry: Telemetry, now: float) -> None:
+def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, telemetry: Telemetry, now: float) -> None:
     """Write model.safetensors and summary.json into the run's folder. SettingError or OSError if that fails."""
-    folder, model, rounds = core.config.directory.parent, merger.model, merger.rounds
+    folder, model, rounds = core.config.directory.parent, core.store.model, coordinator.rounds
     save_model(model, folder / "model.safetensors")
     origin = model.static_origin
     names = origin.names if origin else ()
     state = "finished" if core.phase is Phase.FINISHED else "stopped"
-    summary = run_figures(rounds, merger.metrics, state, now).lasting() | {
+    summary = run_figures(rounds, coordinator.metrics, state, now).lasting() | {
         "steps": core.settings.steps, "t": rounds.t, "model_hash": model.model_hash(),
         "learners": [learner.lasting() for learner in learner_rows(rounds)],
         "rejected": telemetry.rejection_counts(), "messages_dropped": transport.dropped,
@@ -53,10 +53,10 @@ def warn_unconfirmed(core: SyncerCore, telemetry: Telemetry) -> None:
 
 def warn_buffers(core: SyncerCore, telemetry: Telemetry) -> None:
     """Log that the exported model has the buffers of version 0, if the learners trained with others."""
-    if core.merger is None or core.merger.model.static_origin is not None:
+    if core.coordinator is None or core.store.model.static_origin is not None:
         return
     finished, buffers = core.phase is Phase.FINISHED, core.end_of_run.buffers
-    static = core.merger.model.plan.layout.static
+    static = core.store.model.plan.layout.static
     live = [s.name for s in static if s.kind == "buffer" and s.dtype in TRAINABLE_DTYPES]
     if (finished and (buffers.offered or (live and core.end_of_run.unconfirmed))) or (live and not finished):
         reason = _without_buffers(buffers) if finished else "the run was stopped"

@@ -15,7 +15,7 @@ from ..common.errors import Malformed, TapeError
 from ..common.journal import BROKEN, JournalFile, JournalWriter, Row
 from ..common.wire import Alive
 from .membership import Member
-from .round_events import COVERED, Action, Called, Contribution, Drained, Lost, Merge, Unmet
+from .round_events import COVERED, Action, Called, ClosedRound, Contribution, Drained, Lost, Unmet
 from .rounds import Rounds
 
 REPORTED = (
@@ -151,7 +151,7 @@ class Tick(RoundEvent):
 
 
 @dataclass(frozen=True)
-class Merged(RoundEvent):
+class Commit(RoundEvent):
     """The merge of this slot's call is done."""
 
     what = "merged"
@@ -194,8 +194,19 @@ class End(RoundEvent):
     model_hash: str
 
 
+@dataclass(frozen=True)
+class CloseLedger(RoundEvent):
+    """Nothing more will be merged, so all pending tokens are lost."""
+
+    what = "close"
+
+    def apply(self, rounds: Rounds) -> None:
+        rounds.ledger.close_all()
+
+
 EVENTS: dict[str, type[RoundEvent]] = {
-    event.what: event for event in (Begin, Join, Report, Leave, Forget, Answer, Tick, Merged, Failed, Pause, End)
+    event.what: event
+    for event in (Begin, Join, Report, Leave, Forget, Answer, Tick, Commit, Failed, Pause, End, CloseLedger)
 }
 
 
@@ -204,7 +215,7 @@ def _row_of(action: Action) -> list[Any]:
     match action:
         case Called(call):
             return ["call", call.slot, call.fragment, call.version, call.attempt, call.t]
-        case Merge(call, answers, unreported):
+        case ClosedRound(call, answers, unreported):
             return ["merge", call.slot, [list(a.who) for a in answers], [list(a.who) for a in unreported]]
         case Unmet(call):
             return ["unmet", call.slot]
@@ -212,31 +223,6 @@ def _row_of(action: Action) -> list[Any]:
             return ["lost", *member.who]
         case Drained():
             return ["drained"]
-
-
-class RoundJournal:
-    """Applies events to the rounds, and writes them to the run's tape if there is one."""
-
-    def __init__(self, rounds: Rounds, writer: JournalWriter | None = None) -> None:
-        self.rounds, self._writer = rounds, writer
-        self._changed = False
-        """Something was written since the last tick."""
-        if writer is not None:
-            resumed = rounds.to_json() if any(rounds.versions) else None
-            writer.write(Begin.what, versions=rounds.versions, resumed=resumed)
-
-    def apply(self, event: RoundEvent) -> Any:
-        """Apply the event and write it; an event that neither decides nor changes anything is left out."""
-        result = event.apply(self.rounds)
-        idle = isinstance(event, Forget) or (isinstance(event, Tick) and not self._changed)
-        if self._writer is not None and (result or not idle):
-            self._changed = not isinstance(event, Tick)
-            self._writer.write(event.what, **event.row(), **event.decided(result))
-        return result
-
-    def close(self) -> None:
-        if self._writer is not None:
-            self._writer.close()
 
 
 def open_tape(

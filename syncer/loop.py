@@ -21,13 +21,14 @@ from ..common.wire import Plane
 from . import actions
 from .checkpoint import Checkpoints
 from .checkpoint_writer import CheckpointWriter
+from .coordinator import Coordinator
 from .core import Phase, SyncerCore
 from .epoch_discovery import EpochDiscovery
 from .final_results import export, warn_buffers, warn_unconfirmed
+from .fragment_store import FragmentStore
 from .global_model import GlobalModel, MergeResult
-from .journal import open_tape
+from .journal import CloseLedger, open_tape
 from .merge_workers import MergeWorkers
-from .merger import Merger
 from .model_file import read_model
 from .startup import Start, begin
 from .steady_clock import SteadyClock
@@ -97,9 +98,7 @@ class Syncer:
         if restored is not None:
             for warning in restored.warnings:
                 telemetry.warn("checkpoint_damaged", sentence=warning)
-            merger = self._merger_of(restored.state, start.epoch, restored.bookkeeping)
-            core.serve(merger)
-            t = merger.rounds.t
+            t = self._serve(core, restored.state, restored.bookkeeping)
             if restored.bookkeeping and restored.bookkeeping["phase"] == "finished" and t >= config.settings.steps:
                 core.finish(time.monotonic(), is_resumed=True)
         if start.undone:
@@ -115,19 +114,23 @@ class Syncer:
             telemetry.warn("advice", sentence=sentence)
         return core
 
-    def _merger_of(self, model: GlobalModel, epoch: int, resumed: dict[str, Any] | None = None) -> Merger:
-        """The merger for version 0, or for a checkpoint with its bookkeeping; it writes the tape."""
-        plan, task = model.plan, self.config.task
+    def _serve(self, core: SyncerCore, model: GlobalModel, resumed: dict[str, Any] | None = None) -> int:
+        """Start serving version 0, or a checkpoint with its bookkeeping. Returns the global step."""
+        plan, task, epoch = model.plan, self.config.task, core.epoch
         if "int4" in (model.settings.codec_up, model.settings.codec_down):
             # In a thread, since compiling takes seconds and learners wait for beats. Until then, torch merges.
             threading.Thread(target=load_kernels, args=(plan.parameters,), daemon=True).start()
+        sizes = [fragment.parameters for fragment in plan.fragments]
         tape = open_tape(
-            self.config.tape, model.settings, [f.parameters for f in plan.fragments], epoch=epoch,
+            self.config.tape, model.settings, sizes, epoch=epoch,
             plan_digest=plan.digest, task=task.to_map() if task else None, data_hash=self.config.data_hash,
         )  # fmt: skip
-        merger = Merger(model, epoch, tape, resumed, self.clock.now())
-        self.telemetry.publish_fragments(model, merger.rounds.t)
-        return merger
+        coordinator = Coordinator(
+            model.settings, sizes, epoch, tape, versions=model.versions, resumed=resumed, now=self.clock.now()
+        )
+        core.serve(coordinator, FragmentStore(model, epoch))
+        self.telemetry.publish_fragments(model, coordinator.rounds.t)
+        return coordinator.rounds.t
 
     def _turn(self, core: SyncerCore) -> None:
         self.transport.wait(self._idle_seconds(core))
@@ -173,16 +176,16 @@ class Syncer:
             match core.actions.popleft():
                 case actions.Send(message, plane):
                     self.transport.send(message, plane)
-                case actions.StartMerge(merge) if core.merger is not None:
-                    self.workers.start(core.merger, merge)
+                case actions.StartMerge(closed):
+                    self.workers.start(core.store, closed)
                 case actions.ReadModel() as action:
                     try:
-                        core.joins.model_read(action, read_model(action.plan, action.path))
+                        core.admission.model_read(action, read_model(action.plan, action.path))
                     except SettingError as wrong:
-                        core.joins.model_read(action, wrong)
+                        core.admission.model_read(action, wrong)
                 case actions.StoreVersionZero(model, source):
                     self.checkpoints.write_version_zero(model)
-                    core.serve(self._merger_of(model, core.epoch))
+                    self._serve(core, model)
                     telemetry.event("seeded", source=source, fragments=model.plan.P, parameters=model.plan.parameters)
                 case actions.Save(snapshot, bookkeeping, t):
                     self.writer.submit(snapshot, bookkeeping, t=t)
@@ -201,10 +204,10 @@ class Syncer:
 
     def _take_merged(self, core: SyncerCore) -> None:
         """Take the results of the threads that merge."""
-        for merge, result, seconds in self.workers.finished():
-            core.merged(merge, result, self.clock.now(), seconds)
-            if isinstance(result, MergeResult) and core.merger is not None:
-                self.telemetry.report_merge(core.merger, merge, result, seconds)
+        for closed, result, seconds in self.workers.finished():
+            core.merged(closed, result, self.clock.now(), seconds)
+            if isinstance(result, MergeResult) and core.coordinator is not None:
+                self.telemetry.report_merge(core.store.model, closed, result, core.coordinator.rounds.t, seconds)
             self._carry_out(core)
 
     # --- the end -----------------------------------------------------------------------------------------------------
@@ -213,18 +216,18 @@ class Syncer:
         telemetry, saved = self.telemetry, True
         if not self.finished:  # no call is open: a learner that leaves need not wait until its answers are accepted
             self.transport.send(core.beat(self.clock.now()), Plane.CONTROL)
-        if core.merger is not None:
-            core.merger.journal.close()
+        if core.coordinator is not None:
             if self.finished:
-                core.merger.rounds.ledger.close_all()
+                core.coordinator.handle(CloseLedger())
+            core.coordinator.close()
             core.save()
             self._carry_out(core)
-        saved = self.writer.close(SAVE_SECONDS) or core.merger is None
+        saved = self.writer.close(SAVE_SECONDS) or core.coordinator is None
         self._take_written(core)
         self._carry_out(core)
-        if core.merger is not None:
+        if core.coordinator is not None:
             try:
-                export(core, core.merger, self.transport, telemetry, self.clock.now())
+                export(core, core.coordinator, self.transport, telemetry, self.clock.now())
             except (SettingError, OSError) as wrong:
                 telemetry.warn("export_failed", error=str(wrong))
                 saved = False

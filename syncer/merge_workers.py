@@ -9,13 +9,13 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple
 
 from ..common.errors import MergeFailed
+from .fragment_store import FragmentStore
 from .global_model import MergeResult
-from .merger import Merger
-from .round_events import Merge
+from .round_events import ClosedRound
 
 
-class FinishedMerge(NamedTuple):
-    merge: Merge
+class WorkerResult(NamedTuple):
+    closed: ClosedRound
     result: MergeResult | MergeFailed
     seconds: float
 
@@ -27,17 +27,17 @@ class MergeWorkers:
         """threads: their maximum number; 0 = one for each core. `wake` is called, in one of them, after each merge."""
         self._wake = wake
         self._threads = ThreadPoolExecutor(threads or os.cpu_count() or 1, "merges")
-        self._under_way: list[Future[FinishedMerge]] = []
+        self._in_flight: list[Future[WorkerResult]] = []
 
-    def start(self, merger: Merger, merge: Merge) -> None:
-        future = self._threads.submit(_compute, merger, merge)
-        self._under_way.append(future)
+    def start(self, store: FragmentStore, closed: ClosedRound) -> None:
+        future = self._threads.submit(_compute, store, closed)
+        self._in_flight.append(future)
         future.add_done_callback(lambda _: self._wake())
 
-    def finished(self) -> list[FinishedMerge]:
+    def finished(self) -> list[WorkerResult]:
         """The merges that were finished since the last call. Raises whatever a merge has raised but MergeFailed."""
-        done = [future for future in self._under_way if future.done()]
-        self._under_way = [future for future in self._under_way if future not in done]
+        done = [future for future in self._in_flight if future.done()]
+        self._in_flight = [future for future in self._in_flight if future not in done]
         return [future.result() for future in done if not future.cancelled()]
 
     def close(self) -> None:
@@ -45,10 +45,10 @@ class MergeWorkers:
         self._threads.shutdown(cancel_futures=True)
 
 
-def _compute(merger: Merger, merge: Merge) -> FinishedMerge:
+def _compute(store: FragmentStore, closed: ClosedRound) -> WorkerResult:
     began = time.perf_counter()
     try:
-        result: MergeResult | MergeFailed = merger.compute(merge)
+        result: MergeResult | MergeFailed = store.merge(closed)
     except MergeFailed as failed:
         result = failed.with_traceback(None)  # whose frame would hold it, and the deltas
-    return FinishedMerge(merge, result, time.perf_counter() - began)
+    return WorkerResult(closed, result, time.perf_counter() - began)

@@ -65,7 +65,7 @@ class OpenCall:
     """One of the last calls of the run."""
     failures: int = 0
     """Unusable merges of it."""
-    merge: Merge | None = None
+    merge: ClosedRound | None = None
     """The merge under way; the call accepts no answers meanwhile."""
 
 
@@ -77,7 +77,7 @@ class Called:
 
 
 @dataclass(frozen=True)
-class Merge:
+class ClosedRound:
     """Merge these answers, sorted by (name, incarnation), then call merged() or failed(). `unreported` answers are left
     out: they cover more work than their learners' reports allow.
     """
@@ -111,4 +111,4 @@ class Drained:
     """Every fragment has had its last round."""
 
 
-Action = Called | Merge | Unmet | Lost | Drained
+Action = Called | ClosedRound | Unmet | Lost | Drained

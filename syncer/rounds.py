@@ -4,8 +4,8 @@ quorum and grace window). Pure: no socket, no clock.
 The caller (the syncer's loop, a simulator, a test) passes the time and carries out the actions:
 
     join(...), alive(...), left(...), answer(...)   members join, report and leave; answers arrive
-    tick(now)   -> [Called, Merge, Unmet, Lost, Drained]
-    merged(...) / failed(...)   the result of a Merge, which may take its time elsewhere
+    tick(now)   -> [Called, ClosedRound, Unmet, Lost, Drained]
+    merged(...) / failed(...)   the result of a ClosedRound, which may take its time elsewhere
 
 The state is a function of these calls alone: replaying a journal of them takes the same decisions.
 
@@ -24,7 +24,7 @@ from ..common.moving_average import Ema
 from ..common.wire import Alive, Call, Who, most_calls
 from .ledger import Ledger
 from .membership import Member, Membership
-from .round_events import Action, Called, Contribution, Drained, Lost, Merge, OpenCall, Unmet
+from .round_events import Action, Called, ClosedRound, Contribution, Drained, Lost, OpenCall, Unmet
 from .schedule import Schedule, grace_seconds
 
 FIRST_STEP_PATIENCE_SECONDS = 60.0
@@ -187,7 +187,7 @@ class Rounds:
         return self.may_answer() < self.settings.quorum and all(call.quorum_at is None for call in self.calls.values())
 
     # --- results of merges -------------------------------------------------------------------------------------------
-    def merge_of(self, slot: int) -> Merge:
+    def merge_of(self, slot: int) -> ClosedRound:
         """The merge under way for this slot's call. LookupError if there is none."""
         return {call.slot: call.merge for call in self.calls.values() if call.merge is not None}[slot]
 
@@ -238,7 +238,7 @@ class Rounds:
             complete = {m.who for m in self.members.awaited()} <= {a.who for a in counted}
             if complete or call.closes_at is None or now >= call.closes_at:
                 unreported = tuple(a for w, a in sorted(call.answers.items()) if a not in counted)
-                call.merge = Merge(call, tuple(counted), unreported)
+                call.merge = ClosedRound(call, tuple(counted), unreported)
                 yield call.merge
         elif self.state == "draining" and self._gives_up(now):
             del self.calls[call.fragment]

@@ -17,8 +17,7 @@ if TYPE_CHECKING:  # the syncer reports events before it has loaded torch
     from .checkpoint_writer import CheckpointWriter
     from .core import SyncerCore
     from .global_model import GlobalModel, MergeResult
-    from .merger import Merger
-    from .round_events import Merge
+    from .round_events import ClosedRound
     from .rounds import Rounds
 
 REJECT_LOG_SECONDS = 1.0
@@ -57,12 +56,14 @@ class Telemetry:
                 fields["detail"] = MEANINGS.get(reason, reason)
             self.warn("rejected", learner=learner, reason=reason, times=self.rejected[key], **fields)
 
-    def report_merge(self, merger: Merger, merge: Merge, merged: MergeResult, seconds: float) -> None:
-        fragment, t = merger.model.plan.fragments[merge.call.fragment], merger.rounds.t
-        names, tokens = [a.who[0] for a in merge.answers], sum(a.tokens for a in merge.answers)
+    def report_merge(
+        self, model: GlobalModel, closed: ClosedRound, merged: MergeResult, t: int, seconds: float
+    ) -> None:
+        fragment = model.plan.fragments[closed.call.fragment]
+        names, tokens = [a.who[0] for a in closed.answers], sum(a.tokens for a in closed.answers)
         self.event(
-            "merged", fragment=fragment.index, version=merged.version, slot=merge.call.slot, step=t,
-            contributors=len(names), learners=",".join(names[:16]), attempt=merge.call.attempt, tokens=tokens,
+            "merged", fragment=fragment.index, version=merged.version, slot=closed.call.slot, step=t,
+            contributors=len(names), learners=",".join(names[:16]), attempt=closed.call.attempt, tokens=tokens,
             seconds=round(seconds, 6),
         )  # fmt: skip
         self.registry.publish_fragment(
@@ -81,12 +82,12 @@ class Telemetry:
 
     def publish_status(self, core: SyncerCore, writer: CheckpointWriter, now: float, state: str | None = None) -> None:
         """Write the run and its learners to Redis; `state` replaces the run's phase."""
-        merger, stall, state = core.merger, core.stall_monitor, state or core.phase.value
+        coordinator, stall, state = core.coordinator, core.stall_monitor, state or core.phase.value
         more: dict[str, Any] = {
             "blocked": stall.text, "blocked_seconds": round(stall.seconds) if stall.text else None,
             "started_at": self._began_at,
         }  # fmt: skip
-        if merger is None:
+        if coordinator is None:
             settings = core.settings
             self.registry.publish_run(
                 run=settings.run, state=state, epoch=core.epoch, step=0, steps_total=settings.steps,
@@ -94,13 +95,13 @@ class Telemetry:
             )  # fmt: skip
             return
         figures = replace(
-            run_figures(merger.rounds, merger.metrics, state, now), model_hash=core.end_of_run.model_hash,
+            run_figures(coordinator.rounds, coordinator.metrics, state, now), model_hash=core.end_of_run.model_hash,
             saved_at=writer.saved_at and round(writer.saved_at, 3), save_error=writer.last_error, **more,
         )  # fmt: skip
         self.registry.publish_run(**vars(figures))
-        for member in merger.rounds.members.by_name.values():
+        for member in coordinator.members.by_name.values():
             reason = "" if member.state == "left" else core.rejections.repeated(member.who)
-            self.publish_learner(member, merger.rounds, now, rejected_reason=reason)
+            self.publish_learner(member, coordinator.rounds, now, rejected_reason=reason)
 
     def rejection_counts(self) -> dict[str, int]:
         """Number of rejected messages, by `learner:reason`."""

@@ -106,7 +106,9 @@ class CheckedNetwork(VirtualNetwork):
         self._digests: dict[tuple[int, int], str] = {}
         self._vectors: dict[int, Tensor] = {}
         config = SyncerConfig(settings=schedule.settings, task=None, broker="tcp://virtual:1", directory=Path())
-        super().__init__(config, run.merger, TroubledPath.of(schedule), core=run.core, size_of=run.size_of)
+        super().__init__(
+            config, run.coordinator, run.store, TroubledPath.of(schedule), core=run.core, size_of=run.size_of
+        )
 
     def at(self, when: float, action: Callable[[], object]) -> None:
         def checked() -> None:
@@ -123,13 +125,13 @@ class CheckedNetwork(VirtualNetwork):
 
     def check(self) -> None:
         """AssertionError with the rule that is broken now."""
-        model, rounds = self.merger.model, self.merger.rounds
+        model, rounds = self.store.model, self.coordinator.rounds
         P = model.plan.P
         is_late = self.now > self._ends_by and not self.syncer.end_of_run.model_hash
         assert not is_late, f"a run ends once the network is calm: not after {self._ends_by:.0f} s, at step {rounds.t}"
         self._check_model("syncer", model.versions, model.public)
         assert len(rounds.calls) <= (rounds.tau if rounds.state == "running" else P), "few calls are open"
-        assert len(self.merger.deltas._assemblies) <= P * len(rounds.members.by_name), "few deltas are being assembled"
+        assert len(self.store.deltas._assemblies) <= P * len(rounds.members.by_name), "few deltas are being assembled"
         for link in self.links:
             core, public = link._core, link.mailbox.public
             self._check_model(link.me.who, [each.version for each in public], [each.vector for each in public])
@@ -171,7 +173,7 @@ def check_run(schedule: Schedule, *, trains: bool) -> None:
         network.run()
         network.check()
         _check_learners(schedule, network)
-        _check_ledger(run.merger.rounds, network, _replayed(tape, run.merger.rounds))
+        _check_ledger(run.coordinator.rounds, network, _replayed(tape, run.coordinator.rounds))
 
 
 def _member(schedule: Schedule, name: str, leaves: dict[Who, tuple[float, str]]) -> VirtualMember:
@@ -190,7 +192,7 @@ def _member(schedule: Schedule, name: str, leaves: dict[Who, tuple[float, str]])
 
 
 def _check_learners(schedule: Schedule, network: CheckedNetwork) -> None:
-    model_hash = network.merger.model.model_hash()
+    model_hash = network.store.model.model_hash()
     is_calm = network.now > schedule.calm_at + MOST_PATIENCE * RETRY_SECONDS + LINGER_SECONDS
     for link, began_at in network.links.items():
         finished, status = link._core.phase is Phase.FINISHED, link.mailbox.status

@@ -16,8 +16,8 @@ from decoupled_diloco.simulator.learner_lifetimes import VirtualMember, steady
 from decoupled_diloco.simulator.network import EPOCH
 from decoupled_diloco.simulator.virtual_run import VirtualRun
 from decoupled_diloco.syncer.admission import plan_for
+from decoupled_diloco.syncer.fragment_store import FragmentStore
 from decoupled_diloco.syncer.global_model import GlobalModel
-from decoupled_diloco.syncer.merger import Merger
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -62,4 +62,4 @@ def run_of(
         return learners[link.me.name].join(link, joined)
 
     members = [VirtualMember(name, [(steady(1.0), math.inf)]) for name in learners]
-    return VirtualRun(Merger(model, EPOCH), learner_of, members)
+    return VirtualRun(FragmentStore(model, EPOCH), learner_of, members)

@@ -7,7 +7,7 @@ from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.wire import Alive, Who
-from decoupled_diloco.syncer.round_events import Action, Contribution, Merge
+from decoupled_diloco.syncer.round_events import Action, ClosedRound, Contribution
 from decoupled_diloco.syncer.rounds import Rounds
 
 P = 4
@@ -60,7 +60,7 @@ class RoundsDriver:
     rounds: Rounds
     now: float = 100.0
     workers: dict[str, Worker] = field(default_factory=dict)
-    merges: list[Merge] = field(default_factory=list)
+    merges: list[ClosedRound] = field(default_factory=list)
     actions: list[Action] = field(default_factory=list)
 
     def join(self, name: str, incarnation: int, step_seconds: float = 1.0) -> Worker:
@@ -83,7 +83,7 @@ class RoundsDriver:
         done: list[Action] = []
         while actions := self.rounds.tick(self.now):
             for action in actions:
-                if isinstance(action, Merge):
+                if isinstance(action, ClosedRound):
                     self.merges.append(action)
                     self.rounds.merged(action.call.slot, 0.01)
             done += actions

@@ -16,10 +16,11 @@ from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.common.fragments import Layout, Plan
 from decoupled_diloco.common.log import get_logger
 from decoupled_diloco.common.registry import Registry
+from decoupled_diloco.syncer.coordinator import Coordinator
 from decoupled_diloco.syncer.core import SyncerCore
 from decoupled_diloco.syncer.epoch_discovery import EpochDiscovery
+from decoupled_diloco.syncer.fragment_store import FragmentStore
 from decoupled_diloco.syncer.loop import Syncer
-from decoupled_diloco.syncer.merger import Merger
 from decoupled_diloco.syncer.telemetry import Telemetry
 from decoupled_diloco.syncer.transport import Transport
 from scripted_learner import LAYOUT, ScriptedLearner
@@ -59,10 +60,14 @@ class SyncerRun:
         return cast("SyncerCore", wait_for(lambda: self.syncer.core, "the syncer knows its epoch"))
 
     @property
-    def merger(self) -> Merger:
+    def coordinator(self) -> Coordinator:
         """Exists from version 0 on."""
-        assert self.core.merger is not None
-        return self.core.merger
+        assert self.core.coordinator is not None
+        return self.core.coordinator
+
+    @property
+    def store(self) -> FragmentStore:
+        return self.core.store
 
     @property
     def plan(self) -> Plan:

@@ -11,7 +11,7 @@ from syncer_run import SyncerRun
 
 
 def versions(run: SyncerRun) -> list[int]:
-    return list(run.merger.model.versions)
+    return list(run.store.model.versions)
 
 
 def answers_until(run: SyncerRun, a: ScriptedLearner, enough: Callable[[], Any]) -> Callable[[], Any]:
@@ -22,7 +22,7 @@ def answers_until(run: SyncerRun, a: ScriptedLearner, enough: Callable[[], Any])
         a.listen()
         if found := enough():
             return found
-        for call in run.merger.rounds.wire_calls() if run.core.merger else ():
+        for call in run.coordinator.rounds.wire_calls() if run.core.coordinator else ():
             if (call.slot, call.attempt) not in answered:
                 answered.add((call.slot, call.attempt))
                 p = call.fragment

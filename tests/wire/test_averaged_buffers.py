@@ -46,7 +46,7 @@ def test_after_a_restart_of_the_syncer_all_learners_and_the_file_have_the_mean_o
         threads = [Thread(target=train, args=(run.address, name, into), daemon=True) for name in CENTRE]
         for thread in threads:
             thread.start()
-        wait_for(lambda: run.failure or (run.core.merger and min(run.merger.model.versions) > 1), "all were merged")
+        wait_for(lambda: run.failure or (run.core.coordinator and min(run.store.model.versions) > 1), "all were merged")
         run.stop()
         run.start()
         wait_for(lambda: run.failure or not any(thread.is_alive() for thread in threads), "both have ended", 120)

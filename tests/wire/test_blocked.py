@@ -89,7 +89,7 @@ def test_one_of_three_beyond_the_usual_norm_blocks_a_quorum_of_three_and_is_name
         def seen() -> dict[str, Any]:
             return read_status(store, "run")
 
-        wait_for(trains(learners, wild, lambda: sum(run.merger.rounds.versions) >= 1), "it merges")
+        wait_for(trains(learners, wild, lambda: sum(run.coordinator.rounds.versions) >= 1), "it merges")
         wild["c"] = 1e4
 
         def told() -> Any:

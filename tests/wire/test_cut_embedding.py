@@ -61,7 +61,7 @@ def test_a_run_continues_with_the_plan_of_its_version_zero_to_one_final_model(
         thread = Thread(target=train, args=(run.address, learned), daemon=True)
         thread.start()
         wait_for(lambda: learned or run.failure, "the learner has ended", 120)
-        assert run.merger.model.plan.digest == plan.digest
+        assert run.store.model.plan.digest == plan.digest
         wait_for(lambda: not run._thread.is_alive(), "the syncer goes")
     stored = load_file(tmp_path / "model.safetensors")
     assert all(torch.equal(tensor, stored[name]) for name, tensor in learned[0].state_dict().items())

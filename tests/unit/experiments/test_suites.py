@@ -14,7 +14,7 @@ from decoupled_diloco.simulator.learner_lifetimes import members_of
 from decoupled_diloco.simulator.settings import FailureModel
 from decoupled_diloco.simulator.virtual_run import counting_run, in_cluster, version_zero
 from decoupled_diloco.syncer.global_model import MergeResult
-from decoupled_diloco.syncer.round_events import Merge
+from decoupled_diloco.syncer.round_events import ClosedRound
 
 
 @pytest.mark.parametrize("name", SUITES)
@@ -34,14 +34,14 @@ def test_cells_of_the_suite_about_pace_differ_in_what_is_merged() -> None:
         settings = replace(cell.run_settings(0), steps=96)
         cut = version_zero(settings, make_task(cell.task)).plan
         counted = counting_run(settings, cut.parameters, 512, fragments=cut.P)
-        seen, inner = merged.setdefault(cell.name, []), counted.merger.compute
+        seen, inner = merged.setdefault(cell.name, []), counted.store.merge
 
-        def compute(merge: Merge, seen: list[Any] = seen, inner: Any = inner) -> MergeResult:
-            seen.append((merge.call.slot, [(answer.who, answer.steps) for answer in merge.answers]))
-            result: MergeResult = inner(merge)
+        def compute(closed: ClosedRound, seen: list[Any] = seen, inner: Any = inner) -> MergeResult:
+            seen.append((closed.call.slot, [(answer.who, answer.steps) for answer in closed.answers]))
+            result: MergeResult = inner(closed)
             return result
 
-        counted.merger.compute = compute  # type: ignore[method-assign]
+        counted.store.merge = compute  # type: ignore[method-assign]
         in_cluster(counted, cell.cluster_plan(), FailureModel()).run()
     assert merged["one at half speed, K=1, grace"] == merged.pop("one at half speed, K=M, no grace"), "as it should be"
     assert len({repr(log) for log in merged.values()}) == len(merged)

@@ -185,20 +185,20 @@ def test_a_learner_that_is_refused_three_times_for_what_it_sends_starts_over(mon
     made = counting(alone(1.0, 1.0))
     refused: list[Delta] = []
     resets: list[list[int]] = []
-    assemble, deliver = made.merger.assemble, Mailbox.deliver
+    assemble, deliver = made.store.assemble, Mailbox.deliver
 
-    def refuse(delta: Delta) -> Contribution | None:
+    def refuse(delta: Delta, live: list[str]) -> Contribution | None:
         if delta.name == "l1" and len(refused) < 6:
             refused.append(delta)
             raise Malformed("norm")
-        return assemble(delta)
+        return assemble(delta, live)
 
     def deliver_too(self: Mailbox, arrivals: Sequence[Arrival], *, reset: bool = False) -> None:
         if reset:
             resets.append([arrival.fragment for arrival in arrivals])
         deliver(self, arrivals, reset=reset)
 
-    monkeypatch.setattr(made.merger, "assemble", refuse)
+    monkeypatch.setattr(made.store, "assemble", refuse)
     monkeypatch.setattr(Mailbox, "deliver", deliver_too)
     right, wrong = made.run().learners
     assert resets == 2 * [[0, 1, 2]]
@@ -215,7 +215,7 @@ def test_a_run_that_only_counts_merges_what_a_trained_one_does(adopt: str, apart
     """What comparisons at equal merged tokens rest on."""
     chosen, plan = RunSettings(steps=72, sync_every=6, fragments=3, adopt=adopt), ClusterPlan(learners=3, **apart)  # type: ignore[arg-type]
     real = training_run(chosen, make_task(TASK))
-    both = real, counting_run(chosen, real.merger.model.plan.parameters, TASK.tokens_per_step)
+    both = real, counting_run(chosen, real.store.model.plan.parameters, TASK.tokens_per_step)
     outcomes = [in_cluster(made, plan, FailureModel()).run() for made in both]
     names = ("merges", "tokens_reported", "tokens_merged", "merge_participation", "useful_share")
     first, second = ({name: getattr(outcome.figures, name) for name in names} for outcome in outcomes)

@@ -11,7 +11,8 @@ from decoupled_diloco.common.errors import TapeError
 from decoupled_diloco.common.journal import read_journal
 from decoupled_diloco.simulator.replay import replay_decisions
 from decoupled_diloco.syncer import journal
-from decoupled_diloco.syncer.journal import Join, RoundEvent, RoundJournal, Tick, open_tape
+from decoupled_diloco.syncer.coordinator import Coordinator
+from decoupled_diloco.syncer.journal import Join, RoundEvent, Tick, open_tape
 from decoupled_diloco.syncer.rounds import Rounds
 
 
@@ -31,11 +32,10 @@ class Expel(RoundEvent):
 
 def test_an_event_from_outside_is_taped_and_replayed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = RunSettings(fragments=2, overlap=1)
-    rounds = Rounds(settings, [5, 5], epoch=1)
-    taped = RoundJournal(rounds, open_tape(tmp_path, settings, [5, 5], epoch=1))
-    taped.apply(Join(1.0, "a", 7))
-    assert taped.apply(Expel("a")) == 7
-    taped.apply(Tick(2.0))
+    taped = Coordinator(settings, [5, 5], 1, open_tape(tmp_path, settings, [5, 5], epoch=1))
+    taped.handle(Join(1.0, "a", 7))
+    assert taped.handle(Expel("a")) == 7
+    taped.handle(Tick(2.0))
     taped.close()
     with pytest.raises(TapeError, match="line 4: the event cannot be replayed"):
         replay_decisions(read_journal(tmp_path))

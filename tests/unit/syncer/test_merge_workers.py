@@ -7,30 +7,30 @@ from typing import Any, cast
 
 import pytest
 from decoupled_diloco.common.errors import MergeFailed
+from decoupled_diloco.syncer.fragment_store import FragmentStore
 from decoupled_diloco.syncer.merge_workers import MergeWorkers
-from decoupled_diloco.syncer.merger import Merger
 from waiting import wait_for
 
 
-class SlowMerger:
-    """Stands in for a Merger: returns what it is given, or raises it, once it is allowed to."""
+class SlowStore:
+    """Stands in for a FragmentStore: returns what it is given, or raises it, once it is allowed to."""
 
     def __init__(self) -> None:
         self.may_end = threading.Event()
 
-    def compute(self, merge: Any) -> Any:
+    def merge(self, merge: Any) -> Any:
         self.may_end.wait(30)
         if isinstance(merge, Exception):
             raise merge
         return merge
 
 
-def started(*merges: Any) -> tuple[MergeWorkers, SlowMerger, threading.Event]:
-    woken, merger = threading.Event(), SlowMerger()
+def started(*merges: Any) -> tuple[MergeWorkers, SlowStore, threading.Event]:
+    woken, store = threading.Event(), SlowStore()
     workers = MergeWorkers(2, woken.set)
     for merge in merges:
-        workers.start(cast("Merger", merger), merge)
-    return workers, merger, woken
+        workers.start(cast("FragmentStore", store), merge)
+    return workers, store, woken
 
 
 def results(workers: MergeWorkers) -> list[Any]:
@@ -38,10 +38,10 @@ def results(workers: MergeWorkers) -> list[Any]:
 
 
 def test_a_finished_merge_wakes_the_loop_and_is_returned_once() -> None:
-    workers, merger, woken = started("one")
+    workers, store, woken = started("one")
     assert workers.finished() == []
     assert not woken.is_set()
-    merger.may_end.set()
+    store.may_end.set()
     wait_for(woken.is_set, "the loop is woken")
     assert results(workers) == ["one"]
     assert workers.finished() == []
@@ -49,15 +49,15 @@ def test_a_finished_merge_wakes_the_loop_and_is_returned_once() -> None:
 
 
 def test_closing_waits_for_merges_under_way_and_drops_those_that_have_not_begun() -> None:
-    workers, merger, _ = started("one", "two", "three")
-    threading.Timer(0.05, merger.may_end.set).start()
+    workers, store, _ = started("one", "two", "three")
+    threading.Timer(0.05, store.may_end.set).start()
     workers.close()
     assert results(workers) == ["one", "two"]
 
 
 def test_a_merge_that_failed_is_a_result_and_any_other_error_is_raised() -> None:
-    workers, merger, _ = started(MergeFailed("nothing finite"), ValueError("a mistake"))
-    merger.may_end.set()
+    workers, store, _ = started(MergeFailed("nothing finite"), ValueError("a mistake"))
+    store.may_end.set()
     workers.close()
     with pytest.raises(ValueError, match="a mistake"):
         workers.finished()

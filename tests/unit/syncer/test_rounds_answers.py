@@ -6,7 +6,7 @@ import json
 from dataclasses import replace
 
 from decoupled_diloco.common.config import MAX_LAG
-from decoupled_diloco.syncer.round_events import Lost, Merge
+from decoupled_diloco.syncer.round_events import ClosedRound, Lost
 from rounds_driver import driven, of
 
 
@@ -44,9 +44,9 @@ def test_an_answer_beyond_what_its_learner_can_have_done_counts_once_it_has_been
     worker = h.workers["w0"]
     worker.steps += 30  # in less than the 3 s after which a silent learner, of one step a second, is lost
     assert h.answer(worker, p) == ""
-    assert not of(h.tick(), Merge)
+    assert not of(h.tick(), ClosedRound)
     h.hear(worker)
-    assert len(of(h.tick(), Merge)) == 1
+    assert len(of(h.tick(), ClosedRound)) == 1
 
 
 def test_what_a_learner_did_since_its_last_report_counts() -> None:
@@ -54,7 +54,7 @@ def test_what_a_learner_did_since_its_last_report_counts() -> None:
     p = h.open_one()
     h.workers["w0"].steps += 2
     assert h.answer(h.workers["w0"], p) == ""
-    assert len(of(h.tick(), Merge)) == 1
+    assert len(of(h.tick(), ClosedRound)) == 1
 
 
 def test_a_learner_that_lies_about_its_tokens_is_left_out_and_named() -> None:
@@ -65,7 +65,7 @@ def test_a_learner_that_lies_about_its_tokens_is_left_out_and_named() -> None:
     assert h.rounds.answer(liar) == ""
     h.answer(h.workers["w1"], p)
     h.tick()
-    merge = of(h.tick(1.0), Merge)[0]
+    merge = of(h.tick(1.0), ClosedRound)[0]
     assert [a.who[0] for a in merge.answers] == ["w1"]
     assert [a.who[0] for a in merge.unreported] == ["w0"]
 
@@ -76,11 +76,11 @@ def test_an_answer_in_somebodys_name_that_cannot_count_gives_way_to_the_genuine_
     call, worker = h.rounds.calls[p], h.workers["w0"]
     genuine = worker.answer(call.slot, call.attempt, p)
     assert h.rounds.answer(replace(genuine, tokens_to=10**12, outer_gradient="forged")) == ""
-    assert not of(h.tick(), Merge)
+    assert not of(h.tick(), ClosedRound)
     assert h.rounds.answer(genuine) == ""
     assert h.rounds.answer(replace(genuine, tokens_to=10**12)) == "duplicate"
     assert h.rounds.answer(genuine) == "duplicate"
-    assert of(h.tick(), Merge)[0].answers == (genuine,)
+    assert of(h.tick(), ClosedRound)[0].answers == (genuine,)
 
 
 def test_a_dead_learner_s_complete_answer_is_used_once_and_the_others_are_still_waited_for() -> None:
@@ -89,11 +89,11 @@ def test_a_dead_learner_s_complete_answer_is_used_once_and_the_others_are_still_
     h.answer(h.workers["w0"], p)
     dead = h.workers.pop("w0")
     h.answer(h.workers["w1"], p)
-    assert not of(h.tick(), Merge)
+    assert not of(h.tick(), ClosedRound)
     for worker in h.workers.values():
         h.hear(worker)
     h.answer(h.workers["w2"], p)
-    assert [a.who[0] for a in of(h.tick(), Merge)[0].answers] == ["w0", "w1", "w2"]
+    assert [a.who[0] for a in of(h.tick(), ClosedRound)[0].answers] == ["w0", "w1", "w2"]
     for _ in range(4):
         h.tick(1.0)
         for worker in h.workers.values():
@@ -113,4 +113,4 @@ def test_a_learner_at_a_stand_is_not_waited_for() -> None:
         p = next(iter(h.rounds.calls), None)
     h.hear(h.workers["w1"], age=100.0)
     h.answer(h.workers["w0"], p)
-    assert len(of(h.tick(), Merge)) == 1
+    assert len(of(h.tick(), ClosedRound)) == 1

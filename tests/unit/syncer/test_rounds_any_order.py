@@ -9,7 +9,7 @@ import pytest
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.wire import Who
 from decoupled_diloco.syncer.membership import SILENCE_SECONDS
-from decoupled_diloco.syncer.round_events import Contribution, Lost, Merge
+from decoupled_diloco.syncer.round_events import ClosedRound, Contribution, Lost
 from decoupled_diloco.syncer.rounds import Rounds
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
@@ -57,7 +57,7 @@ class AnyOrder(RuleBasedStateMachine):
             self._check(merge)
         self.seen_merges = len(self.h.merges)
 
-    def _check(self, merge: Merge) -> None:
+    def _check(self, merge: ClosedRound) -> None:
         whos = [a.who for a in merge.answers]
         assert whos == sorted(whos)
         assert len({w[0] for w in whos}) >= self.h.rounds.settings.quorum

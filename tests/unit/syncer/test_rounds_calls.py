@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 from decoupled_diloco.syncer.membership import SILENCE_SECONDS
-from decoupled_diloco.syncer.round_events import Called, Contribution, Merge
+from decoupled_diloco.syncer.round_events import Called, ClosedRound, Contribution
 from rounds_driver import P, driven, of
 
 
@@ -60,9 +60,9 @@ def test_a_round_closes_at_once_when_every_live_learner_has_answered() -> None:
     h = driven(grace_seconds=1000.0)
     p = h.open_one()
     assert h.answer(h.workers["w0"], p) == ""
-    assert not of(h.tick(), Merge)
+    assert not of(h.tick(), ClosedRound)
     assert h.answer(h.workers["w1"], p) == ""
-    assert len(of(h.tick(), Merge)[0].answers) == 2
+    assert len(of(h.tick(), ClosedRound)[0].answers) == 2
 
 
 def test_a_slower_learner_is_waited_for_within_the_grace_window_but_the_window_does_not_grow_with_it() -> None:
@@ -70,17 +70,17 @@ def test_a_slower_learner_is_waited_for_within_the_grace_window_but_the_window_d
     p = h.open_one()
     h.answer(h.workers["w0"], p)
     h.answer(h.workers["w1"], p)
-    assert not of(h.tick(0.5), Merge)
+    assert not of(h.tick(0.5), ClosedRound)
     for worker in h.workers.values():
         h.hear(worker)
     h.answer(h.workers["w2"], p)
-    assert len(of(h.tick(), Merge)[0].answers) == 3
+    assert len(of(h.tick(), ClosedRound)[0].answers) == 3
     p = h.open_one()
     h.answer(h.workers["w0"], p)
     h.answer(h.workers["w1"], p)
     h.tick()
     waited = 0.0
-    while not of(h.tick(0.1), Merge):
+    while not of(h.tick(0.1), ClosedRound):
         waited += 0.1
         for worker in h.workers.values():
             h.hear(worker)
@@ -105,7 +105,7 @@ def test_below_the_quorum_nothing_is_merged_and_old_captures_are_dropped_at_each
     h.step(newcomer, 2)
     assert h.answer(h.workers["w0"], p) == ""
     assert h.answer(newcomer, p) == ""
-    assert [a.who[0] for a in of(h.tick(), Merge)[0].answers] == ["w0", "w2"]
+    assert [a.who[0] for a in of(h.tick(), ClosedRound)[0].answers] == ["w0", "w2"]
 
 
 @pytest.mark.parametrize("travel_seconds", [0.2, 3.0, 40.0, 400.0])
@@ -121,7 +121,7 @@ def test_answers_that_travel_for_longer_than_a_round_are_merged_all_the_same(tra
             for worker in h.workers.values():
                 answer = worker.answer(call.slot, call.attempt, call.fragment)
                 under_way.append((h.now + travel_seconds, answer))
-        for merge in of(h.actions[-20:], Merge):
+        for merge in of(h.actions[-20:], ClosedRound):
             if len(attempts) < len(h.merges) and merge is h.merges[-1]:
                 attempts.append(merge.call.attempt)
         h.adopt_all()

@@ -8,7 +8,7 @@ import pytest
 from decoupled_diloco.syncer import rounds
 from decoupled_diloco.syncer.ledger import FORGOTTEN
 from decoupled_diloco.syncer.membership import REMEMBERED
-from decoupled_diloco.syncer.round_events import Drained, Merge, Unmet
+from decoupled_diloco.syncer.round_events import ClosedRound, Drained, Unmet
 from decoupled_diloco.syncer.rounds import Rounds
 from rounds_driver import SIZES, TOKENS, P, RoundsDriver, driven, of
 
@@ -140,7 +140,7 @@ def test_a_syncer_that_stops_opens_no_new_slot() -> None:
     for worker in h.workers.values():
         h.step(worker)
         h.answer(worker, p)
-    assert of(h.tick(), Merge)
+    assert of(h.tick(), ClosedRound)
     for _ in range(10):
         h.tick(1.0)
         for worker in h.workers.values():

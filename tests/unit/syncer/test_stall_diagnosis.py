@@ -15,7 +15,7 @@ from decoupled_diloco.monitor.read_status import RunStatus
 from decoupled_diloco.monitor.watch import PlainDisplay, line, table
 from decoupled_diloco.syncer.actions import Event
 from decoupled_diloco.syncer.rejections import Rejections
-from decoupled_diloco.syncer.round_events import Contribution, Merge
+from decoupled_diloco.syncer.round_events import ClosedRound, Contribution
 from decoupled_diloco.syncer.rounds import Rounds
 from decoupled_diloco.syncer.stall_diagnosis import (
     LONGEST_REPEAT_SECONDS,
@@ -159,7 +159,7 @@ def test_that_no_learner_reports_tokens_is_reported_whether_they_answer_or_not(a
 def test_merges_that_give_nothing_usable_are_reported() -> None:
     scenario = StallScenario("a", quorum=1)
     scenario.answer("a")
-    [merge] = [action for action in scenario.tick() if isinstance(action, Merge)]
+    [merge] = [action for action in scenario.tick() if isinstance(action, ClosedRound)]
     assert scenario.reason() is None, "the quorum is met"
     scenario.rounds.failed(merge.call.slot, scenario.now)
     assert "1 merges of it gave values that are not finite" in scenario.text()
@@ -170,7 +170,7 @@ def test_a_round_that_only_waits_for_its_grace_or_the_next_slot_is_not_blocked()
     scenario.answer("a")
     scenario.tick()
     assert scenario.reason() is None, "grace"
-    [merge] = [action for action in scenario.tick(1000.0) if isinstance(action, Merge)]
+    [merge] = [action for action in scenario.tick(1000.0) if isinstance(action, ClosedRound)]
     scenario.hear("a")
     scenario.rounds.merged(merge.call.slot, 0.1)
     assert not scenario.rounds.calls

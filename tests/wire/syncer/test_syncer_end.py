@@ -29,9 +29,9 @@ def test_a_run_ends_with_one_last_round_of_every_fragment_and_books_without_pend
         a.step(5)
         a.goodbye("finished", beat.model_hash)
         wait_for(lambda: not run._thread.is_alive(), "the syncer goes when all have acknowledged")
-        training = run.merger
-        assert training is not None
-        total = training.rounds.ledger.total()
+        coordinator = run.coordinator
+        assert coordinator is not None
+        total = coordinator.rounds.ledger.total()
         assert total.reported == a.steps * TOKENS
         assert total.pending == 0
         assert total.reported == total.merged + total.lost
@@ -50,7 +50,7 @@ def test_nobody_hears_that_the_run_is_over_before_its_end_is_on_the_disk(
         a.join()
 
         def drained() -> bool:
-            return run.core.merger is not None and run.merger.rounds.state == "drained"
+            return run.core.coordinator is not None and run.coordinator.rounds.state == "drained"
 
         wait_for(answers_until(run, a, drained), "every fragment has had its last round")
         before = len(beats(a))
@@ -133,8 +133,8 @@ def test_a_syncer_that_is_stopped_waits_for_no_answer_when_all_clients_have_left
         a.join()
         a.call()
         a.goodbye("left")
-        wait_for(lambda: not run.merger.rounds.members.live(), "it has left")
-        assert run.merger.rounds.calls
+        wait_for(lambda: not run.coordinator.members.live(), "it has left")
+        assert run.coordinator.rounds.calls
         run.syncer.stop()
         wait_for(lambda: not run._thread.is_alive(), "the syncer ends")
         assert run.failure == []
@@ -155,7 +155,7 @@ def two_at_the_end(run: SyncerRun) -> tuple[ScriptedLearner, ScriptedLearner, Be
 
 
 def lost(run: SyncerRun, name: str) -> bool:
-    return run.merger.rounds.members.by_name[name].state == "lost"
+    return run.coordinator.members.by_name[name].state == "lost"
 
 
 def test_a_learner_that_falls_silent_at_the_end_is_awaited_until_its_goodbye(

@@ -154,8 +154,8 @@ def test_a_learner_that_was_silent_so_long_that_it_was_forgotten_is_asked_to_say
     monkeypatch.setattr(membership, "REMEMBERED", 0)
     a = run.learner("a")
     a.join()
-    training = run.merger
-    wait_for(lambda: not training.rounds.members.by_name, "it is forgotten")
+    coordinator = run.coordinator
+    wait_for(lambda: not coordinator.rounds.members.by_name, "it is forgotten")
 
     def told() -> bool:
         a.alive()

@@ -18,8 +18,7 @@ from waiting import wait_for
 
 
 def all_finite(run: SyncerRun) -> bool:
-    training = run.merger
-    state = training.model
+    state = run.store.model
     tensors = [*state.public, *state.residual, *(t for own in state.optimizer_state for t in own.values())]
     return all(bool(torch.isfinite(t).all()) for t in tensors)
 
@@ -80,8 +79,8 @@ def test_the_same_delta_again_at_once_after_the_merge_and_three_rounds_later_cou
         a.answer(later)
     a.bulk.send(genuine)
     wait_for(lambda: run.rejected["duplicate"] + run.rejected["late"] >= 3, "the repeats are rejected")
-    training = run.merger
-    account = training.rounds.ledger.account("a")
+    coordinator = run.coordinator
+    account = coordinator.rounds.ledger.account("a")
     assert account.merged <= account.reported
 
 
