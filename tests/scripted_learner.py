@@ -174,8 +174,10 @@ class ScriptedLearner:
             self.listen()
             calls = [m for m in self.heard if isinstance(m, Call)]
             calls += [c for m in self.heard if isinstance(m, Beat) for c in m.calls]
-            calls = [c for c in calls if c.slot > after and c.epoch == self.epoch]
-            fits = [c for c in calls if fragment in (None, c.fragment)]
+            # An earlier call that is still open would hold up the schedule.
+            still_open = {c.slot for c in list(self.run.coordinator.rounds.calls.values())} - {after}
+            calls = [c for c in calls if (c.slot > after or c.slot in still_open) and c.epoch == self.epoch]
+            fits = [c for c in calls if c.slot > after and fragment in (None, c.fragment)]
             for other in calls:
                 if not fits and (other.slot, other.attempt) not in answered:
                     answered.add((other.slot, other.attempt))
