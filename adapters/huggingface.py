@@ -34,7 +34,6 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     Example::
 
         Trainer(model, args, train_dataset=..., callbacks=[DilocoCallback("tcp://10.0.0.5:5550")]).train()
-
     """
 
     session: Session

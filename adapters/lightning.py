@@ -39,7 +39,6 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     Example::
 
         Trainer(callbacks=[DilocoCallback("tcp://10.0.0.5:5550")]).fit(module, batches)
-
     """
 
     def __init__(self, address: str, **options: Any) -> None:

@@ -46,7 +46,6 @@ class Observer:
 
         with Observer("tcp://HOST:5550", model) as observer:
             versions = observer.load()  # the model now holds the latest global weights
-
     """
 
     @outside_inference_mode
@@ -105,7 +104,6 @@ class Observer:
 
         Raises:
             DilocoError: The network thread failed, or the caller is a forked process.
-
         """
         self.check()
         public = self._mailbox.public
@@ -117,7 +115,6 @@ class Observer:
 
         Raises:
             DilocoError: The network thread failed, or the caller is a forked process.
-
         """
         self._owner.check("a call of the observer")
         failure = self._mailbox.failure

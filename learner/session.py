@@ -123,7 +123,6 @@ def join(
                 if not session.step(tokens=targets.numel(), loss=loss):
                     break
         # the model holds the final global weights
-
     """
     mesh = find_mesh(join_timeout_seconds)
     try:
@@ -160,7 +159,6 @@ class Session:
         settings: The run's settings, as sent by the syncer.
         data_seed: A seed from 0 to 2^32 - 1 for the order of this learner's training data. Random at each join.
         finished: Whether the run has finished and the model holds the final global weights.
-
     """
 
     def __init__(self, link: SessionLink, joined: Joined, local_model: LocalModel, optimizer: Optimizers) -> None:
@@ -220,7 +218,6 @@ class Session:
             Orphaned: No syncer heartbeat arrived within the orphan timeout. The parameters have been saved.
             DilocoError: The session is closed, its network thread failed, or the caller is a different process or
                 thread.
-
         """
         self._owner.check("step()")
         if self._closed or self._swapped:
@@ -303,7 +300,6 @@ class Session:
 
         Raises:
             DilocoError: The call is nested, follows close(), or comes from a different process or thread.
-
         """
         self._owner.check("global_weights()")
         self._owner.check_thread("global_weights()")
@@ -340,7 +336,6 @@ class Session:
         Args:
             reason: "left", "stopped", "diverged" or "failed". With "left", the learner first answers the syncer's
                 open calls for deltas.
-
         """
         if self._closed or not self._owner.here:
             return
