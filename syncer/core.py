@@ -255,6 +255,8 @@ class SyncerCore:
             self.actions.send(update)
         for answer in closed.answers:
             self.rejections.accepted(answer.who, Delta.KIND)
+            if (watch := self.store.deltas.zero_watch).completes_cycle(answer):
+                self.actions.warn("zero_deltas", learner=answer.who[0], sentence=watch.ADVICE)
         for answer in closed.unreported:
             self._count_rejection(answer.who, "unreported", {"message": Delta.KIND, "fragment": fragment}, now)
 

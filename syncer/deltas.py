@@ -67,12 +67,37 @@ class NormFilter:
         return norm / min(max(1, steps), self._most_steps)
 
 
+class ZeroDeltaWatch:
+    """Finds learners whose deltas were zero for a whole cycle, that is, for every trained fragment in a row."""
+
+    ADVICE = (
+        "this learner's deltas were zero for a whole cycle, so its steps do not change the model; check that its "
+        "learning rate is not 0 and that its schedule is as long as the run"
+    )
+
+    def __init__(self, trained_fragments: Collection[int]) -> None:
+        self._trained = frozenset(trained_fragments)
+        self._zero: dict[str, set[int]] = {}
+        """Learner -> fragments with a zero delta since its last nonzero one."""
+
+    def completes_cycle(self, answer: Contribution) -> bool:
+        """Record a merged answer. Returns True once per streak of zero deltas, when it has covered every fragment."""
+        if answer.fragment not in self._trained:
+            return False
+        before = self._zero.pop(answer.who[0], set())
+        if answer.norm:
+            return False
+        after = self._zero[answer.who[0]] = before | {answer.fragment}
+        return after == self._trained and after != before
+
+
 class DeltaAssembler:
     """Assembles deltas from chunks. Memory: at most one payload for each member and open call."""
 
     def __init__(self, model: GlobalModel) -> None:
         self._model = model
         self._norm_filter = NormFilter(model.plan.P, most_steps=2 * model.settings.sync_every)
+        self.zero_watch = ZeroDeltaWatch([f.index for f in model.plan.fragments if not f.is_averaged])
         self._assemblies: dict[tuple[Who, int], tuple[tuple[int, int, int], Assembly]] = {}
         """One for each learner and fragment, with the slot, attempt and size that it belongs to."""
 
