@@ -147,13 +147,20 @@ class HuggingFaceTask(TextTask):
         return inputs, targets, torch.tensor(sizes, device="cpu", dtype=torch.int64)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """In nats per token. On a GPU the model computes in bf16."""
+        """Cross-entropy in nats per token. On a GPU the model computes in bf16.
+
+        The auxiliary loss of a mixture of experts adds to the gradient but not to the value, so that reported losses
+        stay comparable between models.
+        """
         import torch
 
         inputs, targets, _ = batch
         with torch.autocast(inputs.device.type, torch.bfloat16, enabled=inputs.device.type == "cuda"):
-            logits = model(input_ids=inputs).logits
-        return torch.nn.functional.cross_entropy(logits.float().flatten(0, 1), targets.flatten())
+            output = model(input_ids=inputs)
+        loss = torch.nn.functional.cross_entropy(output.logits.float().flatten(0, 1), targets.flatten())
+        if isinstance(auxiliary := output.get("aux_loss"), torch.Tensor):
+            loss = loss + _auxiliary_weight(model) * (auxiliary - auxiliary.detach())
+        return loss
 
     def inner_step(
         self, model: nn.Module, optimizer: Optimizer, batch: Batch, *, fraction: float, local_step: int
@@ -214,6 +221,17 @@ def new_model(model_files: HuggingFaceFiles, dtype: Any) -> Any:
         if type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
             raise ValueError(f"{config.model_type} is no causal language model, such as gpt2 or llama")
         return transformers.AutoModelForCausalLM.from_config(config, dtype=dtype, trust_remote_code=False)
+
+
+def _auxiliary_weight(model: Any) -> float:
+    """The coefficient that the model gives its auxiliary loss when it computes the total loss itself."""
+    for owner in (model, model.config.get_text_config()):
+        for name in ("router_aux_loss_coef", "aux_loss_coef"):
+            if hasattr(owner, name):
+                return float(getattr(owner, name))
+    raise SettingError(
+        "the model has an auxiliary loss but no weight for it; set router_aux_loss_coef in --model-config"
+    )
 
 
 def _sees_ahead(model: Any) -> bool:

@@ -103,6 +103,24 @@ def test_windows_are_places_of_the_text_and_losses_are_per_byte(folder: Path) ->
     assert it.evaluate(model, "B", "small", 0) == pytest.approx(expected)
 
 
+@pytest.mark.parametrize("kind", ["mixtral", "jetmoe"])
+def test_the_auxiliary_loss_is_trained_but_not_reported(folder: Path, tmp_path: Path, kind: str) -> None:
+    """The two models use different names for its coefficient."""
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_key_value_heads": 2}
+    heads = {"num_attention_heads": 2} if kind == "mixtral" else {"kv_channels": 8}
+    config = transformers.AutoConfig.for_model(kind, vocab_size=SIZE, output_router_logits=True, **sizes, **heads)
+    config.save_pretrained(tmp_path)
+    files = HuggingFaceFiles(model_config=tmp_path, tokenizer=folder / "gpt2")
+    it = make_task(TaskSettings.of({"task": "hf", "sequence_length": LENGTH, **files.hashes()}), folder / "text", files)
+    model, batch = it.model(0), next(it.batches(0, "a", 1))
+    inputs, targets, _ = batch
+    loss, expected = it.loss(model, batch), model(input_ids=inputs, labels=inputs, shift_labels=targets)
+    parameters = list(model.parameters())
+    torch.testing.assert_close(torch.autograd.grad(loss, parameters), torch.autograd.grad(expected.loss, parameters))
+    assert loss == torch.nn.functional.cross_entropy(expected.logits.flatten(0, 1), targets.flatten())
+    assert len(it.sample(model, "def", 20, seed=0)) > 3
+
+
 def test_a_sample_continues_the_prompt(folder: Path) -> None:
     it = task(folder)
     model = it.model(0)
