@@ -233,7 +233,7 @@ class Session:
         now = self._link.now()
         try:
             self._owner.check_thread("step()")
-            before = self._counters.now.tokens + self._checks.steps.pending_tokens
+            before = self._counters.now.tokens + self._checks.steps.pending.count
             counted = self._checks.begin_call(token_count(tokens, before), now)
             finite = self._losses.take(loss)
         except DilocoError as error:

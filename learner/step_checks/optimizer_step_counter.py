@@ -1,4 +1,4 @@
-"""Step counter: a session call counts as an inner step only if an optimizer step was made before it. Pure."""
+"""Step counter: a session call counts as an inner step only if an optimizer step was made before it."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from operator import attrgetter
 
 import torch
 from torch import Tensor
+from torch.utils.hooks import RemovableHandle
 
 from ..model_tensors import own_part
 from .training_checks import sample_of
@@ -24,14 +25,52 @@ SAMPLED_TENSORS, SAMPLED_ELEMENTS = 8, 16
 _version = attrgetter("_version")
 
 
+class PendingTokens:
+    """Tokens whose gradients wait for an optimizer step. They are dropped if the loop discards the gradients."""
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self.count = 0
+        self._parameters = parameters
+        self._hook: RemovableHandle | None = None
+
+    def take(self) -> int:
+        """Return the count and reset it."""
+        self._unhook()
+        count, self.count = self.count, 0
+        return count
+
+    def watch_gradients(self) -> bool:
+        """Call after a batch without an optimizer step. Returns whether it left usable gradients; waits for the device.
+
+        A skipped batch looks like a micro-batch until the loop zeroes its gradients, which may be as late as the start
+        of the next iteration. So one gradient is checked again just before the next backward pass adds to it.
+        """
+        self._unhook()
+        if not _gradients_live(self._parameters):
+            self.count = 0
+            return False
+        witness = next((each for each in self._parameters if each.requires_grad and _gradients_live([each])), None)
+        if witness is not None:
+            self._hook = witness.register_hook(lambda _: self._check(witness))  # type: ignore[no-untyped-call]
+        return True
+
+    def _check(self, witness: Tensor) -> None:
+        self._unhook()
+        if not _gradients_live([witness]):
+            self.count = 0
+
+    def _unhook(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+            self._hook = None
+
+
 class StepCounter:
     """Counts tokens with the optimizer step that learns from them."""
 
     def __init__(self, sources: Sequence[Tensor], parameters: Sequence[Tensor]) -> None:
         """sources: tensors that optimizers step. parameters: tensors that may have gradients; with masters, both."""
-        self.pending_tokens = 0
-        """Tokens of calls since the last optimizer step whose gradients are still there."""
-        self._parameters = parameters
+        self.pending = PendingTokens(parameters)
         full = [source for source in sources if source.numel()]
         self._sampled = full[:: -(-len(full) // SAMPLED_TENSORS)]
         self._sample: Tensor | None = self._take_sample()
@@ -54,16 +93,14 @@ class StepCounter:
         if self._calls == WINDOW_CALLS:
             self._calls = self._unstepped = self._without_gradients = 0
         self._calls += 1
+        self.pending.count += tokens
         if stepped or written or self._moved():
-            counted, self.pending_tokens = self.pending_tokens + tokens, 0
+            counted = self.pending.take()
             self._empty = self._empty + 1 if not counted else 0
             return counted
         self._unstepped += 1
-        if _gradients_live(self._parameters):
-            self.pending_tokens += tokens
-        else:
+        if not self.pending.watch_gradients():
             self._without_gradients += 1
-            self.pending_tokens = 0
         return None
 
     def end_call(self) -> None:

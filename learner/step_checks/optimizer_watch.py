@@ -74,6 +74,9 @@ class OptimizerWatch:
         # the device, as the scaler itself does with any other optimizer.
         if getattr(optimizer, "found_inf", None):
             return
+        # Without gradients the step was a no-op. The step counter detects an optimizer that needs none by its writes.
+        if all(tensor.grad is None for group in optimizer.param_groups for tensor in group["params"]):
+            return
         self.stepped = True
         if self.after_step is not None:
             self.after_step(optimizer)

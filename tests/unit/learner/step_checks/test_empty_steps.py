@@ -85,6 +85,24 @@ def test_tokens_of_micro_batches_that_a_scaler_throws_away_are_not_booked(
     assert (lone.session.local_steps, lone.session.tokens) == (1, 1)
 
 
+@pytest.mark.parametrize(
+    "skip",
+    ["zero backward call", "zero backward zero call", "zero backward zero step call", "call", "backward call clear"],
+)
+def test_skipped_batches_are_not_counted(lone: Lone, model: Model, optimizer: Optimizer, skip: str) -> None:
+    actions: dict[str, Callable[[], object]] = {
+        "zero": optimizer.zero_grad,
+        "clear": lambda: optimizer.zero_grad(set_to_none=False),
+        "backward": lambda: backward(model),
+        "step": optimizer.step,
+        "call": lambda: lone.session.step(tokens=10),
+    }
+    two_micro_batches = "backward call backward step call"
+    for action in 3 * f"{skip} {skip} {'' if 'clear' in skip else 'zero'} {two_micro_batches}".split():
+        actions[action]()
+    assert (lone.session.local_steps, lone.session.tokens) == (3, 60)
+
+
 def test_a_few_skipped_steps_are_not_worth_a_word(
     lone: Lone, model: Model, optimizer: Optimizer, capsys: pytest.CaptureFixture[str]
 ) -> None:
