@@ -9,17 +9,19 @@ from contextlib import ExitStack
 from importlib.util import find_spec
 from typing import Any
 
+import torch
 from torch import nn
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
+from torch.optim.lr_scheduler import LambdaLR
 
 from ..common.errors import MissingLibrary, SettingError
 from ..learner.session import Session, join
-from .learning_rate import follow_run
+from .learning_rate import follow_run, steps_in_run
 
 if find_spec("transformers") is None:
     raise MissingLibrary.of(__name__, "transformers[torch]>=5", extra="huggingface")
 
-from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments, get_scheduler
 
 
 class DilocoCallback(TrainerCallback):  # type: ignore[misc]
@@ -46,6 +48,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._close: Callable[[], Any] = lambda: None
         self._tokens = 0
         """Counted by the Trainer as of the last step."""
+        self._batches = 1
+        """Micro-batches of the current step, including the one in progress."""
         self._loss: float | None = None
         """Logged since the last step."""
         self._set_rates: Callable[[], None] = lambda: None
@@ -71,15 +75,30 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self.session = vars(state)["joined"] = join(self._address, model, optimizer, **self._options)
         # No hook is called when training fails: then this is called at exit, or when the Trainer is deleted.
         self._close = weakref.finalize(self, _leave_after_error, self.session)
-        self._set_rates = follow_run(lr_scheduler, self.session, state.max_steps)
+        steps = state.max_steps
+        if not _is_built_from(args, lr_scheduler, steps):
+            steps = steps_in_run(lr_scheduler, self.session, steps)
+        self._set_rates = follow_run(lr_scheduler, self.session, steps)
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self._shown.close()
+        self._batches = 1
 
-    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+    def on_substep_end(self, *_: Any, **__: Any) -> None:
+        self._batches += 1
+
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, *, train_dataloader: Any, **_: Any
+    ) -> None:
         tokens, self._tokens = state.num_input_tokens_seen - self._tokens, state.num_input_tokens_seen
         loss, self._loss = self._loss, None
         own = (tokens + args.process_index) // args.world_size  # the Trainer counts those of all processes
+        if not state.num_input_tokens_seen:  # the batches lack the model's main input
+            args.include_num_input_tokens_seen = "no"  # otherwise the Trainer warns about every batch
+            own = self._batches * state.train_batch_size
+            # The last batch of an epoch may be incomplete. With several processes, accelerate fills it up.
+            if args.world_size == 1 and getattr(train_dataloader, "end_of_dataloader", False):
+                own -= (state.train_batch_size - max(0, train_dataloader.remainder)) % state.train_batch_size
         self._set_rates()  # those of this step, which the Trainer's schedule has replaced by its next ones
         try:
             control.should_training_stop |= not self.session.step(tokens=own, loss=loss)
@@ -104,6 +123,17 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._shown.close()
         if control.should_evaluate or control.should_save:
             self._shown.enter_context(self.session.global_weights())
+
+
+def _is_built_from(args: TrainingArguments, scheduler: Any, steps: int) -> bool:
+    """Whether `scheduler` is the schedule that `args` describe. Callbacks are not told whether the Trainer built it."""
+    if not isinstance(scheduler, LambdaLR):
+        return False
+    optimizer = SGD([torch.zeros(())], lr=scheduler.optimizer.defaults.get("lr") or args.learning_rate)
+    warmup = args.get_warmup_steps(steps)
+    described = get_scheduler(args.lr_scheduler_type, optimizer, warmup, steps, args.lr_scheduler_kwargs)
+    # Partial functions compare by identity; their repr holds the function and its arguments.
+    return isinstance(described, LambdaLR) and repr(described.lr_lambdas[0]) == repr(scheduler.lr_lambdas[0])
 
 
 def _leave_after_error(session: Session) -> None:

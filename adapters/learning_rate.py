@@ -10,12 +10,33 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import SGD, Optimizer
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau, SequentialLR
 
 from ..common.log import get_logger
 from ..learner.session import Session
 
 log = get_logger("learner")
+
+
+def steps_in_run(scheduler: Any, session: Session, max_steps: float, frequency: int = 1) -> float:
+    """Return how many steps of a user's schedule, stepped every `frequency` optimizer steps, the run spans.
+
+    The schedule is read at the global step. The exception is one that was built for the trainer's `max_steps`: that
+    limit is far beyond the end of the run, so the schedule might never leave its warm-up.
+    """
+    length = _length(scheduler)
+    return length if abs(length - max_steps / frequency) <= 1 else session.settings.steps / frequency
+
+
+def _length(scheduler: Any) -> float:
+    """The number of steps that a schedule of torch or transformers was built for; NaN if it does not say."""
+    fields = vars(scheduler)
+    if isinstance(scheduler, SequentialLR):
+        return float(max(fields["_milestones"], default=0) + _length(fields["_schedulers"][-1]))
+    if isinstance(scheduler, LambdaLR):
+        fields = getattr(scheduler.lr_lambdas[0], "keywords", {})
+    names = ("total_steps", "total_iters", "T_max", "num_training_steps")
+    return next((fields[name] for name in names if fields.get(name)), math.nan)
 
 
 def follow_run(scheduler: Any, session: Session, steps: float) -> Callable[[], None]:
@@ -32,7 +53,10 @@ def follow_run(scheduler: Any, session: Session, steps: float) -> Callable[[], N
 
     def set_rates() -> None:
         groups, ramp = scheduler.optimizer.param_groups, session.ramp
-        for group, options in zip(groups, options_after(round(session.progress.fraction * steps)), strict=True):
+        step = round(session.progress.fraction * steps)
+        if isinstance(scheduler, OneCycleLR):  # it raises past its last step, which a fast learner would reach
+            step = scheduler.last_epoch = min(step, scheduler.total_steps - 1)
+        for group, options in zip(groups, options_after(step), strict=True):
             rate = ramp * options["lr"]
             if isinstance(group["lr"], Tensor):
                 rate = group["lr"].fill_(rate)  # a compiled optimizer reads this tensor
@@ -78,5 +102,5 @@ _SCHEDULED = ("lr", "betas", "momentum")
 """Options that schedules of torch change."""
 _LOCAL = (
     "the learning rate follows this learner's own steps and not the run, so learners that joined at other times train "
-    "at other rates; use a schedule that depends only on the step and is stepped after each one, and set max_steps"
+    "at other rates; use a schedule that depends only on the step and is stepped after each one"
 )

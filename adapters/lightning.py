@@ -15,7 +15,8 @@ from torch.utils import _pytree as pytree
 
 from ..common.errors import MissingLibrary, SettingError
 from ..learner.session import Session, join
-from .learning_rate import follow_run
+from ..learner.step_checks.optimizer_step_counter import PendingTokens
+from .learning_rate import follow_run, steps_in_run
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -48,28 +49,32 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._shown = ExitStack()
         """Open while the model holds the global weights."""
         self._validates = False
-        self._tokens = self._steps = 0
+        self._pending, self._steps = PendingTokens([]), 0
         self._set_rates: list[Callable[[], None]] = []
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if sum(isinstance(each, DilocoCallback) for each in trainer.callbacks) > 1:
             raise SettingError("this Trainer has two DilocoCallbacks; a learner needs one")
         self.session = join(self._address, pl_module, trainer.optimizers, **self._options)
-        self._tokens, self._steps = 0, trainer.global_step
-        steps = trainer.estimated_stepping_batches if pl_module.automatic_optimization else math.inf
-        self._set_rates = [
-            follow_run(each.scheduler, self.session, steps / each.frequency if each.interval == "step" else math.inf)
-            for each in trainer.lr_scheduler_configs
-        ]
+        self._pending, self._steps = PendingTokens(list(pl_module.parameters())), trainer.global_step
+        self._set_rates = []
+        for each in trainer.lr_scheduler_configs:
+            steps = math.inf
+            if pl_module.automatic_optimization and each.interval == "step":
+                steps = steps_in_run(each.scheduler, self.session, trainer.estimated_stepping_batches, each.frequency)
+            self._set_rates.append(follow_run(each.scheduler, self.session, steps))
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        self._tokens += _tokens(batch)
-        if self.session is None or trainer.global_step == self._steps:  # gradients accumulate
-            return
-        tokens, self._tokens, self._steps = self._tokens, 0, trainer.global_step
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+        if loss is not None or not pl_module.automatic_optimization:  # training_step() returns None to skip a batch
+            self._pending.count += _tokens(batch)
+        if self.session is None or trainer.global_step == self._steps:  # gradients accumulate
+            if not pl_module.automatic_optimization:
+                self._pending.watch_gradients()
+            return
+        tokens, self._steps = self._pending.take(), trainer.global_step
         for set_rates in self._set_rates:  # those of this step, which the schedules have replaced by their next ones
             set_rates()
         if not self.session.step(tokens=tokens, loss=loss):
@@ -106,6 +111,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._validates = False
         if self.session is not None:
             self.session.__exit__(type(error), error, None)
+            self._pending.take()
             self.session, self._set_rates = None, []
 
 

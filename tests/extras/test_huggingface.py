@@ -52,7 +52,7 @@ class BeforeSteps(transformers.TrainerCallback):  # type: ignore[misc]
         self.rounds.before(self.joined.session)
 
 
-def trainer(folder: Path, *callbacks: Any, dataset: Any = None, **more: Any) -> Any:
+def trainer(folder: Path, *callbacks: Any, dataset: Any = None, model: Any = None, **more: Any) -> Any:
     rows: dict[str, Any] = {
         "max_steps": 100, "per_device_train_batch_size": ROWS, "gradient_accumulation_steps": ACCUMULATED,
         "learning_rate": RATE, "lr_scheduler_type": "constant", "save_strategy": "no", "report_to": "none",
@@ -60,7 +60,11 @@ def trainer(folder: Path, *callbacks: Any, dataset: Any = None, **more: Any) -> 
     }  # fmt: skip
     args = transformers.TrainingArguments(output_dir=str(folder), **(rows | more))
     return transformers.Trainer(
-        gpt2(), args, train_dataset=dataset or Rows(), eval_dataset=[next(iter(Rows()))], callbacks=[*callbacks]
+        model or gpt2(),
+        args,
+        train_dataset=dataset or Rows(),
+        eval_dataset=[next(iter(Rows()))],
+        callbacks=[*callbacks],
     )
 
 
@@ -186,6 +190,45 @@ def test_the_schedule_follows_the_run(broker: str, syncer: ScriptedSyncer, tmp_p
     syncer.t, seen = syncer.settings.steps // 2, Seen()
     trainer(tmp_path, DilocoCallback(broker), seen, lr_scheduler_type="linear", max_steps=4).train()
     assert seen.rates == pytest.approx([RATE / 2 * ramp / 20 for ramp in (1, 2, 3, 4)])
+
+
+@pytest.mark.parametrize("built_for", ["the run", "max_steps", "the arguments"])
+def test_a_high_max_steps_does_not_distort_the_schedule(
+    broker: str, syncer: ScriptedSyncer, tmp_path: Path, built_for: str
+) -> None:
+    """The learner joins after a quarter of the run, in the middle of a warm-up that takes half of it."""
+
+    class OneStep(Seen):
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            control.should_training_stop = True
+
+    syncer.t, seen = syncer.settings.steps // 4, OneStep()
+    adapted = trainer(tmp_path, seen, max_steps=100_000, lr_scheduler_type="constant_with_warmup", warmup_steps=0.5)
+    if built_for != "the arguments":
+        steps = syncer.settings.steps if built_for == "the run" else 100_000
+        optimizer = adapted.create_optimizer()
+        adapted.lr_scheduler = transformers.get_linear_schedule_with_warmup(optimizer, steps // 2, steps)
+    adapted.add_callback(DilocoCallback(broker))
+    adapted.train()
+    assert seen.rates == pytest.approx([RATE / 2 / 20])
+
+
+def test_samples_are_counted_if_the_trainer_counts_no_tokens(
+    broker: str, syncer: ScriptedSyncer, tmp_path: Path
+) -> None:
+    class Regression(torch.nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.linear = torch.nn.Linear(3, 1)
+
+        def forward(self, x: torch.Tensor, labels: torch.Tensor) -> dict[str, torch.Tensor]:
+            return {"loss": torch.nn.functional.mse_loss(self.linear(x), labels)}
+
+    # Each epoch ends with a step of a single, incomplete batch.
+    rows = [{"x": torch.ones(3), "labels": torch.ones(1)}] * (ACCUMULATED * ROWS + 3)
+    joined = DilocoCallback(broker)
+    trainer(tmp_path, joined, dataset=rows, model=Regression(), max_steps=4).train()
+    assert (joined.session.local_steps, joined.session.tokens) == (4, 2 * len(rows))
 
 
 def test_evaluations_are_of_the_global_weights(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:

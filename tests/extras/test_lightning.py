@@ -26,11 +26,11 @@ ADAPTER = "decoupled_diloco.adapters.lightning"
 
 
 class Module(LightningModule):  # type: ignore[misc]
-    def __init__(self, *, automatic: bool = True, final_factor: float = 1.0) -> None:
+    def __init__(self, *, automatic: bool = True) -> None:
         super().__init__()
         torch.manual_seed(0)
         self.net: Any = nn.Sequential(nn.Embedding(32, 8), nn.Linear(8, 32))
-        self.automatic_optimization, self.final_factor = automatic, final_factor
+        self.automatic_optimization = automatic
         self.validated: list[float] = []
 
     def loss(self, batch: Tensor) -> Tensor:
@@ -51,7 +51,7 @@ class Module(LightningModule):  # type: ignore[misc]
 
     def configure_optimizers(self) -> Any:
         optimizer = torch.optim.AdamW(self.parameters(), lr=RATE)
-        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - (1 - self.final_factor) * step / 4)
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1.0)
         return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
 
@@ -176,17 +176,50 @@ def test_a_trainer_without_steps_is_refused(tmp_path: Path) -> None:
         trainer(tmp_path, DilocoCallback("tcp://127.0.0.1:9"), max_steps=0).fit(Module(), batches())
 
 
-def test_the_schedule_follows_the_run(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("built_for", "max_steps", "frequency"),
+    [("the run", 100_000, 1), ("the run", 100_000, 2), ("the run", -1, 1), ("max_steps", 100_000, 1)],
+)
+def test_the_schedule_follows_the_run(
+    broker: str, syncer: ScriptedSyncer, tmp_path: Path, *, built_for: str, max_steps: int, frequency: int
+) -> None:
     """Half of the run is over when this learner joins."""
     rates: list[float] = []
 
-    class Seen(Callback):  # type: ignore[misc]
-        def on_before_optimizer_step(self, trainer: Any, module: Any, optimizer: Any) -> None:
+    class Scheduled(Module):
+        def configure_optimizers(self) -> Any:
+            optimizer = torch.optim.AdamW(self.parameters(), lr=RATE)
+            steps = syncer.settings.steps if built_for == "the run" else self.trainer.estimated_stepping_batches
+            schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps // frequency)
+            return [optimizer], [{"scheduler": schedule, "interval": "step", "frequency": frequency}]
+
+        def on_before_optimizer_step(self, optimizer: Any) -> None:
             rates.append(optimizer.param_groups[0]["lr"])
+            self.trainer.should_stop = len(rates) == 4
 
     syncer.t = syncer.settings.steps // 2
-    trainer(tmp_path, DilocoCallback(broker), Seen(), max_steps=4).fit(Module(final_factor=0.0), batches())
+    trainer(tmp_path, DilocoCallback(broker), max_steps=max_steps, max_epochs=-1).fit(Scheduled(), batches())
     assert rates == pytest.approx([RATE / 2 * ramp / 20 for ramp in (1, 2, 3, 4)])
+
+
+@pytest.mark.parametrize(("automatic", "accumulated"), [(True, 1), (True, 2), (False, 1)])
+def test_skipped_batches_are_not_counted(
+    broker: str, syncer: ScriptedSyncer, tmp_path: Path, *, automatic: bool, accumulated: int
+) -> None:
+    class SkipsEvenBatches(Module):
+        def training_step(self, batch: Tensor, place: int) -> Any:
+            if automatic:
+                return self.loss(batch) if place % 2 else None
+            self.optimizers().zero_grad()
+            self.manual_backward(self.loss(batch))
+            if place % 2:
+                self.optimizers().step()
+            return None
+
+    limits = {"max_epochs": 1, "limit_train_batches": 8, "accumulate_grad_batches": accumulated}
+    trainer(tmp_path, DilocoCallback(broker), **limits).fit(SkipsEvenBatches(automatic=automatic), batches())
+    (goodbye, *_) = syncer.wait_for(Goodbye)
+    assert (goodbye.local_steps, goodbye.tokens) == (4, 4 * ROWS * 9)
 
 
 def test_evaluations_and_checkpoints_are_of_the_global_weights(

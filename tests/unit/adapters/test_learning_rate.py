@@ -65,3 +65,16 @@ def test_any_other_schedule_stays_as_it_is_with_one_warning(
         (warning,) = events("schedule_is_local")
     assert warning["sentence"].startswith("the learning rate follows this learner's own steps and not the run")
     assert options(here) == options(optimizer())
+
+
+def test_a_fast_learner_may_take_more_steps_than_one_cycle_has() -> None:
+    here = optimizer()
+    session: Any = SimpleNamespace(name="me", ramp=1.0, progress=SimpleNamespace(fraction=0.0))
+    schedule = schedules.OneCycleLR(here, 0.5, total_steps=STEPS)
+    set_rates = follow_run(schedule, session, STEPS)
+    for step in range(3 * STEPS):
+        here.step()
+        schedule.step()
+        session.progress.fraction = min(1, step / (2 * STEPS))
+        set_rates()
+    assert here.param_groups[0]["lr"] == pytest.approx(here.param_groups[0]["min_lr"])
