@@ -1,4 +1,4 @@
-"""The script of docs/adapters.md, run as it stands there by two learners of a real run."""
+"""The examples of docs/adapters.md, each run by two learners of a real run."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ from scripted_syncer import running_broker
 
 pytestmark = [pytest.mark.extras, pytest.mark.timeout(600)]
 
-PAGE = (Path(__file__).parents[2] / "docs" / "adapters.md").read_text("utf-8")
+EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
-def test_two_trainers_end_with_the_same_model(tmp_path: Path) -> None:
-    script = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[0]
-    assert len(script.splitlines()) <= 60
+@pytest.mark.parametrize("example", ["huggingface_trainer", "lightning_trainer", "accelerate_loop"])
+def test_two_trainers_end_with_the_same_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, example: str) -> None:
+    script = EXAMPLES / f"{example}.py"
+    assert len(script.read_text("utf-8").splitlines()) <= 60
     with running_broker() as address, ExitStack() as stack:
-        (tmp_path / "train.py").write_text(script.replace("tcp://127.0.0.1:5560", address))
+        monkeypatch.setenv("DILOCO_BROKER", address)
 
         def started(*command: str) -> subprocess.Popen[str]:
             process = subprocess.Popen(
@@ -30,7 +31,8 @@ def test_two_trainers_end_with_the_same_model(tmp_path: Path) -> None:
             stack.callback(process.kill)
             return process
 
-        started("-P", "-m", "decoupled_diloco.cli", "syncer", "--broker", address, "--own-model", "--steps", "30")
-        said = [learner.communicate()[0] for learner in [started("train.py", seed) for seed in ("1", "2")]]
-    losses = [re.findall(r"^loss (\d\.\d{4})$", each, re.MULTILINE) for each in said]
+        settings = ("--own-model", "--steps", "30", "--quorum", "2")
+        started("-P", "-m", "decoupled_diloco.cli", "syncer", "--broker", address, *settings)
+        said = [learner.communicate()[0] for learner in [started(str(script), seed) for seed in ("1", "2")]]
+    losses = [re.findall(r"^loss (\d+\.\d{4})$", each, re.MULTILINE) for each in said]
     assert losses[0] == losses[1] != [], "\n".join(said)

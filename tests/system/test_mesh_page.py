@@ -1,4 +1,4 @@
-"""The scripts of docs/mesh.md, run as they stand there by two learners of two processes, one of which is killed."""
+"""examples/fsdp.py with the snippets of docs/mesh.md: two learners of two processes, one of which is killed."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ STEP = "        if not session.step("
 
 
 def test_meshes_train_together_and_one_that_loses_a_process_joins_again(tmp_path: Path) -> None:
-    script, of_ddp, _, save, load = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+    script = (Path(__file__).parents[2] / "examples" / "fsdp.py").read_text("utf-8")
+    _, of_ddp, _, save, load = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     killed = KILLED.lstrip("\n").replace("SAVE", save.strip().replace("\n", "\n" + 12 * " "))
     assert len(script.splitlines()) <= 40
     with running_broker() as address, ExitStack() as stack:
-        script = script.replace("tcp://127.0.0.1:5560", address)
-        fsdp = "import os\n" + script.replace(JOIN, load + JOIN).replace(STEP, killed + STEP)
+        fsdp = script.replace(JOIN, load + JOIN).replace(STEP, killed + STEP)
         (tmp_path / "fsdp.py").write_text(fsdp)
         (tmp_path / "ddp.py").write_text(re.sub(r"fully_shard\(model\[2\]\)\nfully_shard\(model\)\n", of_ddp, script))
 
         def started(*command: str) -> subprocess.Popen[str]:
             process = subprocess.Popen(
                 [sys.executable, *command], cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                env=os.environ | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"},
+                env=os.environ | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "DILOCO_BROKER": address},
             )  # fmt: skip
             assert process.stdout
             stack.callback(process.stdout.close)  # these run in the opposite order

@@ -17,15 +17,11 @@ from waiting import wait_for
 README = (Path(__file__).parents[2] / "README.md").read_text("utf-8")
 DILOCO = [sys.executable, "-P", "-m", "decoupled_diloco.cli"]
 STEPS = "60"
-
-
-def the_script() -> str:
-    (script,) = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
-    return str(script)
+SCRIPT = Path(__file__).parents[2] / "examples" / "quickstart.py"
 
 
 def test_the_example_fits_on_a_screen() -> None:
-    lines = [line for line in the_script().splitlines() if line.strip()]
+    lines = [line for line in SCRIPT.read_text("utf-8").splitlines() if line.strip()]
     assert len(lines) <= 30
 
 
@@ -43,16 +39,17 @@ def started(stack: ExitStack, place: Path, *command: str) -> subprocess.Popen[st
     return process
 
 
-def test_the_example_trains_in_a_project_that_has_a_common_of_its_own(tmp_path: Path, stack: ExitStack) -> None:
+def test_the_example_trains_in_a_project_that_has_a_common_of_its_own(
+    tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from decoupled_diloco.compose.ports import broker_port
 
     port = broker_port(0)
     address = f"tcp://127.0.0.1:{port}"
     (tmp_path / "common").mkdir()
     (tmp_path / "common" / "__init__.py").write_text("MINE = True\n")
-    script = the_script().replace("tcp://127.0.0.1:5560", address)
-    assert script != the_script()
-    (tmp_path / "train.py").write_text(f"import common\n\nassert common.MINE\n{script}")
+    monkeypatch.setenv("DILOCO_BROKER", address)
+    (tmp_path / "train.py").write_text(f"import common, runpy\n\nassert common.MINE\nrunpy.run_path({str(SCRIPT)!r})")
 
     started(stack, tmp_path, *DILOCO, "broker", "--port", str(port))
     settings = ["--broker", address, "--run", "mine", "--own-model", "--steps", STEPS, "--quorum", "2"]

@@ -19,7 +19,7 @@ LEVELS = {
     "benchmarks": 4, "cli": 5,
 }  # fmt: skip
 """Arrows point down only; parts of one level never import one another."""
-NOT_PARTS = {"tests", "docs", "build", "dist"}
+NOT_PARTS = {"tests", "docs", "examples", "build", "dist"}
 
 
 def parts() -> list[str]:

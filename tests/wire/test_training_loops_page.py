@@ -1,4 +1,4 @@
-"""The scripts of docs/training-loops.md, run as they stand there: one run of learners whose loops differ."""
+"""The examples of docs/training-loops.md: one run of learners whose loops differ."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from syncer_run import SyncerRun, syncer_run
 from waiting import wait_for
 
 PAGE = (Path(__file__).parents[2] / "docs" / "training-loops.md").read_text("utf-8")
-SCRIPTS = dict(re.findall(r"```python\n# (\w+)\.py\n(.*?)```", PAGE, re.DOTALL))
+EXAMPLES = Path(__file__).parents[2] / "examples"
+SCRIPTS = set(re.findall(r"examples/(\w+)\.py", PAGE))
 NEED_A_COMPILER = {"compiled"}
 
 
 def execute(name: str, run: SyncerRun, into: dict[str, dict[str, Any]]) -> None:
     """Run a script; its variables are in `into` afterwards."""
     variables: dict[str, Any] = {"__name__": "__main__"}
-    script = SCRIPTS[name].replace("tcp://127.0.0.1:5560", run.address)
+    script = EXAMPLES / f"{name}.py"
     try:
-        exec(compile(script, f"{name}.py", "exec"), variables)  # noqa: S102 the page is part of the project
+        exec(compile(script.read_text("utf-8"), script, "exec"), variables)  # noqa: S102 runpy is not thread-safe
         into[name] = variables
     except BaseException as failure:  # noqa: BLE001 raised at the end of the run
         run.failure.append(failure)
@@ -33,11 +34,11 @@ def execute(name: str, run: SyncerRun, into: dict[str, dict[str, Any]]) -> None:
 def learners(place: Path, monkeypatch: pytest.MonkeyPatch, *names: str) -> dict[str, dict[str, Any]]:
     """The variables of these scripts after a run that waits for all of them."""
     monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.2)
-    (place / "project.py").write_text(SCRIPTS["project"])
-    monkeypatch.syspath_prepend(place)
+    monkeypatch.syspath_prepend(EXAMPLES)
     found: dict[str, dict[str, Any]] = {}
     settings: dict[str, Any] = {"steps": 24, "sync_every": 12, "fragments": 0, "grace_seconds": 10}
     with logged(place) as events, syncer_run(place, quorum=len(names), **settings) as run:
+        monkeypatch.setenv("DILOCO_BROKER", run.address)
         for name in names:
             Thread(target=execute, args=(name, run, found), daemon=True).start()
         wait_for(lambda: len(found) == len(names) or run.failure, f"{names} have ended", 120)
@@ -48,7 +49,7 @@ def learners(place: Path, monkeypatch: pytest.MonkeyPatch, *names: str) -> dict[
 def test_learners_with_five_kinds_of_loop_end_with_the_same_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    names = sorted(SCRIPTS.keys() - {"project"} - NEED_A_COMPILER)
+    names = sorted(SCRIPTS - {"project"} - NEED_A_COMPILER)
     found = learners(tmp_path, monkeypatch, *names)
     assert len(found) == 5
     sessions = [variables["session"] for variables in found.values()]

@@ -13,10 +13,10 @@ from decoupled_diloco.cli.commands import group
 from decoupled_diloco.common.redis_keys import RedisKeys
 
 ROOT = Path(__file__).parents[3]
-BESIDE = ("tests", "docs")
+BESIDE = ("tests", "docs", "examples")
 """Folders that are no part of the package."""
 FOLDERS = sorted({*BESIDE, *(path.parent.name for path in ROOT.glob("*/__init__.py"))})
-PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")])
+PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), ROOT / "examples" / "README.md"])
 SOURCES = [
     path
     for path in [*ROOT.glob("*.py"), *(path for folder in FOLDERS for path in sorted((ROOT / folder).rglob("*.py")))]
@@ -25,9 +25,7 @@ SOURCES = [
 CODE = [path for path in SOURCES if "tests" not in path.relative_to(ROOT).parts]
 PROSE = re.compile(r'"""(?:.|\n)*?"""|#.*')
 FILES = {path.name for path in [*PAGES, *SOURCES, *(ROOT / "compose").iterdir()]}
-MADE_BY_A_USER = {"compose/.env", "train.py", "run_clm.py"} | {
-    f"{script}.py" for script in ("project", "plain", "accumulation", "scaler", "masters", "optimizers", "compiled")
-}
+MADE_BY_A_USER = {"compose/.env", "train.py", "run_clm.py"}
 OTHERS_OPTIONS = {
     "--standalone", "--nproc-per-node", "--max-restarts",  # torchrun
     "--build", "--volumes", "--scale", "--no-deps", "--rm", "--env-file",  # docker compose
@@ -148,6 +146,22 @@ def test_tests_that_are_named_are_there() -> None:
     assert stale(missing_tests) == []
 
 
+def test_excerpts_match_the_examples() -> None:
+    def drifted(page: Path) -> Iterator[str]:
+        for source, block in re.findall(r"(?:From \S+\((\S+)\):\n\n)?```python\n(.*?)```", prose(page), re.DOTALL):
+            if source and block not in (page.parent / source).read_text("utf-8"):
+                yield f"the excerpt differs from {source}"
+            elif not source and re.search(r"diloco\.join\(|DilocoCallback\(", block):
+                yield "a script that joins a run must be quoted from an example"
+
+    assert stale(drifted) == []
+
+
+def test_every_example_is_listed() -> None:
+    listed = re.findall(r"\]\((\w+\.py)\)", prose(ROOT / "examples" / "README.md"))
+    assert sorted(listed) == sorted(path.name for path in (ROOT / "examples").glob("*.py"))
+
+
 def test_links_lead_somewhere() -> None:
     assert stale(broken_links) == []
 
@@ -174,7 +188,7 @@ def test_the_tables_of_folders_are_complete() -> None:
     listed = re.findall(r"^    ([a-z]+/)  ", prose(ROOT / "CONTRIBUTING.md"), re.MULTILINE)
     assert sorted(name.rstrip("/") for name in listed) == expected
     rows = re.findall(r"^\| ([a-z]+) \| `", prose(ROOT / "docs" / "design.md"), re.MULTILINE)
-    assert sorted(rows) == [name for name in expected if name not in {"tests", "docs"}]
+    assert sorted(rows) == [name for name in expected if name not in BESIDE]
 
 
 def test_the_map_of_the_learner_has_each_of_its_modules() -> None:

@@ -1,0 +1,39 @@
+"""One learner of several processes, sharded with FSDP2. Start it with torchrun."""
+
+import os
+
+import decoupled_diloco
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+
+BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
+
+dist.init_process_group()
+model = nn.Sequential(nn.Linear(16, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 1))
+fully_shard(model[2])
+fully_shard(model)
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+
+
+def batches():
+    """Endless (inputs, targets), different in each process: the model learns the sum of squares."""
+    while True:
+        x = torch.randn(1024, 16)
+        yield x, x.square().sum(dim=1, keepdim=True)
+
+
+with decoupled_diloco.join(BROKER, model, optimizer) as session:
+    for x, y in batches():
+        loss = nn.functional.mse_loss(model(x), y)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        if not session.step(tokens=len(x), loss=loss):
+            break
+
+torch.manual_seed(0)  # the same test for all: they hold the same final weights
+x, y = next(batches())
+print(f"{session.name}: loss {nn.functional.mse_loss(model(x), y).item():.2f}")
+dist.destroy_process_group()

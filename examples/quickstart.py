@@ -1,0 +1,34 @@
+"""A self-contained training loop that joins a run."""
+
+import os
+
+import decoupled_diloco
+import torch
+from torch import nn
+
+BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
+
+torch.set_num_threads(1)  # learners share this machine, and waiting threads spin
+model = nn.Sequential(nn.Linear(16, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 1))
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+
+
+def batches():
+    """Endless (inputs, targets): the model learns the sum of squares."""
+    while True:
+        x = torch.randn(2048, 16)
+        yield x, x.square().sum(dim=1, keepdim=True)
+
+
+with decoupled_diloco.join(BROKER, model, optimizer) as session:
+    for x, y in batches():
+        loss = nn.functional.mse_loss(model(x), y)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        if not session.step(tokens=len(x), loss=loss.item()):
+            break
+
+torch.manual_seed(0)  # the same test for all: they hold the same final weights
+x, y = next(batches())
+print(f"{session.name}: loss {nn.functional.mse_loss(model(x), y).item():.2f}")

@@ -1,0 +1,47 @@
+"""The smallest Llama 3 of torchtitan 0.3.0, sharded with FSDP2 on CPUs. Start it with torchrun."""
+
+import os
+
+import decoupled_diloco
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torchtitan.models.common import ScaledDotProductAttention
+from torchtitan.models.llama3 import model_registry
+
+BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
+
+dist.init_process_group()
+config = model_registry("debugmodel").model
+for layer in config.layers:
+    layer.attention.inner_attention = ScaledDotProductAttention.Config()  # the default needs a GPU
+with torch.device("meta"):
+    model = config.build()
+for layer in model.layers.values():
+    fully_shard(layer)
+fully_shard(model)
+model.to_empty(device="cpu")
+with torch.no_grad():
+    model.init_weights()
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+
+
+def loss_of_batch():
+    """The model learns to count from any number."""
+    tokens = torch.randint(0, 1000, (8, 1)) + torch.arange(33)
+    return nn.functional.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
+
+
+with decoupled_diloco.join(BROKER, model, optimizer) as session:
+    while True:
+        loss = loss_of_batch()
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        if not session.step(tokens=8 * 32, loss=loss):
+            break
+
+torch.manual_seed(0)  # the same test for all
+print(f"{session.name}: loss {loss_of_batch().item():.2f}")
+dist.destroy_process_group()
