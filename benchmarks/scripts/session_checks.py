@@ -34,6 +34,7 @@ class CheckedModel:
         self.optimizer = torch.optim.AdamW(
             [{"params": [p for p in self.model.parameters() if p.ndim == n]} for n in (1, 2)]
         )
+        self.model(torch.ones(4)).sum().backward()  # a step without gradients would count as skipped
         entries = inventory(self.model, self.optimizer)
         plan = balanced_plan(Layout(tuple(entry.spec() for entry in entries)), 4)
         self.now = 0.0

@@ -35,7 +35,7 @@ class PendingTokens:
 
     def take(self) -> int:
         """Return the count and reset it."""
-        self._unhook()
+        self.stop_watching()
         count, self.count = self.count, 0
         return count
 
@@ -45,7 +45,7 @@ class PendingTokens:
         A skipped batch looks like a micro-batch until the loop zeroes its gradients, which may be as late as the start
         of the next iteration. So one gradient is checked again just before the next backward pass adds to it.
         """
-        self._unhook()
+        self.stop_watching()
         if not _gradients_live(self._parameters):
             self.count = 0
             return False
@@ -55,11 +55,11 @@ class PendingTokens:
         return True
 
     def _check(self, witness: Tensor) -> None:
-        self._unhook()
+        self.stop_watching()
         if not _gradients_live([witness]):
             self.count = 0
 
-    def _unhook(self) -> None:
+    def stop_watching(self) -> None:
         if self._hook is not None:
             self._hook.remove()
             self._hook = None
@@ -77,6 +77,8 @@ class StepCounter:
         self._writable = [source for source in sources if not source.is_inference()]
         self._writes: int | None = self._count_writes()
         """In-place writes as of the last call; None after a step that torch reported."""
+        self._first_writes = self._count_writes(1)
+        """The same for the first tensor only, which is cheap enough to read after every step."""
         self._written = False
         """A manual step was made before other weights were written into the model."""
         self._since_seen = TRUSTED_CALLS
@@ -101,6 +103,8 @@ class StepCounter:
         self._unstepped += 1
         if not self.pending.watch_gradients():
             self._without_gradients += 1
+        elif self._first_writes != self._count_writes(1):  # an unreported step may have used the gradients
+            self.pending.stop_watching()
         return None
 
     def end_call(self) -> None:
@@ -115,6 +119,7 @@ class StepCounter:
 
     def disregard_writes(self) -> None:
         """What was written until now was no step: adoptions, or the learner's own weights again after a swap."""
+        self._first_writes = self._count_writes(1)
         if self._writes is not None:
             self._writes = self._count_writes()
 
@@ -137,8 +142,8 @@ class StepCounter:
         """
         return self._written or (self._writes is not None and self._writes != self._count_writes())
 
-    def _count_writes(self) -> int:
-        return sum(map(_version, self._writable))
+    def _count_writes(self, tensors: int | None = None) -> int:
+        return sum(map(_version, self._writable[:tensors]))
 
     def _moved(self) -> bool:
         """Whether the model has changed without a counted write: through `.data`, or by a replayed graph.

@@ -181,7 +181,10 @@ def test_steps_of_every_kind_of_optimizer_are_counted(make: Callable[[Any], Opti
     optimizer = make(list(model.parameters()))
     lone = Lone(model, optimizer)
     for _ in range(3):
-        step(lone, model, optimizer)
+        backward(model)
+        optimizer.step()
+        lone.session.step(tokens=10)
+        optimizer.zero_grad()
         backward(model)
         lone.session.step(tokens=10)
     lone.session.close("stopped")
