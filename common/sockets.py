@@ -283,7 +283,7 @@ class SubscribeSocket(BrokerConnection):
         """Malformed messages by reason."""
         self.gaps = 0
         """Messages that did not arrive, counted by gaps in the sequence numbers."""
-        self._newest: dict[tuple[str, str, str, int], int] = {}
+        self._newest: dict[tuple[str, str, str, int, int], int] = {}
 
     def subscribe(self, prefix: bytes) -> None:
         self.socket.setsockopt(zmq.SUBSCRIBE, prefix)
@@ -327,7 +327,8 @@ class SubscribeSocket(BrokerConnection):
         if message.sequence == 0:
             return False
         lifetime = getattr(message, "incarnation", 0) or getattr(message, "epoch", 0)
-        sender = (message.run, getattr(message, "name", ""), message.KIND, lifetime)
+        # Two syncers can have the same epoch and count in step: the beats of one must not hide those of the other.
+        sender = (message.run, getattr(message, "name", ""), message.KIND, lifetime, getattr(message, "syncer", 0))
         before = self._newest.pop(sender, None)
         if before is not None and message.sequence > before + 1:
             self.gaps = min(MAX_COUNT, self.gaps + message.sequence - before - 1)

@@ -73,6 +73,11 @@ class CheckpointWriter:
         return not self.last_error
 
     @property
+    def running(self) -> bool:
+        """False once the writer is closed and its last write has ended."""
+        return self._thread.is_alive()
+
+    @property
     def settled(self) -> bool:
         """Whether the latest snapshot was attempted: it is durable, or it failed and is retried."""
         return self._untried is None
@@ -113,13 +118,13 @@ class CheckpointWriter:
     def close(self, wait_seconds: float) -> bool:
         """Write what is pending, retry a failed write once, and end. True if the last submitted snapshot is durable.
 
-        False after `wait_seconds`: the write is then abandoned, which leaves earlier checkpoints intact.
+        False after `wait_seconds`: the write continues (see `running`), and `close` may be called again.
         """
         with self._changed:
             self._closing = True
             self._changed.notify()
         self._thread.join(wait_seconds)
-        return not self._thread.is_alive() and self.healthy
+        return not self.running and self.healthy
 
     def _run(self) -> None:
         while self._run_next():

@@ -196,12 +196,15 @@ class SyncerCore:
         self.actions.append(PublishStatus())
 
     def _other_beat(self, beat: Beat, real: float) -> None:
-        """An own beat shows that the broker forwards; one of a higher epoch supersedes this syncer."""
+        """An own beat shows that the broker forwards; one of a higher epoch supersedes this syncer.
+
+        Syncers that start at the same time can take the same epoch. Their random numbers break the tie.
+        """
         if beat.syncer == self._number:
             self._echo_at = real
-        elif beat.epoch > self.epoch:
+        elif (beat.epoch, beat.syncer) > (self.epoch, self._number):
             where = f"another syncer serves run {beat.run} under epoch {beat.epoch}, this one has {self.epoch}"
-            self._end(Superseded(f"{where}; this one ends, nothing is lost"))
+            self._end(Superseded(f"{where}; this one exits, since a run has only one syncer"))
 
     # --- rejections --------------------------------------------------------------------------------------------------
     def undecodable(self, topic: bytes, wrong: Malformed, now: float) -> None:

@@ -35,8 +35,8 @@ from .steady_clock import SteadyClock
 from .telemetry import Telemetry
 from .transport import Transport
 
-SAVE_SECONDS = 30.0
-"""Longest time for the last checkpoint."""
+SLOW_SAVE_SECONDS = 30.0
+"""Interval of the warnings that the last checkpoint is still being written."""
 SAVED_SECONDS = 0.05
 """Interval at which the loop checks whether a write is done that the end of the run waits for."""
 
@@ -67,7 +67,7 @@ class Syncer:
             self.config, self.checkpoints, self._discovery, self.telemetry.registry, lambda: self._stop_requested
         )
         if start is None:
-            self.writer.close(SAVE_SECONDS)
+            self._close_writer()
             return
         core = self.core = self._core_of(start)
         self.transport.on_malformed = lambda topic, wrong: core.undecodable(topic, wrong, self.clock.now())
@@ -211,6 +211,16 @@ class Syncer:
             self._carry_out(core)
 
     # --- the end -----------------------------------------------------------------------------------------------------
+    def _close_writer(self) -> bool:
+        """Wait for the last checkpoint; returns whether it is durable.
+
+        There is no deadline: a long fsync cannot be told from a hung one, and whoever stops this process can kill it.
+        """
+        began = time.monotonic()
+        while not self.writer.close(SLOW_SAVE_SECONDS) and self.writer.running:
+            self.telemetry.warn("checkpoint_slow", seconds=round(time.monotonic() - began))
+        return self.writer.healthy
+
     def _save_end(self, core: SyncerCore) -> None:
         """Write the last checkpoint, the model and the summary. SaveFailed if any of it cannot be written."""
         telemetry, saved = self.telemetry, True
@@ -222,7 +232,7 @@ class Syncer:
             core.coordinator.close()
             core.save()
             self._carry_out(core)
-        saved = self.writer.close(SAVE_SECONDS) or core.coordinator is None
+        saved = self._close_writer() or core.coordinator is None
         self._take_written(core)
         self._carry_out(core)
         if core.coordinator is not None:

@@ -12,7 +12,7 @@ from decoupled_diloco.common.errors import SaveFailed
 from decoupled_diloco.common.registry import list_runs, read_status
 from decoupled_diloco.common.wire import Beat
 from decoupled_diloco.compose.embedded_redis import EmbeddedRedis
-from decoupled_diloco.syncer import end_of_run, membership
+from decoupled_diloco.syncer import end_of_run, loop, membership
 from logged import logged
 from scripted_learner import TOKENS, ScriptedLearner
 from syncer_run import SyncerRun, syncer_run
@@ -59,6 +59,25 @@ def test_nobody_hears_that_the_run_is_over_before_its_end_is_on_the_disk(
         gate.set()
         beat = wait_for(lambda: finished(a), "the end is told once it is safe")
         a.goodbye("finished", beat.model_hash)
+
+
+def test_a_stopped_syncer_waits_for_a_slow_last_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loop, "SLOW_SAVE_SECONDS", 0.01)
+    with logged(tmp_path) as events, syncer_run(tmp_path / "run", checkpoint_every=0) as run:
+        gate, store = threading.Event(), run.syncer.checkpoints
+        save = store.save
+        monkeypatch.setattr(store, "save", lambda *what: (gate.wait(60), save(*what))[1])
+        a = run.learner("a")
+        a.join()
+        a.answer(a.call())
+        run.syncer.stop()
+        wait_for(lambda: run.failure or len(events("checkpoint_slow")) >= 3, "the write takes several intervals")
+        gate.set()
+        run.stop()
+        assert [event["saved"] for event in events("syncer_stopped")] == [True]
+        newest = store.newest()
+        assert newest is not None
+        assert sum(newest.snapshot.versions) == 1
 
 
 def test_the_end_is_published_also_where_the_disk_takes_nothing_any_more(

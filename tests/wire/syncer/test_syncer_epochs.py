@@ -11,6 +11,7 @@ from decoupled_diloco.common.errors import SettingError, Superseded
 from decoupled_diloco.common.wire import Beat, Update
 from decoupled_diloco.syncer import end_of_run
 from decoupled_diloco.syncer.checkpoint import Checkpoints
+from decoupled_diloco.syncer.core import SyncerCore
 from logged import logged
 from syncer_run import SyncerRun, syncer_run
 from syncer_state import answers_until, finished, versions
@@ -138,5 +139,22 @@ def test_a_syncer_that_hears_a_higher_epoch_steps_down(tmp_path: Path) -> None:
         a.join()
         beat = a.wait(Beat)
         a.control.send(replace(beat, epoch=beat.epoch + 1, syncer=beat.syncer + 1))
+        wait_for(lambda: run.failure, "it steps down")
+        assert isinstance(run.failure.pop(), Superseded)
+
+
+def test_exactly_one_of_two_syncers_with_the_same_epoch_keeps_serving(tmp_path: Path) -> None:
+    with syncer_run(tmp_path) as run:
+        first, second = (SyncerCore(run.core.config, epoch=3, number=number, real=0.0) for number in (10, 20))
+        beats = [first.beat(0.0), second.beat(0.0), replace(second.beat(0.0), epoch=2, syncer=30)]
+        for core in (first, second):
+            for beat in beats:
+                core.receive(beat, 0.0, 0.0)
+        assert (first.ended, second.ended) == (True, False)
+
+        a = run.learner("a")
+        a.join()
+        beat = a.wait(Beat)
+        a.control.send(replace(beat, syncer=beat.syncer + 1))
         wait_for(lambda: run.failure, "it steps down")
         assert isinstance(run.failure.pop(), Superseded)
