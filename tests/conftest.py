@@ -5,7 +5,11 @@ the same examples each time (searching.py).
 from __future__ import annotations
 
 import os
+import signal
+import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
 
 import pytest
 import searching  # noqa: F401 its profiles
@@ -18,6 +22,50 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 def _as_urgent_as_before(monkeypatch: pytest.MonkeyPatch) -> None:
     """A command that is run inside the tests' own process must not make all that follows wait for other programs."""
     monkeypatch.setattr(os, "nice", lambda _: 0)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _default_sigint() -> None:
+    """A shell starts background jobs with SIGINT ignored, which the tests and their children would inherit."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture(autouse=True)
+def _restore_signal_handlers() -> Iterator[None]:
+    """A command that runs in the test process installs handlers, which must not reach later tests."""
+    before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    yield
+    for number, handler in before.items():
+        signal.signal(number, handler)
+
+
+@pytest.fixture
+def default_sighup(_restore_signal_handlers: None) -> None:
+    """Children start with the default SIGHUP action, also under nohup: exec resets a handler, but keeps SIG_IGN.
+
+    Only for tests that send SIGHUP, so that nohup still protects the children of all other tests.
+    """
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)
+
+
+@pytest.fixture(autouse=True)
+def _kill_children_of_failed_test(request: pytest.FixtureRequest) -> Iterator[None]:
+    """A process that a failed test leaves behind would fail a later test with a ResourceWarning."""
+    children: list[subprocess.Popen[Any]] = []
+    start, failures = subprocess.Popen.__init__, request.session.testsfailed
+
+    def start_and_record(child: subprocess.Popen[Any], *arguments: Any, **options: Any) -> None:
+        start(child, *arguments, **options)
+        children.append(child)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(subprocess.Popen, "__init__", start_and_record)
+        yield
+    if request.session.testsfailed > failures:
+        for child in children:
+            with suppress(BrokenPipeError), child:  # closes its pipes and waits
+                child.kill()
 
 
 @pytest.fixture(scope="module", params=["torch", "kernels"])

@@ -52,13 +52,10 @@ def run() -> Iterator[TextRun]:
 
 
 @pytest.fixture(autouse=True)
-def signals_as_before() -> Iterator[None]:
-    before = [(number, signal.getsignal(number)) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)]
+def threads_as_before() -> Iterator[None]:
     threads = torch.get_num_threads()
     yield
     torch.set_num_threads(threads)
-    for number, handler in before:
-        signal.signal(number, handler)
 
 
 @pytest.fixture
@@ -132,6 +129,7 @@ def test_a_learner_that_is_asked_to_stop_says_goodbye_and_ends_well(run: TextRun
     assert [goodbye.reason for goodbye in run.all_of(Goodbye)][-1] == "left"
 
 
+@pytest.mark.usefixtures("default_sighup")
 def test_a_learner_with_a_text_of_its_own_warns_and_trains(run: TextRun, book: Path) -> None:
     run.data_hash = "ab" * 32
     process = started("learner", run.address, "--name", "a", "--data", str(book), "--threads", "1")

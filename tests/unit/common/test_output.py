@@ -196,6 +196,7 @@ def test_under_nohup_a_closed_terminal_is_no_stop_request(tmp_path: Path) -> Non
         assert run(tmp_path, ["-c", code.replace("{before}", before.name)]).stdout == requested
 
 
+@pytest.mark.usefixtures("default_sighup")
 def test_a_closing_terminal_is_one_stop_request_even_if_it_signals_twice(tmp_path: Path) -> None:
     up = (
         "import os, signal; from decoupled_diloco.compose.signals import StopRequest\n"
