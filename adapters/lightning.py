@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import signal
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -101,6 +102,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             raise SettingError("this Trainer had no steps to take; raise max_steps or max_epochs, or give it batches")
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
+        if isinstance(exception, SystemExit) and exception.code is None and trainer.received_sigterm:
+            exception.code = 128 + signal.SIGTERM  # Lightning would exit with 0, and a scheduler would not restart it
         self._leave(exception)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:

@@ -9,7 +9,7 @@ from ..common.config import BrokerConfig
 from ..common.errors import LimitReached
 from ..common.log import get_logger
 from ..common.sockets import Waker
-from ..common.stop_signals import handle_stop_signals
+from ..common.stop_signals import handle_stop_signals, stop_exit_code
 from ..common.system_limits import check_room, raise_file_limit
 from .broker import Broker
 
@@ -41,10 +41,13 @@ def main(config: BrokerConfig) -> int:
         room.look()
         if idle.over(now, in_use=broker.in_use()):
             log.info("broker_idle", seconds=config.exit_when_idle_seconds)
+            code = 0
             break
+    else:
+        code = stop_exit_code()
     broker.stop()
     log.info("broker_stopped", **broker.counters())
-    return 1 if broker.failure is not None else 0
+    return 1 if broker.failure is not None else code
 
 
 class ConnectionLimit:

@@ -21,6 +21,7 @@ from ..common.loading import loading
 from ..common.output import echo, make_stdout_expendable, protect
 from ..common.printable import json_line
 from ..common.run_folder import RunFolder, display_path, find_run
+from ..common.stop_signals import stop_exit_code
 from ..common.system_limits import limit_of
 from ..compose.up_config import UpConfig
 from .bench import bench
@@ -83,7 +84,7 @@ def _open_log(context: click.Context, process: str, config: Any, **more: Any) ->
 @options_of(HuggingFaceFiles)
 @options_of(UpConfig)
 @click.pass_context
-def up(context: click.Context, /, **_options: Any) -> None:
+def up(context: click.Context, /, **_options: Any) -> int:
     """Train on this machine, with each part as a separate process.
 
     Starts Redis, broker, syncer, evaluator and learners, and restarts them until the last step. The first Ctrl-C
@@ -93,7 +94,7 @@ def up(context: click.Context, /, **_options: Any) -> None:
     """
     from ..compose import up
 
-    up.up(explicit_options(context), context.obj)
+    return up.up(explicit_options(context), context.obj)
 
 
 @group.command()
@@ -125,7 +126,7 @@ def broker(context: click.Context, /, **options: Any) -> int:
 @options_of(TaskSettings)
 @options_of(HuggingFaceFiles)
 @click.pass_context
-def syncer(context: click.Context, /, **_options: Any) -> None:
+def syncer(context: click.Context, /, **_options: Any) -> int:
     """Run the syncer: hold the global model and merge deltas into it.
 
     It continues the run in its folder, if there is one, and exits when the run is finished. A run has one syncer.
@@ -139,7 +140,7 @@ def syncer(context: click.Context, /, **_options: Any) -> None:
     _open_log(context, "syncer", config)
     from ..syncer.__main__ import main as run_syncer
 
-    run_syncer(config)
+    return run_syncer(config)
 
 
 @group.command()
@@ -355,7 +356,7 @@ def run_command(arguments: list[str] | None = None) -> int:
     except DilocoError as error:
         return _fail(str(error), error.exit_code)
     except (KeyboardInterrupt, click.Abort):
-        return 130
+        return stop_exit_code()
     except Exception as error:
         reason = limit_of(error)
         if not reason:

@@ -46,7 +46,7 @@ class TapeError(DilocoError):
 
 
 class Refused(DilocoError):
-    """The syncer rejects this learner; the message gives the first reason."""
+    """The syncer rejects this learner, or the broker rejects its key; the message gives the first reason."""
 
     exit_code = 2
 
@@ -58,7 +58,7 @@ class PeerLost(DilocoError):
 
 
 class Superseded(DilocoError):
-    """Another syncer with a higher epoch serves this run."""
+    """Another syncer has taken over this run."""
 
     exit_code = 4
 
@@ -101,3 +101,9 @@ class Malformed(DilocoError):
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}: {detail}" if detail else reason)
         self.reason = reason
+
+
+PERMANENT_EXIT_CODES = frozenset(
+    error.exit_code for error in (SettingError, TapeError, Refused, Superseded, SaveFailed, Diverged)
+)
+"""Exit codes after which a restart does not help. Any other non-zero code asks for one (docs/running.md)."""

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from ..common.environment_variable_names import without_options
 from ..common.errors import DilocoError, LimitReached
+from ..common.stop_signals import STOP_EXIT_CODES
 from ..common.system_limits import limit_of
 
 FIRST_DELAY_SECONDS = 0.5
@@ -91,6 +92,8 @@ class Child:
         self._delay = min(2 * self._delay, LONGEST_DELAY_SECONDS)
 
     def _is_false_start(self) -> bool:
+        if self.code in STOP_EXIT_CODES:
+            return False
         by_itself = self.code > 0 or -self.code in _CRASHES
         if by_itself and self.ran_seconds < _START_SECONDS:
             return True

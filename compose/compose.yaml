@@ -9,6 +9,7 @@ x-part: &part
   tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+  # Docker restarts after any non-zero exit code (but not after `stop`), so the limit is what ends a permanent error.
   restart: on-failure:5
   stop_grace_period: 20s
   logging:

@@ -10,10 +10,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Self
 
-from ..common.stop_signals import handle_stop_signals
-
-_INTERRUPTED = 130
-"""Exit code after the second signal, as in shells after Ctrl-C."""
+from ..common.stop_signals import handle_stop_signals, stop_exit_code
 
 
 class StopRequest:
@@ -43,4 +40,4 @@ class StopRequest:
                 shown = f"\x1b[?25h\n{self.second_message}\n"  # the live display has hidden the cursor
                 with suppress(OSError):
                     os.write(2, os.fsencode(shown))
-            os._exit(_INTERRUPTED)
+            os._exit(stop_exit_code())

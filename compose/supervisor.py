@@ -12,10 +12,11 @@ from contextlib import suppress
 
 from ..common.config import flag
 from ..common.environment_variable_names import variable
-from ..common.errors import DilocoError, SaveFailed, SettingError
+from ..common.errors import PERMANENT_EXIT_CODES, DilocoError, SaveFailed, SettingError
 from ..common.journal import FOLDER
 from ..common.log import get_logger
 from ..common.redis_client import redact_url
+from ..common.stop_signals import STOP_EXIT_CODES
 from .child_processes import Child, ChildProcesses, last_line, spawn
 from .embedded_redis import EmbeddedRedis
 from .preflight import Prepared
@@ -27,11 +28,6 @@ FALSE_STARTS = 5
 no other process waits for it.)"""
 FALSE_STARTS_LATER = 10
 """The same after the first merge, for a process that the run needs: two to three minutes, with the back-off."""
-_FATAL_SYNCER_CODES = {
-    2: "a setting is wrong", 4: "another syncer serves the run", 6: "the last checkpoint was not written",
-    7: "the global model has diverged",
-}  # fmt: skip
-"""Exit codes of the syncer after which a restart would not help."""
 _SYNCER_STOP_SECONDS, _LEARNERS_STOP_SECONDS, _REST_STOP_SECONDS = 600.0, 2.0, 1.0
 """Maximum time for each group, one after the other, when a stop is requested. Only the syncer has something to save: of
 a model of 100 million parameters about 1 GB.
@@ -58,6 +54,8 @@ class Supervisor:
         """The syncer has exited and the run is finished."""
         self._published_pids: dict[str, int] | None = {}
         """Process ids in run.json; None while it could not be written."""
+        self._given_up: set[str] = set()
+        """Learners and evaluator that exited with a permanent error."""
         self._joins_before: dict[str, int] = {}
         """Name -> `_joins` at the last start of that process."""
 
@@ -130,18 +128,22 @@ class Supervisor:
         return [sentence for sentence in sentences if sentence]
 
     def _handle_exit(self, child: Child, merged: bool) -> str:
-        if child.code != 0:
+        if _has_failed(child.code):
+            if child.code in PERMANENT_EXIT_CODES and child.name in (*self.learners, "evaluator"):
+                child.restart_at = None
+                self._given_up.add(child.name)
             self._raise_if_pointless(child, merged)
             self._count_fault(child)
+            if child.name in self._given_up:
+                return f"{child.name} failed and is not restarted: {self._last_error(child.name)}"
             return f"{child.name} died ({child.describe_exit()}); {_restart_delay(child)}"
         if child.name == "syncer" and self.folder.summary().get("state") == "finished":
             self.finished = True
             return ""
         log.info("process_ended", name=child.name)
-        if child.name not in ("store", "broker", "syncer"):
-            return ""
-        child.schedule_restart(time.monotonic())
-        return f"{child.name} was stopped; {_restart_delay(child)}"
+        if child.code == 0 and child.name in ("store", "broker", "syncer"):  # Redis exits with 0 at SIGTERM
+            child.schedule_restart(time.monotonic())
+        return "" if child.restart_at is None else f"{child.name} was stopped; {_restart_delay(child)}"
 
     def _count_fault(self, child: Child) -> None:
         self.faults += 1
@@ -150,11 +152,16 @@ class Supervisor:
     def _raise_if_pointless(self, child: Child, merged: bool) -> None:
         name, sentence = child.name, child.reason or self._last_error(child.name)
         is_rejected = child.code == 2 and child.starts == 1 and not self._has_joined(name)
-        if is_rejected or (name == "syncer" and child.code in _FATAL_SYNCER_CODES):
-            error = SettingError(sentence or f"{name}: {_FATAL_SYNCER_CODES[child.code]}")
+        is_needed = name == "syncer" or self._given_up.issuperset(self.learners)
+        if is_rejected or (is_needed and child.code in PERMANENT_EXIT_CODES):
+            error = SettingError(sentence or f"{name} failed ({child.describe_exit()})")
             error.exit_code = child.code
             raise error
-        if name != "evaluator" and (self._is_blocked_by(name) if merged else child.false_starts >= FALSE_STARTS):
+        if (
+            name != "evaluator"
+            and name not in self._given_up
+            and (self._is_blocked_by(name) if merged else child.false_starts >= FALSE_STARTS)
+        ):
             resume = f"; once fixed, continue with `diloco up --resume {self.folder.name}`" if merged else ""
             raise DilocoError(
                 f"{name} failed {child.false_starts} times in a row right after its start ({child.describe_exit()}); "
@@ -163,7 +170,7 @@ class Supervisor:
 
     def _is_blocked_by(self, name: str) -> bool:
         """Whether the run cannot continue without `name`. A single learner is needed only if no other one can start."""
-        needed = self.learners if name in self.learners else [name]
+        needed = set(self.learners) - self._given_up if name in self.learners else {name}
         return all(self.processes.children[each].false_starts >= FALSE_STARTS_LATER for each in needed)
 
     def _last_error(self, name: str) -> str:
@@ -180,7 +187,7 @@ class Supervisor:
         self.processes.wait(self.learners, now + _LEARNERS_FINISH_SECONDS, is_interrupted)
         self.processes.wait(["evaluator"], now + _EVALUATOR_FINISH_SECONDS, is_interrupted)
         for child in self.processes.poll(time.monotonic()):
-            if child.code != 0 and child.name not in late:
+            if _has_failed(child.code) and child.name not in late:
                 self._count_fault(child)
         self.stop()
 
@@ -207,10 +214,14 @@ class Supervisor:
         """SaveFailed if the syncer, when stopped, did not exit successfully."""
         process = self.processes.children["syncer"].process
         code = process.poll() if process is not None else -signal.SIGKILL if self.has_begun else None
-        if code not in (None, 0, -signal.SIGTERM):
+        if code not in (None, 0, -signal.SIGTERM, *STOP_EXIT_CODES):
             is_told = code == SaveFailed.exit_code
             how = self._last_error("syncer") if is_told else f"the syncer failed (exit code {code})"
             raise SaveFailed(f"{how}; continue from the last checkpoint with `diloco up --resume {self.folder.name}`")
+
+
+def _has_failed(code: int) -> bool:
+    return code != 0 and code not in STOP_EXIT_CODES
 
 
 def _restart_delay(child: Child) -> str:

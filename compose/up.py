@@ -15,6 +15,7 @@ from ..common.output import deliver, make_stdout_expendable
 from ..common.printable import json_line
 from ..common.redis_keys import RedisKeys
 from ..common.registry_preflight import redis_advice
+from ..common.stop_signals import stop_exit_code
 from ..monitor.console_without_markup import PlainConsole
 from ..monitor.read_status import RunSource, read_summary
 from ..monitor.watch import Display, open_display
@@ -30,10 +31,10 @@ _POLL_SECONDS = 0.1
 _DISPLAY_SECONDS = 1.0
 
 
-def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> None:
+def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
     """Check and prepare the run, supervise its processes until it finishes or is stopped, and report.
 
-    `given`: the options that were given on the command line or in the environment.
+    `given`: the options that were given on the command line or in the environment. Returns the exit code.
     """
     as_json = bool(given.get("as_json"))
     if not as_json:
@@ -55,6 +56,7 @@ def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> None:
             finally:
                 supervisor.processes.kill()
             _show(supervisor, stop_request, console)
+    return 0 if supervisor.finished else stop_exit_code()
 
 
 def _begin_log(prepared: Prepared, logging: Mapping[str, Any]) -> None:

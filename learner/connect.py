@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from ..common.config import LearnerConfig
-from ..common.errors import PeerLost
+from ..common.errors import PeerLost, Refused
 from ..common.kernels import load_kernels
 from ..common.log import get_logger
 from .alive_and_goodbye import HURRY_SECONDS
@@ -87,9 +87,10 @@ def await_joined(link: Link) -> Joined:
         raise
 
 
-def _lost(config: LearnerConfig, mailbox: Mailbox) -> PeerLost:
+def _lost(config: LearnerConfig, mailbox: Mailbox) -> PeerLost | Refused:
     if mailbox.refusal:
-        return PeerLost(f"{mailbox.refusal}; {config.name} waited {config.join_timeout_seconds:g} s")
+        error = Refused if mailbox.broker_refuses else PeerLost
+        return error(f"{mailbox.refusal}; {config.name} waited {config.join_timeout_seconds:g} s")
     return PeerLost(
         f"{config.name} waited {config.join_timeout_seconds:g} s for {mailbox.waits_for} at {config.broker} "
         f"(run {config.run}); are the broker and the syncer running?"

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ..common.config import RunSettings, TaskSettings
 from ..common.digests import digest
-from ..common.errors import Malformed, Refused
+from ..common.errors import Malformed, PeerLost, Refused
 from ..common.fragmentation import balanced_plan
 from ..common.fragments import Fragment, Plan
 from ..common.log import get_logger
@@ -120,13 +120,13 @@ class JoinRequest:
             yield self.me.hello
 
     def receive(self, welcome: Welcome, beat: Beat) -> Admitted | None:
-        """Take the syncer's answer. Returns the run's parameters once admitted. Raises Refused."""
+        """Take the syncer's answer. Returns the run's parameters once admitted. Raises Refused or PeerLost."""
         if welcome.verdict == "wait":
             self.mailbox.note_wait(f"its turn ({welcome.reason})" if welcome.reason else "its turn")
         elif welcome.verdict == "refused":
             raise Refused(f"run {self.me.run} rejects {self.me.name}: {welcome.reason}")
         elif welcome.verdict == "seed" and self.plan is not None:
-            raise Refused(  # once the model trains, the network thread must not read it
+            raise PeerLost(  # once the model trains, the network thread must not read it
                 f"run {self.me.run} was started again from version 0 and has lost the state that {self.me.name} had "
                 "joined; restart the learner"
             )

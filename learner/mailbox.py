@@ -122,6 +122,8 @@ class Mailbox:
         """What a join is waiting for, for log lines and errors."""
         self.refusal = ""
         """Why the connection is rejected, or who does not answer, as a sentence; '' if neither is known."""
+        self.broker_refuses = False
+        """The broker is reachable but rejects the connection, so a restart would not help."""
         self.progress_at = 0.0
         """When a join, or the sending of final buffers, last made progress."""
         # written by the training thread

@@ -38,7 +38,7 @@ class Observer:
 
     Raises:
         SettingError: An argument or the model is invalid.
-        Refused: The run rejected this observer.
+        Refused: The syncer or the broker rejected this observer.
         PeerLost: The broker or the syncer did not respond within `join_timeout_seconds`.
         LimitReached: The operating system has no more sockets or threads.
 

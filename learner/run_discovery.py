@@ -16,7 +16,7 @@ import zmq
 
 from ..common.auth_keys import Key, Role, check_called, held_key, run_of
 from ..common.config import check_name
-from ..common.errors import PeerLost, SettingError
+from ..common.errors import PeerLost, Refused, SettingError
 from ..common.log import get_logger
 from ..common.sockets import CONTROL_MESSAGES, Address, SubscribeSocket, check_sockets, refusal_of, unresolved_of
 from ..common.wire import Beat, beat_topic
@@ -34,7 +34,8 @@ def discover(address: str, run: str = "", timeout_seconds: float = 60.0, key: Pa
     """A beat of run `run`, or of the key's run, or of the only run with beats at `address` (tcp://HOST:PORT).
 
     Raises SettingError if there are several runs (it lists them) or the key is of another run, PeerLost without a beat
-    within `timeout_seconds`. Logs every few seconds what it waits for.
+    within `timeout_seconds`, or Refused if the broker still rejects the key by then.
+    Logs every few seconds what it waits for.
     """
     if run:
         check_name("--run", run)
@@ -83,7 +84,8 @@ def _listen(
                      seconds=round(now - start))  # fmt: skip
     if not beats:
         if problem:
-            raise PeerLost(f"{problem}; nothing arrived for {timeout_seconds:g} s")
+            error = Refused if refusal_of([downlink], address, key) else PeerLost
+            raise error(f"{problem}; nothing arrived for {timeout_seconds:g} s")
         raise PeerLost(
             f"no {missing} answered at {address} within {timeout_seconds:g} s{other_version(rejected)}; "
             "are the broker and the syncer running, and is the address right?"

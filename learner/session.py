@@ -110,7 +110,7 @@ def join(
 
     Raises:
         SettingError: An argument or the model is invalid.
-        Refused: The run rejected this learner.
+        Refused: The syncer or the broker rejected this learner.
         PeerLost: The broker or the syncer did not respond within `join_timeout_seconds`.
         LimitReached: The operating system has no more sockets or threads.
 

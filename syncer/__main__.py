@@ -1,6 +1,8 @@
-"""The syncer process (`diloco syncer`): builds the components and runs the loop. Exit codes: see common/errors.py."""
+"""The syncer process (`diloco syncer`): builds the components and runs the loop. Exit codes: see docs/running.md."""
 
 from __future__ import annotations
+
+import signal
 
 from ..common.config import SyncerConfig
 from ..common.errors import DilocoError, Malformed
@@ -8,15 +10,15 @@ from ..common.loading import loading
 from ..common.log import get_logger
 from ..common.redis_client import redact_url, save_and_shut_down
 from ..common.registry import Registry
-from ..common.stop_signals import handle_stop_signals
+from ..common.stop_signals import handle_stop_signals, stop_exit_code
 from .epoch_discovery import EpochDiscovery
 from .rejections import sender_from_topic
 from .telemetry import Telemetry
 from .transport import Transport
 
 
-def main(config: SyncerConfig) -> None:
-    """Serve the run until its end or a stop signal. Raises a DilocoError that names the problem."""
+def main(config: SyncerConfig) -> int:
+    """Serve the run until its end or a stop signal; returns the exit code. Raises a DilocoError on failure."""
     log = get_logger("syncer")
     run = config.settings.run
     telemetry = Telemetry(Registry(config.redis, run, log), log, run)
@@ -29,6 +31,11 @@ def main(config: SyncerConfig) -> None:
         kind, sentence = transport.problem
         log.warning(kind, sentence=sentence, seconds=round(seconds))
 
+    def stop(number: int, _frame: object) -> None:
+        syncer.stop()
+        if number == signal.SIGINT:  # a second Ctrl-C kills; a scheduler's repeated SIGTERM must not abort the save
+            signal.signal(number, signal.SIG_DFL)
+
     transport = Transport(config.broker, run, malformed, config.key)
     discovery = EpochDiscovery(transport, config.listen_seconds, absent)
     try:
@@ -37,7 +44,7 @@ def main(config: SyncerConfig) -> None:
             from .loop import Syncer  # noqa: PLC0415
 
         syncer = Syncer(config, transport, discovery, telemetry)
-        handle_stop_signals(lambda *_: syncer.stop())
+        handle_stop_signals(stop)
         syncer.run()
     finally:
         discovery.close()
@@ -50,3 +57,4 @@ def main(config: SyncerConfig) -> None:
             log.warning("redis_not_stopped", reason=str(wrong))
         else:
             log.info("redis_stopped", redis=redact_url(config.redis))
+    return 0 if syncer.finished else stop_exit_code()

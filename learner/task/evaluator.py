@@ -26,6 +26,7 @@ from ...common.fragments import Layout
 from ...common.huggingface_files import NO_FILES, HuggingFaceFiles
 from ...common.log import get_logger
 from ...common.run_folder import REPORTED_PART, TUNING_PART, Part, RunFolder
+from ...common.stop_signals import stop_exit_code
 from ..local_model import LocalModel
 from ..observer import Observer
 from ..run_discovery import discover
@@ -70,7 +71,7 @@ def main(
         raise SettingError(f"cannot write evaluations: {error}; check --dir and the disk") from error
     except KeyboardInterrupt:
         log.info("evaluator_left", cpu_seconds=round(time.process_time(), 2))
-        return 0
+        return stop_exit_code()
     log.info("evaluator_finished", cpu_seconds=round(time.process_time(), 2))
     return 0
 

@@ -15,6 +15,7 @@ from torch import nn
 from ...common.config import LearnerConfig, RunSettings
 from ...common.huggingface_files import NO_FILES, HuggingFaceFiles
 from ...common.log import get_logger
+from ...common.stop_signals import stop_exit_code
 from ..run_discovery import discover
 from ..session import Session, join
 from .catalogue import task_of
@@ -60,11 +61,11 @@ def main(
         stop_flag.interrupts = False
     except KeyboardInterrupt:
         log.info("left_before_joining", learner=config.name)
-        return 0
+        return stop_exit_code()
     with session:
         train(session, work, model, optimizer, stop_flag.requested)
     log.info("learner_stopped", learner=config.name, finished=session.finished, local_steps=session.local_steps)
-    return 0
+    return 0 if session.finished else stop_exit_code()
 
 
 def train(

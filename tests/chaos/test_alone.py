@@ -45,8 +45,8 @@ def test_learner_and_syncer_end_in_time_and_well_when_they_are_asked_to_after_th
         merged = _log(tmp_path / "syncer.jsonl").count("merged")
         learner.signal(signal.SIGTERM)
         syncer.signal(signal.SIGTERM)
-        assert learner.wait(STOP_SECONDS) == 0, learner.output
-        assert syncer.wait(STOP_SECONDS) == 0, syncer.output
+        assert learner.wait(STOP_SECONDS) == 143, learner.output
+        assert syncer.wait(STOP_SECONDS) == 143, syncer.output
     assert "goodbye_not_sent" in learner.output
     assert merged > 0
     summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())

@@ -44,7 +44,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Run:
         kill_while_run_map_cannot_be_written(run, "learner-2")
         assert run.run_map["faults"] == 6
         pids = run.pids()
-        assert run.interrupt() == 0, run.output
+        assert run.interrupt() == 130, run.output
         wait_until_ended(pids)
         assert run.folder.summary()["state"] == "stopped"
         assert run.figures["faults"] == 6
@@ -76,7 +76,7 @@ def guest_joins_and_leaves(run: Run) -> None:
         processes = RunSource("it", run.store_url, run.folder).read().to_json()["processes"]
         assert processes["guest"] == guest.pid
         assert processes["learner-1"] == run.pid_of("learner-1")
-        assert guest.interrupt(30) == 0, guest.output
+        assert guest.interrupt(30) == 130, guest.output
     wait_for(lambda: run.learner("guest").get("state") == "left", "the guest has left")
 
 

@@ -22,7 +22,7 @@ def test_an_interrupt_at_any_moment_of_a_start_ends_it_in_time(tmp_path: Path, m
         wait_for(lambda: time.monotonic() - begun >= seconds, "the moment")
         pids = list(run.folder.run_map().get("processes", {}).values())
         code = run.interrupt()
-        assert code == 0, (seconds, run.output)
+        assert code == 130, (seconds, run.output)
         wait_until_ended(pids, 3)
     assert "Traceback" not in run.output
     assert run.output

@@ -35,7 +35,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
         yield run.wait_until_training()
         assert run.run_map["faults"] == 0
         left = run.pids()
-        assert run.interrupt() == 0, run.output
+        assert run.interrupt() == 130, run.output
         wait_until_ended(left)
         names = {row["name"] for row in run.figures["learners"]}
         assert names == {"learner-1", "learner-2"} | ({"guest"} if run.events("syncer", "left") else set())
@@ -111,7 +111,7 @@ def test_a_learner_from_outside_joins_a_run_and_leaves_it_when_asked_to(run: Run
     with join(run, "guest") as guest:
         wait_for(lambda: run.merged_of("guest") > 0, "the guest's work is merged", 90)
         guest.signal(signal.SIGTERM)
-        assert guest.wait(15) == 0, guest.output
+        assert guest.wait(15) == 143, guest.output
     wait_for(lambda: run.learner("guest")["state"] == "left", "the guest has left")
     wait_for(lambda: run.learner("guest")["tokens_pending"] == "0", "nothing of the guest is pending", HEAL_SECONDS)
     check_token_ledger({name: int(value) for name, value in run.learner("guest").items() if name.startswith("tokens_")})

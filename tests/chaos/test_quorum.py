@@ -76,7 +76,7 @@ def test_a_learner_whose_name_was_taken_while_it_slept_costs_the_run_nothing_but
         run.wait_for_versions(1, "with the other one")
         assert run.learner("learner-1")["incarnation"] == taken
         other.signal(signal.SIGTERM)
-        assert other.wait(15) == 0, other.output
+        assert other.wait(15) == 143, other.output
     wait_for(lambda: run.learner("learner-1")["incarnation"] != taken, "the name is free again, and taken", 90)
     run.wait_for_versions(1, "with the learner that was started again")
 

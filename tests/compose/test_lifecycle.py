@@ -147,7 +147,7 @@ def test_a_learner_from_this_machine_joins_with_a_key_and_not_without(project: P
             START_SECONDS,
         )
         assert len(merged) == 1
-        assert stranger.wait(120) == 3
+        assert stranger.wait(120) == 2
         assert f"the broker at {address} requires a key: give --key" in stranger.output
         revoked = project.compose("run", "--rm", "-T", "keys", "revoke", "--role", "learner", "--name", "far")
         assert "far" in revoked.stdout
@@ -206,7 +206,8 @@ def test_what_is_stopped_is_saved_and_continues_at_the_same_version_after_down_a
     hidden = secrets_of(project)
     project.compose("stop")
     for row in project.containers():
-        assert row["State"]["ExitCode"] == 0, (row["Name"], row["State"])
+        code = 0 if row["Config"]["Labels"]["com.docker.compose.service"] in ("keys", "redis") else 143
+        assert (row["State"]["Status"], row["State"]["ExitCode"]) == ("exited", code), (row["Name"], row["State"])
     summary = json.loads(project.result("summary.json"))
     assert summary["state"] == "stopped"
     project.compose("down")

@@ -115,6 +115,17 @@ def train_by_hand(address: str, rounds: Rounds) -> Module:
                 return model
 
 
+@pytest.mark.usefixtures("syncer")
+def test_sigterm_does_not_look_like_a_finished_run(broker: str, tmp_path: Path) -> None:
+    class Evicted(Callback):  # type: ignore[misc]
+        def on_train_batch_start(self, *_: Any) -> None:
+            signal.raise_signal(signal.SIGTERM)
+
+    with pytest.raises(SystemExit) as raised:
+        trainer(tmp_path, DilocoCallback(broker), Evicted()).fit(Module(), batches())
+    assert raised.value.code == 143
+
+
 @pytest.mark.parametrize(("error", "reason"), [(OSError, "failed"), (KeyboardInterrupt, "stopped")])
 def test_a_trainer_that_fails_leaves_the_run(
     broker: str, syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch, error: type, reason: str

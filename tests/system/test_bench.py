@@ -127,7 +127,7 @@ def test_a_stop_ends_all_processes_and_removes_the_folder(number: signal.Signals
         folder, started = wait_for_stage(process, "built")
         process.send_signal(number)
         process.communicate()
-    assert process.returncode == 130
+    assert process.returncode == 128 + number
     assert not any(Path(f"/proc/{pid}").exists() for pid in started)
     assert not folder.exists()
 

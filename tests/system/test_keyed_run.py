@@ -91,7 +91,7 @@ def test_a_client_that_has_no_good_key_is_notified_and_ends_when_the_join_times_
     unknown = site.key("learner", "u", known=False)
     without = site.learner("a", "--join-timeout", "10")
     wrong = site.learner("u", "--key", unknown, "--join-timeout", "10")
-    assert without.wait(SECONDS) == wrong.wait(SECONDS) == 3
+    assert without.wait(SECONDS) == wrong.wait(SECONDS) == 2
     assert f"the broker at {site.broker} requires a key: give --key FILE" in without.output.splitlines()[-1]
     assert (
         f"the broker at {site.broker} rejects the key {unknown} (unknown or revoked)" in wrong.output.splitlines()[-1]

@@ -76,7 +76,7 @@ def started(command: str, address: str, *arguments: str) -> subprocess.Popen[str
 
 def ended(process: subprocess.Popen[str]) -> int:
     out, err = process.communicate(timeout=60)
-    assert process.returncode in {0, 2, 3}, out + err
+    assert process.returncode in {0, 143}, out + err
     return process.returncode
 
 
@@ -121,11 +121,11 @@ def test_a_learner_trains_from_the_first_seed_to_the_end_of_the_run(run: TextRun
     assert (goodbye.reason, goodbye.model_hash) == ("finished", run.model_hash)
 
 
-def test_a_learner_that_is_asked_to_stop_says_goodbye_and_ends_well(run: TextRun, book: Path) -> None:
+def test_a_learner_that_is_asked_to_stop_says_goodbye_and_exits_as_interrupted(run: TextRun, book: Path) -> None:
     process = started("learner", run.address, "--name", "a", "--data", str(book), "--threads", "1")
     wait_for(lambda: any(alive.local_steps > 3 for alive in run.all_of(Alive, name="a")), "inner steps", 60)
     process.send_signal(signal.SIGTERM)
-    assert ended(process) == 0
+    assert ended(process) == 143
     assert [goodbye.reason for goodbye in run.all_of(Goodbye)][-1] == "left"
 
 
@@ -136,7 +136,7 @@ def test_a_learner_with_a_text_of_its_own_warns_and_trains(run: TextRun, book: P
     wait_for(lambda: any(alive.local_steps > 0 for alive in run.all_of(Alive, name="a")), "inner steps", 60)
     process.send_signal(signal.SIGHUP)
     told = process.communicate(timeout=60)[1]
-    assert process.returncode == 0, told
+    assert process.returncode == 129, told
     assert "WARNING text_differs" in told
     assert [goodbye.reason for goodbye in run.all_of(Goodbye)][-1] == "left", "its terminal was closed"
 
@@ -146,7 +146,7 @@ def test_a_learner_that_still_waits_for_a_run_stops_at_once() -> None:
     assert process.stderr is not None
     wait_for(lambda: process.stderr is not None and "waiting" in process.stderr.readline(), "a learner that waits", 60)
     process.send_signal(signal.SIGTERM)
-    assert ended(process) == 0
+    assert ended(process) == 143
 
 
 def test_the_evaluator_judges_version_zero_and_the_final_model_and_ends(book: Path) -> None:

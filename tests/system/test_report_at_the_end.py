@@ -104,7 +104,7 @@ def test_an_evaluator_that_is_stopped_reports_nothing(tmp_path: Path) -> None:
         record = tmp_path / "runs" / "it" / "evaluations.jsonl"
         wait_for(lambda: record.exists() and record.read_text(), "it judges", 90)
         judged.signal(signal.SIGTERM)
-        assert judged.wait(30) == 0, judged.output
+        assert judged.wait(30) == 143, judged.output
         assert judged.out.read_text() == ""
 
 

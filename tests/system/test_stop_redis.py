@@ -76,7 +76,7 @@ def test_a_run_that_is_only_stopped_leaves_the_store_alone(tmp_path: Path, guard
     ):
         wait_for(lambda: int(guarded.client.hget("dd:it:run", "merges") or 0) > 0, "it trains", 90)
         served.signal(15)
-        assert served.wait(30) == 0, served.output
+        assert served.wait(30) == 143, served.output
         trained.signal(15)
         trained.wait(30)
     assert guarded.end() is None

@@ -124,5 +124,5 @@ def test_a_learner_that_cannot_start_ends_the_run_with_its_own_sentence(tmp_path
 def test_an_interrupt_before_any_training_leaves_nothing_behind(tmp_path: Path) -> None:
     with Run(tmp_path) as run:
         run.wait_for_output("is starting")
-        assert run.interrupt(30) == 0, run.output
+        assert run.interrupt(30) == 130, run.output
     assert not run.folder.path.exists()

@@ -16,11 +16,13 @@ from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.auth_keys import Key, Role, new_key, revoke
 from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.connection_monitor import BROKEN_OFF, Refusal, mechanism_of
-from decoupled_diloco.common.errors import PeerLost
+from decoupled_diloco.common.errors import PeerLost, Refused
 from decoupled_diloco.common.sockets import Address, BrokerConnection, PublishSocket, SubscribeSocket, refusal_of
 from decoupled_diloco.common.wire import Ping, beat_topic, prefix
 from decoupled_diloco.learner.run_discovery import discover
+from decoupled_diloco.learner.session import join
 from decoupled_diloco.syncer.transport import Transport
+from torch import nn
 from transport import context, free_ports
 from waiting import wait_for
 
@@ -203,8 +205,10 @@ def cut_off(mine: list[BrokerConnection]) -> None:
 
 def test_discovery_and_syncer_say_why_they_wait(place: Place) -> None:
     with keyed(place) as address:
-        with pytest.raises(PeerLost, match=r"requires a key: give --key FILE .*; nothing arrived for 4 s"):
+        with pytest.raises(Refused, match=r"requires a key: give --key FILE .*; nothing arrived for 4 s"):
             discover(str(address), timeout_seconds=4)
+        with pytest.raises(Refused, match=r"requires a key: give --key FILE .*; me waited 4 s"):
+            join(str(address), nn.Linear(2, 2), None, run="r", name="me", join_timeout_seconds=4)
         file = place.new(broker="elsewhere", role="syncer", name="s")
         syncer = Transport(str(address), "r", lambda *_: None, file)
         try:

@@ -106,3 +106,30 @@ def test_a_syncer_has_the_minutes_that_saving_a_large_model_takes(
     supervisor.stop()
     assert process is not None
     assert process.returncode == 0
+
+
+def exits(supervisor: Supervisor, name: str, code: int) -> list[str]:
+    """`name` exits with `code`, after an earlier start that succeeded."""
+    lives(supervisor, name, f"print('diloco: the reason'); raise SystemExit({code})")
+    supervisor.processes.children[name].starts = 2
+    return wait_for(lambda: supervisor.check_processes(merged=True), f"{name} has exited")
+
+
+@pytest.mark.parametrize("name", ["broker", "syncer", "learner-1", "evaluator"])
+def test_an_interrupted_process_is_restarted_and_is_no_fault(supervisor: Supervisor, name: str) -> None:
+    (message,) = exits(supervisor, name, 143)
+    assert message.startswith(f"{name} was stopped; it is restarted in")
+    child = supervisor.processes.children[name]
+    assert child.restart_at is not None
+    assert (supervisor.faults, child.false_starts) == (0, 0)
+
+
+@pytest.mark.parametrize("code", [2, 7])
+def test_a_learner_with_a_permanent_error_stays_down_and_the_last_one_ends_the_run(
+    supervisor: Supervisor, code: int
+) -> None:
+    assert exits(supervisor, "learner-1", code) == ["learner-1 failed and is not restarted: the reason"]
+    assert supervisor.processes.children["learner-1"].restart_at is None
+    with pytest.raises(DilocoError, match=r"^the reason$") as raised:
+        exits(supervisor, "learner-2", code)
+    assert raised.value.exit_code == code

@@ -11,7 +11,7 @@ import pytest
 import torch
 from decoupled_diloco.common.config import LearnerConfig, RunSettings
 from decoupled_diloco.common.digests import digest, model_hash
-from decoupled_diloco.common.errors import Orphaned, Refused
+from decoupled_diloco.common.errors import Orphaned, PeerLost, Refused
 from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.common.fragments import Layout, TensorSpec
 from decoupled_diloco.common.wire import Alive, Beat, Fetch, Goodbye, Hello, Keyframe, Message, Plane, Welcome, split
@@ -171,7 +171,7 @@ def test_a_learner_that_was_forgotten_asks_to_be_let_in_again_and_takes_the_whol
 def test_a_learner_in_training_never_gives_version_0_of_a_run_that_starts_again(joined: Talk) -> None:
     joined.hear(beat(epoch=2, versions=()), 101.0)
     joined.welcome(101.1, epoch=2, verdict="seed")
-    assert isinstance(joined.mailbox.failure, Refused)
+    assert isinstance(joined.mailbox.failure, PeerLost)
     assert "was started again from version 0" in str(joined.mailbox.failure)
 
 

@@ -192,7 +192,7 @@ def test_listening_beyond_loopback_is_refused_unless_it_is_said_to_be_meant() ->
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 @pytest.mark.usefixtures("default_sighup")
-def test_a_signal_ends_the_broker_with_code_0_and_its_totals_even_with_receivers_that_do_not_read(
+def test_a_signal_ends_the_broker_as_interrupted_with_its_totals_even_with_receivers_that_do_not_read(
     number: signal.Signals,
 ) -> None:
     with BrokerChild() as broker, context() as made:
@@ -203,7 +203,7 @@ def test_a_signal_ends_the_broker_with_code_0_and_its_totals_even_with_receivers
             wait_for(lambda: up.send(update(payload=bytes(2**20))), "the broker takes it")
         broker.process.send_signal(number)
         _, told = broker.process.communicate(timeout=30)
-        assert broker.process.returncode == 0
+        assert broker.process.returncode == 128 + number
         assert "broker_stopped" in told
         assert '"bytes"' in told
 

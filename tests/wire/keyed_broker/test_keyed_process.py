@@ -155,7 +155,7 @@ def test_no_secret_appears_in_what_a_broker_tells_of_itself(tmp_path: Path) -> N
         assert barred(keyed, bob)
     process.send_signal(signal.SIGTERM)
     told = process.communicate(timeout=60)[1]
-    assert process.returncode == 0
+    assert process.returncode == 143
     assert "key_revoked" in told
     for secret in (bob.secret, bob.public, *[line.split('"')[3] for line in pair.splitlines() if "secret" in line]):
         assert secret not in told
