@@ -94,6 +94,7 @@ class GlobalModel:
         self.settings = settings
         self._codec_up = CODECS[settings.codec_up]
         self.static = static
+        self._static_digest = ""
         self.static_origin: StaticOrigin | None = None
         """None: they are those of version 0."""
         self.versions = list(snapshot.versions)
@@ -191,8 +192,8 @@ class GlobalModel:
     def keyframe(self, fragment: int) -> KeyframeContent:
         """The current version of a fragment; fragment P are the static tensors, with version 0."""
         if fragment == self.plan.static_index:
-            static = digest(self.static)
-            return KeyframeContent(0, memoryview(self.static), static, static)
+            self._static_digest = self._static_digest or digest(self.static)
+            return KeyframeContent(0, memoryview(self.static), self._static_digest, self._static_digest)
         public = self.public[fragment]
         self._digests[fragment] = self._digests[fragment] or digest(public)
         return KeyframeContent(
@@ -215,7 +216,7 @@ class GlobalModel:
 
     def replace_static(self, learner: str, moved: Iterable[int], static: bytes) -> None:
         """Replace the static tensors by values of a learner whose training changed `moved` (indices in the layout)."""
-        self.static = static
+        self.static, self._static_digest = static, ""
         names = tuple(self.plan.layout.static[index].name for index in sorted(moved))
         self.static_origin = StaticOrigin(learner=learner, names=names)
 
