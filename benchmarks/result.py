@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from .. import __version__
+from ..common.system_limits import usable_cores
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,8 +31,7 @@ class Result:
 
 def machine() -> dict[str, Any]:
     """What figures depend on: usable cores, versions, and the load average of the last minute."""
-    affinity = getattr(os, "sched_getaffinity", None)
     return {
-        "cores": len(affinity(0)) if affinity else os.cpu_count(), "torch": torch.__version__,
+        "cores": usable_cores(), "torch": torch.__version__,
         "numba": find_spec("numba") is not None, "version": __version__, "load": round(os.getloadavg()[0], 2),
     }  # fmt: skip

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import re
 import time
 from collections.abc import Callable
@@ -16,6 +15,7 @@ from ..common.errors import DilocoError, SettingError
 from ..common.fragmentation import balanced_plan
 from ..common.fragments import Layout, Plan, TensorSpec
 from ..common.sockets import Address
+from ..common.system_limits import usable_memory_bytes
 from .processes import Processes
 from .result import Result
 from .scripted_learners import ScriptedLearners
@@ -131,8 +131,8 @@ def write_zeros(path: Path, layout: Layout) -> None:
 
 
 def _free_bytes() -> float:
-    """Memory that programs can still take, by Linux's estimate; elsewhere all memory."""
-    return _kilobytes(Path("/proc/meminfo"), "MemAvailable") or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    """Memory that programs can still take, by Linux's estimate, and at most this process's limit."""
+    return min(_kilobytes(Path("/proc/meminfo"), "MemAvailable") or math.inf, usable_memory_bytes())
 
 
 def _peak_bytes(pid: int) -> float:

@@ -9,7 +9,6 @@ receive only what its role needs.
 
 from __future__ import annotations
 
-import os
 import socket as network
 from collections.abc import Callable
 from functools import partial
@@ -21,6 +20,7 @@ from ..common.auth_keys import KeyRing
 from ..common.config import CHUNK_BYTES, MESSAGE_BYTES, BrokerConfig
 from ..common.errors import SettingError
 from ..common.sockets import CONTROL_MESSAGES, Address, Context, Socket, check_sockets, configure
+from ..common.system_limits import usable_cores
 from ..common.wire import Plane
 from .authenticator import Authenticator
 from .authorized_forwarder import AuthorizedForwarder
@@ -28,7 +28,7 @@ from .forwarder import Forwarder
 
 SUBSCRIPTION_BYTES = 1024
 """The largest frame a receiver may send: a subscription is one byte and a prefix of a topic. Handshakes need 500."""
-BULK_IO_THREADS = min(8, os.cpu_count() or 1)
+BULK_IO_THREADS = min(8, usable_cores())
 """libzmq's threads that copy and encrypt bulk, for each subscriber anew; it gives a new connection to the least used
 one. The control plane has one of its own."""
 

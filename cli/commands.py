@@ -22,7 +22,7 @@ from ..common.output import echo, make_stdout_expendable, protect
 from ..common.printable import json_line
 from ..common.run_folder import RunFolder, display_path, find_run
 from ..common.stop_signals import stop_exit_code
-from ..common.system_limits import limit_of
+from ..common.system_limits import limit_of, usable_cores
 from ..compose.up_config import UpConfig
 from .bench import bench
 from .environment import EnvironmentGroup, effective_settings, from_environment, unknown_variables
@@ -170,7 +170,7 @@ def learner(context: click.Context, /, **options: Any) -> int:
         from ..learner.task.main import main as run_learner
 
     work = {name: options[name] for name in ("task", "data", "device")}
-    work["threads"], model_files = options["threads"] or os.cpu_count() or 1, HuggingFaceFiles.of(options)
+    work["threads"], model_files = options["threads"] or usable_cores(), HuggingFaceFiles.of(options)
     _open_log(context, config.name, config, **work, **vars(model_files))
     return run_learner(config, **work, model_files=model_files)
 

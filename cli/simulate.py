@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, fields
@@ -19,6 +18,7 @@ from ..common.loading import loading
 from ..common.output import echo
 from ..common.printable import json_line
 from ..common.run_folder import RunFolder
+from ..common.system_limits import usable_cores
 from ..compose.up_config import UpConfig
 from ..simulator.settings import ClusterPlan, FailureModel, GoodputPlan, LinkModel
 from .environment import EnvironmentCommand, EnvironmentGroup
@@ -241,7 +241,7 @@ def compare(*, data: Path | None, as_json: bool, **options: Any) -> None:
     for wanted in map(suite, SUITES if plan.suite == "full" else [plan.suite]):
         seeds = plan.seeds or wanted.seeds
         results, untrained = runner.run(
-            wanted, plan.out, data=data, seeds=seeds, jobs=plan.jobs or os.cpu_count() or 1,
+            wanted, plan.out, data=data, seeds=seeds, jobs=plan.jobs or usable_cores(),
             minutes=(ends_at - time.monotonic()) / 60, report=lambda sentence: echo(sentence, err=True),
         )  # fmt: skip
         failed += untrained

@@ -1,13 +1,16 @@
-"""Limits of the operating system on open files and threads. They are checked before ZeroMQ opens sockets, since libzmq
-aborts the whole process when the system refuses it a file or a thread.
+"""Resource limits of this process: memory, CPU cores, open files and threads.
+
+Files and threads are checked before ZeroMQ opens sockets, since libzmq aborts the process when it runs out of either.
 """
 
 from __future__ import annotations
 
 import errno
+import math
 import os
 import threading
 from contextlib import suppress
+from pathlib import Path
 
 try:
     import resource
@@ -20,6 +23,50 @@ SPARE_FILES = 8
 """For other needs than sockets: a log file, a tape, a host name's resolution, a module imported late."""
 NO_THREAD = "can't start new thread"
 """Python's text for it, in a RuntimeError."""
+OWN_CGROUPS = Path("/proc/self/cgroup")
+CGROUP_MOUNT = Path("/sys/fs/cgroup")
+
+
+def usable_memory_bytes() -> int:
+    """Return the machine's memory, or the limit of this process's container (cgroup v1 or v2) if that is lower."""
+    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
+    for group in _cgroups("memory"):
+        limits += _read_limit(group, "memory.max") or _read_limit(group, "memory.limit_in_bytes")
+    return min(limits)
+
+
+def usable_cores() -> int:
+    """Return the number of cores that the CPU affinity and the container's CPU quota allow, rounded up."""
+    limits = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
+    for group in _cgroups("cpu"):
+        match _read_limit(group, "cpu.max") or _read_limit(group, "cpu.cfs_quota_us", "cpu.cfs_period_us"):
+            case [quota, period]:
+                limits.append(math.ceil(quota / period))
+    return min(limits)
+
+
+def _cgroups(controller: str) -> list[Path]:
+    """The folders of this process's cgroup and of its ancestors, whose limits apply too.
+
+    Some may not exist: a container can have its own cgroup mounted as the root.
+    """
+    folders = []
+    with suppress(OSError):  # not Linux
+        for line in OWN_CGROUPS.read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if not controllers or controller in controllers.split(","):  # cgroup v2 lists no controllers
+                own = Path(path.lstrip("/"))
+                folders += [CGROUP_MOUNT / controllers / group for group in (own, *own.parents)]
+    return folders
+
+
+def _read_limit(group: Path, *files: str) -> list[int]:
+    """The numbers in a cgroup's files; empty if a file is missing or sets no limit ("max" or -1)."""
+    try:
+        words = [word for file in files for word in (group / file).read_text().split()]
+    except OSError:
+        return []
+    return [int(word) for word in words] if all(word.isdecimal() for word in words) else []
 
 
 def check_room(who: str, *, files: int, threads: int) -> None:

@@ -17,6 +17,7 @@ from ..common.journal import FOLDER
 from ..common.log import get_logger
 from ..common.redis_client import redact_url
 from ..common.stop_signals import STOP_EXIT_CODES
+from ..common.system_limits import usable_cores
 from .child_processes import Child, ChildProcesses, last_line, spawn
 from .embedded_redis import EmbeddedRedis
 from .preflight import Prepared
@@ -77,7 +78,7 @@ class Supervisor:
         init = [] if config.init is None else ["--init", str(config.init)]
         self._add("syncer", ["--dir", str(self.folder.path), "--broker", self.broker, *init, *tape])
         run = ["--run", self.prepared.setup.settings.run]
-        threads = config.threads or max(1, (os.cpu_count() or 1) // config.learners)
+        threads = config.threads or max(1, usable_cores() // config.learners)
         for name in self.learners:
             where = ["--device", config.device, "--threads", str(threads), "--dir", str(self.folder.path)]
             self._add(name, ["--broker", self.broker, *run, "--name", name, *where, *self.inputs, *tape], threads)

@@ -8,7 +8,6 @@ layout is refused, and the same layout fetches the run's values.
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Literal
@@ -22,6 +21,7 @@ from ..common.errors import Malformed, SettingError
 from ..common.fragmentation import balanced_plan, default_fragments
 from ..common.fragments import Layout, Plan
 from ..common.printable import printable
+from ..common.system_limits import usable_memory_bytes
 from ..common.wire import Alive, Assembly, Hello, Seed, Welcome, Who, most_learners, unpack_layout
 from .actions import Actions, ReadModel, StoreVersionZero
 from .coordinator import Coordinator
@@ -86,13 +86,13 @@ def most_members(fragments: int, calls: int) -> int:
 
 
 def _check_memory(plan: Plan) -> None:
-    """SettingError if the run does not fit into this machine's memory. Checked before any memory is allocated."""
+    """SettingError if the run exceeds this process's memory limit. Checked before any memory is allocated."""
     needed = COPIES * 4 * sum(f.length for f in plan.fragments) + plan.layout.static_bytes
-    there = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    if needed > there:
+    limit = usable_memory_bytes()
+    if needed > limit:
         raise SettingError(
-            f"the run of a model of {plan.parameters:,} parameters takes {needed / 2**30:,.0f} GiB of memory, "
-            f"and the syncer's machine has {there / 2**30:,.0f} GiB"
+            f"a model of {plan.parameters:,} parameters needs at least {needed / 2**30:,.2f} GiB of memory, but the "
+            f"syncer is limited to {limit / 2**30:,.2f} GiB; give its machine or container more memory"
         )
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple
 
 from ..common.errors import MergeFailed
+from ..common.system_limits import usable_cores
 from .fragment_store import FragmentStore
 from .global_model import MergeResult
 from .round_events import ClosedRound
@@ -26,7 +26,7 @@ class MergeWorkers:
     def __init__(self, threads: int, wake: Callable[[], object]) -> None:
         """threads: their maximum number; 0 = one for each core. `wake` is called, in one of them, after each merge."""
         self._wake = wake
-        self._threads = ThreadPoolExecutor(threads or os.cpu_count() or 1, "merges")
+        self._threads = ThreadPoolExecutor(threads or usable_cores(), "merges")
         self._in_flight: list[Future[WorkerResult]] = []
 
     def start(self, store: FragmentStore, closed: ClosedRound) -> None:

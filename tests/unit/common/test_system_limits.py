@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import sys
 from collections.abc import Callable, Iterator
@@ -12,6 +13,7 @@ import pytest
 from child import output_of
 from decoupled_diloco.broker.__main__ import ConnectionLimit
 from decoupled_diloco.broker.broker import Broker
+from decoupled_diloco.common import system_limits
 from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import LimitReached
 from decoupled_diloco.common.system_limits import check_room
@@ -125,3 +127,34 @@ def test_room_that_is_there_is_only_looked_at() -> None:
     before = open_files()
     check_room("me", files=50, threads=3)
     assert open_files() == before
+
+
+V1 = "4:memory:/pod/me\n3:cpu,cpuacct:/pod/me\n2:pids:/other\n0::/"
+
+
+@pytest.mark.parametrize(
+    ("own", "files", "memory", "cores"),
+    [
+        (None, {}, None, 64),
+        ("0::/", {"memory.max": "max", "cpu.max": "max 100000"}, None, 64),
+        ("0::/", {"memory.max": "4096", "cpu.max": "250000 100000"}, 4096, 3),
+        ("0::/pod/me", {"pod/me/memory.max": "8192", "pod/memory.max": "4096", "pod/me/cpu.max": "1 10"}, 4096, 1),
+        (V1, {"memory/pod/me/memory.limit_in_bytes": "4096", "memory/other/memory.limit_in_bytes": "1"}, 4096, 64),
+        (V1, {"memory/memory.limit_in_bytes": "4096"}, 4096, 64),
+        (V1, {"memory/memory.limit_in_bytes": "9223372036854771712"}, None, 64),
+        (V1, {"cpu,cpuacct/cpu.cfs_quota_us": "200000", "cpu,cpuacct/cpu.cfs_period_us": "100000"}, None, 2),
+        (V1, {"cpu,cpuacct/cpu.cfs_quota_us": "-1", "cpu,cpuacct/cpu.cfs_period_us": "100000"}, None, 64),
+    ],
+)
+def test_the_lowest_limit_of_the_machine_and_its_cgroups_applies(
+    own: str | None, files: dict[str, str], memory: int | None, cores: int, tmp_path: Path
+) -> None:
+    for name, content in (files | ({"own": own} if own else {})).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(content + "\n")
+    physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(system_limits, "OWN_CGROUPS", tmp_path / "own")
+        patch.setattr(system_limits, "CGROUP_MOUNT", tmp_path)
+        patch.setattr(os, "sched_getaffinity", lambda _: set(range(64)))
+        assert (system_limits.usable_memory_bytes(), system_limits.usable_cores()) == (memory or physical, cores)

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgpack
 import pytest
-from decoupled_diloco.common import wire
+from decoupled_diloco.common import system_limits, wire
 from decoupled_diloco.common.config import MAX_TENSORS, MESSAGE_BYTES, RunSettings, SyncerConfig
 from decoupled_diloco.common.digests import digest
 from decoupled_diloco.common.errors import Malformed
@@ -50,6 +50,18 @@ def test_a_model_that_this_machine_cannot_hold_is_refused_and_the_next_learner_i
     assert reply.verdict == "refused"
     assert "memory" in reply.reason
     assert joining.reply(hello("b", layout(100)), Membership(), 0.0).verdict == "seed"
+
+
+def test_a_model_above_the_memory_limit_of_the_container_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "cgroup").write_text("0::/\n")
+    (tmp_path / "memory.max").write_text(f"{2**28}\n")
+    monkeypatch.setattr(system_limits, "OWN_CGROUPS", tmp_path / "cgroup")
+    monkeypatch.setattr(system_limits, "CGROUP_MOUNT", tmp_path)
+    reply = admission().reply(hello("a", layout(2**26)), Membership(), 0.0)
+    assert reply.verdict == "refused"
+    assert "at least 0.50 GiB of memory, but the syncer is limited to 0.25 GiB" in reply.reason
 
 
 def test_no_more_learners_are_let_in_than_messages_can_name_and_those_who_are_in_stay() -> None:
