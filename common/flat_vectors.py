@@ -8,9 +8,7 @@ from collections.abc import Sequence
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import increment_version
 
-from . import kernels
 from .errors import Malformed
 from .fragments import DTYPES, Fragment, TensorSpan
 from .memory_pool import POOLED_BYTES, new_memory
@@ -35,41 +33,19 @@ def views(fragment: Fragment, flat: Tensor) -> list[Tensor]:
     return [flat[span.offset : span.stop].view(span.shape) for span in fragment.spans]
 
 
-STREAMED_ELEMENTS = 2**16
-"""Smaller tensors are copied together by torch."""
-
-
 @torch.no_grad()
 def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor], *, non_blocking: bool = False) -> None:
-    """Copy each source into its target, as torch does. With the compiled kernels, large f32 tensors on the CPU take
-    two thirds of the time.
-    """
-    if kernels.int4 is not None and not non_blocking:
-        rest = []
-        for target, source in zip(targets, sources, strict=True):
-            is_large = target.numel() >= STREAMED_ELEMENTS and target.shape == source.shape
-            if is_large and _is_plain(target) and _is_plain(source):
-                kernels.int4.copy(target.data_ptr(), source.data_ptr(), target.numel())
-                increment_version(target)
-            else:
-                rest.append((target, source))
-        if not rest:
-            return
-        targets, sources = zip(*rest, strict=True)
-    torch._foreach_copy_(list(targets), list(sources), non_blocking=non_blocking)
+    """Copy each source into its target, with one fused copy per pair of dtypes.
 
-
-def _is_plain(tensor: Tensor) -> bool:
-    """Whether the tensor is an f32 vector at its address, in host memory. One that is mapped from a file, as those of
-    from_pretrained(), may begin at an odd address.
+    On CUDA, a fused copy into mixed dtypes corrupts values in releases without pytorch/pytorch#173531.
     """
-    return (
-        type(tensor) in (Tensor, torch.nn.Parameter)
-        and tensor.dtype is torch.float32
-        and tensor.device.type == "cpu"
-        and tensor.is_contiguous()
-        and tensor.data_ptr() % 4 == 0
-    )
+    groups: dict[tuple[torch.dtype, torch.dtype], tuple[list[Tensor], list[Tensor]]] = {}
+    for target, source in zip(targets, sources, strict=True):
+        group_targets, group_sources = groups.setdefault((target.dtype, source.dtype), ([], []))
+        group_targets.append(target)
+        group_sources.append(source)
+    for group in groups.values():
+        torch._foreach_copy_(*group, non_blocking=non_blocking)
 
 
 def rows_of(span: TensorSpan, tensor: Tensor) -> Tensor:

@@ -1,6 +1,6 @@
-"""Fused kernels of codec int4, and a copy, compiled by numba: one pass over memory, without the GIL.
+"""Fused kernels of codec int4, compiled by numba: one pass over memory, without the GIL.
 
-Each kernel of the codec gives the same bits as the torch code that it replaces, which is its reference: in codec.py for
+Each kernel gives the same bits as the torch code that it replaces, which is its reference: in codec.py for
 `encode` and `decode`, in syncer/outer_optimizer.py for `nesterov_step`, in syncer/aggregate.py for the others. So none
 of them reorders sums or contracts a product and a sum into one operation.
 
@@ -16,7 +16,6 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-from llvmlite import ir
 from numba import carray, njit, types  # type: ignore[attr-defined]
 from numba.extending import intrinsic
 
@@ -298,50 +297,3 @@ def combine(addresses, bounds, factors, out):
                     total[k] += np.float64(np.float32(unpacked[k]) * scale) * factor
             for k in range(BLOCK):
                 merged[k] = total[k]
-
-
-# --- copy ------------------------------------------------------------------------------------------------------------
-LANES = 8
-"""Elements that are copied at once."""
-
-
-@intrinsic
-def _move(_, target, source):
-    """Copy LANES elements to the address `target`, a multiple of their size, without reading it into the cache."""
-
-    def code(context, builder, _signature, arguments):
-        vector = ir.VectorType(ir.IntType(32), LANES).as_pointer()
-        end, start = (builder.inttoptr(address, vector) for address in arguments)
-        stored = builder.store(builder.load(start, align=4), end, align=4 * LANES)
-        stored.set_metadata("nontemporal", builder.module.add_metadata([ir.Constant(ir.IntType(32), 1)]))
-        return context.get_dummy_value()
-
-    return types.void(target, source), code
-
-
-@intrinsic
-def _fence(_):
-    """What was stored before is visible to other threads from here on, also where `_move` stored it."""
-
-    def code(context, builder, _signature, _arguments):
-        builder.fence("seq_cst")
-        return context.get_dummy_value()
-
-    return types.void(), code
-
-
-@kernel("void(i8, i8, i8)")
-def copy(target, source, length):
-    """Copy `length` elements of 4 bytes from one address to another. The target does not pass through the cache, which
-    saves a third of the memory traffic.
-    """
-    ends, starts = _vector_at(target, length, np.int32), _vector_at(source, length, np.int32)
-    first = min(length, -(target // 4) % LANES)
-    last = first + (length - first) // LANES * LANES
-    for i in range(first):
-        ends[i] = starts[i]
-    for i in range(first, last, LANES):
-        _move(target + 4 * i, source + 4 * i)  # type: ignore[call-arg]
-    for i in range(last, length):
-        ends[i] = starts[i]
-    _fence()  # type: ignore[call-arg]

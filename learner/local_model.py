@@ -120,8 +120,7 @@ class LocalModel:
     def vector(self, fragment: Fragment) -> Tensor:
         """The fragment's current values as a new flat f32 host vector, holes zero. Waits for the device."""
         out = torch.zeros(fragment.length, dtype=torch.float32, device="cpu")
-        with torch.no_grad():
-            torch._foreach_copy_(views(fragment, out), self.sources(fragment))
+        copy_all(views(fragment, out), self.sources(fragment))
         return out
 
     # --- into the model ----------------------------------------------------------------------------------------------
@@ -161,7 +160,7 @@ class LocalModel:
             followers = [(span, entry) for span, entry in entries if entry.master is not None]
             if followers:
                 sources = [rows_of(span, own_part(entry.source)) for span, entry in followers]
-                torch._foreach_copy_([rows_of(span, own_part(entry.tensor)) for span, entry in followers], sources)
+                copy_all([rows_of(span, own_part(entry.tensor)) for span, entry in followers], sources)
 
     def _writable(self) -> AbstractContextManager[object]:
         """Tensors that were made in torch.inference_mode() can only be written there."""

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ..common.errors import SettingError
-from ..common.flat_vectors import new_vector, views
+from ..common.flat_vectors import copy_all, new_vector, views
 from ..common.fragments import Fragment, Layout, Plan, TensorSpan, TensorSpec
 from .model_tensors import Entry, own_part
 
@@ -131,14 +131,14 @@ def read_shard(fragment: Fragment, shards: Shards, vector: Tensor) -> Tensor:
     if local is fragment:
         return vector
     part = new_vector(local.length, vector.dtype)
-    torch._foreach_copy_(views(local, part), _pieces(fragment, shards, vector))
+    copy_all(views(local, part), _pieces(fragment, shards, vector))
     return part
 
 
 @torch.no_grad()
 def write_shard(fragment: Fragment, shards: Shards, part: Tensor, vector: Tensor) -> None:
     """Copy a local fragment's vector to its place in the whole one."""
-    torch._foreach_copy_(_pieces(fragment, shards, vector), views(local_fragment(fragment, shards), part))
+    copy_all(_pieces(fragment, shards, vector), views(local_fragment(fragment, shards), part))
 
 
 def is_needed(fragment: Fragment, shards: Shards, *, is_rank_zero: bool) -> bool:

@@ -15,7 +15,6 @@ import torch
 from ...common.config import LearnerConfig, RunSettings, TaskSettings
 from ...common.errors import DilocoError, PeerLost, SettingError
 from ...common.fragments import Plan
-from ...common.kernels import load_kernels
 from ...common.wire import pack_layout, unpack_layout
 from ..connect import connect
 from ..identity import Identity, identify, layout_to_send
@@ -140,8 +139,6 @@ class Mesh:
         keeper = ShardKeeper(self._background[0], me, shards, own)
         mailbox = OtherRankMailbox(self._training[0], keeper.part, keeper.sends)
         keeper.start(mailbox)
-        if not me.pin:  # a model on the CPU adopts faster with them
-            load_kernels(me.layout.parameters)
         answer = self._training[0].receive()
         if "error" in answer:
             raise unpacked(answer["error"])

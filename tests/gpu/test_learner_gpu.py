@@ -8,7 +8,7 @@ import mesh_training
 import pytest
 import torch
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.flat_vectors import holes
+from decoupled_diloco.common.flat_vectors import copy_all, holes
 from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.learner.local_model import LocalModel
 from decoupled_diloco.learner.model_layout import layout_of
@@ -72,6 +72,14 @@ def test_an_adoption_from_pinned_memory_rounds_like_a_cpu(dtype: torch.dtype) ->
     span = fragment.spans[0]
     expected = public[span.offset : span.stop].view(span.tensor.shape).to(dtype)
     assert torch.equal(model.get_parameter(span.tensor.name).detach().cpu(), expected)
+
+
+def test_a_copy_into_mixed_dtypes_keeps_the_values() -> None:
+    targets = [torch.zeros(WIDTH, dtype=dtype, device="cuda") for dtype in (torch.float32, torch.bfloat16)]
+    sources = [torch.randn(WIDTH, device="cuda") for _ in targets]
+    copy_all(targets, sources)
+    for target, source in zip(targets, sources, strict=True):
+        assert torch.equal(target, source.to(target.dtype))
 
 
 def test_a_loss_on_the_device_is_noticed_without_waiting_for_it() -> None:

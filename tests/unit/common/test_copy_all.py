@@ -1,31 +1,33 @@
-"""The compiled copy writes the same bits as torch, and nothing else, wherever its tensors begin and end."""
+"""`copy_all` copies tensors of any dtype and memory layout."""
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 import torch
-from decoupled_diloco.common import flat_vectors
 from decoupled_diloco.common.flat_vectors import copy_all
-
-ROOM = 100
-pytestmark = pytest.mark.usefixtures("both_paths")
+from torch.overrides import TorchFunctionMode
 
 
-@pytest.fixture(autouse=True)
-def _streams_everything(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flat_vectors, "STREAMED_ELEMENTS", 0)
+def test_no_fused_copy_mixes_dtypes() -> None:
+    """Such a copy is correct on the CPU but corrupts values on CUDA, so the calls themselves are checked."""
+    dtypes_per_call = []
 
+    class Recorder(TorchFunctionMode):
+        def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+            if func is torch._foreach_copy_:
+                dtypes_per_call.append([len({tensor.dtype for tensor in side}) for side in args])
+            return func(*args, **(kwargs or {}))
 
-@pytest.mark.parametrize("length", [0, 1, 7, 8, 9, 31, 64, 67])
-@pytest.mark.parametrize("start", range(9))
-def test_any_part_of_a_vector_is_copied_and_nothing_beside_it(start: int, length: int) -> None:
-    source = torch.randint(-(2**31), 2**31 - 1, (ROOM,), dtype=torch.int32, device="cpu").view(torch.float32)
-    for offset in (0, 3):
-        target = torch.full((ROOM,), 7.0, device="cpu")
-        expected = target.clone()
-        expected[start : start + length] = source[offset : offset + length]
-        copy_all([target[start : start + length]], [source[offset : offset + length]])
-        assert torch.equal(target.view(torch.int32), expected.view(torch.int32))
+    dtypes = (torch.float32, torch.bfloat16) * 2
+    targets = [torch.zeros(5, dtype=dtype) for dtype in dtypes for _ in dtypes]
+    sources = [torch.randn(5, dtype=dtype) for _ in dtypes for dtype in dtypes]
+    with Recorder():
+        copy_all(targets, sources)
+    assert dtypes_per_call == [[1, 1]] * 4
+    for target, source in zip(targets, sources, strict=True):
+        assert torch.equal(target, source.to(target.dtype))
 
 
 @pytest.mark.parametrize("offset", range(1, 4))
@@ -39,7 +41,7 @@ def test_tensors_at_odd_addresses_are_copied_too(offset: int) -> None:
     assert torch.equal(copied, values)
 
 
-def test_tensors_that_are_not_plain_are_copied_by_torch() -> None:
+def test_tensors_that_are_not_contiguous_are_copied() -> None:
     sources = [
         torch.randn(6, 5, device="cpu").t(),
         torch.randn(40, device="cpu").bfloat16(),
