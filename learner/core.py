@@ -6,7 +6,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import replace
 from enum import Enum
 
 from ..common.config import LearnerConfig
@@ -201,10 +200,7 @@ class LearnerCore:
         self._conclude()
 
     def _arrival(self, fragment: int, public: PublicFragment) -> Arrival:
-        own = public.part_of(self.me.who)
-        if self.me.pin:
-            public = replace(public, vector=public.vector.pin_memory())
-        return Arrival(fragment, self.epoch, public, own)
+        return Arrival(fragment, self.epoch, public, public.part_of(self.me.who))
 
     def _complete_fetch(self, public_model: GlobalModelCopy) -> None:
         """Every fragment is here: the join is complete, or the whole model is handed over again."""

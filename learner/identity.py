@@ -35,8 +35,6 @@ class Identity:
     pid: int = 0
     public_device: torch.device = torch.device("cpu")
     """Holds the public model."""
-    pin: bool = False
-    """Put vectors for the training thread into pinned memory."""
 
     @property
     def who(self) -> Who:
@@ -92,7 +90,6 @@ def identify(
         run=run, name=name, incarnation=random.SystemRandom().randrange(1, MAX_COUNT), layout=layout,
         role="observer" if observer else "learner", data_hash=data_hash, device=_plain(device_name, 64),
         host=_plain(socket.gethostname(), 255), pid=os.getpid(), public_device=public_device,
-        pin=device.type == "cuda" and public_device.type == "cpu" and not observer,
     )  # fmt: skip
     try:
         decode(encode(me.hello))

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property, wraps
 from pathlib import Path
 from typing import ParamSpec, TypeVar
@@ -22,6 +23,9 @@ from .shards import in_mesh
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+STAGING_BUFFERS = 2
+"""One pinned buffer can be filled while the device reads the other."""
 
 
 def outside_inference_mode(function: Callable[P, R]) -> Callable[P, R]:
@@ -44,6 +48,10 @@ def cuda_event(device: torch.device) -> torch.cuda.Event:
     event = torch.cuda.Event()  # type: ignore[no-untyped-call]
     event.record(torch.cuda.current_stream(device))
     return event
+
+
+def _cuda_events(tensors: Sequence[Tensor]) -> tuple[torch.cuda.Event, ...]:
+    return tuple(cuda_event(device) for device in {tensor.device for tensor in tensors if tensor.is_cuda})
 
 
 class LocalModel:
@@ -78,6 +86,8 @@ class LocalModel:
             if hasattr(parameter, "device_mesh")
         ]
         """Where modules have their sharded parameters: FSDP2 puts gathered ones there for a forward pass."""
+        self._staging: deque[tuple[Tensor, tuple[torch.cuda.Event, ...]]] = deque()
+        """Staging buffers, least recently used first, each with the events after which it can be reused."""
 
     def entries(self, fragment: Fragment) -> list[Entry]:
         if fragment.is_averaged:
@@ -101,7 +111,7 @@ class LocalModel:
 
     # --- out of the model --------------------------------------------------------------------------------------------
     def new_buffer(self, length: int) -> Tensor:
-        """Memory for a flat vector of a capture: pinned, if only the model is on a CUDA device. Contents arbitrary."""
+        """Memory for a flat vector: pinned, if only the model is on a CUDA device. Contents arbitrary."""
         if not self.on_cuda:
             return new_vector(length)
         pinned = self.public_device.type == "cpu"
@@ -115,7 +125,7 @@ class LocalModel:
         """
         sources = self.sources(fragment)
         copy_all(views(fragment, out), sources, non_blocking=self.on_cuda)
-        return tuple(cuda_event(device) for device in {source.device for source in sources if source.is_cuda})
+        return _cuda_events(sources)
 
     def vector(self, fragment: Fragment) -> Tensor:
         """The fragment's current values as a new flat f32 host vector, holes zero. Waits for the device."""
@@ -126,32 +136,48 @@ class LocalModel:
     # --- into the model ----------------------------------------------------------------------------------------------
     def overwrite(self, fragment: Fragment, public: Tensor) -> None:
         """theta <- Theta, the rule of arXiv 2604.21428. `public` must not be written again."""
-        self._write(fragment, self._views(fragment, public))
+        with self._incoming(fragment, public) as tensors:
+            self._write(fragment, tensors)
 
     def rebase(self, fragment: Fragment, public: Tensor, captured: Tensor) -> None:
         """theta <- Theta + (theta - theta at the capture): a contributor keeps its progress since."""
         values = []
-        tensors = zip(self._views(fragment, public), views(fragment, captured), self.sources(fragment), strict=True)
-        for new, old, now in tensors:
-            since = now.float() - old.to(now.device, non_blocking=self.on_cuda)
-            values.append(since.add_(new.to(now.device, non_blocking=self.on_cuda)))
+        with self._incoming(fragment, public) as tensors:
+            for new, old, now in zip(tensors, views(fragment, captured), self.sources(fragment), strict=True):
+                since = now.float() - old.to(now.device, non_blocking=self.on_cuda)
+                values.append(since.add_(new.to(now.device, non_blocking=self.on_cuda)))
         self._write(fragment, values)
 
     def mix(self, fragment: Fragment, public: Tensor, alpha: float) -> None:
         """theta <- alpha theta + (1 - alpha) Theta (arXiv 2604.21428, D.1; Streaming DiLoCo's blend)."""
-        values = [
-            now.float() * alpha + new.to(now.device, non_blocking=self.on_cuda) * (1 - alpha)
-            for new, now in zip(self._views(fragment, public), self.sources(fragment), strict=True)
-        ]
+        with self._incoming(fragment, public) as tensors:
+            values = [
+                now.float() * alpha + new.to(now.device, non_blocking=self.on_cuda) * (1 - alpha)
+                for new, now in zip(tensors, self.sources(fragment), strict=True)
+            ]
         self._write(fragment, values)
 
-    def _views(self, fragment: Fragment, public: Tensor) -> list[Tensor]:
-        """The tensors in a public vector. On a CUDA device its memory comes from the network thread's stream, and must
-        not be used again there before this thread's stream has read it.
-        """
-        if public.is_cuda:
+    @contextmanager
+    def _incoming(self, fragment: Fragment, public: Tensor) -> Iterator[list[Tensor]]:
+        """The tensors in a public vector, valid for copies to the model's device that are queued inside the block."""
+        if public.is_cuda:  # allocated on the network thread's stream, which must not reuse it before it is read
             public.record_stream(torch.cuda.current_stream(public.device))
-        return views(fragment, public)
+        if public.is_cuda or not self.on_cuda:
+            yield views(fragment, public)
+            return
+        buffer = self._staging_buffer()  # only a copy from pinned memory is asynchronous
+        yield views(fragment, buffer[: len(public)].copy_(public))
+        self._staging.append((buffer, _cuda_events(self.sources(fragment))))
+
+    @outside_inference_mode
+    def _staging_buffer(self) -> Tensor:
+        """A buffer that fits any fragment. Waits if the device is still reading all of them."""
+        if len(self._staging) < STAGING_BUFFERS:
+            return self.new_buffer(max(fragment.length for fragment in self.plan.fragments))
+        buffer, events = self._staging.popleft()
+        for event in events:
+            event.synchronize()
+        return buffer
 
     def _write(self, fragment: Fragment, values: Sequence[Tensor]) -> None:
         entries = zip(fragment.spans, self.entries(fragment), strict=True)
@@ -220,9 +246,9 @@ class LocalModel:
         """Write all public fragments into the model, not into masters: for evaluation, not for training."""
         with self._writable():
             for fragment, vector in zip(self.plan.fragments, vectors, strict=True):
-                views_of = self._views(fragment, vector)
-                for span, entry, view in zip(fragment.spans, self.entries(fragment), views_of, strict=True):
-                    rows_of(span, own_part(entry.tensor)).copy_(view)
+                with self._incoming(fragment, vector) as tensors:
+                    for span, entry, view in zip(fragment.spans, self.entries(fragment), tensors, strict=True):
+                        rows_of(span, own_part(entry.tensor)).copy_(view)
 
     def save(self, path: Path) -> None:
         """All tensors as a safetensors file; a tied tensor has its first name, and the metadata has the others.

@@ -27,7 +27,7 @@ class ShardKeeper:
     """Background thread of any process but the first: keeps its shards of the public model, and answers the first."""
 
     def __init__(self, stream: Stream, me: Identity, shards: Shards, local_model_of: LocalModelOf) -> None:
-        """me: for the layout, and whether vectors are pinned. local_model_of: called with its local plan."""
+        """me: for the layout. local_model_of: called with its local plan."""
         self.mailbox: OtherRankMailbox
         self.plan: Plan
         """The run's, of the whole model."""
@@ -115,7 +115,6 @@ class ShardKeeper:
         part = new_vector(local_fragment(self.plan.fragments[index], self._shards).length)
         self._stream.receive_tensor(part)
         before = dict(self._held.get(index, ()))  # the training thread may drop some
-        part = part.pin_memory() if self._me.pin else part
         self._held[index] = [*((each, before[each]) for each in awaited if each in before), (digest, part)]
         self._stream.send(None)
 

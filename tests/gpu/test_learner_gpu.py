@@ -63,12 +63,14 @@ def test_a_queued_capture_holds_the_model_as_it_was_although_training_went_on(
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_an_adoption_from_pinned_memory_rounds_like_a_cpu(dtype: torch.dtype) -> None:
+def test_an_adoption_through_staging_buffers_rounds_like_a_cpu(dtype: torch.dtype) -> None:
     model, local_model = local_model_of(dtype)
     fragment = local_model.plan.fragments[0]
-    local_model.overwrite(fragment, torch.randn(fragment.length).pin_memory())
+    for _ in range(5):
+        local_model.overwrite(fragment, torch.randn(fragment.length))
+    assert [buffer.is_pinned() for buffer, _ in local_model._staging] == [True, True]
     public = torch.randn(fragment.length)
-    local_model.overwrite(fragment, public.pin_memory())
+    local_model.overwrite(fragment, public)
     span = fragment.spans[0]
     expected = public[span.offset : span.stop].view(span.tensor.shape).to(dtype)
     assert torch.equal(model.get_parameter(span.tensor.name).detach().cpu(), expected)
