@@ -37,6 +37,16 @@ _LEARNERS_FINISH_SECONDS, _EVALUATOR_FINISH_SECONDS = 20.0, 120.0
 """Maximum time for learners and evaluator to exit by themselves after the syncer has finished."""
 
 
+def learner_devices(device: str, learners: int) -> list[str]:
+    """Return the device of each learner: "cuda" assigns the visible GPUs round-robin, any other device is shared."""
+    if device == "cuda":
+        import torch
+
+        if gpus := torch.cuda.device_count():  # without any, the learners report why CUDA is unavailable
+            return [f"cuda:{index % gpus}" for index in range(learners)]
+    return [device] * learners
+
+
 class Supervisor:
     """The processes of one run."""
 
@@ -79,8 +89,8 @@ class Supervisor:
         self._add("syncer", ["--dir", str(self.folder.path), "--broker", self.broker, *init, *tape])
         run = ["--run", self.prepared.setup.settings.run]
         threads = config.threads or max(1, usable_cores() // config.learners)
-        for name in self.learners:
-            where = ["--device", config.device, "--threads", str(threads), "--dir", str(self.folder.path)]
+        for name, device in zip(self.learners, learner_devices(config.device, config.learners), strict=True):
+            where = ["--device", device, "--threads", str(threads), "--dir", str(self.folder.path)]
             self._add(name, ["--broker", self.broker, *run, "--name", name, *where, *self.inputs, *tape], threads)
         if config.evaluator:
             where = ["--dir", str(self.folder.path), "--eval-every", str(config.eval_every)]

@@ -20,7 +20,7 @@ class UpConfig(Settings):
     learners: int = setting(2, at_least=1)
     """Number of learner processes. Further ones may join at any time with `diloco learner`."""
     device: str = "cpu"
-    """Device on which learners compute: cpu, cuda, or cuda:N."""
+    """Device on which learners compute: cpu, cuda (the visible GPUs, round-robin), or cuda:N (all on that GPU)."""
     threads: int = setting(0, at_least=0)
     """CPU threads per learner. 0 = the number of cores, divided by the number of learners."""
     eval_every: float = setting(15.0, above=0)

@@ -14,6 +14,7 @@ from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.run_folder import RunFolder
 from decoupled_diloco.compose.child_processes import spawn
 from decoupled_diloco.compose.supervisor import FALSE_STARTS, FALSE_STARTS_LATER, Supervisor
+from decoupled_diloco.compose.up_config import UpConfig
 from waiting import wait_for
 
 FAILS = "import sys; sys.exit('Too many open files')"
@@ -133,3 +134,24 @@ def test_a_learner_with_a_permanent_error_stays_down_and_the_last_one_ends_the_r
     with pytest.raises(DilocoError, match=r"^the reason$") as raised:
         exits(supervisor, "learner-2", code)
     assert raised.value.exit_code == code
+
+
+@pytest.mark.parametrize(
+    ("device", "gpus", "expected"),
+    [
+        ("cuda", 4, ["cuda:0", "cuda:1"]),
+        ("cuda", 1, ["cuda:0", "cuda:0"]),
+        ("cuda", 0, ["cuda", "cuda"]),
+        ("cuda:1", 4, ["cuda:1", "cuda:1"]),
+        ("cpu", 4, ["cpu", "cpu"]),
+    ],
+)
+def test_learners_are_spread_over_the_gpus(
+    supervisor: Supervisor, monkeypatch: pytest.MonkeyPatch, device: str, gpus: int, expected: list[str]
+) -> None:
+    commands: list[list[str]] = []
+    monkeypatch.setattr("torch.cuda.device_count", lambda: gpus)
+    monkeypatch.setattr(supervisor.prepared, "config", UpConfig(device=device, redis="redis://127.0.0.1:1"))
+    monkeypatch.setattr(supervisor, "_add", lambda _name, arguments, *_: commands.append(arguments))
+    supervisor.start()
+    assert [words[words.index("--device") + 1] for words in commands if "--device" in words] == expected
