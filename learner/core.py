@@ -250,13 +250,13 @@ class LearnerCore:
 
     # --- sending -----------------------------------------------------------------------------------------------------
     def tick(self, now: float, *, control_proven: bool, bulk_proven: bool, traffic: ByteCounts) -> Iterator[Message]:
-        """The control messages that are due. Call it often; one that cannot be sent is due again later.
+        """The control messages that are due; one that cannot be sent is due again later. Call it often, each time
+        after passing the results of `take_captures` to `answer`.
 
         *_proven: whether the broker accepts messages on that plane.
         """
         self._contact.exclude_pause(now)
         self._check_contact(now, proven=control_proven and bulk_proven)
-        self._take_from_mailbox()
         is_learner = self.me.role == "learner" and self._admitted is not None
         if not control_proven:
             self.over |= self._departure.gives_up(now, is_member=is_learner)
@@ -297,24 +297,25 @@ class LearnerCore:
         else:
             yield from self.join_request.hello(now)
 
-    def _take_from_mailbox(self) -> None:
+    def take_captures(self) -> Iterator[tuple[Fragment, Capture]]:
+        """Take the captures whose calls are still open. A reset that the training thread has requested drops all."""
         if self.mailbox.take_reset_request() and self.phase is Phase.FOLLOWING:
             self._reset()
         for capture in self.mailbox.take_captures():
-            try:
-                self._answer(capture)
-            except Malformed as error:
-                self.reject(error)
-                self.mailbox.report_nonfinite()
+            if self._admitted is not None and self.outbox.wanted(capture.call):
+                yield self._admitted.plan.fragments[capture.call.fragment], capture
 
-    def _answer(self, capture: Capture) -> None:
-        """Encode a capture, and queue its chunks."""
-        if self._admitted is None or not self.outbox.wanted(capture.call):
-            return
-        fragment = self._admitted.plan.fragments[capture.call.fragment]
-        deltas = self.encode(fragment, self._admitted.settings.codec_up, capture)
-        self.outbox.keep(EncodedDelta(capture.call, deltas))
-        self._reports.note_answer()
+    def answer(self, fragment: Fragment, capture: Capture) -> None:
+        """Encode the capture of a whole fragment, and queue its chunks."""
+        assert self._admitted is not None  # noqa: S101 there are no captures before admission
+        try:
+            deltas = self.encode(fragment, self._admitted.settings.codec_up, capture)
+        except Malformed as error:
+            self.reject(error)
+            self.mailbox.report_nonfinite()
+        else:
+            self.outbox.keep(EncodedDelta(capture.call, deltas))
+            self._reports.note_answer()
 
     def encode(self, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:
         """The capture's delta in chunks. Malformed if a value is not finite."""

@@ -17,6 +17,7 @@ import zmq
 from ..common.auth_keys import held_key
 from ..common.config import LearnerConfig
 from ..common.errors import DilocoError
+from ..common.fragments import Fragment
 from ..common.log import get_logger
 from ..common.sockets import (
     CONTROL_MESSAGES,
@@ -37,7 +38,7 @@ from .background_thread import give_way_to_training, one_thread_for_torch, own_s
 from .core import LearnerCore
 from .identity import Identity
 from .join_protocol import InitialModelOf
-from .mailbox import Mailbox
+from .mailbox import Capture, Mailbox
 
 log = get_logger("learner")
 
@@ -175,6 +176,7 @@ class Link:
                 self._waker.clear()
                 self._check_connections(connections)
                 self._receive(down)
+                self._answer_calls()
                 self._send(up, down)
         finally:
             for connection in connections:
@@ -213,6 +215,14 @@ class Link:
             self._wants_keyframes = wants
             change = down[Plane.BULK].subscribe if wants else down[Plane.BULK].unsubscribe
             change(prefix(self.config.run, "keyframe"))
+
+    def _answer_calls(self) -> None:
+        for fragment, capture in self.core.take_captures():
+            self.core.answer(fragment, self.gather(fragment, capture))
+
+    def gather(self, fragment: Fragment, capture: Capture) -> Capture:  # noqa: ARG002 - for a mesh
+        """Return the capture of the whole fragment, given this process's part of it."""
+        return capture
 
     def _send(self, up: dict[Plane, PublishSocket], down: dict[Plane, SubscribeSocket]) -> None:
         core, now = self.core, time.monotonic()

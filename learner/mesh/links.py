@@ -14,7 +14,7 @@ from ...common.digests import model_hash
 from ...common.fragments import Fragment, Plan
 from ...common.log import get_logger
 from ...common.warning_backoff import Silence
-from ...common.wire import Delta, Message, Update
+from ...common.wire import Message, Update
 from ..core import LearnerCore
 from ..fragment_copy import PublicFragment
 from ..global_model_copy import GlobalModelCopy
@@ -49,6 +49,12 @@ class RankZeroLink(Link):
         self._others.note_refusal = mailbox.note_refusal
         return mailbox, MeshCore(self.config, self.me, mailbox, initial_model, self._others)
 
+    def gather(self, fragment: Fragment, capture: Capture) -> Capture:
+        for event in capture.ready:
+            event.synchronize()
+        theta, public = self._others.captured(fragment, capture)
+        return replace(capture, theta=theta, public=public, ready=())
+
     def leave(self, reason: str, patience_seconds: float) -> None:
         super().leave(reason, patience_seconds)
         self._others.close()
@@ -80,22 +86,18 @@ class MeshCore(LearnerCore):
         yield from super().tick(now, **more)
 
     def new_model(self, plan: Plan, codec_down: str, epoch: int, static_bytes: int) -> GlobalModelCopy:
-        self.others.begin(plan)
         return ShardedModelCopy(self, plan, codec_down, epoch, static_bytes)
-
-    def encode(self, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:
-        for event in capture.ready:
-            event.synchronize()
-        theta, public = self.others.captured(fragment, capture)
-        return super().encode(fragment, codec, replace(capture, theta=theta, public=public, ready=()))
 
 
 class ShardedModelCopy(GlobalModelCopy):
-    """The public model, of which this process holds its shards."""
+    """The public model, of which this process holds its shards. Unlike its base class it does blocking I/O: each
+    method exchanges shards with the other processes.
+    """
 
     def __init__(self, core: MeshCore, plan: Plan, codec_down: str, epoch: int, static_bytes: int) -> None:
         super().__init__(plan, codec_down, epoch, static_bytes)
         self._core = core
+        core.others.begin(plan)
 
     def hold(self, fragment: Fragment, vector: Tensor, digest: str) -> Tensor:
         return self._core.others.hold(fragment, vector, digest, self._core.mailbox.awaited(fragment.index))

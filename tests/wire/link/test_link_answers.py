@@ -113,13 +113,13 @@ def test_a_learner_that_did_not_contribute_may_answer_from_an_older_anchor(synce
 def test_what_is_sent_is_the_model_as_it_was_at_its_capture(broker: str, syncer: ScriptedSyncer, me: Trainer) -> None:
     """The link encodes only after the model has trained on."""
     talk = talk_of(me.session)
-    gate, encode = threading.Event(), talk._answer
+    gate, encode = threading.Event(), talk.answer
 
-    def late(capture: Any) -> None:
+    def late(fragment: Any, capture: Any) -> None:
         assert gate.wait(30)
-        encode(capture)
+        encode(fragment, capture)
 
-    talk._answer = late  # type: ignore[method-assign]
+    talk.answer = late  # type: ignore[method-assign]
     syncer.call(0, slot=0)
     me.hears_call(0)
     me.step()
