@@ -1,4 +1,4 @@
-"""ZeroMQ sockets of learners and syncer. They connect, and only the broker binds. A socket belongs to one thread.
+"""ZeroMQ sockets of learners and syncer. They connect, and only the broker binds. Sockets are not thread-safe.
 
 After an outage ZeroMQ sends subscriptions again only when the program polls the socket. So the network thread polls all
 of its sockets continuously, whatever the training thread does.

@@ -85,6 +85,10 @@ class Reports:
             self._due = now + ALIVE_SECONDS
             yield self._alive(model, traffic, now)
 
+    def current(self, model: GlobalModelCopy, traffic: ByteCounts, now: float) -> Alive | None:
+        """Return a member's report, whether or not one is due. Changes no state."""
+        return self._alive(model, traffic, now) if self._is_member else None
+
     def last(self, model: GlobalModelCopy, traffic: ByteCounts, now: float) -> Iterator[Alive]:
         """Once, when the learner leaves or holds the final model: its whole traffic and time."""
         if self._is_member and not self._has_reported_end:
@@ -94,7 +98,8 @@ class Reports:
     def _alive(self, model: GlobalModelCopy, traffic: ByteCounts, now: float) -> Alive:
         before_join = TrainingStatus(Counts(), StepTimes(now, now), None, model.epoch, (0,) * model.plan.P)
         counts, times, loss, epoch, versions = self._mailbox.status or before_join
-        held = model.fragments() if len(model.fragments()) == model.plan.P else []
+        fragments = model.fragments()
+        held = fragments if len(fragments) == model.plan.P else []
         return Alive(
             **self._me.sender, epoch=_count(epoch), local_steps=_count(counts.steps), tokens=_count(counts.tokens),
             step_seconds=_seconds(times.step_seconds), last_step_age_seconds=_seconds(now - times.last_step_at),

@@ -280,6 +280,18 @@ class LearnerCore:
                 yield from self._reports.last(self.public_model, traffic, now)
             yield goodbye
 
+    def heartbeat(self, now: float, traffic: ByteCounts) -> Message | None:
+        """Return the message that keeps the syncer from timing this learner out, if it expects one.
+
+        This changes no state, so a second thread may call it while `tick` is delayed by a long computation.
+        """
+        model = self.public_model
+        if self.over:
+            return None
+        if self.phase is Phase.FOLLOWING and model is not None:
+            return self._reports.current(model, traffic, now)
+        return self.me.hello if self.join_request.seed_sender.sending else None
+
     def _check_contact(self, now: float, *, proven: bool) -> None:
         is_following = self._joined and self.phase is not Phase.FINISHED
         if is_following and (orphan := self._contact.orphan_error(now)) is not None:

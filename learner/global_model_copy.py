@@ -74,7 +74,8 @@ class GlobalModelCopy:
 
     def fragments(self) -> list[PublicFragment]:
         """The fragments that are held, at any version: all of them if `complete`."""
-        return [copy.held for copy in self._copies if copy.held is not None]
+        # `held` is read once, because the heartbeat thread may call this during a reset.
+        return [held for copy in self._copies if (held := copy.held) is not None]
 
     def hash(self) -> str:
         """The hash of the model, if it is `complete`."""

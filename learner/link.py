@@ -2,6 +2,9 @@
 and supplies the time.
 
 It is a daemon thread, so it never keeps a program alive. The session's next call raises any failure of it.
+
+Encoding, decoding, hashing or gathering a large fragment can take longer than the syncer waits for a heartbeat, so a
+second thread sends the heartbeats that are overdue.
 """
 
 from __future__ import annotations
@@ -9,6 +12,8 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Protocol
 
 import torch
@@ -32,8 +37,8 @@ from ..common.sockets import (
     unresolved_of,
 )
 from ..common.system_limits import limit_of
-from ..common.wire import Plane, beat_topic, prefix
-from .alive_and_goodbye import ByteCounts
+from ..common.wire import Alive, Hello, Plane, beat_topic, prefix
+from .alive_and_goodbye import ALIVE_SECONDS, ByteCounts
 from .background_thread import give_way_to_training, one_thread_for_torch, own_stream
 from .core import LearnerCore
 from .identity import Identity
@@ -55,6 +60,8 @@ BATCH = 64
 """Maximum number of messages read from one plane before the other is read."""
 SEND_BATCH = 16
 """Maximum number of bulk messages sent in one turn of the loop."""
+OVERDUE_SECONDS = ALIVE_SECONDS + 2 * POLL_MS / 1000
+"""Time without a heartbeat after which the heartbeat thread sends one."""
 
 
 class SessionLink(Protocol):
@@ -79,7 +86,7 @@ class Link:
 
     def __init__(self, config: LearnerConfig, me: Identity, initial_model: InitialModelOf | None = None) -> None:
         """Raises LimitReached if this process may not open its sockets or start its threads."""
-        check_sockets(f"{me.role} {me.name}", 4, threads=2)
+        check_sockets(f"{me.role} {me.name}", 4, threads=3)
         self.config, self.me = config, me
         self._key = held_key(config.key)
         self.address = Address.parse(config.broker)
@@ -87,6 +94,9 @@ class Link:
         self._waker = Waker()
         self._wants_keyframes = False
         self._abandoned = False
+        self._control_lock = threading.Lock()
+        """Guards the control uplink, which the heartbeat thread shares. Never held during work on tensors."""
+        self._overdue_at = 0.0
         self._thread = threading.Thread(target=self._run, name=f"diloco-link-{me.name}", daemon=True)
 
     def new_core(self, initial_model: InitialModelOf | None) -> tuple[Mailbox, LearnerCore]:
@@ -171,16 +181,44 @@ class Link:
         for socket in (*(connection.socket for connection in connections), self._waker.socket):
             poller.register(socket, zmq.POLLIN)
         try:
-            while not self.core.over and not self._abandoned:
-                poller.poll(BUSY_MS if self.core.busy else POLL_MS)
-                self._waker.clear()
-                self._check_connections(connections)
-                self._receive(down)
-                self._answer_calls()
-                self._send(up, down)
+            with self._heartbeat_thread(up, down):
+                while not self.core.over and not self._abandoned:
+                    with self._control_lock:
+                        poller.poll(BUSY_MS if self.core.busy else POLL_MS)
+                        self._waker.clear()
+                        self._check_connections(connections)
+                    self._receive(down)
+                    self._answer_calls()
+                    with self._control_lock:
+                        self._send_control(up, down)
+                    self._send_bulk(up[Plane.BULK])
         finally:
             for connection in connections:
                 connection.close()
+
+    @contextmanager
+    def _heartbeat_thread(self, up: dict[Plane, PublishSocket], down: dict[Plane, SubscribeSocket]) -> Iterator[None]:
+        """Send overdue heartbeats from a second thread until the block exits."""
+        stop = threading.Event()
+
+        def run() -> None:
+            try:
+                while not (stop.wait(self._overdue_at - time.monotonic()) or self._abandoned):
+                    with self._control_lock:
+                        if (now := time.monotonic()) >= self._overdue_at:
+                            self._overdue_at = now + OVERDUE_SECONDS
+                            if (message := self.core.heartbeat(now, _traffic(up, down))) is not None:
+                                up[Plane.CONTROL].send(message)
+            except Exception as failure:  # noqa: BLE001 the training thread raises it
+                self._report(failure)
+
+        thread = threading.Thread(target=run, name=f"diloco-heartbeat-{self.me.name}", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join()
 
     def _subscriber(self, context: Context, endpoint: str, most_messages: int, *topics: bytes) -> SubscribeSocket:
         socket = SubscribeSocket(
@@ -224,24 +262,32 @@ class Link:
         """Return the capture of the whole fragment, given this process's part of it."""
         return capture
 
-    def _send(self, up: dict[Plane, PublishSocket], down: dict[Plane, SubscribeSocket]) -> None:
+    def _send_control(self, up: dict[Plane, PublishSocket], down: dict[Plane, SubscribeSocket]) -> None:
         core, now = self.core, time.monotonic()
         for uplink in up.values():
             uplink.read_subscriptions()
-        traffic = ByteCounts(
-            bytes_up=sum(u.bytes_sent for u in up.values()),
-            bytes_down=sum(d.bytes_received for d in down.values()),
-            gaps=sum(d.gaps for d in down.values()),
-        )
         proven = {"control_proven": up[Plane.CONTROL].proven, "bulk_proven": up[Plane.BULK].proven}
-        for message in core.tick(now, **proven, traffic=traffic):
+        for message in core.tick(now, **proven, traffic=_traffic(up, down)):
             if up[Plane.CONTROL].send(message):
                 core.sent(message, now)
+                if isinstance(message, Alive | Hello):
+                    self._overdue_at = now + OVERDUE_SECONDS
+
+    def _send_bulk(self, uplink: PublishSocket) -> None:
+        core = self.core
         for _ in range(SEND_BATCH):
             bulk = core.next_bulk()
             if bulk is None:
                 break
-            if not up[Plane.BULK].send(bulk):
+            if not uplink.send(bulk):
                 core.unsent(bulk)
                 break
             core.sent(bulk, time.monotonic())
+
+
+def _traffic(up: dict[Plane, PublishSocket], down: dict[Plane, SubscribeSocket]) -> ByteCounts:
+    return ByteCounts(
+        bytes_up=sum(uplink.bytes_sent for uplink in up.values()),
+        bytes_down=sum(downlink.bytes_received for downlink in down.values()),
+        gaps=sum(downlink.gaps for downlink in down.values()),
+    )
