@@ -18,9 +18,10 @@ import zmq
 
 from ..common.auth_keys import Key, new_key
 from ..common.config import BrokerConfig
+from ..common.frames import encode, split
 from ..common.parent_death import die_with
 from ..common.sockets import Address, Context, PublishSocket, SubscribeSocket, configure
-from ..common.wire import Update, encode, split
+from ..common.wire import Update
 from ..compose.ports import broker_port
 from .processes import Processes
 from .result import Result

@@ -12,8 +12,9 @@ import zmq
 
 from ..common.codec import CODECS
 from ..common.fragments import Plan
+from ..common.frames import pack_layout, split
 from ..common.sockets import CONTROL_MESSAGES, Address, Context, PublishSocket, SubscribeSocket
-from ..common.wire import Alive, Beat, Call, Delta, Hello, Welcome, beat_topic, pack_layout, prefix, split
+from ..common.wire import Alive, Beat, Call, Delta, Hello, Welcome, beat_topic, prefix
 
 BULK_MESSAGES = 16
 REPORT_SECONDS = 0.5

@@ -15,7 +15,8 @@ from functools import lru_cache
 
 from ..common.auth_keys import Grant, Role
 from ..common.errors import Malformed
-from ..common.wire import BOTH_PLANES, FRAGMENT_KINDS, MESSAGES, NAMED_KINDS, Plane, beat_topic, prefix, unpack
+from ..common.frames import unpack
+from ..common.wire import BOTH_PLANES, FRAGMENT_KINDS, MESSAGES, NAMED_KINDS, Plane, beat_topic, prefix
 
 SUBSCRIPTIONS = 10_000
 """Limit for one key on one plane since its ports were last opened. libzmq keeps subscriptions for each connection and

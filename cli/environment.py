@@ -16,14 +16,14 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from ..common.environment_variable_names import PREFIX, variable
+from ..common.environment_variable_names import ENV_PREFIX, variable
 from ..common.errors import DilocoError
 from ..common.printable import printable
 
 _SERVICES = ("BROKER", "SYNCER", "LEARNER", "EVALUATOR", "REDIS")
 _LIMITS = [f"{service}_{limit}" for service in _SERVICES for limit in ("CPUS", "MEMORY")]
 COMPOSE_ONLY = {
-    PREFIX + name for name in ("PORTS", "RESULTS", "TEXT", "MODEL", "KEY_FILE", "GPUS", "TORCH_INDEX", *_LIMITS)
+    ENV_PREFIX + name for name in ("PORTS", "RESULTS", "TEXT", "MODEL", "KEY_FILE", "GPUS", "TORCH_INDEX", *_LIMITS)
 }  # fmt: skip
 """Variables of the compose files that are not options of a command."""
 
@@ -107,7 +107,7 @@ def unknown_variables(group: click.Group, environment: Mapping[str, str]) -> str
     known = COMPOSE_ONLY | _variables(group)
     unknown = []
     for name in sorted(environment):
-        if name.startswith(PREFIX) and name not in known:
+        if name.startswith(ENV_PREFIX) and name not in known:
             similar = difflib.get_close_matches(name, known, n=1)
             unknown.append(f"{name} (did you mean {similar[0]}?)" if similar else name)
     return f"unknown variables: {', '.join(unknown)}; `diloco COMMAND --help` lists the options" if unknown else ""

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-PREFIX = "DILOCO_"
+ENV_PREFIX = "DILOCO_"
 
 
 def variable(field: str) -> str:
     """The variable of a field: `sync_every` -> DILOCO_SYNC_EVERY."""
-    return PREFIX + field.upper()
+    return ENV_PREFIX + field.upper()
 
 
 def without_options(environment: Mapping[str, str]) -> dict[str, str]:
     """`environment` without the options, for a child process that gets all of them as arguments."""
-    return {name: value for name, value in environment.items() if not name.startswith(PREFIX)}
+    return {name: value for name, value in environment.items() if not name.startswith(ENV_PREFIX)}

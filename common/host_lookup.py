@@ -10,7 +10,7 @@ import socket as network
 import threading
 import time
 
-AGAIN_SECONDS = 2.0
+LOOKUP_INTERVAL_SECONDS = 2.0
 """Time from one resolution to the next while the connection is down."""
 SLOW_SECONDS = 4.0
 """A resolver that takes longer is reported."""
@@ -41,7 +41,7 @@ class HostWatch:
         elif self._thread.is_alive():
             if now - self._started_at >= SLOW_SECONDS:
                 self.unresolved = f"host name {self._host} cannot be resolved: no name server answers"
-        elif now - self._started_at >= AGAIN_SECONDS:
+        elif now - self._started_at >= LOOKUP_INTERVAL_SECONDS:
             thread = threading.Thread(target=self._resolve, name="diloco-lookup", daemon=True)
             with contextlib.suppress(RuntimeError):  # the limit of threads: a later call tries again
                 thread.start()

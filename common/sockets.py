@@ -24,9 +24,10 @@ from .auth_keys import Key
 from .config import DEFAULT_PORT, MESSAGE_BYTES
 from .connection_monitor import ConnectionMonitor, Refusal
 from .errors import Malformed, SettingError
+from .frames import decode, encode
 from .host_lookup import HostWatch
 from .system_limits import check_room
-from .wire import MAX_COUNT, Message, decode, encode
+from .wire import MAX_COUNT, Message
 
 Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]

@@ -6,9 +6,8 @@ from collections.abc import Collection, Sequence
 
 from ..common.wire import Call
 from .counters import Counters, Counts
-from .fragment_copy import PublicFragment
 from .local_model import LocalModel
-from .mailbox import Arrival, Capture, Joined, Mailbox
+from .mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
 
 
 class ModelExchange:

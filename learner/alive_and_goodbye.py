@@ -11,18 +11,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from ..common.digests import digest
+from ..common.frames import split
 from ..common.log import get_logger
-from ..common.wire import (
-    GOODBYE_REASONS,
-    MAX_COUNT,
-    MAX_LOSS,
-    MAX_SECONDS,
-    Alive,
-    Beat,
-    Buffers,
-    Goodbye,
-    split,
-)
+from ..common.wire import GOODBYE_REASONS, MAX_COUNT, MAX_LOSS, MAX_SECONDS, Alive, Beat, Buffers, Goodbye
 from .counters import Counts
 from .global_model_copy import GlobalModelCopy
 from .identity import Identity

@@ -14,13 +14,11 @@ from ..common.fragments import Fragment, Plan
 from ..common.log import get_logger
 from ..common.wire import Beat, Buffers, Call, Delta, Fetch, Goodbye, Keyframe, Message, Plane, Seed, Update, Welcome
 from .alive_and_goodbye import ByteCounts, Departure, Reports
-from .fragment_copy import PublicFragment
 from .global_model_copy import GlobalModelCopy
 from .identity import Identity
 from .join_protocol import Admitted, InitialModelOf, JoinRequest
-from .mailbox import Arrival, Capture, Joined, Mailbox
-from .run_discovery import other_version
-from .syncer_contact import SyncerContact
+from .mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
+from .syncer_contact import SyncerContact, other_version
 from .unconfirmed_deltas import EncodedDelta, Outbox, encode_answer
 
 log = get_logger("learner")

@@ -7,14 +7,14 @@ from dataclasses import dataclass, field, replace
 from typing import Generic, TypeVar
 
 import torch
-from torch import Tensor
 
 from ..common.codec import Codec
 from ..common.config import CHUNK_BYTES
 from ..common.errors import Malformed
 from ..common.fragments import Fragment
-from ..common.wire import Assembly, Keyframe, Update, Who, chunk_count
-from .counters import Counts
+from ..common.frames import Assembly, chunk_count
+from ..common.wire import Keyframe, Update
+from .mailbox import PublicFragment
 
 GAP_SECONDS = 1.5
 """A fragment that is behind the newest Beat, and of whose next version nothing came for this long, has a gap."""
@@ -22,24 +22,6 @@ UPDATE_TRIES = 3
 """After this many requests without result, a keyframe is requested in place of an update."""
 UPDATES_KEPT = 3
 """Updates of one fragment that are kept while an older one, or a keyframe, is missing."""
-
-
-@dataclass(frozen=True)
-class PublicFragment:
-    """One fragment of the public model at one version; all processes that hold this version hold the same bits."""
-
-    version: int
-    vector: Tensor
-    """Flat f32, completely written: any thread and stream may read it."""
-    digest: str
-    """That of the version, see `version_digest`."""
-    contributors: tuple[tuple[str, int, int, int], ...] = ()
-    """(name, incarnation, steps_to, tokens_to) of each merged delta; empty if it came as a keyframe."""
-
-    def part_of(self, who: Who) -> Counts | None:
-        """The counters up to which learner `who` is merged into it; None if it had no part in this merge."""
-        marks = (Counts(steps, tokens) for *merged, steps, tokens in self.contributors if tuple(merged) == who)
-        return next(marks, None)
 
 
 Payload = TypeVar("Payload", Update, Keyframe)

@@ -18,7 +18,8 @@ from ..common.errors import Malformed
 from ..common.fragments import Fragment, Plan
 from ..common.wire import FETCH_WINDOW, Chunked, Keyframe, Update
 from .fetch_window import FetchWindow
-from .fragment_copy import FragmentCopy, Incoming, PublicFragment
+from .fragment_copy import FragmentCopy, Incoming
+from .mailbox import PublicFragment
 
 
 @dataclass(frozen=True)

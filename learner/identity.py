@@ -16,7 +16,8 @@ import torch
 from ..common.config import MESSAGE_BYTES
 from ..common.errors import Malformed, SettingError
 from ..common.fragments import Layout
-from ..common.wire import HEADER_BYTES, MAX_COUNT, Hello, Who, decode, encode, pack_layout, unpack_layout
+from ..common.frames import HEADER_BYTES, decode, encode, pack_layout, unpack_layout
+from ..common.wire import MAX_COUNT, Hello, Who
 from .model_tensors import Entry
 
 

@@ -14,8 +14,9 @@ from ..common.digests import digest
 from ..common.errors import Malformed, PeerLost, Refused
 from ..common.fragmentation import balanced_plan
 from ..common.fragments import Fragment, Plan
+from ..common.frames import split
 from ..common.log import get_logger
-from ..common.wire import Beat, Hello, Seed, Welcome, split
+from ..common.wire import Beat, Hello, Seed, Welcome
 from .identity import Identity
 from .mailbox import Mailbox
 

@@ -15,12 +15,29 @@ from torch import Tensor
 from ..common.config import RunSettings, TaskSettings
 from ..common.errors import DilocoError
 from ..common.fragments import Plan
-from ..common.wire import Beat, Call
+from ..common.wire import Beat, Call, Who
 from .counters import Counts
-from .fragment_copy import PublicFragment
 from .run_progress import Progress, RunClock
 from .static_tensor_changes import StaticChanges
 from .step_times import StepTimes
+
+
+@dataclass(frozen=True)
+class PublicFragment:
+    """One fragment of the public model at one version; all processes that hold this version hold the same bits."""
+
+    version: int
+    vector: Tensor
+    """Flat f32, completely written: any thread and stream may read it."""
+    digest: str
+    """That of the version, see `version_digest`."""
+    contributors: tuple[tuple[str, int, int, int], ...] = ()
+    """(name, incarnation, steps_to, tokens_to) of each merged delta; empty if it came as a keyframe."""
+
+    def part_of(self, who: Who) -> Counts | None:
+        """The counters up to which learner `who` is merged into it; None if it had no part in this merge."""
+        marks = (Counts(steps, tokens) for *merged, steps, tokens in self.contributors if tuple(merged) == who)
+        return next(marks, None)
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,6 @@ import re
 import secrets
 import socket
 import time
-from collections import Counter
 from pathlib import Path
 
 import zmq
@@ -20,6 +19,7 @@ from ..common.errors import PeerLost, Refused, SettingError
 from ..common.log import get_logger
 from ..common.sockets import CONTROL_MESSAGES, Address, SubscribeSocket, check_sockets, refusal_of, unresolved_of
 from ..common.wire import Beat, beat_topic
+from .syncer_contact import other_version
 
 log = get_logger("learner")
 
@@ -91,11 +91,6 @@ def _listen(
             "are the broker and the syncer running, and is the address right?"
         )
     return beats
-
-
-def other_version(rejected: Counter[str]) -> str:
-    """A hint for an error text, if messages of another version of this package were received."""
-    return " (only one of another version arrives: install the same on both sides)" if rejected["protocol"] else ""
 
 
 def default_name(key: Key | None = None) -> str:

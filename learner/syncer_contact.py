@@ -4,6 +4,8 @@ messages, what is logged about them, and when the learner is an orphan. No socke
 
 from __future__ import annotations
 
+from collections import Counter
+
 from ..common.config import BEAT_SECONDS, SILENT_BEATS, LearnerConfig
 from ..common.errors import Orphaned
 from ..common.log import get_logger
@@ -95,3 +97,8 @@ class SyncerContact:
             f"{silence}; {self._me.name} continues training, sends once beats arrive again, and saves its parameters "
             f"and ends after {limit:g} s"
         )
+
+
+def other_version(rejected: Counter[str]) -> str:
+    """A hint for an error text, if messages of another version of this package were received."""
+    return " (only one of another version arrives: install the same on both sides)" if rejected["protocol"] else ""

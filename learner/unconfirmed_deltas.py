@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from ..common.codec import CODECS
 from ..common.flat_vectors import cast_through, holes
 from ..common.fragments import Fragment
+from ..common.frames import split
 from ..common.log import get_logger
-from ..common.wire import Buffers, Call, Delta, Seed, split
+from ..common.wire import Buffers, Call, Delta, Seed
 from .identity import Identity
 from .mailbox import Capture
 

@@ -14,18 +14,8 @@ from typing import Any, Literal
 from ..common.codec import CODECS
 from ..common.config import BEAT_SECONDS, RunSettings, TaskSettings
 from ..common.fragments import ALIGN
-from ..common.wire import (
-    Alive,
-    Beat,
-    Call,
-    Chunked,
-    Delta,
-    Keyframe,
-    Message,
-    Update,
-    chunk_count,
-    encode,
-)
+from ..common.frames import chunk_count, encode
+from ..common.wire import Alive, Beat, Call, Chunked, Delta, Keyframe, Message, Update
 from .settings import LinkModel
 
 Method = Literal["data-parallel", "diloco", "streaming", "decoupled"]

@@ -22,10 +22,9 @@ from ..common.errors import DilocoError, MergeFailed
 from ..common.wire import Beat, Keyframe, Message, Plane, Welcome
 from ..learner.alive_and_goodbye import ByteCounts
 from ..learner.core import LearnerCore
-from ..learner.fragment_copy import PublicFragment
 from ..learner.global_model_copy import GlobalModelCopy
 from ..learner.identity import Identity
-from ..learner.mailbox import Joined, Mailbox
+from ..learner.mailbox import Joined, Mailbox, PublicFragment
 from ..syncer.actions import End, Save, Send, StartMerge
 from ..syncer.coordinator import Coordinator
 from ..syncer.core import SyncerCore

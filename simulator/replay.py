@@ -24,9 +24,8 @@ from ..common.fragments import Plan
 from ..common.huggingface_files import NO_FILES, HuggingFaceFiles
 from ..common.journal import BROKEN, JournalFile, Row, RunJournal
 from ..common.wire import Call, Delta, Who
-from ..learner.fragment_copy import PublicFragment
 from ..learner.identity import Identity
-from ..learner.mailbox import Arrival, Joined, Mailbox
+from ..learner.mailbox import Arrival, Joined, Mailbox, PublicFragment
 from ..learner.run_progress import Progress
 from ..learner.task.catalogue import make_task
 from ..learner.task.task import Task

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..common.errors import DilocoError
+from ..common.errors import DilocoError, Malformed
 from ..common.fragments import Plan
 from ..common.wire import Message, Plane, Who
 from .final_buffers import ReceivedBuffers
@@ -64,6 +64,21 @@ class StoreBuffers:
     plan: Plan
     received: ReceivedBuffers
     static: bytes
+
+
+@dataclass(frozen=True, kw_only=True)
+class StoredBuffers:
+    """Result of checking and writing one learner's final buffers."""
+
+    received: ReceivedBuffers
+    moved: tuple[int, ...] = ()
+    """Indices into the layout's static tensors."""
+    static: bytes = b""
+    """All static tensors with those values."""
+    refused: Malformed | None = None
+    """Why they cannot be used."""
+    error: str = ""
+    """'' = they are durable; otherwise they are valid, but not on disk."""
 
 
 @dataclass(frozen=True)

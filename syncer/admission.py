@@ -20,9 +20,10 @@ from ..common.digests import digest
 from ..common.errors import Malformed, SettingError
 from ..common.fragmentation import balanced_plan, default_fragments
 from ..common.fragments import Layout, Plan
+from ..common.frames import Assembly, most_learners, unpack_layout
 from ..common.printable import printable
 from ..common.system_limits import usable_memory_bytes
-from ..common.wire import Alive, Assembly, Hello, Seed, Welcome, Who, most_learners, unpack_layout
+from ..common.wire import Alive, Hello, Seed, Welcome, Who
 from .actions import Actions, ReadModel, StoreVersionZero
 from .coordinator import Coordinator
 from .global_model import GlobalModel

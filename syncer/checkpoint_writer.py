@@ -6,36 +6,20 @@ import copy
 import threading
 import time
 from collections import deque
-from dataclasses import dataclass
 from typing import Any
 
 from ..common.errors import Malformed
 from ..common.run_folder import saved_at
 from ..common.static_tensor_format import replaced
-from .actions import Event, Save, StoreBuffers
+from .actions import Event, Save, StoreBuffers, StoredBuffers
 from .checkpoint import Checkpoints
-from .final_buffers import ReceivedBuffers, check
+from .final_buffers import check
 from .global_model import Snapshot
 
 RETRY_SECONDS = 5.0
 """Initial delay after a failed write; it doubles with each consecutive failure, up to RETRY_LIMIT_SECONDS."""
 RETRY_LIMIT_SECONDS = 60.0
 EVENTS_KEPT = 100
-
-
-@dataclass(frozen=True, kw_only=True)
-class StoredBuffers:
-    """Result of checking and writing one learner's final buffers."""
-
-    received: ReceivedBuffers
-    moved: tuple[int, ...] = ()
-    """Indices into the layout's static tensors."""
-    static: bytes = b""
-    """All static tensors with those values."""
-    refused: Malformed | None = None
-    """Why they cannot be used."""
-    error: str = ""
-    """'' = they are durable; otherwise they are valid, but not on disk."""
 
 
 class CheckpointWriter:

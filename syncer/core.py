@@ -14,9 +14,8 @@ from typing import Any
 from ..common.config import BEAT_SECONDS, SyncerConfig
 from ..common.errors import DilocoError, Diverged, Malformed, MergeFailed, Superseded
 from ..common.wire import Alive, Beat, Buffers, Delta, Fetch, Goodbye, Hello, Identified, Message, Plane, Seed, Who
-from .actions import Actions, End, PublishStatus, Rejected, Save, StartMerge
+from .actions import Actions, End, PublishStatus, Rejected, Save, StartMerge, StoredBuffers
 from .admission import Admission, Reply
-from .checkpoint_writer import StoredBuffers
 from .coordinator import Coordinator
 from .end_of_run import EndOfRun
 from .fragment_store import FragmentStore

@@ -11,7 +11,8 @@ from statistics import median
 
 from ..common.codec import CODECS
 from ..common.errors import Malformed
-from ..common.wire import Assembly, Delta, Who
+from ..common.frames import Assembly
+from ..common.wire import Delta, Who
 from .global_model import GlobalModel
 from .round_events import ClosedRound, Contribution
 

@@ -8,9 +8,8 @@ from collections.abc import Iterable
 from ..common.config import SyncerConfig
 from ..common.errors import Malformed
 from ..common.wire import Buffers, Goodbye, Hello, Who
-from .actions import Actions, StoreBuffers
+from .actions import Actions, StoreBuffers, StoredBuffers
 from .admission import Reply
-from .checkpoint_writer import StoredBuffers
 from .final_buffers import FinalBuffers
 from .final_confirmations import Confirmations
 from .global_model import GlobalModel

@@ -15,8 +15,9 @@ from ..common.digests import digest
 from ..common.errors import Malformed
 from ..common.flat_vectors import DTYPE_OF
 from ..common.fragments import Plan
+from ..common.frames import Assembly
 from ..common.static_tensor_format import sizes, unpack
-from ..common.wire import Assembly, Buffers, Who
+from ..common.wire import Buffers, Who
 from .membership import SILENCE_SECONDS
 
 STALL_SECONDS = 8.0

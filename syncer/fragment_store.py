@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection
 
-from ..common.wire import Alive, Delta, Update, split
+from ..common.frames import split
+from ..common.wire import Alive, Delta, Update
 from .aggregate import token_weight
 from .deltas import DeltaAssembler
 from .global_model import GlobalModel, MergeResult

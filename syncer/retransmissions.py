@@ -6,7 +6,8 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
-from ..common.wire import Chunked, Fetch, Keyframe, Update, split
+from ..common.frames import split
+from ..common.wire import Chunked, Fetch, Keyframe, Update
 from .global_model import GlobalModel
 
 GATHER_SECONDS = 0.1

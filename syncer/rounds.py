@@ -20,8 +20,9 @@ from typing import Any, Literal
 
 from ..common.config import MAX_LAG, RunSettings
 from ..common.errors import Diverged
+from ..common.frames import most_calls
 from ..common.moving_average import Ema
-from ..common.wire import Alive, Call, Who, most_calls
+from ..common.wire import Alive, Call, Who
 from .ledger import Ledger
 from .membership import Member, Membership
 from .round_events import Action, Called, ClosedRound, Contribution, Drained, Lost, OpenCall, Unmet

@@ -13,7 +13,7 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
-from decoupled_diloco.common import wire
+from decoupled_diloco.common import frames
 from decoupled_diloco.common.config import LearnerConfig, SyncerConfig, TaskSettings
 from decoupled_diloco.common.digests import digest
 from decoupled_diloco.common.journal import read_journal
@@ -156,7 +156,7 @@ class CheckedNetwork(VirtualNetwork):
 
 def check_run(schedule: Schedule, *, trains: bool) -> None:
     """Run a schedule, with a small model or without any. AssertionError with the rule that is broken."""
-    with TemporaryDirectory() as folder, patch.object(wire, "CHUNK_BYTES", CHUNK_BYTES):
+    with TemporaryDirectory() as folder, patch.object(frames, "CHUNK_BYTES", CHUNK_BYTES):
         settings, tape = schedule.settings, Path(folder)
         if trains:
             run = training_run(settings, FewNumbers(TaskSettings(task="numbers", sequence_length=1)), tape=tape)

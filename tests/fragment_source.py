@@ -7,7 +7,8 @@ from decoupled_diloco.common.codec import CODECS
 from decoupled_diloco.common.digests import digest, version_digest
 from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.common.fragments import Layout, Plan, TensorSpec
-from decoupled_diloco.common.wire import Keyframe, Update, split
+from decoupled_diloco.common.frames import split
+from decoupled_diloco.common.wire import Keyframe, Update
 from decoupled_diloco.learner.global_model_copy import (
     GlobalModelCopy,
     Request,

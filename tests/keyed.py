@@ -12,8 +12,9 @@ import zmq
 from by_hand import events, learner, syncer
 from decoupled_diloco.common.auth_keys import Key, Role, new_key
 from decoupled_diloco.common.config import TaskSettings
+from decoupled_diloco.common.frames import encode
 from decoupled_diloco.common.sockets import SUBSCRIBE, Address, SubscribeSocket
-from decoupled_diloco.common.wire import Message, Plane, Welcome, beat_topic, encode, prefix
+from decoupled_diloco.common.wire import Message, Plane, Welcome, beat_topic, prefix
 from decoupled_diloco.learner.identity import identify, layout_to_send
 from decoupled_diloco.learner.model_layout import inventory
 from decoupled_diloco.learner.task.transformer import Transformer

@@ -11,16 +11,9 @@ import zmq
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.auth_keys import Key, Role, new_key
 from decoupled_diloco.common.config import BrokerConfig
+from decoupled_diloco.common.frames import encode
 from decoupled_diloco.common.sockets import Address, Context, Socket
-from decoupled_diloco.common.wire import (
-    Alive,
-    Beat,
-    Call,
-    Hello,
-    Message,
-    Welcome,
-    encode,
-)
+from decoupled_diloco.common.wire import Alive, Beat, Call, Hello, Message, Welcome
 from transport import free_ports
 from waiting import wait_for
 from zmq.utils.monitor import recv_monitor_message

@@ -11,10 +11,9 @@ from decoupled_diloco.common.digests import digest
 from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.common.fragments import Layout
 from decoupled_diloco.common.wire import Call
-from decoupled_diloco.learner.fragment_copy import PublicFragment
 from decoupled_diloco.learner.identity import Identity
 from decoupled_diloco.learner.local_model import LocalModel
-from decoupled_diloco.learner.mailbox import Arrival, Capture, Joined, Mailbox
+from decoupled_diloco.learner.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
 from decoupled_diloco.learner.model_layout import inventory
 from decoupled_diloco.learner.optimizer_groups import Optimizers
 from decoupled_diloco.learner.session import Session

@@ -16,8 +16,9 @@ from typing import Any, Self
 import msgpack
 import zmq
 from decoupled_diloco.common.config import CHUNK_BYTES
+from decoupled_diloco.common.frames import encode, split
 from decoupled_diloco.common.sockets import SUBSCRIBE, Address, SubscribeSocket
-from decoupled_diloco.common.wire import Delta, encode, split
+from decoupled_diloco.common.wire import Delta
 from waiting import wait_for
 
 Frames = list[bytes]

@@ -11,6 +11,7 @@ import zmq
 from decoupled_diloco.common.codec import CODECS
 from decoupled_diloco.common.digests import digest
 from decoupled_diloco.common.fragments import Layout, Plan, TensorSpec
+from decoupled_diloco.common.frames import pack_layout, split
 from decoupled_diloco.common.sockets import Address, PublishSocket, SubscribeSocket
 from decoupled_diloco.common.wire import (
     Alive,
@@ -26,9 +27,7 @@ from decoupled_diloco.common.wire import (
     Update,
     Welcome,
     beat_topic,
-    pack_layout,
     prefix,
-    split,
 )
 from torch import Tensor
 from waiting import wait_for

@@ -17,9 +17,9 @@ from decoupled_diloco.common.config import BrokerConfig, RunSettings
 from decoupled_diloco.common.digests import digest, model_hash, version_digest
 from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.common.fragments import Layout, Plan
+from decoupled_diloco.common.frames import Assembly, split, unpack_layout
 from decoupled_diloco.common.sockets import Address, PublishSocket, SubscribeSocket
 from decoupled_diloco.common.wire import (
-    Assembly,
     Beat,
     Call,
     Delta,
@@ -32,8 +32,6 @@ from decoupled_diloco.common.wire import (
     Update,
     Welcome,
     prefix,
-    split,
-    unpack_layout,
 )
 from torch import Tensor
 from transport import free_ports

@@ -18,8 +18,9 @@ from typing import Any, Self
 import zmq
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig
+from decoupled_diloco.common.frames import split
 from decoupled_diloco.common.sockets import Address, Context, PublishSocket, SubscribeSocket, Waker, is_ipv6
-from decoupled_diloco.common.wire import Delta, Message, Update, split
+from decoupled_diloco.common.wire import Delta, Message, Update
 from waiting import wait_for
 
 HWM = 256

@@ -15,7 +15,7 @@ import torch
 from ...common.config import LearnerConfig, RunSettings, TaskSettings
 from ...common.errors import DilocoError, PeerLost, SettingError
 from ...common.fragments import Plan
-from ...common.wire import pack_layout, unpack_layout
+from ...common.frames import pack_layout, unpack_layout
 from ..connect import connect
 from ..identity import Identity, identify, layout_to_send
 from ..link import SessionLink

@@ -16,12 +16,11 @@ from ...common.log import get_logger
 from ...common.warning_backoff import Silence
 from ...common.wire import Message, Update
 from ..core import LearnerCore
-from ..fragment_copy import PublicFragment
 from ..global_model_copy import GlobalModelCopy
 from ..identity import Identity
 from ..join_protocol import InitialModelOf
 from ..link import Link
-from ..mailbox import Capture, Mailbox
+from ..mailbox import Capture, Mailbox, PublicFragment
 from .mailboxes import RankZeroMailbox
 from .other_shards import OtherShards
 from .shard_keeper import ShardKeeper

@@ -19,8 +19,7 @@ from ...common.errors import DilocoError, PeerLost
 from ...common.wire import Call
 from ..alive_and_goodbye import LEAVE_SECONDS
 from ..counters import Counts
-from ..fragment_copy import PublicFragment
-from ..mailbox import Arrival, Boundary, Capture, Joined, Mailbox
+from ..mailbox import Arrival, Boundary, Capture, Joined, Mailbox, PublicFragment
 from ..run_progress import Progress
 from .other_shards import OtherShards
 from .shared_errors import common_error, packed, unpacked

@@ -21,6 +21,7 @@ import msgpack
 import pytest
 import zmq
 from decoupled_diloco.common.errors import Malformed
+from decoupled_diloco.common.frames import decode, encode, split
 from decoupled_diloco.common.wire import (
     CHECKS,
     MESSAGES,
@@ -37,9 +38,6 @@ from decoupled_diloco.common.wire import (
     Seed,
     Update,
     Welcome,
-    decode,
-    encode,
-    split,
 )
 from hypothesis import HealthCheck, Phase, given
 from hypothesis import strategies as st

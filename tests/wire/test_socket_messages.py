@@ -14,8 +14,9 @@ import zmq
 from decoupled_diloco.common import sockets
 from decoupled_diloco.common.config import MESSAGE_BYTES
 from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.frames import encode
 from decoupled_diloco.common.sockets import Address, Context, PublishSocket, Waker
-from decoupled_diloco.common.wire import Alive, Beat, Hello, Message, Update, Welcome, beat_topic, encode, prefix
+from decoupled_diloco.common.wire import Alive, Beat, Hello, Message, Update, Welcome, beat_topic, prefix
 from transport import BrokerChild, broker_here, context, downlink, free_ports, meet, next_of, take_all, update, uplink
 from waiting import wait_for
 

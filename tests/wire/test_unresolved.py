@@ -54,7 +54,7 @@ def test_a_name_that_leads_nowhere_any_more_is_named_and_forgotten_once_it_is_ba
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return resolve(*arguments)
 
-    monkeypatch.setattr(host_lookup, "AGAIN_SECONDS", 0.05)
+    monkeypatch.setattr(host_lookup, "LOOKUP_INTERVAL_SECONDS", 0.05)
     monkeypatch.setattr(socket, "getaddrinfo", resolver)
     with BrokerChild() as broker, context() as made:
         address = Address("localhost", broker.address.port)

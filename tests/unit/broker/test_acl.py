@@ -9,7 +9,8 @@ import pytest
 from decoupled_diloco.broker.__main__ import IdleTimeout
 from decoupled_diloco.broker.acl import SUBSCRIPTIONS, AccessControl, RateLimit, Rule, Subscriptions
 from decoupled_diloco.common.auth_keys import ROLES, Grant, Role
-from decoupled_diloco.common.wire import BOTH_PLANES, MESSAGES, Hello, Plane, beat_topic, encode
+from decoupled_diloco.common.frames import encode
+from decoupled_diloco.common.wire import BOTH_PLANES, MESSAGES, Hello, Plane, beat_topic
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common import host_lookup
-from decoupled_diloco.common.host_lookup import AGAIN_SECONDS, SLOW_SECONDS, HostWatch
+from decoupled_diloco.common.host_lookup import LOOKUP_INTERVAL_SECONDS, SLOW_SECONDS, HostWatch
 
 
 class Resolver:
@@ -54,9 +54,9 @@ def test_a_name_is_asked_again_and_what_it_leads_to_may_change(resolver: Resolve
     began = place._started_at
     assert place.unresolved == "host name broker cannot be resolved (Name or service not known); is it spelled right?"
     resolver.addresses["broker"] = (socket.AF_INET6,)
-    look_and_wait(place, began + AGAIN_SECONDS / 2)
+    look_and_wait(place, began + LOOKUP_INTERVAL_SECONDS / 2)
     assert place.unresolved != "", "an answer counts for a while"
-    look_and_wait(place, began + AGAIN_SECONDS)
+    look_and_wait(place, began + LOOKUP_INTERVAL_SECONDS)
     assert place.unresolved == ""
     assert place.family is socket.AF_INET6
     del resolver.addresses["broker"]

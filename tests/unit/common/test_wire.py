@@ -21,6 +21,7 @@ from decoupled_diloco.common.config import (
     TaskSettings,
 )
 from decoupled_diloco.common.errors import Malformed
+from decoupled_diloco.common.frames import Assembly, chunk_count, decode, encode, most_calls, most_learners, split
 from decoupled_diloco.common.memory_pool import POOLED_BYTES
 from decoupled_diloco.common.wire import (
     FETCH_WINDOW,
@@ -30,7 +31,6 @@ from decoupled_diloco.common.wire import (
     NAMED_KINDS,
     PROTOCOL,
     Alive,
-    Assembly,
     Beat,
     Call,
     Chunked,
@@ -40,13 +40,7 @@ from decoupled_diloco.common.wire import (
     Message,
     Update,
     beat_topic,
-    chunk_count,
-    decode,
-    encode,
-    most_calls,
-    most_learners,
     prefix,
-    split,
 )
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st

@@ -17,9 +17,8 @@ from decoupled_diloco.experiments.ablation_variants import Ablation, RetainingTr
 from decoupled_diloco.experiments.methods import METHODS, Cell, initial_model, streams, train
 from decoupled_diloco.experiments.runner import run
 from decoupled_diloco.experiments.suite_types import H
-from decoupled_diloco.learner.fragment_copy import PublicFragment
 from decoupled_diloco.learner.identity import Identity
-from decoupled_diloco.learner.mailbox import Arrival, Joined
+from decoupled_diloco.learner.mailbox import Arrival, Joined, PublicFragment
 from decoupled_diloco.learner.task.catalogue import make_task
 from decoupled_diloco.simulator.learners import DetachedLink, TaskTrainee
 from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel

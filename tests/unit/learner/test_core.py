@@ -14,7 +14,8 @@ from decoupled_diloco.common.digests import digest, model_hash
 from decoupled_diloco.common.errors import Orphaned, PeerLost, Refused
 from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.common.fragments import Layout, TensorSpec
-from decoupled_diloco.common.wire import Alive, Beat, Fetch, Goodbye, Hello, Keyframe, Message, Plane, Welcome, split
+from decoupled_diloco.common.frames import split
+from decoupled_diloco.common.wire import Alive, Beat, Fetch, Goodbye, Hello, Keyframe, Message, Plane, Welcome
 from decoupled_diloco.learner.alive_and_goodbye import ByteCounts
 from decoupled_diloco.learner.core import LearnerCore, Phase
 from decoupled_diloco.learner.identity import Identity

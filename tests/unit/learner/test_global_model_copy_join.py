@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 from decoupled_diloco.common.digests import digest
-from decoupled_diloco.common.wire import Keyframe, split
+from decoupled_diloco.common.frames import split
+from decoupled_diloco.common.wire import Keyframe
 from decoupled_diloco.learner.fetch_window import RETRY_SECONDS
 from decoupled_diloco.learner.global_model_copy import (
     GlobalModelCopy,

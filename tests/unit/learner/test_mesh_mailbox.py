@@ -12,9 +12,8 @@ from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import DilocoError, PeerLost, SettingError
 from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.common.fragments import Layout, TensorSpec
-from decoupled_diloco.learner.fragment_copy import PublicFragment
 from decoupled_diloco.learner.identity import Identity
-from decoupled_diloco.learner.mailbox import Arrival, Joined
+from decoupled_diloco.learner.mailbox import Arrival, Joined, PublicFragment
 from decoupled_diloco.learner.mesh.mailboxes import OtherRankMailbox, RankZeroMailbox
 from decoupled_diloco.learner.mesh.other_shards import OtherShards
 from decoupled_diloco.learner.mesh.shard_keeper import ShardKeeper

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 import torch
-from decoupled_diloco.common import wire
+from decoupled_diloco.common import frames
 from decoupled_diloco.common.config import NAME_PATTERN
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.learner.run_discovery import default_name
@@ -58,7 +58,7 @@ def test_what_no_syncer_would_understand_is_said_here_and_not_waited_for(
 
 
 def test_a_model_of_too_many_tensors_is_refused_before_anything_is_connected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wire, "MAX_TENSORS", 7)
+    monkeypatch.setattr(frames, "MAX_TENSORS", 7)
     with pytest.raises(SettingError, match="would reject its layout: more than 7 tensors"):
         join("tcp://127.0.0.1:1", nn.Sequential(*(nn.Linear(1, 1) for _ in range(4))), None)
 

@@ -10,7 +10,8 @@ from decoupled_diloco.common.codec import CODECS
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.common.fragments import Layout, TensorSpec
-from decoupled_diloco.common.wire import Call, Delta, split
+from decoupled_diloco.common.frames import split
+from decoupled_diloco.common.wire import Call, Delta
 from decoupled_diloco.learner.counters import Counts
 from decoupled_diloco.learner.identity import Identity
 from decoupled_diloco.learner.mailbox import Capture

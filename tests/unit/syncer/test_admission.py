@@ -10,12 +10,13 @@ from typing import Any
 
 import msgpack
 import pytest
-from decoupled_diloco.common import system_limits, wire
+from decoupled_diloco.common import frames, system_limits
 from decoupled_diloco.common.config import MAX_TENSORS, MESSAGE_BYTES, RunSettings, SyncerConfig
 from decoupled_diloco.common.digests import digest
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.fragments import Layout, Plan, TensorSpec
-from decoupled_diloco.common.wire import Hello, Seed, pack_layout, split, unpack_layout
+from decoupled_diloco.common.frames import pack_layout, split, unpack_layout
+from decoupled_diloco.common.wire import Hello, Seed
 from decoupled_diloco.syncer.actions import Actions, StoreVersionZero
 from decoupled_diloco.syncer.admission import STUCK_SECONDS, Admission, layout_of, most_members, plan_for
 from decoupled_diloco.syncer.membership import SILENCE_SECONDS, Membership
@@ -166,13 +167,13 @@ def test_a_layout_has_room_for_as_many_tensors_as_are_promised() -> None:
 
 
 def test_a_layout_of_more_tensors_is_malformed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wire, "MAX_TENSORS", 5)
+    monkeypatch.setattr(frames, "MAX_TENSORS", 5)
     with pytest.raises(Malformed, match="more than 5 tensors"):
         unpack_layout(zlib.compress(ROWS * 6))
 
 
 def test_a_small_message_that_inflates_to_a_vast_layout_is_malformed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wire, "LAYOUT_BYTES", 2 * wire.LAYOUT_STEP_BYTES)
+    monkeypatch.setattr(frames, "LAYOUT_BYTES", 2 * frames.LAYOUT_STEP_BYTES)
     rows = [[f"{number}." + "n" * 500, [1], "float32", "trainable", "rda", []] for number in range(100)]
     payload = zlib.compress(b"".join(msgpack.packb(row) for row in rows))
     assert len(payload) < 1500

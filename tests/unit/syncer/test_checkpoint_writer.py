@@ -14,9 +14,10 @@ from typing import Any
 import pytest
 from child import output_of
 from decoupled_diloco.common.digests import digest
+from decoupled_diloco.common.frames import split
 from decoupled_diloco.common.run_folder import saved_at
 from decoupled_diloco.common.static_tensor_format import pack
-from decoupled_diloco.common.wire import Buffers, split
+from decoupled_diloco.common.wire import Buffers
 from decoupled_diloco.syncer.actions import StoreBuffers
 from decoupled_diloco.syncer.checkpoint import Checkpoints
 from decoupled_diloco.syncer.checkpoint_writer import CheckpointWriter

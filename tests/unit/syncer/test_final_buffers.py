@@ -12,8 +12,9 @@ from decoupled_diloco.common.config import CHUNK_BYTES
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.fragmentation import balanced_plan
 from decoupled_diloco.common.fragments import Layout, TensorSpec
+from decoupled_diloco.common.frames import split
 from decoupled_diloco.common.static_tensor_format import pack
-from decoupled_diloco.common.wire import Buffers, split
+from decoupled_diloco.common.wire import Buffers
 from decoupled_diloco.syncer.checkpoint import Checkpoints
 from decoupled_diloco.syncer.final_buffers import STALL_SECONDS, FinalBuffers, check
 from decoupled_diloco.syncer.membership import SILENCE_SECONDS

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.errors import Diverged
-from decoupled_diloco.common.wire import Welcome, split
+from decoupled_diloco.common.frames import split
+from decoupled_diloco.common.wire import Welcome
 from decoupled_diloco.syncer.checkpoint import Checkpoints
 from decoupled_diloco.syncer.rounds import FAILED_MERGES
 from scripted_learner import TOKENS, filled
