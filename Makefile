@@ -33,9 +33,10 @@ test: setup      ## run all tests that need no special hardware or tools
 test-fast: setup ## run the unit and wire tests; they start no whole run
 	$(BIN)/pytest $(SHARED) tests/unit tests/wire
 
-check: setup     ## check lint, format and types
+check: setup     ## check lint, format, import rules and types
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	PYTHONPATH=tests/path $(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
 
 test-tools: setup ## run the tests that need a C++ compiler, redis-cli or a private mount (skipped without)

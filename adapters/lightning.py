@@ -15,8 +15,8 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 from ..common.errors import MissingLibrary, SettingError
+from ..learner.checks.step_counter import PendingTokens
 from ..learner.session import Session, join
-from ..learner.step_checks.optimizer_step_counter import PendingTokens
 from .learning_rate import follow_run, steps_in_run
 
 if TYPE_CHECKING:

@@ -16,13 +16,13 @@ from typing import NamedTuple
 
 import zmq
 
-from ..common.auth_keys import Key, new_key
 from ..common.config import BrokerConfig
-from ..common.frames import encode, split
-from ..common.parent_death import die_with
-from ..common.sockets import Address, Context, PublishSocket, SubscribeSocket, configure
-from ..common.wire import Update
-from ..compose.ports import broker_port
+from ..common.net.auth_keys import Key, new_key
+from ..common.net.frames import encode, split
+from ..common.net.messages import Update
+from ..common.net.sockets import Address, Context, PublishSocket, SubscribeSocket, configure
+from ..common.process.signals import die_with
+from ..compose.local.ports import broker_port
 from .processes import Processes
 from .result import Result
 from .settings import BrokerBench

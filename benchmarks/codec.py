@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 
-from ..common import kernels
-from ..common.codec import CODECS, Codec
-from ..common.digests import digest
 from ..common.errors import SettingError
-from ..common.fragments import ALIGN
+from ..common.tensors import kernels
+from ..common.tensors.codec import CODECS, Codec
+from ..common.tensors.digests import digest
+from ..common.tensors.fragments import ALIGN
 from .result import Result
 from .settings import CodecBench
 from .timing import COPY_BYTES, medians

@@ -13,7 +13,7 @@ from statistics import fmean
 import torch
 from torch import nn
 
-from ..common.parent_death import die_with
+from ..common.process.signals import die_with
 from ..learner.session import Session, join
 from .processes import Reporter
 from .settings import WIDTH, LiveBench

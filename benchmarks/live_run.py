@@ -10,9 +10,9 @@ from dataclasses import asdict
 from statistics import fmean, median
 from typing import Any, Literal
 
-from ..common.codec import CODECS
 from ..common.errors import DilocoError
-from ..common.fragments import ALIGN
+from ..common.tensors.codec import CODECS
+from ..common.tensors.fragments import ALIGN
 from .processes import Processes
 from .result import Result
 from .settings import WIDTH, LiveBench

@@ -9,12 +9,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..common import kernels
-from ..common.codec import CODECS
 from ..common.config import RunSettings
-from ..common.fragmentation import balanced_plan
-from ..common.fragments import ALIGN, Layout, TensorSpec
-from ..syncer.global_model import GlobalModel
+from ..common.tensors import kernels
+from ..common.tensors.codec import CODECS
+from ..common.tensors.fragmentation import balanced_plan
+from ..common.tensors.fragments import ALIGN, Layout, TensorSpec
+from ..syncer.model.global_model import GlobalModel
 from .codec import without_kernels
 from .result import Result
 from .settings import WIDTH, MergeBench

@@ -19,9 +19,9 @@ from typing import Any, Self
 
 from ..common.errors import DilocoError
 from ..common.files import write_json
-from ..common.stop_signals import handle_stop_signals
-from ..compose.child_processes import ChildProcesses, last_line, spawn
-from ..compose.ports import broker_port
+from ..common.process.signals import handle_stop_signals
+from ..compose.local.child_processes import ChildProcesses, last_line, spawn
+from ..compose.local.ports import broker_port
 
 POLL_SECONDS = 0.005
 PACKAGE = __name__.partition(".")[0]

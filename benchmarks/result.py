@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from .. import __version__
-from ..common.system_limits import usable_cores
+from ..common.process.limits import usable_cores
 
 
 @dataclass(frozen=True, kw_only=True)

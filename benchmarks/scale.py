@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from ..common.errors import DilocoError, SettingError
-from ..common.fragmentation import balanced_plan
-from ..common.fragments import Layout, Plan, TensorSpec
-from ..common.sockets import Address
-from ..common.system_limits import usable_memory_bytes
+from ..common.net.sockets import Address
+from ..common.process.limits import usable_memory_bytes
+from ..common.tensors.fragmentation import balanced_plan
+from ..common.tensors.fragments import Layout, Plan, TensorSpec
 from .processes import Processes
 from .result import Result
 from .scripted_learners import ScriptedLearners

@@ -10,11 +10,11 @@ from typing import Any, Self
 import torch
 import zmq
 
-from ..common.codec import CODECS
-from ..common.fragments import Plan
-from ..common.frames import pack_layout, split
-from ..common.sockets import CONTROL_MESSAGES, Address, Context, PublishSocket, SubscribeSocket
-from ..common.wire import Alive, Beat, Call, Delta, Hello, Welcome, beat_topic, prefix
+from ..common.net.frames import pack_layout, split
+from ..common.net.messages import Alive, Beat, Call, Delta, Hello, Welcome, beat_topic, prefix
+from ..common.net.sockets import CONTROL_MESSAGES, Address, Context, PublishSocket, SubscribeSocket
+from ..common.tensors.codec import CODECS
+from ..common.tensors.fragments import Plan
 
 BULK_MESSAGES = 16
 REPORT_SECONDS = 0.5

@@ -8,9 +8,9 @@ import time
 from ..common.config import BrokerConfig
 from ..common.errors import LimitReached
 from ..common.log import get_logger
-from ..common.sockets import Waker
-from ..common.stop_signals import handle_stop_signals, stop_exit_code
-from ..common.system_limits import check_room, raise_file_limit
+from ..common.net.sockets import Waker
+from ..common.process.limits import check_room, raise_file_limit
+from ..common.process.signals import handle_stop_signals, stop_exit_code
 from .broker import Broker
 
 log = get_logger("broker")

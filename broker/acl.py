@@ -13,10 +13,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from ..common.auth_keys import Grant, Role
 from ..common.errors import Malformed
-from ..common.frames import unpack
-from ..common.wire import BOTH_PLANES, FRAGMENT_KINDS, MESSAGES, NAMED_KINDS, Plane, beat_topic, prefix
+from ..common.net.auth_keys import Grant, Role
+from ..common.net.frames import unpack
+from ..common.net.messages import BOTH_PLANES, FRAGMENT_KINDS, MESSAGES, NAMED_KINDS, Plane, beat_topic, prefix
 
 SUBSCRIPTIONS = 10_000
 """Limit for one key on one plane since its ports were last opened. libzmq keeps subscriptions for each connection and

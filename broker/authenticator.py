@@ -10,9 +10,9 @@ from contextlib import suppress
 import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
-from ..common.auth_keys import Grant, KeyRing
 from ..common.log import get_logger
-from ..common.sockets import Context, Socket
+from ..common.net.auth_keys import Grant, KeyRing
+from ..common.net.sockets import Context, Socket
 
 log = get_logger("broker")
 

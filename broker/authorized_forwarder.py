@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 import zmq
 
-from ..common.sockets import SUBSCRIBE, UNSUBSCRIBE
-from ..common.wire import Plane
+from ..common.net.messages import Plane
+from ..common.net.sockets import SUBSCRIBE, UNSUBSCRIBE
 from .acl import PING, PREFIX_BYTES, REFUSALS, SUBSCRIPTIONS_SECONDS, AccessControl, RateLimit
 from .authenticator import Authenticator
 from .forwarder import BATCH, Forwarder, OpenPair

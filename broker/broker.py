@@ -16,12 +16,12 @@ from typing import Any
 
 import zmq
 
-from ..common.auth_keys import KeyRing
 from ..common.config import CHUNK_BYTES, MESSAGE_BYTES, BrokerConfig
 from ..common.errors import SettingError
-from ..common.sockets import CONTROL_MESSAGES, Address, Context, Socket, check_sockets, configure
-from ..common.system_limits import usable_cores
-from ..common.wire import Plane
+from ..common.net.auth_keys import KeyRing
+from ..common.net.messages import Plane
+from ..common.net.sockets import CONTROL_MESSAGES, Address, Context, Socket, check_sockets, configure
+from ..common.process.limits import usable_cores
 from .authenticator import Authenticator
 from .authorized_forwarder import AuthorizedForwarder
 from .forwarder import Forwarder

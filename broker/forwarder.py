@@ -13,8 +13,8 @@ import zmq
 from ..common.config import BEAT_SECONDS, MESSAGE_BYTES
 from ..common.errors import SettingError
 from ..common.log import get_logger
-from ..common.sockets import SUBSCRIBE, UNSUBSCRIBE, Socket, Waker
-from ..common.wire import Plane, beat_topic
+from ..common.net.messages import Plane, beat_topic
+from ..common.net.sockets import SUBSCRIBE, UNSUBSCRIBE, Socket, Waker
 from .acl import PING, Subscriptions, topic_pattern
 
 log = get_logger("broker")

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ..benchmarks.settings import BrokerBench, CodecBench, LiveBench, MergeBench, ScaleBench
-from ..common.loading import loading
-from ..common.output import echo
 from ..common.printable import json_line
+from ..common.process.loading import loading
+from ..common.process.stdio import echo
 from .environment import EnvironmentGroup
 from .options_from_settings import AS_JSON, options_of
 

@@ -16,14 +16,14 @@ import click
 
 from ..common.config import BrokerConfig, LearnerConfig, RunSettings, SyncerConfig, TaskSettings
 from ..common.errors import DilocoError
-from ..common.huggingface_files import HuggingFaceFiles
-from ..common.loading import loading
-from ..common.output import echo, make_stdout_expendable, protect
 from ..common.printable import json_line
-from ..common.run_folder import RunFolder, display_path, find_run
-from ..common.stop_signals import stop_exit_code
-from ..common.system_limits import limit_of, usable_cores
-from ..compose.up_config import UpConfig
+from ..common.process.limits import limit_of, usable_cores
+from ..common.process.loading import loading
+from ..common.process.signals import stop_exit_code
+from ..common.process.stdio import echo, make_stdout_expendable, protect
+from ..common.run.folder import RunFolder, display_path, find_run
+from ..common.run.huggingface_files import HuggingFaceFiles
+from ..compose.local.config import UpConfig
 from .bench import bench
 from .environment import EnvironmentGroup, effective_settings, from_environment, unknown_variables
 from .keys_command import keys
@@ -58,7 +58,7 @@ def group(context: click.Context, /, parent: int | None, **logging: Any) -> None
     start a broker, a syncer and learners (see README.md). `diloco COMMAND --help` explains each command.
     """
     if parent is not None:
-        from ..common.parent_death import die_with
+        from ..common.process.signals import die_with
 
         die_with(parent)
     if warning := unknown_variables(group, os.environ):
@@ -92,7 +92,7 @@ def up(context: click.Context, /, **_options: Any) -> int:
 
     Example: diloco up --learners 4 --steps 1000 --data my-text.txt
     """
-    from ..compose import up
+    from ..compose.local import up
 
     return up.up(explicit_options(context), context.obj)
 
@@ -133,7 +133,7 @@ def syncer(context: click.Context, /, **_options: Any) -> int:
 
     Example: diloco syncer --broker tcp://HOST:5550 --run my-run --steps 1000
     """
-    from ..compose.preflight import syncer_config
+    from ..compose.local.preflight import syncer_config
 
     is_child = not context.obj["terminal"]  # `diloco up` has checked Redis for its children
     config = syncer_config(explicit_options(context), redis_is_checked=is_child)
@@ -162,7 +162,7 @@ def learner(context: click.Context, /, **options: Any) -> int:
     # OpenMP threads that spin while waiting take the cores from the other processes of this machine, and steps then
     # take many times as long. torch reads this variable when it is loaded.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
-    from ..learner.run_discovery import resolve_name
+    from ..learner.net.discovery import resolve_name
 
     own = resolve_name(options["run"], options["name"] or None, options["key"], "learner")
     config = LearnerConfig.of(options | own)
@@ -194,7 +194,7 @@ def evaluator(context: click.Context, /, **options: Any) -> int:
 
     Example: diloco evaluator --broker tcp://HOST:5550 --eval-every 60
     """
-    from ..learner.run_discovery import resolve_name
+    from ..learner.net.discovery import resolve_name
 
     own = resolve_name(options["run"], None, options["key"], "observer", "learner", otherwise="evaluator")
     config = LearnerConfig.of(options | own)
@@ -204,7 +204,7 @@ def evaluator(context: click.Context, /, **options: Any) -> int:
     make_stdout_expendable()
     with loading():
         if options["report"]:
-            from ..compose.final_report import evaluate_and_report as run_evaluator
+            from ..compose.local.final_report import evaluate_and_report as run_evaluator
         else:
             from ..learner.task.evaluator import main as run_evaluator
     return run_evaluator(config, options["data"], options["eval_every"], model_files)
@@ -280,7 +280,7 @@ def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
 
     Example: diloco sample my-run --prompt "import " --bytes 500
     """
-    from ..compose.final_report import sample_text
+    from ..compose.local.final_report import sample_text
 
     echo(sample_text(folder, prompt, length, seed))
 
@@ -310,7 +310,7 @@ def export(folder: RunFolder, kind: str, to: Path | None, **files: Path | None) 
 
     Example: diloco export my-run --format hf --to my-model
     """
-    from ..compose.final_report import export_folder, export_model
+    from ..compose.local.final_report import export_folder, export_model
 
     if kind == "hf":
         echo(display_path(export_folder(folder, HuggingFaceFiles.of(files), to)))
@@ -328,7 +328,7 @@ def report(folder: RunFolder) -> None:
 
     Example: diloco report my-run
     """
-    from ..compose.final_report import show_report
+    from ..compose.local.final_report import show_report
 
     show_report(folder)
 

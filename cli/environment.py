@@ -16,7 +16,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from ..common.environment_variable_names import ENV_PREFIX, variable
+from ..common.config import ENV_PREFIX, variable
 from ..common.errors import DilocoError
 from ..common.printable import printable
 
@@ -126,7 +126,7 @@ def effective_settings(config: Any, **more: Any) -> dict[str, Any]:
         rows |= effective_settings(value) if is_dataclass(value) else {name: value}
     rows |= more
     if rows.get("redis"):
-        from ..common.redis_client import redact_url
+        from ..common.registry.client import redact_url
 
         rows["redis"] = redact_url(rows["redis"])
     return rows

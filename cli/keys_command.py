@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from ..common.errors import SettingError
-from ..common.output import deliver, echo
+from ..common.process.stdio import deliver, echo
 from .environment import EnvironmentGroup
 from .options_from_settings import PATH
 
@@ -55,7 +55,7 @@ def new(keys: Path, out: Path | None, **grant: Any) -> None:
 
     Example: diloco keys new --role learner --run my-run --name alice
     """
-    from ..common.auth_keys import new_key, revoke
+    from ..common.net.auth_keys import new_key, revoke
 
     path = out or Path("{run}.{role}.{name}.key".format(**grant))
     if path != _STDOUT and path.exists():
@@ -80,7 +80,7 @@ def new(keys: Path, out: Path | None, **grant: Any) -> None:
 @_DIRECTORY
 def list_keys(keys: Path) -> None:
     """List the keys that the broker accepts: run, role and name."""
-    from ..common.auth_keys import KeyRing
+    from ..common.net.auth_keys import KeyRing
 
     for grant in KeyRing(keys).grants:
         echo(f"{grant.run:<20} {grant.role:<10} {grant.name}".rstrip())
@@ -98,7 +98,7 @@ def revoke(keys: Path, **grant: Any) -> None:
 
     Example: diloco keys revoke --role learner --run my-run --name alice
     """
-    from ..common.auth_keys import revoke as revoke_key
+    from ..common.net.auth_keys import revoke as revoke_key
 
     echo(f"the key of {revoke_key(keys, **grant)} is revoked")
 

@@ -13,13 +13,13 @@ import click
 
 from ..common.config import RunSettings, Settings, SyncerConfig, TaskSettings, setting
 from ..common.errors import DilocoError, SettingError
-from ..common.huggingface_files import HuggingFaceFiles
-from ..common.loading import loading
-from ..common.output import echo
 from ..common.printable import json_line
-from ..common.run_folder import RunFolder
-from ..common.system_limits import usable_cores
-from ..compose.up_config import UpConfig
+from ..common.process.limits import usable_cores
+from ..common.process.loading import loading
+from ..common.process.stdio import echo
+from ..common.run.folder import RunFolder
+from ..common.run.huggingface_files import HuggingFaceFiles
+from ..compose.local.config import UpConfig
 from ..simulator.settings import ClusterPlan, FailureModel, GoodputPlan, LinkModel
 from .environment import EnvironmentCommand, EnvironmentGroup
 from .options_from_settings import AS_JSON, options_of, reject_options
@@ -169,7 +169,7 @@ def replay(tape: Path, data: Path | None, *, decisions: bool, as_json: bool, **f
 
     Example: diloco replay runs/my-run
     """
-    from ..common.journal import read_journal
+    from ..common.run.journal import read_journal
     from ..simulator import replay as again
     from ..simulator import tables
 

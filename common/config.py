@@ -52,7 +52,7 @@ FLAGS = {
 """Settings whose option is not just their name with dashes."""
 
 CODEC_NAMES = ["f32", "bf16", "int8", "int4"]
-"""Names of the codecs in common/codec.py, where `register` adds others. Declared here, since this needs no torch."""
+"""Names of the codecs in common/tensors/codec.py, where `register` adds others. This module needs no torch."""
 CodecName = Annotated[str, CODEC_NAMES]
 AdoptName = Literal["overwrite", "rebase", "mix"]
 PresetName = Literal["decoupled", "streaming", "diloco"]
@@ -71,6 +71,7 @@ DiLoCo sends fragments and waits for all learners; DiLoCo also sends the whole m
 adoption stay Decoupled DiLoCo's (learning rate 1, no momentum, overwrite), not the published ones: no other was shown
 to end better (docs/results.md).
 """
+ENV_PREFIX = "DILOCO_"
 
 
 def check_name(what: str, name: str) -> str:
@@ -190,7 +191,7 @@ class RunSettings(Settings):
     codec_down: CodecName = "int4"
     """Encoding of the merged fragments that the syncer sends. Bytes per parameter: f32 4, bf16 2, int8 1, int4 0.5."""
     outer_optimizer: str = "nesterov"
-    """Outer optimizer: nesterov, or one that was added to syncer/outer_optimizer.py."""
+    """Outer optimizer: nesterov, or one that was added to syncer/model/outer_optimizer.py."""
     outer_lr: float = setting(1.0, above=0, at_most=100)
     """Learning rate of the outer optimizer. 1 = the global model moves all the way to the merged one."""
     outer_momentum: float = setting(0.0, at_least=0, at_most=0.999)
@@ -369,3 +370,13 @@ class LearnerConfig(Settings):
         check_name("--name", self.name)
         if self.run:
             check_name("--run", self.run)
+
+
+def variable(field: str) -> str:
+    """The variable of a field: `sync_every` -> DILOCO_SYNC_EVERY."""
+    return ENV_PREFIX + field.upper()
+
+
+def without_options(environment: Mapping[str, str]) -> dict[str, str]:
+    """`environment` without the options, for a child process that gets all of them as arguments."""
+    return {name: value for name, value in environment.items() if not name.startswith(ENV_PREFIX)}

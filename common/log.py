@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import sys
 import threading
@@ -35,6 +36,10 @@ _THROTTLE_SECONDS, _THROTTLE_LINES = 10.0, 3
 """Time window, and most lines in it on the terminal, per event name and learner. Warnings are never suppressed."""
 LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 _OWN_FIELDS = ("ts", "level", "process", "event")
+FIRST_SECONDS = 8.0
+"""A silence is first reported after this time, and again each time it has lasted twice as long."""
+LONGEST_SECONDS = 600.0
+"""Longest interval between two reports."""
 
 
 def configure(process: str, *, json_file: Path | None = None, level: str = "info", terminal: bool = True) -> None:
@@ -215,3 +220,47 @@ def _to_terminal(line: str) -> None:
     except (OSError, ValueError, AttributeError, RuntimeError):
         # The terminal was closed or its reader has exited: the file still has the line, and training continues.
         return
+
+
+class Repeats:
+    """Reports of one lasting condition: the interval between two reports doubles each time."""
+
+    def __init__(
+        self, first_seconds: float, longest_seconds: float = LONGEST_SECONDS, *, due_at: float = -math.inf
+    ) -> None:
+        """`first_seconds`, `longest_seconds`: first and longest interval. `due_at`: time of the first report."""
+        self._first, self._longest = first_seconds, longest_seconds
+        self._pause, self._due_at = first_seconds, due_at
+
+    def due(self, now: float) -> bool:
+        """Whether to report it now. A condition absent for a whole interval after its report was due is a new one."""
+        if now < self._due_at:
+            return False
+        if now >= self._due_at + self._pause:
+            self._pause = self._first
+        self._due_at = now + self._pause
+        self._pause = min(2 * self._pause, self._longest)
+        return True
+
+
+class Silence:
+    """Reports of one peer's silence: call `report_due` often during a silence, and `end` when a message arrives."""
+
+    def __init__(self, first_seconds: float = FIRST_SECONDS) -> None:
+        self._first = first_seconds
+        self._was_reported = False
+        self._repeats = self._fresh()
+
+    def report_due(self, seconds: float) -> bool:
+        """Whether to report now a silence that has lasted `seconds`."""
+        is_due = self._repeats.due(seconds)
+        self._was_reported |= is_due
+        return is_due
+
+    def end(self) -> bool:
+        """A message arrived; returns whether the silence had been reported, so that its end is reported too."""
+        was_reported, self._was_reported, self._repeats = self._was_reported, False, self._fresh()
+        return was_reported
+
+    def _fresh(self) -> Repeats:
+        return Repeats(self._first, due_at=self._first)

@@ -15,9 +15,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from ..common.auth_keys import ROLES, Key, KeyRing, Role, new_key, revoke
 from ..common.errors import SettingError
 from ..common.files import write_text
+from ..common.net.auth_keys import ROLES, Key, KeyRing, Role, new_key, revoke
 
 Loaded = TypeVar("Loaded")
 REDIS_CONF = """\

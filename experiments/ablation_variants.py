@@ -10,18 +10,18 @@ import torch
 
 from ..common.config import RunSettings
 from ..common.errors import SettingError
-from ..common.fragments import MergeKind
-from ..learner.adopt_and_capture import ModelExchange
-from ..learner.counters import Counts
-from ..learner.link import SessionLink
-from ..learner.mailbox import Arrival, Joined
+from ..common.tensors.fragments import MergeKind
+from ..learner.exchange import ModelExchange
+from ..learner.net.link import SessionLink
+from ..learner.state.counters import Counts
+from ..learner.state.mailbox import Arrival, Joined
 from ..learner.task.task import Task
 from ..simulator.learners import TaskTrainee
 from ..simulator.network import EPOCH
-from ..syncer.fragment_store import FragmentStore
-from ..syncer.global_model import GlobalModel, MergeResult
-from ..syncer.outer_optimizer import make_outer_optimizer
-from ..syncer.round_events import ClosedRound
+from ..syncer.model.global_model import GlobalModel, MergeResult
+from ..syncer.model.outer_optimizer import make_outer_optimizer
+from ..syncer.protocol.fragment_store import FragmentStore
+from ..syncer.rounds.types import ClosedRound
 
 
 @dataclass(frozen=True, kw_only=True)

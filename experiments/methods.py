@@ -19,17 +19,17 @@ from typing import Any, Literal, get_args
 import torch
 from torch import Tensor, nn
 
-from ..common.codec import CODECS
 from ..common.config import FILE_HASHES, RunSettings, Settings, TaskSettings
 from ..common.errors import Diverged, SettingError
-from ..learner.local_model import LocalModel
+from ..common.tensors.codec import CODECS
+from ..learner.model.local_model import LocalModel
 from ..learner.task.catalogue import make_task
 from ..learner.task.task import Batch, Task
 from ..simulator.learners import TaskTrainee, incarnation_of
 from ..simulator.settings import ClusterPlan, FailureModel
 from ..simulator.virtual_run import VirtualRun, counting_run, in_cluster, version_zero
-from ..syncer.aggregate import token_weight
-from ..syncer.outer_optimizer import make_outer_optimizer
+from ..syncer.model.aggregate import token_weight
+from ..syncer.model.outer_optimizer import make_outer_optimizer
 from .ablation_variants import UNCHANGED, AblatedStore, Ablation, RetainingTrainee
 
 Method = Literal["data-parallel", "lone", "synchronous", "decoupled"]

@@ -29,8 +29,8 @@ import torch
 from ..common.errors import DilocoError, SettingError
 from ..common.files import replacing, write_text
 from ..common.log import configure
-from ..common.output import protect
-from ..common.parent_death import die_with
+from ..common.process.signals import die_with
+from ..common.process.stdio import protect
 from ..learner.task.catalogue import make_task
 from .analysis import differences, draw, markdown
 from .methods import NETWORK_REVISION, Cell, train

@@ -8,12 +8,12 @@ from typing import Any
 
 import torch
 
-from ..common.journal import JournalWriter
-from ..common.wire import Call
-from .counters import Counts
-from .identity import Identity
-from .mailbox import Arrival, Joined
-from .run_progress import Progress
+from ..common.net.messages import Call
+from ..common.run.journal import JournalWriter
+from .state.counters import Counts
+from .state.identity import Identity
+from .state.mailbox import Arrival, Joined
+from .state.timing import Progress
 
 
 class LearnerJournal:

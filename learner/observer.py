@@ -10,13 +10,13 @@ from torch import nn
 
 from ..common.config import RunSettings, TaskSettings
 from ..common.errors import DilocoError
-from ..common.fragments import Plan
-from ..common.wire import Beat
-from .connect import connect
-from .local_model import LocalModel, outside_inference_mode
-from .model_layout import BufferChoice, inventory
-from .owner import Owner
-from .run_progress import Progress
+from ..common.net.messages import Beat
+from ..common.tensors.fragments import Plan
+from .checks.owner import Owner
+from .model.layout import BufferChoice, inventory
+from .model.local_model import LocalModel, outside_inference_mode
+from .net.connect import connect
+from .state.timing import Progress
 
 CLOSE_SECONDS = 3.0
 

@@ -16,26 +16,25 @@ from torch import Tensor, nn
 
 from ..common.config import RunSettings, TaskSettings
 from ..common.errors import DilocoError, Diverged, Orphaned
-from ..common.fragments import MergeKind, Plan
 from ..common.log import get_logger
-from ..common.wire import Call
-from .adopt_and_capture import ModelExchange
-from .alive_and_goodbye import HURRY_SECONDS, LEAVE_SECONDS
-from .connect import connect
-from .counters import Counters, token_count
+from ..common.net.messages import Call
+from ..common.tensors.fragments import MergeKind, Plan
+from .checks.owner import Owner
+from .checks.step_checks import StepChecks
+from .checks.training_checks import AdoptionCheck, LossWatch, heal_moments, moments_of
+from .exchange import ModelExchange
 from .journal import LearnerJournal
-from .link import SessionLink
-from .local_model import LocalModel, outside_inference_mode
-from .mailbox import Boundary, Joined, TrainingStatus
 from .mesh.join import find_mesh
-from .model_layout import BufferChoice, inventory, live_buffers
-from .optimizer_groups import Optimizers, as_list
-from .owner import Owner
-from .run_progress import Progress
-from .static_tensor_changes import StaticTensorWatch, own_statistics
-from .step_checks.step_checks import StepChecks
-from .step_checks.training_checks import AdoptionCheck, LossWatch, heal_moments, moments_of
-from .step_times import StepTimer
+from .model.layout import BufferChoice, inventory, live_buffers
+from .model.local_model import LocalModel, outside_inference_mode
+from .model.optimizer_groups import Optimizers, as_list
+from .model.static_tensor_changes import StaticTensorWatch, own_statistics
+from .net.connect import connect
+from .net.link import SessionLink
+from .protocol.heartbeat import HURRY_SECONDS, LEAVE_SECONDS
+from .state.counters import Counters, token_count
+from .state.mailbox import Boundary, Joined, TrainingStatus
+from .state.timing import Progress, StepTimer
 
 log = get_logger("learner")
 

@@ -11,10 +11,11 @@ from pathlib import Path
 
 import zmq
 
-from ..common.auth_keys import held_key, run_of
 from ..common.config import check_bounds, check_name
 from ..common.errors import PeerLost
-from ..common.sockets import (
+from ..common.net.auth_keys import held_key, run_of
+from ..common.net.messages import MAX_COUNT, Beat, Ping, Plane, beat_topic, prefix
+from ..common.net.sockets import (
     CONTROL_MESSAGES,
     Address,
     PublishSocket,
@@ -23,7 +24,6 @@ from ..common.sockets import (
     refusal_of,
     unresolved_of,
 )
-from ..common.wire import MAX_COUNT, Beat, Ping, Plane, beat_topic, prefix
 
 INTERVAL_SECONDS = 0.1
 """A ping sent before the broker has the subscription is lost, so it is repeated."""

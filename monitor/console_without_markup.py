@@ -10,8 +10,8 @@ from rich.console import Console, ConsoleOptions, RenderableType
 from rich.segment import Segment
 from rich.text import Text
 
-from ..common.output import unescaped
 from ..common.printable import printable, printable_lines
+from ..common.process.stdio import unescaped
 
 
 class PlainConsole(Console):

@@ -17,7 +17,7 @@ import numpy as np
 from ..common.files import replacing
 from ..common.log import get_logger
 from ..common.printable import printable
-from ..common.run_folder import REPORTED_PART, RunFolder
+from ..common.run.folder import REPORTED_PART, RunFolder
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -12,9 +12,9 @@ from typing import Any
 
 from ..common.errors import DilocoError, SettingError
 from ..common.printable import printable
-from ..common.registry import list_runs, read_status
-from ..common.run_figures import LearnerFigures, RunFigures
-from ..common.run_folder import REPORTED_PART, RunFolder, all_runs, find_run, saved_at
+from ..common.registry.registry import list_runs, read_status
+from ..common.run.folder import REPORTED_PART, RunFolder, all_runs, find_run, saved_at
+from ..common.run.metrics import LearnerFigures, RunFigures
 
 SYNCER_FIGURES = ("run", "cycles", "merges", "tokens_reported", "tokens_merged", "tokens_pending", "tokens_lost",
                   "uptime", "merge_participation", "useful_share", "bytes_f32_allreduce", "model_hash",

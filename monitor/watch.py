@@ -12,7 +12,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
 from rich.text import Text
 
-from ..common.output import stdout_failure
+from ..common.process.stdio import stdout_failure
 from .console_without_markup import PlainConsole, styled
 from .read_status import RunSource, RunStatus
 

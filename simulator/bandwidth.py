@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from ..common.codec import CODECS
 from ..common.config import BEAT_SECONDS, RunSettings, TaskSettings
-from ..common.fragments import ALIGN
-from ..common.frames import chunk_count, encode
-from ..common.wire import Alive, Beat, Call, Chunked, Delta, Keyframe, Message, Update
+from ..common.net.frames import chunk_count, encode
+from ..common.net.messages import Alive, Beat, Call, Chunked, Delta, Keyframe, Message, Update
+from ..common.tensors.codec import CODECS
+from ..common.tensors.fragments import ALIGN
 from .settings import LinkModel
 
 Method = Literal["data-parallel", "diloco", "streaming", "decoupled"]

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from ..common.fragments import Fragment
-from ..common.wire import Delta
-from ..learner.counters import Counters
-from ..learner.global_model_copy import GlobalModelCopy, Request
-from ..learner.link import SessionLink
-from ..learner.mailbox import Arrival, Capture, Joined, TrainingStatus
-from ..learner.static_tensor_changes import StaticChanges
-from ..learner.step_times import StepTimer
-from ..syncer.fragment_store import FragmentStore
-from ..syncer.global_model import MergeResult
-from ..syncer.round_events import ClosedRound, Contribution
+from ..common.net.messages import Delta
+from ..common.tensors.fragments import Fragment
+from ..learner.model.static_tensor_changes import StaticChanges
+from ..learner.net.link import SessionLink
+from ..learner.protocol.public_model import GlobalModelCopy, Request
+from ..learner.state.counters import Counters
+from ..learner.state.mailbox import Arrival, Capture, Joined, TrainingStatus
+from ..learner.state.timing import StepTimer
+from ..syncer.model.global_model import MergeResult
+from ..syncer.protocol.fragment_store import FragmentStore
+from ..syncer.rounds.types import ClosedRound, Contribution
 from .network import Line, SharedCopy, VirtualCore
 
 NO_VALUES: dict[str, Any] = {"size": 0, "chunk": 0, "chunks": 1, "crc": 0, "payload": b""}

@@ -9,10 +9,10 @@ from itertools import count
 
 from ..common.config import flag
 from ..common.errors import SettingError
-from ..common.journal import RunJournal
-from ..common.random_streams import generator
-from ..common.wire import Who
-from ..syncer.membership import SILENCE_SECONDS
+from ..common.net.messages import Who
+from ..common.numerics import generator
+from ..common.run.journal import RunJournal
+from ..syncer.rounds.membership import SILENCE_SECONDS
 from .failures import ChipGroup, Stretch
 from .goodput import absences_of
 from .settings import ClusterPlan, FailureModel

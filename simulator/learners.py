@@ -10,12 +10,12 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from ..common.config import LearnerConfig
-from ..common.random_streams import generator
-from ..learner.identity import Identity
-from ..learner.link import SessionLink
-from ..learner.local_model import LocalModel
-from ..learner.mailbox import Joined, Mailbox
+from ..common.numerics import generator
+from ..learner.model.local_model import LocalModel
+from ..learner.net.link import SessionLink
 from ..learner.session import Session
+from ..learner.state.identity import Identity
+from ..learner.state.mailbox import Joined, Mailbox
 from ..learner.task.task import Task
 from .failures import Stretch
 from .learner_lifetimes import StepStream, VirtualMember

@@ -19,18 +19,18 @@ from torch import Tensor
 
 from ..common.config import BEAT_SECONDS, LearnerConfig, SyncerConfig
 from ..common.errors import DilocoError, MergeFailed
-from ..common.wire import Beat, Keyframe, Message, Plane, Welcome
-from ..learner.alive_and_goodbye import ByteCounts
-from ..learner.core import LearnerCore
-from ..learner.global_model_copy import GlobalModelCopy
-from ..learner.identity import Identity
-from ..learner.mailbox import Joined, Mailbox, PublicFragment
-from ..syncer.actions import End, Save, Send, StartMerge
-from ..syncer.coordinator import Coordinator
-from ..syncer.core import SyncerCore
-from ..syncer.fragment_store import FragmentStore
-from ..syncer.global_model import MergeResult
-from ..syncer.round_events import ClosedRound
+from ..common.net.messages import Beat, Keyframe, Message, Plane, Welcome
+from ..learner.protocol.core import LearnerCore
+from ..learner.protocol.heartbeat import ByteCounts
+from ..learner.protocol.public_model import GlobalModelCopy
+from ..learner.state.identity import Identity
+from ..learner.state.mailbox import Joined, Mailbox, PublicFragment
+from ..syncer.model.global_model import MergeResult
+from ..syncer.protocol.actions import End, Save, Send, StartMerge
+from ..syncer.protocol.coordinator import Coordinator
+from ..syncer.protocol.core import SyncerCore
+from ..syncer.protocol.fragment_store import FragmentStore
+from ..syncer.rounds.types import ClosedRound
 
 EPOCH = 1
 LEAST_MERGE_SECONDS = 0.001

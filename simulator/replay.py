@@ -18,21 +18,21 @@ from typing import Any
 import torch
 
 from ..common.config import RunSettings, TaskSettings
-from ..common.digests import digest
 from ..common.errors import Malformed, MergeFailed, SettingError, TapeError
-from ..common.fragments import Plan
-from ..common.huggingface_files import NO_FILES, HuggingFaceFiles
-from ..common.journal import BROKEN, JournalFile, Row, RunJournal
-from ..common.wire import Call, Delta, Who
-from ..learner.identity import Identity
-from ..learner.mailbox import Arrival, Joined, Mailbox, PublicFragment
-from ..learner.run_progress import Progress
+from ..common.net.messages import Call, Delta, Who
+from ..common.run.huggingface_files import NO_FILES, HuggingFaceFiles
+from ..common.run.journal import BROKEN, JournalFile, Row, RunJournal
+from ..common.tensors.digests import digest
+from ..common.tensors.fragments import Plan
+from ..learner.protocol.outbox import encode_answer
+from ..learner.state.identity import Identity
+from ..learner.state.mailbox import Arrival, Joined, Mailbox, PublicFragment
+from ..learner.state.timing import Progress
 from ..learner.task.catalogue import make_task
 from ..learner.task.task import Task
-from ..learner.unconfirmed_deltas import encode_answer
-from ..syncer.fragment_store import FragmentStore
-from ..syncer.journal import Answer, ReplayedRounds, RoundEvent
-from ..syncer.round_events import Called, Contribution
+from ..syncer.protocol.fragment_store import FragmentStore
+from ..syncer.rounds.journal import Answer, ReplayedRounds, RoundEvent
+from ..syncer.rounds.types import Called, Contribution
 from .learners import DetachedLink, TaskTrainee
 from .virtual_run import version_zero
 

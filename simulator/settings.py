@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from ..common.config import CodecName, Settings, setting
 from ..common.errors import SettingError
-from ..common.wire import MAX_COUNT
+from ..common.net.messages import MAX_COUNT
 
 MOST_LEARNERS, MOST_CHIPS, MOST_STEPS = 10_000, 10**9, 10**7
 MOST_SECONDS = 10**6

@@ -14,27 +14,27 @@ from typing import Any
 import torch
 from torch import nn
 
-from ..common.codec import CODECS
 from ..common.config import BEAT_SECONDS, LearnerConfig, RunSettings, SyncerConfig, TaskSettings
 from ..common.errors import SettingError
-from ..common.fragmentation import balanced_plan, whole_tensor_plan
-from ..common.fragments import ALIGN, Layout, MergeKind, TensorSpec
-from ..common.huggingface_files import NO_FILES, HuggingFaceFiles
-from ..common.journal import JournalWriter
-from ..common.run_figures import LearnerFigures, RunFigures
-from ..common.wire import Delta, Keyframe, Message, Update
-from ..learner.link import SessionLink
-from ..learner.local_model import LocalModel
-from ..learner.mailbox import Joined
-from ..learner.model_layout import layout_of
+from ..common.net.messages import Delta, Keyframe, Message, Update
+from ..common.run.huggingface_files import NO_FILES, HuggingFaceFiles
+from ..common.run.journal import JournalWriter
+from ..common.run.metrics import LearnerFigures, RunFigures
+from ..common.tensors.codec import CODECS
+from ..common.tensors.fragmentation import balanced_plan, whole_tensor_plan
+from ..common.tensors.fragments import ALIGN, Layout, MergeKind, TensorSpec
+from ..learner.model.layout import layout_of
+from ..learner.model.local_model import LocalModel
+from ..learner.net.link import SessionLink
+from ..learner.state.mailbox import Joined
 from ..learner.task.catalogue import make_task
 from ..learner.task.task import Task
-from ..syncer.admission import plan_for
-from ..syncer.coordinator import Coordinator
-from ..syncer.fragment_store import FragmentStore
-from ..syncer.global_model import GlobalModel
-from ..syncer.journal import open_tape
-from ..syncer.run_metrics import learner_rows, run_figures
+from ..syncer.model.global_model import GlobalModel
+from ..syncer.protocol.admission import plan_for
+from ..syncer.protocol.coordinator import Coordinator
+from ..syncer.protocol.fragment_store import FragmentStore
+from ..syncer.protocol.run_metrics import learner_rows, run_figures
+from ..syncer.rounds.journal import open_tape
 from .cost_only import CountingCore, CountingStore, CountingTrainee
 from .learner_lifetimes import VirtualMember, members_of
 from .learners import Population, TaskTrainee, Trainee

@@ -6,13 +6,13 @@ import signal
 
 from ..common.config import SyncerConfig
 from ..common.errors import DilocoError, Malformed
-from ..common.loading import loading
 from ..common.log import get_logger
-from ..common.redis_client import redact_url, save_and_shut_down
-from ..common.registry import Registry
-from ..common.stop_signals import handle_stop_signals, stop_exit_code
+from ..common.process.loading import loading
+from ..common.process.signals import handle_stop_signals, stop_exit_code
+from ..common.registry.client import redact_url, save_and_shut_down
+from ..common.registry.registry import Registry
 from .epoch_discovery import EpochDiscovery
-from .rejections import sender_from_topic
+from .protocol.rejections import sender_from_topic
 from .telemetry import Telemetry
 from .transport import Transport
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 
-from ..common.warning_backoff import Silence
-from ..common.wire import Alive, Beat
+from ..common.log import Silence
+from ..common.net.messages import Alive, Beat
 from .transport import Transport
 
 WAIT_SECONDS = 0.1

@@ -6,13 +6,13 @@ import json
 import shlex
 
 from ..common.files import write_text
-from ..common.fragments import TRAINABLE_DTYPES
-from .coordinator import Coordinator
-from .core import Phase, SyncerCore
-from .final_buffers import FinalBuffers
-from .final_confirmations import describe_missing
-from .model_file import save_model
-from .run_metrics import learner_rows, run_figures
+from ..common.tensors.fragments import TRAINABLE_DTYPES
+from .protocol.coordinator import Coordinator
+from .protocol.core import Phase, SyncerCore
+from .protocol.end_of_run import describe_missing
+from .protocol.final_buffers import FinalBuffers
+from .protocol.run_metrics import learner_rows, run_figures
+from .storage.model_file import save_model
 from .telemetry import Telemetry
 from .transport import Transport
 

@@ -8,30 +8,32 @@ from __future__ import annotations
 import secrets
 import threading
 import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from ..common.config import SyncerConfig
-from ..common.errors import DilocoError, SaveFailed, SettingError, Superseded
-from ..common.kernels import load_kernels
-from ..common.registry_preflight import redis_advice
-from ..common.wire import Plane
-from . import actions
-from .checkpoint import Checkpoints
-from .checkpoint_writer import CheckpointWriter
-from .coordinator import Coordinator
-from .core import Phase, SyncerCore
+from ..common.errors import DilocoError, MergeFailed, SaveFailed, SettingError, Superseded
+from ..common.net.messages import Plane
+from ..common.process.limits import usable_cores
+from ..common.registry.client import redis_advice
+from ..common.tensors.kernels import load_kernels
 from .epoch_discovery import EpochDiscovery
 from .final_results import export, warn_buffers, warn_unconfirmed
-from .fragment_store import FragmentStore
-from .global_model import GlobalModel, MergeResult
-from .journal import CloseLedger, open_tape
-from .merge_workers import MergeWorkers
-from .model_file import read_model
+from .model.global_model import GlobalModel, MergeResult
+from .protocol import actions
+from .protocol.coordinator import Coordinator
+from .protocol.core import Phase, SyncerCore
+from .protocol.fragment_store import FragmentStore
+from .rounds.journal import CloseLedger, open_tape
+from .rounds.types import ClosedRound
 from .startup import Start, begin
-from .steady_clock import SteadyClock
+from .storage.checkpoint import Checkpoints
+from .storage.model_file import read_model
+from .storage.writer import CheckpointWriter
 from .telemetry import Telemetry
 from .transport import Transport
 
@@ -39,6 +41,8 @@ SLOW_SAVE_SECONDS = 30.0
 """Interval of the warnings that the last checkpoint is still being written."""
 SAVED_SECONDS = 0.05
 """Interval at which the loop checks whether a write is done that the end of the run waits for."""
+PAUSE_SECONDS = 2.0
+"""A turn of the loop that took longer than this was a pause (suspended, swapped out, a very long merge)."""
 
 
 class Syncer:
@@ -250,3 +254,63 @@ class Syncer:
         if not saved:
             error = self.writer.last_error or "see the log"
             raise SaveFailed(f"the end of the run could not be saved into {self.config.directory}: {error}")
+
+
+class SteadyClock:
+    """Monotonic seconds, without the time in which this process was paused or had no broker."""
+
+    def __init__(self) -> None:
+        self._turned_at = time.monotonic()
+        self._forgiven = 0.0
+        self._last = 0.0
+
+    def now(self) -> float:
+        """Seconds since an arbitrary moment; never decreases."""
+        self._last = max(self._last, time.monotonic() - self._forgiven)
+        return self._last
+
+    def turn(self, *, connected: bool) -> None:
+        """Call once in each turn of the loop."""
+        real = time.monotonic()
+        took, self._turned_at = real - self._turned_at, real
+        self._forgiven += took if not connected else took - PAUSE_SECONDS / 2 if took > PAUSE_SECONDS else 0.0
+
+
+class WorkerResult(NamedTuple):
+    closed: ClosedRound
+    result: MergeResult | MergeFailed
+    seconds: float
+
+
+class MergeWorkers:
+    """Threads that compute merges; the results do not depend on their number."""
+
+    def __init__(self, threads: int, wake: Callable[[], object]) -> None:
+        """threads: their maximum number; 0 = one for each core. `wake` is called, in one of them, after each merge."""
+        self._wake = wake
+        self._threads = ThreadPoolExecutor(threads or usable_cores(), "merges")
+        self._in_flight: list[Future[WorkerResult]] = []
+
+    def start(self, store: FragmentStore, closed: ClosedRound) -> None:
+        future = self._threads.submit(_compute, store, closed)
+        self._in_flight.append(future)
+        future.add_done_callback(lambda _: self._wake())
+
+    def finished(self) -> list[WorkerResult]:
+        """The merges that were finished since the last call. Raises whatever a merge has raised but MergeFailed."""
+        done = [future for future in self._in_flight if future.done()]
+        self._in_flight = [future for future in self._in_flight if future not in done]
+        return [future.result() for future in done if not future.cancelled()]
+
+    def close(self) -> None:
+        """Wait for the merges under way; those that have not begun are dropped."""
+        self._threads.shutdown(cancel_futures=True)
+
+
+def _compute(store: FragmentStore, closed: ClosedRound) -> WorkerResult:
+    began = time.perf_counter()
+    try:
+        result: MergeResult | MergeFailed = store.merge(closed)
+    except MergeFailed as failed:
+        result = failed.with_traceback(None)  # whose frame would hold it, and the deltas
+    return WorkerResult(closed, result, time.perf_counter() - began)

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 from ..common.config import SyncerConfig
 from ..common.errors import SettingError
-from ..common.redis_keys import RedisKeys
-from ..common.registry import Registry
-from .checkpoint import Checkpoints, Restored
+from ..common.registry.keys import RedisKeys
+from ..common.registry.registry import Registry
 from .epoch_discovery import EpochDiscovery, KnownEpochs
-from .global_model import GlobalModel
-from .model_file import check_model_file
+from .model.global_model import GlobalModel
+from .storage.checkpoint import Checkpoints, Restored
+from .storage.model_file import check_model_file
 
 
 @dataclass(frozen=True)

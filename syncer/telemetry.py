@@ -7,18 +7,18 @@ from collections import Counter, defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from ..common.registry import Registry
-from ..common.warning_backoff import Repeats
-from .membership import Member
-from .rejections import MEANINGS
-from .run_metrics import learner_figures, run_figures
+from ..common.log import Repeats
+from ..common.registry.registry import Registry
+from .protocol.rejections import MEANINGS
+from .protocol.run_metrics import learner_figures, run_figures
+from .rounds.membership import Member
 
 if TYPE_CHECKING:  # the syncer reports events before it has loaded torch
-    from .checkpoint_writer import CheckpointWriter
-    from .core import SyncerCore
-    from .global_model import GlobalModel, MergeResult
-    from .round_events import ClosedRound
-    from .rounds import Rounds
+    from .model.global_model import GlobalModel, MergeResult
+    from .protocol.core import SyncerCore
+    from .rounds.rounds import Rounds
+    from .rounds.types import ClosedRound
+    from .storage.writer import CheckpointWriter
 
 REJECT_LOG_SECONDS = 1.0
 """Initial interval between log lines on the same rejection of the same learner; it doubles. All are counted."""

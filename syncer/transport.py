@@ -11,10 +11,10 @@ from typing import Any
 
 import zmq
 
-from ..common import sockets
-from ..common.auth_keys import held_key
 from ..common.errors import Malformed
-from ..common.wire import Alive, Buffers, Delta, Fetch, Goodbye, Hello, Message, Plane, Seed, beat_topic, prefix
+from ..common.net import sockets
+from ..common.net.auth_keys import held_key
+from ..common.net.messages import Alive, Buffers, Delta, Fetch, Goodbye, Hello, Message, Plane, Seed, beat_topic, prefix
 
 QUEUE_MESSAGES = {Plane.CONTROL: sockets.CONTROL_MESSAGES, Plane.BULK: 256}
 """High-water marks; bulk messages have up to 1 MiB."""

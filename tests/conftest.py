@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 import searching  # noqa: F401 its profiles
-from decoupled_diloco.common import kernels
+from decoupled_diloco.common.tensors import kernels
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 

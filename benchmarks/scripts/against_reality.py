@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.journal import read_journal
-from decoupled_diloco.common.run_folder import RunFolder
+from decoupled_diloco.common.run.folder import RunFolder
+from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.simulator.learner_lifetimes import members_of_tape
 from decoupled_diloco.simulator.network import NetworkPath
 from decoupled_diloco.simulator.virtual_run import RunOutcome, counting_run

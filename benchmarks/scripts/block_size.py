@@ -2,8 +2,8 @@
 
     python benchmarks/scripts/block_size.py [--seeds 3] [--jobs 2] [--out docs/results/block-size.jsonl]
 
-The block size is a constant of the wire format (ALIGN in common/fragments.py), so each size runs in its own processes,
-in which that constant is changed before anything else is loaded. M = 4, int4 both ways, T = 480, the model
+The block size is a constant of the wire format (ALIGN in common/tensors/fragments.py), so each size runs in its own
+processes, which change that constant before they load anything else. M = 4, int4 both ways, T = 480, the model
 of the suites of `diloco compare`. About two minutes on two cores. `--out` stores a row for each training;
 docs/results.md quotes their differences.
 """
@@ -19,7 +19,7 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from statistics import mean
 
-from decoupled_diloco.common import fragments
+from decoupled_diloco.common.tensors import fragments
 from rich.console import Console
 from rich.table import Table
 
@@ -29,8 +29,8 @@ SIZES = (32, 64, 128, 256, 512)
 def one(block: int, seed: int) -> tuple[int, int, float, float, float]:
     """(block, seed, loss on part A, on part B, payload bytes a parameter) of one training run."""
     fragments.ALIGN = block
-    from decoupled_diloco.common.codec import CODECS
     from decoupled_diloco.common.log import configure
+    from decoupled_diloco.common.tensors.codec import CODECS
     from decoupled_diloco.experiments.methods import train
     from decoupled_diloco.experiments.suite_types import SMALL, T, methods
 

@@ -27,9 +27,9 @@ from typing import Any
 
 import torch
 from decoupled_diloco.benchmarks.processes import Processes, Reporter
-from decoupled_diloco.common.memory_pool import pool_bytes
-from decoupled_diloco.common.parent_death import die_with
-from decoupled_diloco.compose.ports import broker_port
+from decoupled_diloco.common.process.signals import die_with
+from decoupled_diloco.common.tensors.memory_pool import pool_bytes
+from decoupled_diloco.compose.local.ports import broker_port
 from decoupled_diloco.learner.session import join
 from torch import nn
 

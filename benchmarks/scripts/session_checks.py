@@ -15,11 +15,11 @@ import time
 from collections.abc import Callable
 
 import torch
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.fragments import Layout
-from decoupled_diloco.learner.local_model import LocalModel
-from decoupled_diloco.learner.model_layout import inventory
-from decoupled_diloco.learner.step_checks.step_checks import StepChecks
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import Layout
+from decoupled_diloco.learner.checks.step_checks import StepChecks
+from decoupled_diloco.learner.model.layout import inventory
+from decoupled_diloco.learner.model.local_model import LocalModel
 from torch import nn
 
 STRETCHES = 10

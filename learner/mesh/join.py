@@ -14,14 +14,14 @@ import torch
 
 from ...common.config import LearnerConfig, RunSettings, TaskSettings
 from ...common.errors import DilocoError, PeerLost, SettingError
-from ...common.fragments import Plan
-from ...common.frames import pack_layout, unpack_layout
-from ..connect import connect
-from ..identity import Identity, identify, layout_to_send
-from ..link import SessionLink
-from ..mailbox import Joined
-from ..model_tensors import Entry
-from ..shards import Shard, Shards, in_mesh, local_plan, shards_of
+from ...common.net.frames import pack_layout, unpack_layout
+from ...common.tensors.fragments import Plan
+from ..model.shards import Shard, Shards, in_mesh, local_plan, shards_of
+from ..model.tensors import Entry
+from ..net.connect import connect
+from ..net.link import SessionLink
+from ..state.identity import Identity, identify, layout_to_send
+from ..state.mailbox import Joined
 from .links import OtherRankLink, RankZeroLink
 from .mailboxes import OtherRankMailbox
 from .other_shards import LocalModelOf, OtherShards, ShardedInitialModel

@@ -10,17 +10,16 @@ from typing import Any
 from torch import Tensor
 
 from ...common.config import LearnerConfig
-from ...common.digests import model_hash
-from ...common.fragments import Fragment, Plan
-from ...common.log import get_logger
-from ...common.warning_backoff import Silence
-from ...common.wire import Message, Update
-from ..core import LearnerCore
-from ..global_model_copy import GlobalModelCopy
-from ..identity import Identity
-from ..join_protocol import InitialModelOf
-from ..link import Link
-from ..mailbox import Capture, Mailbox, PublicFragment
+from ...common.log import Silence, get_logger
+from ...common.net.messages import Message, Update
+from ...common.tensors.digests import model_hash
+from ...common.tensors.fragments import Fragment, Plan
+from ..net.link import Link
+from ..protocol.core import LearnerCore
+from ..protocol.join import InitialModelOf
+from ..protocol.public_model import GlobalModelCopy
+from ..state.identity import Identity
+from ..state.mailbox import Capture, Mailbox, PublicFragment
 from .mailboxes import RankZeroMailbox
 from .other_shards import OtherShards
 from .shard_keeper import ShardKeeper

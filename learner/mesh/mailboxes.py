@@ -16,11 +16,11 @@ from typing import Any
 from torch import Tensor
 
 from ...common.errors import DilocoError, PeerLost
-from ...common.wire import Call
-from ..alive_and_goodbye import LEAVE_SECONDS
-from ..counters import Counts
-from ..mailbox import Arrival, Boundary, Capture, Joined, Mailbox, PublicFragment
-from ..run_progress import Progress
+from ...common.net.messages import Call
+from ..protocol.heartbeat import LEAVE_SECONDS
+from ..state.counters import Counts
+from ..state.mailbox import Arrival, Boundary, Capture, Joined, Mailbox, PublicFragment
+from ..state.timing import Progress
 from .other_shards import OtherShards
 from .shared_errors import common_error, packed, unpacked
 from .streams import Stream

@@ -12,12 +12,12 @@ from typing import TypeAlias
 
 from torch import Tensor
 
-from ...common.flat_vectors import bytes_of, new_vector
-from ...common.fragments import Fragment, Plan
-from ...common.static_tensor_format import static_tensors
-from ..local_model import LocalModel
-from ..mailbox import Capture
-from ..shards import Shards, flat, is_needed, local_fragment, read_shard, static_fragments, write_shard
+from ...common.tensors.flat_vectors import bytes_of, new_vector
+from ...common.tensors.fragments import Fragment, Plan
+from ...common.tensors.static_tensor_format import static_tensors
+from ..model.local_model import LocalModel
+from ..model.shards import Shards, flat, is_needed, local_fragment, read_shard, static_fragments, write_shard
+from ..state.mailbox import Capture
 from .streams import Stream
 
 LocalModelOf: TypeAlias = Callable[[Plan], LocalModel]

@@ -11,13 +11,13 @@ from functools import cached_property
 from torch import Tensor
 
 from ...common.errors import DilocoError, PeerLost
-from ...common.flat_vectors import DTYPE_OF, bytes_of, new_vector
-from ...common.fragmentation import balanced_plan
-from ...common.fragments import Fragment, Plan
-from ..background_thread import give_way_to_training, one_thread_for_torch
-from ..identity import Identity
-from ..local_model import LocalModel
-from ..shards import Shards, flat, is_needed, local_fragment, local_plan, static_fragments
+from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of, new_vector
+from ...common.tensors.fragmentation import balanced_plan
+from ...common.tensors.fragments import Fragment, Plan
+from ..model.local_model import LocalModel
+from ..model.shards import Shards, flat, is_needed, local_fragment, local_plan, static_fragments
+from ..net.thread_setup import give_way_to_training, one_thread_for_torch
+from ..state.identity import Identity
 from .mailboxes import OtherRankMailbox
 from .other_shards import LocalModelOf
 from .streams import Stream

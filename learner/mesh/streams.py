@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from ...common.errors import PeerLost
-from ...common.flat_vectors import bytes_of
+from ...common.tensors.flat_vectors import bytes_of
 
 SILENT_SECONDS = 120
 """A host that answers nothing for this long is lost."""

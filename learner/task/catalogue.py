@@ -8,8 +8,8 @@ from pathlib import Path
 
 from ...common.config import TaskSettings
 from ...common.errors import SettingError
-from ...common.huggingface_files import NO_FILES, HuggingFaceFiles
-from ...common.wire import Beat
+from ...common.net.messages import Beat
+from ...common.run.huggingface_files import NO_FILES, HuggingFaceFiles
 from .huggingface_task import HuggingFaceTask
 from .task import Task
 from .text_task import TextTask

@@ -21,15 +21,15 @@ from torch import nn
 from ...common.config import LearnerConfig, RunSettings, check_bounds
 from ...common.errors import SettingError
 from ...common.files import write_json
-from ...common.fragmentation import balanced_plan
-from ...common.fragments import Layout
-from ...common.huggingface_files import NO_FILES, HuggingFaceFiles
 from ...common.log import get_logger
-from ...common.run_folder import REPORTED_PART, TUNING_PART, Part, RunFolder
-from ...common.stop_signals import stop_exit_code
-from ..local_model import LocalModel
+from ...common.process.signals import stop_exit_code
+from ...common.run.folder import REPORTED_PART, TUNING_PART, Part, RunFolder
+from ...common.run.huggingface_files import NO_FILES, HuggingFaceFiles
+from ...common.tensors.fragmentation import balanced_plan
+from ...common.tensors.fragments import Layout
+from ..model.local_model import LocalModel
+from ..net.discovery import discover
 from ..observer import Observer
-from ..run_discovery import discover
 from .catalogue import task_of
 from .process_startup import StopFlag
 from .task import DataSet, Size, Task, check_exists

@@ -19,8 +19,8 @@ import numpy as np
 
 from ...common.config import TaskSettings, flag
 from ...common.errors import MissingLibrary, SettingError
-from ...common.huggingface_files import HuggingFaceFiles
-from ...common.run_folder import Part
+from ...common.run.folder import Part
+from ...common.run.huggingface_files import HuggingFaceFiles
 from .task import Batch, Size
 from .text_task import Bytes, Corpus, TextTask, load_corpus
 

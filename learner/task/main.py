@@ -13,10 +13,10 @@ import torch
 from torch import nn
 
 from ...common.config import LearnerConfig, RunSettings
-from ...common.huggingface_files import NO_FILES, HuggingFaceFiles
 from ...common.log import get_logger
-from ...common.stop_signals import stop_exit_code
-from ..run_discovery import discover
+from ...common.process.signals import stop_exit_code
+from ...common.run.huggingface_files import NO_FILES, HuggingFaceFiles
+from ..net.discovery import discover
 from ..session import Session, join
 from .catalogue import task_of
 from .process_startup import StopFlag, check_device

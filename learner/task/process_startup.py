@@ -9,7 +9,7 @@ from types import FrameType
 import torch
 
 from ...common.errors import SettingError
-from ...common.stop_signals import handle_stop_signals
+from ...common.process.signals import handle_stop_signals
 
 
 class StopFlag:

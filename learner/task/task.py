@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, ClassVar, Literal, TypeAlias
 
 from ...common.config import TaskSettings
 from ...common.errors import SettingError
-from ...common.huggingface_files import NO_FILES, HuggingFaceFiles
-from ...common.run_folder import Part
+from ...common.run.folder import Part
+from ...common.run.huggingface_files import NO_FILES, HuggingFaceFiles
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -22,9 +22,9 @@ import numpy as np
 import numpy.typing as npt
 
 from ...common.errors import SettingError
+from ...common.numerics import generator
 from ...common.printable import printable
-from ...common.random_streams import generator
-from ...common.run_folder import Part
+from ...common.run.folder import Part
 from .task import Batch, DataSet, Task, unreadable
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from pathlib import Path
 import checkpointing_child
 import pytest
 from checkpointing_child import SETTINGS, marks
-from decoupled_diloco.syncer.checkpoint import Checkpoints, Restored
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints, Restored
 from states import fresh
 
 KILLS = 30

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.cli.commands import run_command
-from decoupled_diloco.common.journal import read_journal
+from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.monitor.read_status import RunSource
 from decoupled_diloco.simulator.replay import replay_decisions
 from run import START_SECONDS, TEXT, Process, Run, check_token_ledger, wait_until_ended

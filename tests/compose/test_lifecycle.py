@@ -14,8 +14,8 @@ from typing import Any, cast
 import pytest
 import zmq
 from composed import BUILT, FOR_EVER, START_SECONDS, Project, run
-from decoupled_diloco.common.sockets import Address
-from decoupled_diloco.common.wire import Plane
+from decoupled_diloco.common.net.messages import Plane
+from decoupled_diloco.common.net.sockets import Address
 from keyed import Insider, KeyedRun
 from run import Process
 from waiting import wait_for

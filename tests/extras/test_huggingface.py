@@ -13,7 +13,7 @@ import torch
 import transformers
 from decoupled_diloco.adapters.huggingface import DilocoCallback
 from decoupled_diloco.common.errors import DilocoError
-from decoupled_diloco.common.wire import Goodbye
+from decoupled_diloco.common.net.messages import Goodbye
 from decoupled_diloco.learner.session import Session
 from scripted_rounds import STEPS, Rounds
 from scripted_syncer import ScriptedSyncer, running_broker

@@ -18,9 +18,9 @@ import pytest
 import torch
 import transformers
 from decoupled_diloco.cli.commands import run_command
-from decoupled_diloco.common.run_folder import RunFolder, find_run
-from decoupled_diloco.learner.local_model import LocalModel
-from decoupled_diloco.syncer.checkpoint import Checkpoints
+from decoupled_diloco.common.run.folder import RunFolder, find_run
+from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from safetensors.torch import load_file
 from scripted_syncer import running_broker
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers

@@ -13,19 +13,19 @@ import transformers
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.huggingface_files import HuggingFaceFiles
-from decoupled_diloco.common.journal import read_journal
-from decoupled_diloco.common.run_folder import RunFolder, Setup
-from decoupled_diloco.learner.local_model import LocalModel
-from decoupled_diloco.learner.model_layout import layout_of
+from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.common.run.huggingface_files import HuggingFaceFiles
+from decoupled_diloco.common.run.journal import read_journal
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.task.catalogue import make_task
 from decoupled_diloco.learner.task.huggingface_task import HuggingFaceTask
 from decoupled_diloco.learner.task.task import Task
 from decoupled_diloco.simulator.replay import replay
 from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
 from decoupled_diloco.simulator.virtual_run import run
-from decoupled_diloco.syncer.model_file import check_model_file, read_model
+from decoupled_diloco.syncer.storage.model_file import check_model_file, read_model
 from safetensors.torch import save_file, save_model
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 

@@ -10,7 +10,7 @@ import torch
 from child import output_of
 from decoupled_diloco.adapters.lightning import DilocoCallback, _tokens
 from decoupled_diloco.common.errors import DilocoError
-from decoupled_diloco.common.wire import Goodbye
+from decoupled_diloco.common.net.messages import Goodbye
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from scripted_rounds import STEPS, Rounds

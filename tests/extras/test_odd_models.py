@@ -12,10 +12,10 @@ import pytest
 import torch
 from adapted import LIBRARIES, Model
 from decoupled_diloco.broker.broker import Broker
-from decoupled_diloco.common.auth_keys import new_key
 from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import DilocoError
-from decoupled_diloco.common.wire import Goodbye
+from decoupled_diloco.common.net.auth_keys import new_key
+from decoupled_diloco.common.net.messages import Goodbye
 from safetensors.torch import load_file
 from scripted_syncer import ScriptedSyncer
 from syncer_run import SyncerRun, syncer_run

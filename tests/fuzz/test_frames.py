@@ -21,8 +21,8 @@ import msgpack
 import pytest
 import zmq
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.frames import decode, encode, split
-from decoupled_diloco.common.wire import (
+from decoupled_diloco.common.net.frames import decode, encode, split
+from decoupled_diloco.common.net.messages import (
     CHECKS,
     MESSAGES,
     Alive,

@@ -6,11 +6,11 @@ import math
 
 import pytest
 import torch
-from decoupled_diloco.common import codec as codec_module
-from decoupled_diloco.common.codec import CODECS, Codec
-from decoupled_diloco.common.digests import digest
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.fragments import ALIGN
+from decoupled_diloco.common.tensors import codec as codec_module
+from decoupled_diloco.common.tensors.codec import CODECS, Codec
+from decoupled_diloco.common.tensors.digests import digest
+from decoupled_diloco.common.tensors.fragments import ALIGN
 from torch import Tensor
 
 pytestmark = [

@@ -8,13 +8,13 @@ import mesh_training
 import pytest
 import torch
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.flat_vectors import copy_all, holes
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.learner.local_model import LocalModel
-from decoupled_diloco.learner.model_layout import layout_of
-from decoupled_diloco.learner.model_tensors import own_part
+from decoupled_diloco.common.tensors.flat_vectors import copy_all, holes
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.learner.checks.training_checks import LossWatch
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.learner.model.tensors import own_part
 from decoupled_diloco.learner.session import join
-from decoupled_diloco.learner.step_checks.training_checks import LossWatch
 from ranks import results, run_ranks
 from scripted_syncer import ScriptedSyncer, running_broker
 from torch import Tensor, nn

@@ -12,11 +12,11 @@ from typing import Any, Self
 
 import pytest
 import zmq
-from decoupled_diloco.common.auth_keys import revoke
 from decoupled_diloco.common.config import CHUNK_BYTES
-from decoupled_diloco.common.frames import encode, split
-from decoupled_diloco.common.sockets import SubscribeSocket
-from decoupled_diloco.common.wire import Alive, Beat, Call, Delta, Keyframe, Plane, Update, prefix
+from decoupled_diloco.common.net.auth_keys import revoke
+from decoupled_diloco.common.net.frames import encode, split
+from decoupled_diloco.common.net.messages import Alive, Beat, Call, Delta, Keyframe, Plane, Update, prefix
+from decoupled_diloco.common.net.sockets import SubscribeSocket
 from keyed import RUN, START_SECONDS, Insider, KeyedRun
 from run import resident_mib
 from waiting import wait_for

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import by_hand
 import pytest
-from decoupled_diloco.common.auth_keys import Role, new_key, revoke
-from decoupled_diloco.common.run_folder import RunFolder
+from decoupled_diloco.common.net.auth_keys import Role, new_key, revoke
+from decoupled_diloco.common.run.folder import RunFolder
 from run import FOR_EVER, Process
 from transport import free_ports
 from waiting import wait_for

@@ -12,11 +12,11 @@ import pytest
 import torch
 from decoupled_diloco.common.config import LearnerConfig, RunSettings, TaskSettings
 from decoupled_diloco.common.errors import PeerLost, SettingError
-from decoupled_diloco.common.fragments import Layout
-from decoupled_diloco.common.run_folder import RunFolder
-from decoupled_diloco.common.wire import Alive, Beat, Goodbye, Hello
-from decoupled_diloco.learner.local_model import LocalModel
-from decoupled_diloco.learner.model_layout import layout_of
+from decoupled_diloco.common.net.messages import Alive, Beat, Goodbye, Hello
+from decoupled_diloco.common.run.folder import RunFolder
+from decoupled_diloco.common.tensors.fragments import Layout
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.task.evaluator import main as evaluate_run
 from decoupled_diloco.learner.task.main import main
 from decoupled_diloco.learner.task.text_task import load_corpus

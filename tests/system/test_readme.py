@@ -42,7 +42,7 @@ def started(stack: ExitStack, place: Path, *command: str) -> subprocess.Popen[st
 def test_the_example_trains_in_a_project_that_has_a_common_of_its_own(
     tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from decoupled_diloco.compose.ports import broker_port
+    from decoupled_diloco.compose.local.ports import broker_port
 
     port = broker_port(0)
     address = f"tcp://127.0.0.1:{port}"

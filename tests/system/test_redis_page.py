@@ -17,11 +17,11 @@ import pytest
 import redis
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.log import get_logger
-from decoupled_diloco.common.registry import Registry
-from decoupled_diloco.compose.embedded_redis import EmbeddedRedis
-from decoupled_diloco.syncer.membership import Member
-from decoupled_diloco.syncer.rounds import Rounds
-from decoupled_diloco.syncer.run_metrics import RunMetrics, run_figures
+from decoupled_diloco.common.registry.registry import Registry
+from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.syncer.protocol.run_metrics import RunMetrics, run_figures
+from decoupled_diloco.syncer.rounds.membership import Member
+from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.telemetry import Telemetry
 from run import FRAGMENTS, Run
 from waiting import wait_for

@@ -14,9 +14,9 @@ from by_hand import evaluator, learner, syncer
 from decoupled_diloco.common.config import LearnerConfig, RunSettings, TaskSettings
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.files import write_json
-from decoupled_diloco.common.run_folder import RunFolder, Setup
-from decoupled_diloco.compose import final_report
-from decoupled_diloco.compose.final_report import evaluate_and_report, is_finished
+from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.compose.local import final_report
+from decoupled_diloco.compose.local.final_report import evaluate_and_report, is_finished
 from run import Process
 from scripted_syncer import running_broker
 from waiting import wait_for

@@ -11,8 +11,8 @@ from urllib.parse import quote
 
 import pytest
 from by_hand import events, learner, syncer
-from decoupled_diloco.common.redis_client import connect
-from decoupled_diloco.compose.embedded_redis import EmbeddedRedis
+from decoupled_diloco.common.registry.client import connect
+from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
 from run import Process
 from scripted_syncer import running_broker
 from waiting import wait_for

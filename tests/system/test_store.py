@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 import redis
 from decoupled_diloco.common.errors import DilocoError, SettingError
-from decoupled_diloco.compose import embedded_redis as store_module
-from decoupled_diloco.compose.embedded_redis import EmbeddedRedis, find_server
+from decoupled_diloco.compose.local import embedded_redis as store_module
+from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis, find_server
 from waiting import wait_for
 
 HOLDER = """
 import sys, pathlib
-from decoupled_diloco.compose.embedded_redis import EmbeddedRedis
+from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
 store = EmbeddedRedis(pathlib.Path(sys.argv[1]))
 store.start()
 print(store.pid, store.port, flush=True)

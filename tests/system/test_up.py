@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.cli.commands import run_command
-from decoupled_diloco.compose.final_report import judge_final
+from decoupled_diloco.compose.local.final_report import judge_final
 from run import TEXT, TOKENS_A_STEP, Run
 
 KEYS = {

@@ -28,7 +28,8 @@ def test_nohup_applies_again():
 
 def test_ignored_signals_and_children_of_a_failed_test_do_not_affect_other_tests(tmp_path: Path) -> None:
     (tmp_path / "test_inner.py").write_text(TESTS)
-    script = 'trap "" HUP INT QUIT; PYTHONPATH="$1" PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 exec "$0" -m pytest -p conftest'
+    script = 'trap "" HUP INT QUIT; export PYTHONPATH="$1:$1/support" PYTEST_DISABLE_PLUGIN_AUTOLOAD=1'
+    script += '; exec "$0" -m pytest -p conftest'
     command = ["sh", "-c", script, sys.executable, str(Path(__file__).parents[1])]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert "1 failed, 3 passed" in done.stdout, done.stdout + done.stderr

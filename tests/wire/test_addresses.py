@@ -6,8 +6,8 @@ import socket as network
 
 import pytest
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.sockets import Address, is_ipv6
-from decoupled_diloco.common.wire import prefix
+from decoupled_diloco.common.net.messages import prefix
+from decoupled_diloco.common.net.sockets import Address, is_ipv6
 from transport import broker_here, context, downlink, free_ports, meet, update, uplink
 
 

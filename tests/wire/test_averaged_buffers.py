@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.learner.session import Session, join
-from decoupled_diloco.syncer import end_of_run
+from decoupled_diloco.syncer.protocol import end_of_run
 from safetensors.torch import load_file
 from syncer_run import syncer_run
 from torch import nn

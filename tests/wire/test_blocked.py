@@ -11,11 +11,12 @@ import pytest
 import scripted_learner
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig
-from decoupled_diloco.common.fragments import Layout
-from decoupled_diloco.common.registry import read_status
-from decoupled_diloco.common.wire import Beat, Call, Welcome
-from decoupled_diloco.compose.embedded_redis import EmbeddedRedis
-from decoupled_diloco.syncer import core, deltas, membership, rejections, stall_diagnosis
+from decoupled_diloco.common.net.messages import Beat, Call, Welcome
+from decoupled_diloco.common.registry.registry import read_status
+from decoupled_diloco.common.tensors.fragments import Layout
+from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.syncer.protocol import core, deltas, rejections, stall_diagnosis
+from decoupled_diloco.syncer.rounds import membership
 from scripted_learner import LAYOUT, ScriptedLearner
 from syncer_run import SyncerRun, settings, syncer_run
 from transport import BrokerChild, free_ports

@@ -7,13 +7,13 @@ from threading import Thread
 
 import pytest
 import torch
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.learner.local_model import LocalModel
-from decoupled_diloco.learner.model_layout import layout_of
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.session import join
-from decoupled_diloco.syncer import end_of_run
-from decoupled_diloco.syncer.checkpoint import Checkpoints
-from decoupled_diloco.syncer.global_model import GlobalModel
+from decoupled_diloco.syncer.model.global_model import GlobalModel
+from decoupled_diloco.syncer.protocol import end_of_run
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from safetensors.torch import load_file
 from syncer_run import settings, syncer_run
 from torch import nn

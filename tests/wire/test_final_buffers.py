@@ -11,18 +11,18 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.config import CHUNK_BYTES, RunSettings
-from decoupled_diloco.common.digests import digest
-from decoupled_diloco.common.fragments import Layout, TensorSpec
-from decoupled_diloco.common.frames import split
-from decoupled_diloco.common.run_folder import RunFolder, Setup
-from decoupled_diloco.common.static_tensor_format import pack
-from decoupled_diloco.common.wire import Beat, Buffers, Call, Goodbye
-from decoupled_diloco.compose.final_report import export_model
-from decoupled_diloco.learner import alive_and_goodbye, syncer_contact
-from decoupled_diloco.learner.model_layout import layout_of
+from decoupled_diloco.common.net.frames import split
+from decoupled_diloco.common.net.messages import Beat, Buffers, Call, Goodbye
+from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.common.tensors.digests import digest
+from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
+from decoupled_diloco.common.tensors.static_tensor_format import pack
+from decoupled_diloco.compose.local.final_report import export_model
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.protocol import heartbeat, syncer_contact
 from decoupled_diloco.learner.session import Session, join
-from decoupled_diloco.syncer import end_of_run, final_buffers
-from decoupled_diloco.syncer.checkpoint import Checkpoints
+from decoupled_diloco.syncer.protocol import end_of_run, final_buffers
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from link_trainer import link_of
 from safetensors.torch import load, load_file
 from scripted_learner import ScriptedLearner
@@ -239,8 +239,8 @@ def test_the_learner_that_is_asked_dies_after_a_part_and_another_one_serves(
 @pytest.fixture
 def syncer(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedSyncer]:
     """Everything happens ten times as often as in a real run."""
-    monkeypatch.setattr(alive_and_goodbye, "GOODBYE_SECONDS", 0.1)
-    monkeypatch.setattr(alive_and_goodbye, "RESEND_SECONDS", 0.1)
+    monkeypatch.setattr(heartbeat, "GOODBYE_SECONDS", 0.1)
+    monkeypatch.setattr(heartbeat, "RESEND_SECONDS", 0.1)
     monkeypatch.setattr(syncer_contact, "BEAT_SECONDS", 0.2)
     settings = RunSettings(run="r", fragments=2, overlap=1, codec_up="f32", codec_down="f32")
     with running_broker() as address, ScriptedSyncer(address, settings, layout_of(Normed())) as running:

@@ -12,12 +12,12 @@ import torch
 import zmq
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import PeerLost, Refused, SettingError
-from decoupled_diloco.common.sockets import Address, PublishSocket
-from decoupled_diloco.common.wire import PROTOCOL, Alive, Delta, Goodbye, Hello, beat_topic
-from decoupled_diloco.learner.local_model import LocalModel
-from decoupled_diloco.learner.model_layout import layout_of
+from decoupled_diloco.common.net.messages import PROTOCOL, Alive, Delta, Goodbye, Hello, beat_topic
+from decoupled_diloco.common.net.sockets import Address, PublishSocket
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.observer import Observer
-from decoupled_diloco.learner.run_discovery import discover
 from scripted_syncer import ScriptedSyncer, running_broker
 from torch import nn
 from waiting import wait_for

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 from decoupled_diloco.broker.broker import Broker
-from decoupled_diloco.common.auth_keys import ROLES, Key, Role, new_key
 from decoupled_diloco.common.config import BrokerConfig, RunSettings
 from decoupled_diloco.common.errors import PeerLost, SettingError
-from decoupled_diloco.common.sockets import Address, PublishSocket
-from decoupled_diloco.common.wire import Beat
+from decoupled_diloco.common.net.auth_keys import ROLES, Key, Role, new_key
+from decoupled_diloco.common.net.messages import Beat
+from decoupled_diloco.common.net.sockets import Address, PublishSocket
 from decoupled_diloco.monitor.broker_ping import ping
 from run import DILOCO
 from transport import context, free_ports

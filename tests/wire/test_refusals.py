@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 import zmq
 from decoupled_diloco.broker.broker import Broker
-from decoupled_diloco.common.auth_keys import Key, Role, new_key, revoke
 from decoupled_diloco.common.config import BrokerConfig
-from decoupled_diloco.common.connection_monitor import BROKEN_OFF, Refusal, mechanism_of
 from decoupled_diloco.common.errors import PeerLost, Refused
-from decoupled_diloco.common.sockets import Address, BrokerConnection, PublishSocket, SubscribeSocket, refusal_of
-from decoupled_diloco.common.wire import Ping, beat_topic, prefix
-from decoupled_diloco.learner.run_discovery import discover
+from decoupled_diloco.common.net.auth_keys import Key, Role, new_key, revoke
+from decoupled_diloco.common.net.connection_monitor import BROKEN_OFF, Refusal, mechanism_of
+from decoupled_diloco.common.net.messages import Ping, beat_topic, prefix
+from decoupled_diloco.common.net.sockets import Address, BrokerConnection, PublishSocket, SubscribeSocket, refusal_of
+from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.session import join
 from decoupled_diloco.syncer.transport import Transport
 from torch import nn

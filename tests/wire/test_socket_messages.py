@@ -11,12 +11,12 @@ from typing import Any
 import msgpack
 import pytest
 import zmq
-from decoupled_diloco.common import sockets
 from decoupled_diloco.common.config import MESSAGE_BYTES
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.frames import encode
-from decoupled_diloco.common.sockets import Address, Context, PublishSocket, Waker
-from decoupled_diloco.common.wire import Alive, Beat, Hello, Message, Update, Welcome, beat_topic, prefix
+from decoupled_diloco.common.net import sockets
+from decoupled_diloco.common.net.frames import encode
+from decoupled_diloco.common.net.messages import Alive, Beat, Hello, Message, Update, Welcome, beat_topic, prefix
+from decoupled_diloco.common.net.sockets import Address, Context, PublishSocket, Waker
 from transport import BrokerChild, broker_here, context, downlink, free_ports, meet, next_of, take_all, update, uplink
 from waiting import wait_for
 
@@ -67,8 +67,8 @@ def test_what_was_sent_just_before_closing_still_goes_out() -> None:
 
 ENDS_WHILE_SENDING = """
 import sys, threading, zmq
-from decoupled_diloco.common.sockets import Address, PublishSocket
-from decoupled_diloco.common.wire import Seed, split
+from decoupled_diloco.common.net.sockets import Address, PublishSocket
+from decoupled_diloco.common.net.messages import Seed, split
 
 def send():
     up = PublishSocket(zmq.Context(), Address.parse(sys.argv[1]).bulk_in, hwm_messages=100)

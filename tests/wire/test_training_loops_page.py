@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.syncer import end_of_run
+from decoupled_diloco.syncer.protocol import end_of_run
 from logged import logged
 from syncer_run import SyncerRun, syncer_run
 from waiting import wait_for

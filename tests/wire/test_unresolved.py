@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco.common import host_lookup
 from decoupled_diloco.common.errors import PeerLost
-from decoupled_diloco.common.sockets import Address, PublishSocket, SubscribeSocket, unresolved_of
+from decoupled_diloco.common.net import connection_monitor
+from decoupled_diloco.common.net.sockets import Address, PublishSocket, SubscribeSocket, unresolved_of
+from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.observer import Observer
-from decoupled_diloco.learner.run_discovery import discover
 from decoupled_diloco.monitor.broker_ping import ping
 from decoupled_diloco.syncer.transport import Transport
 from logged import logged
@@ -54,7 +54,7 @@ def test_a_name_that_leads_nowhere_any_more_is_named_and_forgotten_once_it_is_ba
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return resolve(*arguments)
 
-    monkeypatch.setattr(host_lookup, "LOOKUP_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr(connection_monitor, "LOOKUP_INTERVAL_SECONDS", 0.05)
     monkeypatch.setattr(socket, "getaddrinfo", resolver)
     with BrokerChild() as broker, context() as made:
         address = Address("localhost", broker.address.port)

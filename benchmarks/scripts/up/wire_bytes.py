@@ -13,8 +13,8 @@ from typing import Any
 
 from decoupled_diloco.benchmarks.scripts.up.measured import Measured, table, up
 from decoupled_diloco.common.config import RunSettings, TaskSettings
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.fragments import Layout
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import Layout
 from decoupled_diloco.simulator.bandwidth import Traffic, traffic
 
 

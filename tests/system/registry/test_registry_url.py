@@ -13,12 +13,12 @@ from urllib.parse import quote
 import pytest
 import redis
 from decoupled_diloco.cli.commands import run_command
-from decoupled_diloco.common import redis_client, registry_writer
 from decoupled_diloco.common.errors import DilocoError, PeerLost, SettingError
-from decoupled_diloco.common.redis_client import redact_url
-from decoupled_diloco.common.registry import Registry, list_runs, read_status
-from decoupled_diloco.common.registry_preflight import check_redis, redis_advice
-from decoupled_diloco.compose.embedded_redis import EmbeddedRedis
+from decoupled_diloco.common.registry import client as redis_client
+from decoupled_diloco.common.registry import writer as registry_writer
+from decoupled_diloco.common.registry.client import check_redis, redact_url, redis_advice
+from decoupled_diloco.common.registry.registry import Registry, list_runs, read_status
+from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
 from registry_and_redis import RegistryAndRedis, logger_into
 from stores import TlsFront
 from waiting import wait_for
@@ -330,6 +330,6 @@ def test_a_full_store_is_reported(pair: RegistryAndRedis) -> None:
 
 
 def test_importing_the_registry_loads_no_torch() -> None:
-    code = "import sys, decoupled_diloco.common.registry; print('torch' in sys.modules)"
+    code = "import sys, decoupled_diloco.common.registry.registry; print('torch' in sys.modules)"
     done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, check=True, timeout=60)
     assert done.stdout.strip() == b"False"

@@ -8,9 +8,9 @@ import msgpack
 import pytest
 from decoupled_diloco.broker.__main__ import IdleTimeout
 from decoupled_diloco.broker.acl import SUBSCRIPTIONS, AccessControl, RateLimit, Rule, Subscriptions
-from decoupled_diloco.common.auth_keys import ROLES, Grant, Role
-from decoupled_diloco.common.frames import encode
-from decoupled_diloco.common.wire import BOTH_PLANES, MESSAGES, Hello, Plane, beat_topic
+from decoupled_diloco.common.net.auth_keys import ROLES, Grant, Role
+from decoupled_diloco.common.net.frames import encode
+from decoupled_diloco.common.net.messages import BOTH_PLANES, MESSAGES, Hello, Plane, beat_topic
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -15,9 +15,9 @@ import click
 import pytest
 from decoupled_diloco.cli.commands import group, run_command
 from decoupled_diloco.common.config import FILE_HASHES, RunSettings, TaskSettings
-from decoupled_diloco.common.run_folder import RunFolder, Setup
-from decoupled_diloco.compose.ports import broker_port
-from decoupled_diloco.compose.preflight import new_name, prepare
+from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.compose.local.ports import broker_port
+from decoupled_diloco.compose.local.preflight import new_name, prepare
 from transport import free_ports
 
 UP_OPTIONS = [
@@ -191,12 +191,12 @@ def test_a_taken_port_is_named_and_by_default_avoided(refuse: Refuse, monkeypatc
         taken.listen()
         assert str(port) in refuse("up", "--broker-port", str(port - 2))
         assert str(port) in refuse("up", "--redis-port", str(port))
-        monkeypatch.setattr("decoupled_diloco.compose.ports.DEFAULT_PORT", port - 2)
+        monkeypatch.setattr("decoupled_diloco.compose.local.ports.DEFAULT_PORT", port - 2)
         assert broker_port(0) >= port + 2
 
 
 def test_two_runs_that_start_in_the_same_moment_do_not_choose_the_same_ports() -> None:
-    ask = "from decoupled_diloco.compose.ports import broker_port; print(broker_port(0), flush=True); input()"
+    ask = "from decoupled_diloco.compose.local.ports import broker_port; print(broker_port(0), flush=True); input()"
     children = [
         subprocess.Popen([sys.executable, "-P", "-c", ask], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         for _ in range(3)

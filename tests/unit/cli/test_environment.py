@@ -11,8 +11,7 @@ import click
 import pytest
 from decoupled_diloco.cli.commands import group, run_command
 from decoupled_diloco.cli.environment import COMPOSE_ONLY, effective_settings
-from decoupled_diloco.common.config import LearnerConfig, RunSettings, SyncerConfig, TaskSettings
-from decoupled_diloco.common.environment_variable_names import without_options
+from decoupled_diloco.common.config import LearnerConfig, RunSettings, SyncerConfig, TaskSettings, without_options
 
 
 def commands(command: click.Command, name: str) -> Iterator[tuple[str, click.Command]]:

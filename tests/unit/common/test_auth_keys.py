@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.cli.commands import run_command
-from decoupled_diloco.common.auth_keys import ROLES, Grant, Key, KeyRing, new_key, revoke
 from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.net.auth_keys import ROLES, Grant, Key, KeyRing, new_key, revoke
 from hypothesis import given
 from hypothesis import strategies as st
 

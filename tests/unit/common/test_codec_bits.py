@@ -10,10 +10,10 @@ import reference
 import torch
 from blake3 import blake3
 from codec_values import noise, wild_blocks
-from decoupled_diloco.common import codec as codec_module
-from decoupled_diloco.common.codec import CODECS, Codec
-from decoupled_diloco.common.digests import digest, model_hash
-from decoupled_diloco.common.fragments import ALIGN
+from decoupled_diloco.common.tensors import codec as codec_module
+from decoupled_diloco.common.tensors.codec import CODECS, Codec
+from decoupled_diloco.common.tensors.digests import digest, model_hash
+from decoupled_diloco.common.tensors.fragments import ALIGN
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from searching import examples

@@ -13,10 +13,10 @@ import pytest
 import reference
 import torch
 from codec_values import QUANTIZED, array, carried, noise
-from decoupled_diloco.common.codec import CODECS, Codec
 from decoupled_diloco.common.config import CODEC_NAMES
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.fragments import ALIGN
+from decoupled_diloco.common.tensors.codec import CODECS, Codec
+from decoupled_diloco.common.tensors.fragments import ALIGN
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from searching import examples
@@ -208,7 +208,7 @@ def test_encoding_and_decoding_start_no_threads_beside_those_that_train(tmp_path
     script = tmp_path / "count.py"
     script.write_text(
         "import os, numpy, torch\n"
-        "from decoupled_diloco.common import codec\n"
+        "from decoupled_diloco.common.tensors import codec\n"
         "torch.set_num_threads(4)\n"
         "vector = torch.from_numpy(numpy.ones(5 * 2**20, dtype=numpy.float32))\n"
         "count = lambda: len(os.listdir('/proc/self/task'))\n"

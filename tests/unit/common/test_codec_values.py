@@ -9,9 +9,9 @@ import pytest
 import reference
 import torch
 from codec_values import QUANTIZED, array, carried, flat, noise, wild_blocks
-from decoupled_diloco.common.codec import CODECS, Codec
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.fragments import ALIGN, Layout, TensorSpec
+from decoupled_diloco.common.tensors.codec import CODECS, Codec
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import ALIGN, Layout, TensorSpec
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from searching import examples

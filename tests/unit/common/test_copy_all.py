@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.common.flat_vectors import copy_all
+from decoupled_diloco.common.tensors.flat_vectors import copy_all
 from torch.overrides import TorchFunctionMode
 
 

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.flat_vectors import rows_of, views
-from decoupled_diloco.common.fragmentation import balanced_plan, cut_plan, whole_tensor_plan
-from decoupled_diloco.common.fragments import ALIGN, Layout, Plan, TensorSpec
+from decoupled_diloco.common.tensors.flat_vectors import rows_of, views
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan, cut_plan, whole_tensor_plan
+from decoupled_diloco.common.tensors.fragments import ALIGN, Layout, Plan, TensorSpec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from searching import examples

@@ -7,8 +7,8 @@ import threading
 from typing import Any
 
 import pytest
-from decoupled_diloco.common import host_lookup
-from decoupled_diloco.common.host_lookup import LOOKUP_INTERVAL_SECONDS, SLOW_SECONDS, HostWatch
+from decoupled_diloco.common.net import connection_monitor
+from decoupled_diloco.common.net.connection_monitor import LOOKUP_INTERVAL_SECONDS, SLOW_SECONDS, HostWatch
 
 
 class Resolver:
@@ -32,7 +32,7 @@ class Resolver:
 def resolver(monkeypatch: pytest.MonkeyPatch) -> Resolver:
     resolver = Resolver()
     monkeypatch.setattr(socket, "getaddrinfo", resolver)
-    monkeypatch.setattr(host_lookup, "FIRST_SECONDS", 60)
+    monkeypatch.setattr(connection_monitor, "FIRST_SECONDS", 60)
     return resolver
 
 
@@ -42,7 +42,7 @@ def look_and_wait(place: HostWatch, now: float) -> None:
 
 
 def test_the_real_resolver_knows_localhost_and_no_invalid_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host_lookup, "FIRST_SECONDS", 60)
+    monkeypatch.setattr(connection_monitor, "FIRST_SECONDS", 60)
     here, nowhere = HostWatch("localhost"), HostWatch("nowhere.invalid")
     assert here.unresolved == ""
     assert here.family in (socket.AF_INET, socket.AF_INET6)
@@ -67,7 +67,7 @@ def test_a_name_is_asked_again_and_what_it_leads_to_may_change(resolver: Resolve
 def test_a_resolver_that_does_not_answer_delays_no_other_and_is_named(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(host_lookup, "FIRST_SECONDS", 0.01)
+    monkeypatch.setattr(connection_monitor, "FIRST_SECONDS", 0.01)
     resolver.open.clear()
     place = HostWatch("broker")
     assert place.family is None

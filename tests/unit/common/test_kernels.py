@@ -6,17 +6,17 @@ import sys
 
 import pytest
 import torch
-from decoupled_diloco.common import kernels
-from decoupled_diloco.common.codec import CODECS
-from decoupled_diloco.common.fragments import ALIGN
+from decoupled_diloco.common.tensors import kernels
+from decoupled_diloco.common.tensors.codec import CODECS
+from decoupled_diloco.common.tensors.fragments import ALIGN
 
 
 def test_kernels_that_cannot_be_loaded_are_a_warning_and_no_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(kernels, "int4", None)
-    monkeypatch.delattr("decoupled_diloco.common.int4_kernels", raising=False)
-    monkeypatch.setitem(sys.modules, "decoupled_diloco.common.int4_kernels", None)
+    monkeypatch.delattr("decoupled_diloco.common.tensors.int4_kernels", raising=False)
+    monkeypatch.setitem(sys.modules, "decoupled_diloco.common.tensors.int4_kernels", None)
     kernels.load_kernels(kernels.FROM_PARAMETERS)
     assert kernels.int4 is None
     assert "numba cannot be used, so encoding and merging are slower: " in capsys.readouterr().err

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.fragments import Layout
+from decoupled_diloco.common.tensors.fragments import Layout
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 import torch
-from decoupled_diloco.common.flat_vectors import new_vector
-from decoupled_diloco.common.memory_pool import KEPT, POOLED_BYTES
+from decoupled_diloco.common.tensors.flat_vectors import new_vector
+from decoupled_diloco.common.tensors.memory_pool import KEPT, POOLED_BYTES
 from torch import Tensor
 
 LENGTH = POOLED_BYTES + 2  # a size that no other test uses

@@ -22,7 +22,7 @@ from rich.console import Console
 from rich.live import Live
 from decoupled_diloco.cli.commands import _open_log, group, main
 from decoupled_diloco.common.log import get_logger
-from decoupled_diloco.common.output import make_stdout_expendable
+from decoupled_diloco.common.process.stdio import make_stdout_expendable
 
 @group.command()
 @click.option("--live", is_flag=True)
@@ -111,7 +111,7 @@ def test_a_full_pipe_that_does_not_block_loses_nothing_that_is_read_in_time(tmp_
     read, write = os.pipe()
     os.set_blocking(write, False)
     code = (
-        "import decoupled_diloco.common.output as output; output.protect()\n"
+        "import decoupled_diloco.common.process.stdio as output; output.protect()\n"
         "for number in range(30_000): print('line', number)\n"
     )
     with subprocess.Popen([sys.executable, "-P", "-c", code], cwd=tmp_path, stdout=write) as child:
@@ -147,8 +147,8 @@ def test_an_error_that_cannot_be_said_keeps_its_exit_code(tmp_path: Path) -> Non
 
 def test_the_figures_of_a_run_that_do_not_arrive_are_an_error_once_all_is_saved(tmp_path: Path) -> None:
     code = (
-        "import sys; from decoupled_diloco.common.output import protect; protect()\n"
-        "from decoupled_diloco.cli.commands import run_command; import decoupled_diloco.compose.up as module\n"
+        "import sys; from decoupled_diloco.common.process.stdio import protect; protect()\n"
+        "from decoupled_diloco.cli.commands import run_command; import decoupled_diloco.compose.local.up as module\n"
         "module.up = lambda *_: module._deliver('{}', 'runs/it') or 0\n"
         "sys.exit(run_command(['up', '--json']))\n"
     )
@@ -164,8 +164,8 @@ def test_the_figures_of_a_run_that_do_not_arrive_are_an_error_once_all_is_saved(
 
 def test_a_watch_that_nobody_sees_ends(tmp_path: Path) -> None:
     code = (
-        "import sys; from decoupled_diloco.common.output import protect; protect()\n"
-        "from decoupled_diloco.common.run_figures import RunFigures\n"
+        "import sys; from decoupled_diloco.common.process.stdio import protect; protect()\n"
+        "from decoupled_diloco.common.run.metrics import RunFigures\n"
         "from decoupled_diloco.monitor.read_status import RunStatus\n"
         "from decoupled_diloco.monitor.watch import follow\n"
         "class Source:\n"
@@ -187,7 +187,7 @@ def test_a_program_that_joins_a_run_keeps_its_exit_code_when_its_log_lines_have_
 
 def test_under_nohup_a_closed_terminal_is_no_stop_request(tmp_path: Path) -> None:
     code = (
-        "import os, signal; from decoupled_diloco.compose.signals import StopRequest\n"
+        "import os, signal; from decoupled_diloco.compose.local.signals import StopRequest\n"
         "signal.signal(signal.SIGHUP, signal.{before})\n"
         "with StopRequest() as request:\n"
         "    os.kill(os.getpid(), signal.SIGHUP); print(request.requested)\n"
@@ -199,7 +199,7 @@ def test_under_nohup_a_closed_terminal_is_no_stop_request(tmp_path: Path) -> Non
 @pytest.mark.usefixtures("default_sighup")
 def test_a_closing_terminal_is_one_stop_request_even_if_it_signals_twice(tmp_path: Path) -> None:
     up = (
-        "import os, signal; from decoupled_diloco.compose.signals import StopRequest\n"
+        "import os, signal; from decoupled_diloco.compose.local.signals import StopRequest\n"
         "with StopRequest() as request:\n"
         "    for number in ({first}, signal.SIGHUP, signal.SIGHUP): os.kill(os.getpid(), number)\n"
         "    print(request.requested)\n"
@@ -217,7 +217,7 @@ def test_a_closing_terminal_is_one_stop_request_even_if_it_signals_twice(tmp_pat
 
 INTERRUPTED = """
 import signal, sys
-from decoupled_diloco.common.output import protect
+from decoupled_diloco.common.process.stdio import protect
 
 armed = False
 

@@ -11,8 +11,8 @@ from decoupled_diloco.cli.commands import group, run_command
 from decoupled_diloco.cli.options_from_settings import _help, explicit_options
 from decoupled_diloco.common.config import PRESETS, RunSettings, SyncerConfig, TaskSettings, preset
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.run_folder import RunFolder, Setup
-from decoupled_diloco.compose.preflight import syncer_config
+from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.compose.local.preflight import syncer_config
 
 
 @pytest.mark.parametrize("name", PRESETS)

@@ -19,13 +19,13 @@ from decoupled_diloco.common import errors
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import DilocoError, Malformed, SettingError
 from decoupled_diloco.common.log import get_logger
-from decoupled_diloco.common.output import echo
 from decoupled_diloco.common.printable import json_line, printable, printable_lines
-from decoupled_diloco.common.registry import Registry
-from decoupled_diloco.common.run_figures import LearnerFigures, RunFigures
-from decoupled_diloco.common.run_folder import RunFolder, Setup
-from decoupled_diloco.compose.embedded_redis import EmbeddedRedis
-from decoupled_diloco.compose.final_report import show_summary, show_unconfirmed
+from decoupled_diloco.common.process.stdio import echo
+from decoupled_diloco.common.registry.registry import Registry
+from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.common.run.metrics import LearnerFigures, RunFigures
+from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.compose.local.final_report import show_summary, show_unconfirmed
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.read_status import RunSource, RunStatus, find_source, read_summary
 from decoupled_diloco.monitor.watch import dashboard, line, open_display, table
@@ -126,7 +126,7 @@ def test_what_is_in_the_environment_comes_back_printable(
 PRINTS = """
 import asyncio, gc, logging, sys, threading, traceback, warnings
 from hostile import ALL_AT_ONCE
-from decoupled_diloco.common.output import protect
+from decoupled_diloco.common.process.stdio import protect
 
 def fail():
     raise RuntimeError(f"from a {threading.current_thread().name}" + ALL_AT_ONCE)
@@ -157,7 +157,7 @@ fail()
 @pytest.mark.parametrize("more", [[], ["without a hook"]])
 def test_whatever_prints_cannot_control_the_terminal(more: list[str]) -> None:
     command = [sys.executable, "-P", "-W", "default", "-c", PRINTS, *more]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT / "tests"), "PYTHONIOENCODING": "utf-8"}
+    environment = {**os.environ, "PYTHONPATH": str(ROOT / "tests" / "support"), "PYTHONIOENCODING": "utf-8"}
     done = subprocess.run(command, capture_output=True, encoding="utf-8", env=environment, check=False)
     assert done.returncode == 1
     check_shown(done.stdout + done.stderr)
@@ -169,7 +169,7 @@ def test_whatever_prints_cannot_control_the_terminal(more: list[str]) -> None:
 
 def test_a_picture_is_drawn_past_the_escapes_in_order_with_what_is_printed() -> None:
     program = (
-        "from decoupled_diloco.common.output import protect; protect()\n"
+        "from decoupled_diloco.common.process.stdio import protect; protect()\n"
         "from decoupled_diloco.monitor.console_without_markup import PlainConsole, styled\n"
         "print('one\\x1b[2J'); PlainConsole(force_terminal=True).print(styled('two\\x1b[2J', 'bold')); print('three')"
     )
@@ -245,7 +245,7 @@ def test_a_model_that_writes_control_characters_cannot_control_the_terminal(
     odd_folder: RunFolder, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written = "def f():\n\treturn '\x1b[2J'\r"
-    monkeypatch.setattr("decoupled_diloco.compose.final_report.sample_text", lambda *_: written)
+    monkeypatch.setattr("decoupled_diloco.compose.local.final_report.sample_text", lambda *_: written)
     assert commands.run_command(["sample", str(odd_folder.path)]) == 0
     assert capsys.readouterr().out == "def f():\n\treturn '\\x1b[2J'\\r\n"
 
@@ -353,8 +353,8 @@ def test_what_the_registry_writes_is_printable(tmp_path: Path) -> None:
 
 
 # --- nothing beside it -----------------------------------------------------------------------------------------------
-OUTPUTS = {"common/output.py", "common/log.py", "monitor/console_without_markup.py"}
-EXCEPT = {"cli/keys_command.py:_print", "compose/signals.py:_on_signal"}
+OUTPUTS = {"common/process/stdio.py", "common/log.py", "monitor/console_without_markup.py"}
+EXCEPT = {"cli/keys_command.py:_print", "compose/local/signals.py:_on_signal"}
 """Key files, which are ASCII and must be written whole; a handler of signals."""
 FORBIDDEN = {"print", "click.echo", "click.secho", "Console", "os.write", "Text", "unescaped"}
 

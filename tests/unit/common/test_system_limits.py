@@ -13,13 +13,13 @@ import pytest
 from child import output_of
 from decoupled_diloco.broker.__main__ import ConnectionLimit
 from decoupled_diloco.broker.broker import Broker
-from decoupled_diloco.common import system_limits
 from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import LimitReached
-from decoupled_diloco.common.system_limits import check_room
-from decoupled_diloco.compose.child_processes import spawn
+from decoupled_diloco.common.process import limits
+from decoupled_diloco.common.process.limits import check_room
+from decoupled_diloco.compose.local.child_processes import spawn
+from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.observer import Observer
-from decoupled_diloco.learner.run_discovery import discover
 from decoupled_diloco.learner.session import join
 from decoupled_diloco.monitor.broker_ping import ping
 from decoupled_diloco.syncer.transport import Transport
@@ -83,8 +83,8 @@ def test_a_want_of_threads_or_processes_is_named() -> None:
     said = output_of(
         "from pathlib import Path",
         "from decoupled_diloco.common.errors import LimitReached",
-        "from decoupled_diloco.common.system_limits import check_room",
-        "from decoupled_diloco.compose.child_processes import spawn",
+        "from decoupled_diloco.common.process.limits import check_room",
+        "from decoupled_diloco.compose.local.child_processes import spawn",
         *FEW_THREADS,
         "for work in (lambda: check_room('me', files=0, threads=2),",
         "             lambda: spawn([sys.executable], Path(os.devnull), threads=1)):",
@@ -154,7 +154,7 @@ def test_the_lowest_limit_of_the_machine_and_its_cgroups_applies(
         (tmp_path / name).write_text(content + "\n")
     physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(system_limits, "OWN_CGROUPS", tmp_path / "own")
-        patch.setattr(system_limits, "CGROUP_MOUNT", tmp_path)
+        patch.setattr(limits, "OWN_CGROUPS", tmp_path / "own")
+        patch.setattr(limits, "CGROUP_MOUNT", tmp_path)
         patch.setattr(os, "sched_getaffinity", lambda _: set(range(64)))
-        assert (system_limits.usable_memory_bytes(), system_limits.usable_cores()) == (memory or physical, cores)
+        assert (limits.usable_memory_bytes(), limits.usable_cores()) == (memory or physical, cores)

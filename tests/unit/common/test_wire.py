@@ -21,9 +21,8 @@ from decoupled_diloco.common.config import (
     TaskSettings,
 )
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.frames import Assembly, chunk_count, decode, encode, most_calls, most_learners, split
-from decoupled_diloco.common.memory_pool import POOLED_BYTES
-from decoupled_diloco.common.wire import (
+from decoupled_diloco.common.net.frames import Assembly, chunk_count, decode, encode, most_calls, most_learners, split
+from decoupled_diloco.common.net.messages import (
     FETCH_WINDOW,
     FRAGMENT_KINDS,
     MAX_COUNT,
@@ -42,6 +41,7 @@ from decoupled_diloco.common.wire import (
     beat_topic,
     prefix,
 )
+from decoupled_diloco.common.tensors.memory_pool import POOLED_BYTES
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from searching import examples

@@ -11,14 +11,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.compose.child_processes import (
+from decoupled_diloco.compose.local.child_processes import (
     FIRST_DELAY_SECONDS,
     LONGEST_DELAY_SECONDS,
     Child,
     ChildProcesses,
     spawn,
 )
-from decoupled_diloco.compose.signals import StopRequest
+from decoupled_diloco.compose.local.signals import StopRequest
 from waiting import wait_for
 
 SLEEPS = "import time; print('up', flush=True); time.sleep(600)"
@@ -173,7 +173,7 @@ def test_a_child_leads_a_session_of_its_own(family: ChildProcesses, output: Path
 
 def test_a_child_dies_with_its_parent(tmp_path: Path) -> None:
     child_code = (
-        "import sys, os; from decoupled_diloco.common.parent_death import die_with; die_with(int(sys.argv[1]));"
+        "import sys, os; from decoupled_diloco.common.process.signals import die_with; die_with(int(sys.argv[1]));"
         "open(sys.argv[2], 'w').write(str(os.getpid())); import time; time.sleep(600)"
     )
     parent_code = (
@@ -201,7 +201,7 @@ def _lives(pid: int) -> bool:
 
 def test_the_first_signal_requests_a_stop_and_the_second_ends_the_process(tmp_path: Path) -> None:
     code = (
-        "from decoupled_diloco.compose.signals import StopRequest; import time\n"
+        "from decoupled_diloco.compose.local.signals import StopRequest; import time\n"
         "with StopRequest() as request:\n"
         "    request.on_second = lambda: print('at once', flush=True)\n"
         "    print('up', flush=True)\n"

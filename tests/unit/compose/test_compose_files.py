@@ -7,8 +7,7 @@ import tomllib
 from dataclasses import fields
 from pathlib import Path
 
-from decoupled_diloco.common.config import FILE_HASHES, RunSettings, TaskSettings
-from decoupled_diloco.common.environment_variable_names import variable
+from decoupled_diloco.common.config import FILE_HASHES, RunSettings, TaskSettings, variable
 
 ROOT = Path(__file__).parents[3]
 COMPOSE = ROOT / "compose"

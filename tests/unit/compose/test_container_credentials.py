@@ -6,8 +6,8 @@ import stat
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.common.auth_keys import ROLES, Key, KeyRing
 from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.net.auth_keys import ROLES, Key, KeyRing
 from decoupled_diloco.compose.container_credentials import init
 
 
@@ -121,7 +121,7 @@ def test_changing_the_run_replaces_the_keys(tmp_path: Path) -> None:
 
 
 def test_keys_of_other_clients_are_kept(tmp_path: Path) -> None:
-    from decoupled_diloco.common.auth_keys import new_key
+    from decoupled_diloco.common.net.auth_keys import new_key
 
     init(tmp_path, "run")
     far = new_key(tmp_path / "broker", role="learner", run="run", name="far")

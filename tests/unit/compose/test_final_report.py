@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.run_folder import RunFolder, Setup
-from decoupled_diloco.compose.final_report import export_model
+from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.compose.local.final_report import export_model
 
 
 def test_an_export_is_not_named_as_a_file_for_torch_load(tmp_path: Path) -> None:

@@ -11,10 +11,10 @@ from typing import Any, cast
 
 import pytest
 from decoupled_diloco.common.errors import DilocoError
-from decoupled_diloco.common.run_folder import RunFolder
-from decoupled_diloco.compose.child_processes import spawn
-from decoupled_diloco.compose.supervisor import FALSE_STARTS, FALSE_STARTS_LATER, Supervisor
-from decoupled_diloco.compose.up_config import UpConfig
+from decoupled_diloco.common.run.folder import RunFolder
+from decoupled_diloco.compose.local.child_processes import spawn
+from decoupled_diloco.compose.local.config import UpConfig
+from decoupled_diloco.compose.local.supervisor import FALSE_STARTS, FALSE_STARTS_LATER, Supervisor
 from waiting import wait_for
 
 FAILS = "import sys; sys.exit('Too many open files')"
@@ -101,8 +101,8 @@ def test_a_syncer_has_the_minutes_that_saving_a_large_model_takes(
     wait_for(lambda: supervisor.folder.stderr("syncer").read_text(), "its signal handler is installed")
     clock, steady = SimpleNamespace(**vars(time)), time.monotonic
     clock.monotonic = lambda: 200 * steady()
-    monkeypatch.setattr("decoupled_diloco.compose.supervisor.time", clock)
-    monkeypatch.setattr("decoupled_diloco.compose.child_processes.time", clock)
+    monkeypatch.setattr("decoupled_diloco.compose.local.supervisor.time", clock)
+    monkeypatch.setattr("decoupled_diloco.compose.local.child_processes.time", clock)
     process = supervisor.processes.children["syncer"].process
     supervisor.stop()
     assert process is not None

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from decoupled_diloco.common.errors import PERMANENT_EXIT_CODES, DilocoError
-from decoupled_diloco.common.stop_signals import STOP_EXIT_CODES
+from decoupled_diloco.common.process.signals import STOP_EXIT_CODES
 
 
 def test_every_exit_code_is_documented_in_its_class() -> None:

@@ -7,7 +7,7 @@ from dataclasses import fields
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.common.run_figures import LearnerFigures, RunFigures
+from decoupled_diloco.common.run.metrics import LearnerFigures, RunFigures
 
 PAGE = (Path(__file__).parents[3] / "docs" / "redis.md").read_text(encoding="utf-8")
 RUN = {f.name for f in fields(RunFigures)}

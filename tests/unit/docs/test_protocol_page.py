@@ -7,7 +7,7 @@ from dataclasses import fields
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.common.wire import BOTH_PLANES, FRAGMENT_KINDS, MESSAGES, NAMED_KINDS, PROTOCOL, Plane
+from decoupled_diloco.common.net.messages import BOTH_PLANES, FRAGMENT_KINDS, MESSAGES, NAMED_KINDS, PROTOCOL, Plane
 
 PAGE = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()
 ROWS = dict(re.findall(r"^\| (\w+) \| [LOS ]+ \| (.*) \|$", PAGE, re.MULTILINE))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 from decoupled_diloco.cli.commands import group
-from decoupled_diloco.common.redis_keys import RedisKeys
+from decoupled_diloco.common.registry.keys import RedisKeys
 
 ROOT = Path(__file__).parents[3]
 BESIDE = ("tests", "docs", "examples")
@@ -183,7 +183,7 @@ def test_redis_keys_are_those_of_the_registry() -> None:
 
 
 def test_the_tables_of_folders_are_complete() -> None:
-    """CONTRIBUTING.md's is also in the order in which parts may import one another, as test_architecture.py has it."""
+    """CONTRIBUTING.md's is also in the order in which parts may import one another, as pyproject.toml has it."""
     expected = sorted(FOLDERS)
     listed = re.findall(r"^    ([a-z]+/)  ", prose(ROOT / "CONTRIBUTING.md"), re.MULTILINE)
     assert sorted(name.rstrip("/") for name in listed) == expected

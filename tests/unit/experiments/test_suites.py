@@ -13,8 +13,8 @@ from decoupled_diloco.learner.task.catalogue import make_task
 from decoupled_diloco.simulator.learner_lifetimes import members_of
 from decoupled_diloco.simulator.settings import FailureModel
 from decoupled_diloco.simulator.virtual_run import counting_run, in_cluster, version_zero
-from decoupled_diloco.syncer.global_model import MergeResult
-from decoupled_diloco.syncer.round_events import ClosedRound
+from decoupled_diloco.syncer.model.global_model import MergeResult
+from decoupled_diloco.syncer.rounds.types import ClosedRound
 
 
 @pytest.mark.parametrize("name", SUITES)

@@ -11,14 +11,14 @@ import pytest
 import torch
 from comparison_cells import OURS, PAIR, TASK, THEIRS
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.digests import digest
 from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.experiments.ablation_variants import Ablation, RetainingTrainee
 from decoupled_diloco.experiments.methods import METHODS, Cell, initial_model, streams, train
 from decoupled_diloco.experiments.runner import run
 from decoupled_diloco.experiments.suite_types import H
-from decoupled_diloco.learner.identity import Identity
-from decoupled_diloco.learner.mailbox import Arrival, Joined, PublicFragment
+from decoupled_diloco.learner.state.identity import Identity
+from decoupled_diloco.learner.state.mailbox import Arrival, Joined, PublicFragment
 from decoupled_diloco.learner.task.catalogue import make_task
 from decoupled_diloco.simulator.learners import DetachedLink, TaskTrainee
 from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel

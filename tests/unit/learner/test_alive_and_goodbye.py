@@ -12,17 +12,17 @@ import numpy as np
 import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.fragments import Layout
-from decoupled_diloco.common.frames import decode, encode
-from decoupled_diloco.common.wire import MAX_COUNT, MAX_LOSS, Alive, Goodbye, Hello
-from decoupled_diloco.learner.alive_and_goodbye import ByteCounts, Reports, goodbye
-from decoupled_diloco.learner.counters import Counts
-from decoupled_diloco.learner.global_model_copy import GlobalModelCopy
-from decoupled_diloco.learner.identity import Identity, identify, layout_to_send
-from decoupled_diloco.learner.mailbox import Mailbox, PublicFragment, TrainingStatus
-from decoupled_diloco.learner.model_layout import inventory
-from decoupled_diloco.learner.step_checks.training_checks import LossWatch
-from decoupled_diloco.learner.step_times import StepTimes
+from decoupled_diloco.common.net.frames import decode, encode
+from decoupled_diloco.common.net.messages import MAX_COUNT, MAX_LOSS, Alive, Goodbye, Hello
+from decoupled_diloco.common.tensors.fragments import Layout
+from decoupled_diloco.learner.checks.training_checks import LossWatch
+from decoupled_diloco.learner.model.layout import inventory
+from decoupled_diloco.learner.protocol.heartbeat import ByteCounts, Reports, goodbye
+from decoupled_diloco.learner.protocol.public_model import GlobalModelCopy
+from decoupled_diloco.learner.state.counters import Counts
+from decoupled_diloco.learner.state.identity import Identity, identify, layout_to_send
+from decoupled_diloco.learner.state.mailbox import Mailbox, PublicFragment, TrainingStatus
+from decoupled_diloco.learner.state.timing import StepTimes
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import nn

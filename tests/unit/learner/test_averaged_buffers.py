@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.learner.local_model import LocalModel
-from decoupled_diloco.learner.model_layout import inventory, layout_of, live_buffers
-from decoupled_diloco.learner.static_tensor_changes import StaticTensorWatch
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.learner.model.layout import inventory, layout_of, live_buffers
+from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.learner.model.static_tensor_changes import StaticTensorWatch
 from own_learners import OwnLearner, run_of
 from torch import Tensor, nn
 

@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.config import LearnerConfig, RunSettings
-from decoupled_diloco.common.digests import digest, model_hash
 from decoupled_diloco.common.errors import Orphaned, PeerLost, Refused
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.fragments import Layout, TensorSpec
-from decoupled_diloco.common.frames import split
-from decoupled_diloco.common.wire import Alive, Beat, Fetch, Goodbye, Hello, Keyframe, Message, Plane, Welcome
-from decoupled_diloco.learner.alive_and_goodbye import ByteCounts
-from decoupled_diloco.learner.core import LearnerCore, Phase
-from decoupled_diloco.learner.identity import Identity
-from decoupled_diloco.learner.mailbox import Mailbox
+from decoupled_diloco.common.net.frames import split
+from decoupled_diloco.common.net.messages import Alive, Beat, Fetch, Goodbye, Hello, Keyframe, Message, Plane, Welcome
+from decoupled_diloco.common.tensors.digests import digest, model_hash
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
+from decoupled_diloco.learner.protocol.core import LearnerCore, Phase
+from decoupled_diloco.learner.protocol.heartbeat import ByteCounts
+from decoupled_diloco.learner.state.identity import Identity
+from decoupled_diloco.learner.state.mailbox import Mailbox
 from logged import logged
 
 LAYOUT = Layout((TensorSpec(name="w", shape=(150,), dtype="float32"),))

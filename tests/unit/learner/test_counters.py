@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.wire import Call
-from decoupled_diloco.learner.counters import Counters, Counts
+from decoupled_diloco.common.net.messages import Call
+from decoupled_diloco.learner.state.counters import Counters, Counts
 
 ME = ("me", 7)
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.learner.local_model import LocalModel
-from decoupled_diloco.learner.model_layout import layout_of
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
 from torch import nn
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from decoupled_diloco.common.config import CHUNK_BYTES
-from decoupled_diloco.learner.fetch_window import FetchWindow
+from decoupled_diloco.learner.protocol.public_model import FetchWindow
 
 
 def measured(rate: float, seconds: float = 1.0) -> FetchWindow:

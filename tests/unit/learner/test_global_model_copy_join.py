@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import pytest
 import torch
-from decoupled_diloco.common.digests import digest
-from decoupled_diloco.common.frames import split
-from decoupled_diloco.common.wire import Keyframe
-from decoupled_diloco.learner.fetch_window import RETRY_SECONDS
-from decoupled_diloco.learner.global_model_copy import (
-    GlobalModelCopy,
-    Request,
-)
+from decoupled_diloco.common.net.frames import split
+from decoupled_diloco.common.net.messages import Keyframe
+from decoupled_diloco.common.tensors.digests import digest
+from decoupled_diloco.learner.protocol.public_model import RETRY_SECONDS, GlobalModelCopy, Request
 from fragment_source import CHUNK, Source, asked, follower_of, held, plan_of
 
 BIG = 20 * CHUNK

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 import torch
-from decoupled_diloco.common.codec import CODECS
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.fragments import Plan
-from decoupled_diloco.learner.fragment_copy import GAP_SECONDS, UPDATE_TRIES
-from decoupled_diloco.learner.global_model_copy import GlobalModelCopy, Request
-from decoupled_diloco.learner.mailbox import PublicFragment
+from decoupled_diloco.common.tensors.codec import CODECS
+from decoupled_diloco.common.tensors.fragments import Plan
+from decoupled_diloco.learner.protocol.fragment_receiver import GAP_SECONDS, UPDATE_TRIES
+from decoupled_diloco.learner.protocol.public_model import GlobalModelCopy, Request
+from decoupled_diloco.learner.state.mailbox import PublicFragment
 from fragment_source import CHUNK, Source, asked, follower_of, held, plan_of
 
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.common.auth_keys import Key, Role, held_key, new_key
 from decoupled_diloco.common.config import NAME_PATTERN
 from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.net.auth_keys import Key, Role, held_key, new_key
+from decoupled_diloco.learner.net.discovery import default_name, discover, resolve_name
 from decoupled_diloco.learner.observer import Observer
-from decoupled_diloco.learner.run_discovery import default_name, discover, resolve_name
 from decoupled_diloco.learner.session import join
 from torch import nn
 

@@ -9,11 +9,11 @@ import pytest
 import torch
 import torch.distributed as dist
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.flat_vectors import cast_through, holes
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.fragments import Plan
-from decoupled_diloco.learner.local_model import LocalModel
-from decoupled_diloco.learner.model_layout import layout_of
+from decoupled_diloco.common.tensors.flat_vectors import cast_through, holes
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import Plan
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
 from safetensors import safe_open
 from tied_model import Tied
 from torch import Tensor, nn

@@ -8,8 +8,8 @@ from threading import Thread
 from typing import Any
 
 import pytest
-from decoupled_diloco.learner import mailbox as module
-from decoupled_diloco.learner.mailbox import Boundary, Mailbox
+from decoupled_diloco.learner.state import mailbox as module
+from decoupled_diloco.learner.state.mailbox import Boundary, Mailbox
 
 LEARNER = Path(__file__).parents[3] / "learner"
 

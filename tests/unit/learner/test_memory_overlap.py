@@ -7,8 +7,7 @@ from collections.abc import Callable
 import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.learner.memory_overlap import first_overlap, overlaps_itself
-from decoupled_diloco.learner.model_layout import inventory
+from decoupled_diloco.learner.model.layout import first_overlap, inventory, overlaps_itself
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor, nn

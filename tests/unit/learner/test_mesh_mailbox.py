@@ -10,15 +10,15 @@ import pytest
 import torch
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import DilocoError, PeerLost, SettingError
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.fragments import Layout, TensorSpec
-from decoupled_diloco.learner.identity import Identity
-from decoupled_diloco.learner.mailbox import Arrival, Joined, PublicFragment
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
 from decoupled_diloco.learner.mesh.mailboxes import OtherRankMailbox, RankZeroMailbox
 from decoupled_diloco.learner.mesh.other_shards import OtherShards
 from decoupled_diloco.learner.mesh.shard_keeper import ShardKeeper
 from decoupled_diloco.learner.mesh.shared_errors import packed
 from decoupled_diloco.learner.mesh.streams import Stream
+from decoupled_diloco.learner.state.identity import Identity
+from decoupled_diloco.learner.state.mailbox import Arrival, Joined, PublicFragment
 
 
 @pytest.fixture

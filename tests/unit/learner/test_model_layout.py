@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.fragments import Layout, TensorSpec
-from decoupled_diloco.learner.model_layout import inventory, layout_of, live_buffers
+from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
+from decoupled_diloco.learner.model.layout import inventory, layout_of, live_buffers
 from tied_model import Tied
 from torch import Tensor, nn
 

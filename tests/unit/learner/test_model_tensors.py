@@ -10,7 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.learner.model_layout import layout_of
+from decoupled_diloco.learner.model.layout import layout_of
 from torch import Tensor, nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from decoupled_diloco.common.wire import Beat
-from decoupled_diloco.learner.run_progress import Progress, RunClock
+from decoupled_diloco.common.net.messages import Beat
+from decoupled_diloco.learner.state.timing import Progress, RunClock
 
 
 def beat(**more: Any) -> Beat:

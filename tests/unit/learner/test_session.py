@@ -9,10 +9,10 @@ import sys
 
 import pytest
 import torch
-from decoupled_diloco.common import frames
 from decoupled_diloco.common.config import NAME_PATTERN
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.learner.run_discovery import default_name
+from decoupled_diloco.common.net import frames
+from decoupled_diloco.learner.net.discovery import default_name
 from decoupled_diloco.learner.session import join
 from torch import nn
 

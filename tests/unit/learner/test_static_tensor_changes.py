@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.static_tensor_format import pack, replaced, sizes, unpack
-from decoupled_diloco.learner.local_model import LocalModel
-from decoupled_diloco.learner.model_layout import layout_of
-from decoupled_diloco.learner.static_tensor_changes import StaticTensorWatch, own_statistics
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.static_tensor_format import pack, replaced, sizes, unpack
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.learner.model.static_tensor_changes import StaticTensorWatch, own_statistics
 from states import LAYOUT, STATIC
 from torch import nn
 

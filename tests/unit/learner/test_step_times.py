@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from decoupled_diloco.learner.step_times import StepTimer
+from decoupled_diloco.learner.state.timing import StepTimer
 
 
 def test_the_first_step_is_left_out_of_the_step_time() -> None:

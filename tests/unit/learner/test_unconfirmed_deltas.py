@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.common.codec import CODECS
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.fragments import Layout, TensorSpec
-from decoupled_diloco.common.frames import split
-from decoupled_diloco.common.wire import Call, Delta
-from decoupled_diloco.learner.counters import Counts
-from decoupled_diloco.learner.identity import Identity
-from decoupled_diloco.learner.mailbox import Capture
-from decoupled_diloco.learner.unconfirmed_deltas import EncodedDelta, Outbox, encode_answer
+from decoupled_diloco.common.net.frames import split
+from decoupled_diloco.common.net.messages import Call, Delta
+from decoupled_diloco.common.tensors.codec import CODECS
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
+from decoupled_diloco.learner.protocol.outbox import EncodedDelta, Outbox, encode_answer
+from decoupled_diloco.learner.state.counters import Counts
+from decoupled_diloco.learner.state.identity import Identity
+from decoupled_diloco.learner.state.mailbox import Capture
 
 LAYOUT = Layout((TensorSpec(name="w", shape=(150,), dtype="bfloat16"),))
 FRAGMENT = balanced_plan(LAYOUT, 1).fragments[0]

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.run_folder import RunFolder
+from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.monitor.loss_report import write_report
 from decoupled_diloco.monitor.read_status import validation
 

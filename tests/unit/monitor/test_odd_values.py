@@ -14,10 +14,10 @@ import redis
 from decoupled_diloco.cli import commands
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.log import get_logger
-from decoupled_diloco.common.redis_keys import RedisKeys
-from decoupled_diloco.common.registry import Registry, read_status
-from decoupled_diloco.common.run_folder import RunFolder, Setup
-from decoupled_diloco.compose.embedded_redis import EmbeddedRedis
+from decoupled_diloco.common.registry.keys import RedisKeys
+from decoupled_diloco.common.registry.registry import Registry, read_status
+from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.read_status import find_source
 from decoupled_diloco.monitor.watch import line, table

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.run_figures import LearnerFigures, RunFigures
-from decoupled_diloco.common.run_folder import RunFolder, Setup, find_run
-from decoupled_diloco.compose.final_report import show_summary, show_unconfirmed
+from decoupled_diloco.common.run.folder import RunFolder, Setup, find_run
+from decoupled_diloco.common.run.metrics import LearnerFigures, RunFigures
+from decoupled_diloco.compose.local.final_report import show_summary, show_unconfirmed
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.read_status import RunSource, RunStatus, validation
 from decoupled_diloco.monitor.watch import dashboard, duration, line, open_display, size, table

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from decoupled_diloco.common.codec import CODECS
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.simulator.bandwidth import METHODS, agrees, published, table_13, this_system, traffic
 from decoupled_diloco.simulator.settings import LinkModel
 

@@ -6,7 +6,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.common.journal import read_journal
+from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.simulator.replay import replay_decisions
 
 TAPES = Path(__file__).parents[2] / "tapes"

@@ -10,21 +10,21 @@ from typing import Any
 
 import numpy as np
 import pytest
-from decoupled_diloco.common.codec import CODECS
 from decoupled_diloco.common.config import RunSettings, TaskSettings
-from decoupled_diloco.common.digests import model_hash
-from decoupled_diloco.common.journal import read_journal
-from decoupled_diloco.common.wire import Alive, Call, Delta, Fetch, Keyframe, Message, Update
-from decoupled_diloco.learner.core import LearnerCore
-from decoupled_diloco.learner.link import SessionLink
-from decoupled_diloco.learner.mailbox import Joined
+from decoupled_diloco.common.net.messages import Alive, Call, Delta, Fetch, Keyframe, Message, Update
+from decoupled_diloco.common.run.journal import read_journal
+from decoupled_diloco.common.tensors.codec import CODECS
+from decoupled_diloco.common.tensors.digests import model_hash
+from decoupled_diloco.learner.net.link import SessionLink
+from decoupled_diloco.learner.protocol.core import LearnerCore
+from decoupled_diloco.learner.state.mailbox import Joined
 from decoupled_diloco.learner.task.catalogue import make_task
 from decoupled_diloco.simulator.learner_lifetimes import VirtualMember, steady
 from decoupled_diloco.simulator.learners import Trainee
 from decoupled_diloco.simulator.network import NetworkPath
 from decoupled_diloco.simulator.replay import replay
 from decoupled_diloco.simulator.virtual_run import VirtualRun, counting_run, training_run
-from decoupled_diloco.syncer.core import SyncerCore
+from decoupled_diloco.syncer.protocol.core import SyncerCore
 
 SETTINGS = RunSettings(steps=40, sync_every=6, fragments=3)
 FRAGMENT = 4096

@@ -12,11 +12,11 @@ import pytest
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import SettingError, TapeError
-from decoupled_diloco.common.journal import JournalWriter, read_journal
+from decoupled_diloco.common.run.journal import JournalWriter, read_journal
 from decoupled_diloco.simulator.replay import Verdict, replay, replay_decisions
 from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
 from decoupled_diloco.simulator.virtual_run import run
-from decoupled_diloco.syncer import deltas
+from decoupled_diloco.syncer.protocol import deltas
 from hostile import ALL_AT_ONCE, check_shown
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st

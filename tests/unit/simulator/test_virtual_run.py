@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import Diverged, Malformed, SettingError
-from decoupled_diloco.common.journal import read_journal
-from decoupled_diloco.common.wire import Delta, Message, Plane
-from decoupled_diloco.learner.mailbox import Arrival, Mailbox
+from decoupled_diloco.common.net.messages import Delta, Message, Plane
+from decoupled_diloco.common.run.journal import read_journal
+from decoupled_diloco.learner.state.mailbox import Arrival, Mailbox
 from decoupled_diloco.learner.task.catalogue import make_task
 from decoupled_diloco.simulator.failures import Stretch
 from decoupled_diloco.simulator.learner_lifetimes import VirtualMember, members_of, steady, step_seconds_of
@@ -23,7 +23,7 @@ from decoupled_diloco.simulator.network import NetworkPath, VirtualLink
 from decoupled_diloco.simulator.replay import replay_decisions
 from decoupled_diloco.simulator.settings import MERGE_NS, ClusterPlan, FailureModel
 from decoupled_diloco.simulator.virtual_run import RunOutcome, VirtualRun, counting_run, in_cluster, run, training_run
-from decoupled_diloco.syncer.round_events import Contribution
+from decoupled_diloco.syncer.rounds.types import Contribution
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from searching import examples

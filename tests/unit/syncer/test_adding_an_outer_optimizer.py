@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from decoupled_diloco.cli.commands import run_command
-from decoupled_diloco.syncer.outer_optimizer import OUTER_OPTIMIZERS
+from decoupled_diloco.syncer.model.outer_optimizer import OUTER_OPTIMIZERS
 from states import PLAN, advance, fresh, seeded, settings
 
 PAGE = Path(__file__).parents[3] / "docs" / "adding-an-outer-optimizer.md"
@@ -17,7 +17,7 @@ ADAM = {"outer_optimizer": "adam", "outer_lr": 0.001, "outer_momentum": 0.9}
 
 @pytest.fixture
 def _adam(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("decoupled_diloco.syncer.outer_optimizer.OUTER_OPTIMIZERS", dict(OUTER_OPTIMIZERS))
+    monkeypatch.setattr("decoupled_diloco.syncer.model.outer_optimizer.OUTER_OPTIMIZERS", dict(OUTER_OPTIMIZERS))
     (example,) = re.findall(r"```python\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)
     exec(compile(example, str(PAGE), "exec"), {"__name__": "example"})  # noqa: S102 the page's own code
 

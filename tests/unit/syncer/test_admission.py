@@ -10,16 +10,17 @@ from typing import Any
 
 import msgpack
 import pytest
-from decoupled_diloco.common import frames, system_limits
 from decoupled_diloco.common.config import MAX_TENSORS, MESSAGE_BYTES, RunSettings, SyncerConfig
-from decoupled_diloco.common.digests import digest
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.fragments import Layout, Plan, TensorSpec
-from decoupled_diloco.common.frames import pack_layout, split, unpack_layout
-from decoupled_diloco.common.wire import Hello, Seed
-from decoupled_diloco.syncer.actions import Actions, StoreVersionZero
-from decoupled_diloco.syncer.admission import STUCK_SECONDS, Admission, layout_of, most_members, plan_for
-from decoupled_diloco.syncer.membership import SILENCE_SECONDS, Membership
+from decoupled_diloco.common.net import frames
+from decoupled_diloco.common.net.frames import pack_layout, split, unpack_layout
+from decoupled_diloco.common.net.messages import Hello, Seed
+from decoupled_diloco.common.process import limits
+from decoupled_diloco.common.tensors.digests import digest
+from decoupled_diloco.common.tensors.fragments import Layout, Plan, TensorSpec
+from decoupled_diloco.syncer.protocol.actions import Actions, StoreVersionZero
+from decoupled_diloco.syncer.protocol.admission import STUCK_SECONDS, Admission, layout_of, most_members, plan_for
+from decoupled_diloco.syncer.rounds.membership import SILENCE_SECONDS, Membership
 
 SETTINGS = RunSettings(run="run", fragments=1, overlap=1)
 
@@ -58,8 +59,8 @@ def test_a_model_above_the_memory_limit_of_the_container_is_refused(
 ) -> None:
     (tmp_path / "cgroup").write_text("0::/\n")
     (tmp_path / "memory.max").write_text(f"{2**28}\n")
-    monkeypatch.setattr(system_limits, "OWN_CGROUPS", tmp_path / "cgroup")
-    monkeypatch.setattr(system_limits, "CGROUP_MOUNT", tmp_path)
+    monkeypatch.setattr(limits, "OWN_CGROUPS", tmp_path / "cgroup")
+    monkeypatch.setattr(limits, "CGROUP_MOUNT", tmp_path)
     reply = admission().reply(hello("a", layout(2**26)), Membership(), 0.0)
     assert reply.verdict == "refused"
     assert "at least 0.50 GiB of memory, but the syncer is limited to 0.25 GiB" in reply.reason

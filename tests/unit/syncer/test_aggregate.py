@@ -11,10 +11,10 @@ import pytest
 import reference
 import torch
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.fragments import Fragment, Layout, TensorSpec
-from decoupled_diloco.syncer import aggregate
-from decoupled_diloco.syncer.aggregate import token_weight
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import Fragment, Layout, TensorSpec
+from decoupled_diloco.syncer.model import aggregate
+from decoupled_diloco.syncer.model.aggregate import token_weight
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from searching import examples

@@ -12,9 +12,9 @@ import pytest
 import torch
 from child import output_of
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.syncer.atomic_folder import FORMAT
-from decoupled_diloco.syncer.checkpoint import Checkpoints
-from decoupled_diloco.syncer.global_model import GlobalModel, Snapshot
+from decoupled_diloco.syncer.model.global_model import GlobalModel, Snapshot
+from decoupled_diloco.syncer.storage.atomic_folder import FORMAT
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from states import LAYOUT, PLAN, STATIC, advance, fresh, seeded, settings, vectors
 
 
@@ -59,8 +59,8 @@ def test_version_zero_is_read_back_with_layout_and_static_part(checkpoints: Chec
 
 
 def test_a_model_without_static_part_is_seeded_too(tmp_path: Path) -> None:
-    from decoupled_diloco.common.fragmentation import balanced_plan
-    from decoupled_diloco.common.fragments import Layout
+    from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+    from decoupled_diloco.common.tensors.fragments import Layout
 
     layout = Layout(LAYOUT.trainable)
     plan = balanced_plan(layout, 2)

@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 from child import output_of
-from decoupled_diloco.common.digests import digest
-from decoupled_diloco.common.frames import split
-from decoupled_diloco.common.run_folder import saved_at
-from decoupled_diloco.common.static_tensor_format import pack
-from decoupled_diloco.common.wire import Buffers
-from decoupled_diloco.syncer.actions import StoreBuffers
-from decoupled_diloco.syncer.checkpoint import Checkpoints
-from decoupled_diloco.syncer.checkpoint_writer import CheckpointWriter
-from decoupled_diloco.syncer.final_buffers import ReceivedBuffers
-from decoupled_diloco.syncer.global_model import GlobalModel, Snapshot
+from decoupled_diloco.common.net.frames import split
+from decoupled_diloco.common.net.messages import Buffers
+from decoupled_diloco.common.run.folder import saved_at
+from decoupled_diloco.common.tensors.digests import digest
+from decoupled_diloco.common.tensors.static_tensor_format import pack
+from decoupled_diloco.syncer.model.global_model import GlobalModel, Snapshot
+from decoupled_diloco.syncer.protocol.actions import StoreBuffers
+from decoupled_diloco.syncer.protocol.final_buffers import ReceivedBuffers
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
+from decoupled_diloco.syncer.storage.writer import CheckpointWriter
 from states import LAYOUT, PLAN, STATIC, advance, fresh, seeded, settings
 from waiting import wait_for
 
@@ -249,8 +249,8 @@ FULL_DISK = """
 from states import *
 from pathlib import Path
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.syncer.checkpoint import Checkpoints
-from decoupled_diloco.syncer.checkpoint_writer import CheckpointWriter
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
+from decoupled_diloco.syncer.storage.writer import CheckpointWriter
 from waiting import wait_for
 store = Checkpoints(Path(PLACE) / "global")
 store.lock()

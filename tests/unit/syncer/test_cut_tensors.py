@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 import torch
-from decoupled_diloco.common.codec import CODECS
-from decoupled_diloco.common.flat_vectors import cast_through, rows_of, views
-from decoupled_diloco.common.fragmentation import balanced_plan, whole_tensor_plan
-from decoupled_diloco.common.fragments import Layout, Plan, TensorSpec
-from decoupled_diloco.syncer.checkpoint import Checkpoints
-from decoupled_diloco.syncer.global_model import GlobalModel
-from decoupled_diloco.syncer.model_file import read_model, save_model
+from decoupled_diloco.common.tensors.codec import CODECS
+from decoupled_diloco.common.tensors.flat_vectors import cast_through, rows_of, views
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan, whole_tensor_plan
+from decoupled_diloco.common.tensors.fragments import Layout, Plan, TensorSpec
+from decoupled_diloco.syncer.model.global_model import GlobalModel
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
+from decoupled_diloco.syncer.storage.model_file import read_model, save_model
 from states import exported, settings
 from torch import Tensor
 

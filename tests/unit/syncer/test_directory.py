@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from child import child, output_of
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.syncer.checkpoint import Checkpoints
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from states import fresh, seeded, settings
 
 
@@ -37,7 +37,7 @@ def test_epochs_only_rise_and_survive(checkpoints: Checkpoints) -> None:
 def test_one_process_owns_a_directory_until_it_dies(tmp_path: Path) -> None:
     holder = child(
         "from pathlib import Path",
-        "from decoupled_diloco.syncer.checkpoint import Checkpoints",
+        "from decoupled_diloco.syncer.storage.checkpoint import Checkpoints",
         f"store = Checkpoints(Path({str(tmp_path)!r})); store.lock()",
         "print('locked', flush=True); sys.stdin.read()",
     )
@@ -82,7 +82,7 @@ def test_a_directory_that_may_not_be_written_is_found_at_start(tmp_path: Path) -
     out = output_of(
         "from pathlib import Path",
         "from decoupled_diloco.common.errors import SettingError",
-        "from decoupled_diloco.syncer.checkpoint import Checkpoints",
+        "from decoupled_diloco.syncer.storage.checkpoint import Checkpoints",
         f"os.chmod({str(tmp_path)!r}, 0o555)",
         f"os.chdir({str(tmp_path)!r})",
         "os.geteuid() or os.setuid(65534)  # the permissions do not bind root",
@@ -103,8 +103,8 @@ def test_a_directory_may_have_any_name_in_any_language_also_where_the_locale_is_
         "import pathlib, json",
         "from states import *",
         "from decoupled_diloco.common.errors import SettingError",
-        "from decoupled_diloco.syncer.checkpoint import Checkpoints",
-        "from decoupled_diloco.syncer.model_file import read_model, save_model",
+        "from decoupled_diloco.syncer.storage.checkpoint import Checkpoints",
+        "from decoupled_diloco.syncer.storage.model_file import read_model, save_model",
         f"root = {os.fsencode(tmp_path)!r}",
         f"for name in ('Bär und Löwe 🐻'.encode(), '运行'.encode(), {long.encode()!r}):",
         "    store = Checkpoints(pathlib.Path(os.fsdecode(root + b'/' + name)))",

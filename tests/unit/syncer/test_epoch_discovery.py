@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from decoupled_diloco.common.wire import Alive, Beat
+from decoupled_diloco.common.net.messages import Alive, Beat
 from decoupled_diloco.syncer.epoch_discovery import LEAP, SENDERS, KnownEpochs
 
 ALIVE = Alive(

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.wire import Alive
-from decoupled_diloco.syncer.rounds import Rounds
-from decoupled_diloco.syncer.run_metrics import learner_rows
+from decoupled_diloco.common.net.messages import Alive
+from decoupled_diloco.syncer.protocol.run_metrics import learner_rows
+from decoupled_diloco.syncer.rounds.rounds import Rounds
 
 
 def test_a_learner_has_one_row_for_all_its_incarnations_also_when_it_is_no_longer_a_member() -> None:

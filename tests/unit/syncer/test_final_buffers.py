@@ -10,14 +10,14 @@ import pytest
 from blake3 import blake3
 from decoupled_diloco.common.config import CHUNK_BYTES
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.fragments import Layout, TensorSpec
-from decoupled_diloco.common.frames import split
-from decoupled_diloco.common.static_tensor_format import pack
-from decoupled_diloco.common.wire import Buffers
-from decoupled_diloco.syncer.checkpoint import Checkpoints
-from decoupled_diloco.syncer.final_buffers import STALL_SECONDS, FinalBuffers, check
-from decoupled_diloco.syncer.membership import SILENCE_SECONDS
+from decoupled_diloco.common.net.frames import split
+from decoupled_diloco.common.net.messages import Buffers
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
+from decoupled_diloco.common.tensors.static_tensor_format import pack
+from decoupled_diloco.syncer.protocol.final_buffers import STALL_SECONDS, FinalBuffers, check
+from decoupled_diloco.syncer.rounds.membership import SILENCE_SECONDS
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from states import LAYOUT, PLAN, STATIC, advance, fresh, seeded, settings
 
 LARGE = Layout(

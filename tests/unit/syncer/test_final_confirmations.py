@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from decoupled_diloco.common.net.messages import GOODBYE_REASONS
 from decoupled_diloco.common.printable import NAMES
-from decoupled_diloco.common.wire import GOODBYE_REASONS
-from decoupled_diloco.syncer.final_confirmations import (
+from decoupled_diloco.syncer.protocol.end_of_run import (
     MAX_EXPECTED,
     OTHER_MODEL,
     SILENT,

@@ -10,13 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 from blake3 import blake3
-from decoupled_diloco.common.codec import CODECS
-from decoupled_diloco.common.digests import digest, version_digest
 from decoupled_diloco.common.errors import Malformed, MergeFailed, SettingError
-from decoupled_diloco.common.flat_vectors import cast_through
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.syncer.global_model import GlobalModel
-from decoupled_diloco.syncer.outer_optimizer import State
+from decoupled_diloco.common.tensors.codec import CODECS
+from decoupled_diloco.common.tensors.digests import digest, version_digest
+from decoupled_diloco.common.tensors.flat_vectors import cast_through
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.syncer.model.global_model import GlobalModel
+from decoupled_diloco.syncer.model.outer_optimizer import State
 from states import LAYOUT, PLAN, STATIC, advance, delta, fresh, merge, settings, vectors
 from torch import Tensor
 

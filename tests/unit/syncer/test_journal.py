@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import TapeError
-from decoupled_diloco.common.journal import read_journal
+from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.simulator.replay import replay_decisions
-from decoupled_diloco.syncer import journal
-from decoupled_diloco.syncer.coordinator import Coordinator
-from decoupled_diloco.syncer.journal import Join, RoundEvent, Tick, open_tape
-from decoupled_diloco.syncer.rounds import Rounds
+from decoupled_diloco.syncer.protocol.coordinator import Coordinator
+from decoupled_diloco.syncer.rounds import journal
+from decoupled_diloco.syncer.rounds.journal import Join, RoundEvent, Tick, open_tape
+from decoupled_diloco.syncer.rounds.rounds import Rounds
 
 
 @dataclass(frozen=True)

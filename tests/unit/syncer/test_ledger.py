@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from decoupled_diloco.syncer.ledger import Ledger, TokenAccount
+from decoupled_diloco.syncer.rounds.ledger import Ledger, TokenAccount
 
 A, B = ("a", 1), ("b", 7)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from decoupled_diloco.common.wire import Alive
-from decoupled_diloco.syncer.membership import SUMMED, LifetimeCounters
+from decoupled_diloco.common.net.messages import Alive
+from decoupled_diloco.syncer.rounds.membership import SUMMED, LifetimeCounters
 
 
 def alive(incarnation: int, steps: int, name: str = "a") -> Alive:

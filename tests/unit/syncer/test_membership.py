@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.wire import MAX_COUNT, MAX_SECONDS, Alive
-from decoupled_diloco.syncer.membership import REMEMBERED, SILENCE_SECONDS, Membership
-from decoupled_diloco.syncer.round_events import Contribution
-from decoupled_diloco.syncer.rounds import Rounds
+from decoupled_diloco.common.net.messages import MAX_COUNT, MAX_SECONDS, Alive
+from decoupled_diloco.syncer.rounds.membership import REMEMBERED, SILENCE_SECONDS, Membership
+from decoupled_diloco.syncer.rounds.rounds import Rounds
+from decoupled_diloco.syncer.rounds.types import Contribution
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 

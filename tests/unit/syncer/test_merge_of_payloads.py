@@ -7,15 +7,15 @@ from typing import TypeVar
 
 import pytest
 import torch
-from decoupled_diloco.common import kernels
-from decoupled_diloco.common.codec import CODECS
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.digests import digest
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.fragments import ALIGN, Fragment, Layout, TensorSpec
-from decoupled_diloco.syncer.aggregate import merge, norm
-from decoupled_diloco.syncer.global_model import GlobalModel
+from decoupled_diloco.common.tensors import kernels
+from decoupled_diloco.common.tensors.codec import CODECS
+from decoupled_diloco.common.tensors.digests import digest
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import ALIGN, Fragment, Layout, TensorSpec
+from decoupled_diloco.syncer.model.aggregate import merge, norm
+from decoupled_diloco.syncer.model.global_model import GlobalModel
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from searching import examples

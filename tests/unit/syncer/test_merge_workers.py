@@ -7,8 +7,8 @@ from typing import Any, cast
 
 import pytest
 from decoupled_diloco.common.errors import MergeFailed
-from decoupled_diloco.syncer.fragment_store import FragmentStore
-from decoupled_diloco.syncer.merge_workers import MergeWorkers
+from decoupled_diloco.syncer.loop import MergeWorkers
+from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from waiting import wait_for
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.flat_vectors import cast_through
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.fragments import Layout, TensorSpec
-from decoupled_diloco.syncer.model_file import read_model, save_model
+from decoupled_diloco.common.tensors.flat_vectors import cast_through
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
+from decoupled_diloco.syncer.storage.model_file import read_model, save_model
 from safetensors import safe_open
 from safetensors.torch import load_file, load_model, save_file
 from states import PLAN, STATIC, advance, exported, fresh, vectors

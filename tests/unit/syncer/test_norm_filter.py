@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from decoupled_diloco.syncer.deltas import NORM_AFTER, PERSISTENT_AFTER, NormFilter
+from decoupled_diloco.syncer.protocol.deltas import NORM_AFTER, PERSISTENT_AFTER, NormFilter
 
 
 @pytest.fixture

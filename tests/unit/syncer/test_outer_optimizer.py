@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 import reference
 import torch
-from decoupled_diloco.common import codec as codec_module
-from decoupled_diloco.common.codec import CODECS
-from decoupled_diloco.common.digests import digest
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.fragments import Layout, TensorSpec
-from decoupled_diloco.syncer.aggregate import merge
-from decoupled_diloco.syncer.outer_optimizer import Nesterov
+from decoupled_diloco.common.tensors import codec as codec_module
+from decoupled_diloco.common.tensors.codec import CODECS
+from decoupled_diloco.common.tensors.digests import digest
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
+from decoupled_diloco.syncer.model.aggregate import merge
+from decoupled_diloco.syncer.model.outer_optimizer import Nesterov
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from searching import examples

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.log import get_logger
-from decoupled_diloco.common.registry import Registry
-from decoupled_diloco.syncer.rejections import (
+from decoupled_diloco.common.registry.registry import Registry
+from decoupled_diloco.syncer.protocol.rejections import (
     LONGEST_NOTICE_SECONDS,
     NOTICE_SECONDS,
     REPEATED,

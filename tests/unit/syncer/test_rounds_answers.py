@@ -6,7 +6,7 @@ import json
 from dataclasses import replace
 
 from decoupled_diloco.common.config import MAX_LAG
-from decoupled_diloco.syncer.round_events import ClosedRound, Lost
+from decoupled_diloco.syncer.rounds.types import ClosedRound, Lost
 from rounds_driver import driven, of
 
 

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.wire import Who
-from decoupled_diloco.syncer.membership import SILENCE_SECONDS
-from decoupled_diloco.syncer.round_events import ClosedRound, Contribution, Lost
-from decoupled_diloco.syncer.rounds import Rounds
+from decoupled_diloco.common.net.messages import Who
+from decoupled_diloco.syncer.rounds.membership import SILENCE_SECONDS
+from decoupled_diloco.syncer.rounds.rounds import Rounds
+from decoupled_diloco.syncer.rounds.types import ClosedRound, Contribution, Lost
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule

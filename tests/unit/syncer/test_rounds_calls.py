@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import pairwise
 
 import pytest
-from decoupled_diloco.syncer.membership import SILENCE_SECONDS
-from decoupled_diloco.syncer.round_events import Called, ClosedRound, Contribution
+from decoupled_diloco.syncer.rounds.membership import SILENCE_SECONDS
+from decoupled_diloco.syncer.rounds.types import Called, ClosedRound, Contribution
 from rounds_driver import P, driven, of
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 
 import pytest
-from decoupled_diloco.syncer import rounds
-from decoupled_diloco.syncer.ledger import FORGOTTEN
-from decoupled_diloco.syncer.membership import REMEMBERED
-from decoupled_diloco.syncer.round_events import ClosedRound, Drained, Unmet
-from decoupled_diloco.syncer.rounds import Rounds
+from decoupled_diloco.syncer.rounds import rounds
+from decoupled_diloco.syncer.rounds.ledger import FORGOTTEN
+from decoupled_diloco.syncer.rounds.membership import REMEMBERED
+from decoupled_diloco.syncer.rounds.rounds import Rounds
+from decoupled_diloco.syncer.rounds.types import ClosedRound, Drained, Unmet
 from rounds_driver import SIZES, TOKENS, P, RoundsDriver, driven, of
 
 

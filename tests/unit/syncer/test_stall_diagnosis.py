@@ -8,16 +8,14 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.config import RunSettings
+from decoupled_diloco.common.net.messages import Alive
 from decoupled_diloco.common.printable import NAMES
-from decoupled_diloco.common.run_figures import LearnerFigures, RunFigures
-from decoupled_diloco.common.wire import Alive
+from decoupled_diloco.common.run.metrics import LearnerFigures, RunFigures
 from decoupled_diloco.monitor.read_status import RunStatus
 from decoupled_diloco.monitor.watch import PlainDisplay, line, table
-from decoupled_diloco.syncer.actions import Event
-from decoupled_diloco.syncer.rejections import Rejections
-from decoupled_diloco.syncer.round_events import ClosedRound, Contribution
-from decoupled_diloco.syncer.rounds import Rounds
-from decoupled_diloco.syncer.stall_diagnosis import (
+from decoupled_diloco.syncer.protocol.actions import Event
+from decoupled_diloco.syncer.protocol.rejections import Rejections
+from decoupled_diloco.syncer.protocol.stall_diagnosis import (
     LONGEST_REPEAT_SECONDS,
     PATIENCE_SECONDS,
     STALL_SECONDS,
@@ -26,6 +24,8 @@ from decoupled_diloco.syncer.stall_diagnosis import (
     StallReason,
     stall_reason,
 )
+from decoupled_diloco.syncer.rounds.rounds import Rounds
+from decoupled_diloco.syncer.rounds.types import ClosedRound, Contribution
 from rich.console import Console
 
 TOKENS = 10

@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.wire import Fetch, Goodbye, Plane
+from decoupled_diloco.common.net.messages import Fetch, Goodbye, Plane
 from decoupled_diloco.syncer.transport import Transport
 
 FLOOD = Fetch(run="run", name="a", incarnation=1, epoch=1, what="update", fragment=0, version=1, chunks=())

@@ -13,8 +13,8 @@ from broker_clients import BEAT, BrokerClients
 from decoupled_diloco.broker.acl import topic_pattern
 from decoupled_diloco.broker.forwarder import NewestBeats
 from decoupled_diloco.common.config import MESSAGE_BYTES
-from decoupled_diloco.common.frames import encode
-from decoupled_diloco.common.wire import BOTH_PLANES, MESSAGES, Call, Fetch, Message, Plane, beat_topic, prefix
+from decoupled_diloco.common.net.frames import encode
+from decoupled_diloco.common.net.messages import BOTH_PLANES, MESSAGES, Call, Fetch, Message, Plane, beat_topic, prefix
 from transport import (
     broker_here,
     context,

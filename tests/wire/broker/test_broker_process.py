@@ -18,13 +18,8 @@ from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.broker.forwarder import Forwarder
 from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.sockets import Address, PublishSocket
-from decoupled_diloco.common.wire import (
-    Delta,
-    Plane,
-    Update,
-    prefix,
-)
+from decoupled_diloco.common.net.messages import Delta, Plane, Update, prefix
+from decoupled_diloco.common.net.sockets import Address, PublishSocket
 from transport import (
     HWM,
     BrokerChild,
@@ -85,7 +80,7 @@ def test_what_is_sent_as_soon_as_a_restarted_broker_is_heard_reaches_it() -> Non
 
 STOPPED_RECEIVER = """
 import json, sys, zmq
-from decoupled_diloco.common.sockets import SubscribeSocket
+from decoupled_diloco.common.net.sockets import SubscribeSocket
 context = zmq.Context()
 down = SubscribeSocket(context, sys.argv[1], hwm_messages=8)
 down.subscribe(b"run/fragment/")

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 import zmq
-from decoupled_diloco.common.auth_keys import new_key, revoke
-from decoupled_diloco.common.sockets import Socket
+from decoupled_diloco.common.net.auth_keys import new_key, revoke
+from decoupled_diloco.common.net.sockets import Socket
 from keyed_broker import BEAT, BULK, CONTROL, PLANE, KeyedBroker, alive, barred, frames, pass_on, read
 from waiting import wait_for
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.auth_keys import new_key
 from decoupled_diloco.common.config import MESSAGE_BYTES
-from decoupled_diloco.common.frames import split
-from decoupled_diloco.common.wire import Keyframe, Message, Ping, Seed
+from decoupled_diloco.common.net.auth_keys import new_key
+from decoupled_diloco.common.net.frames import split
+from decoupled_diloco.common.net.messages import Keyframe, Message, Ping, Seed
 from keyed_broker import (
     BEAT,
     BULK,

@@ -14,13 +14,11 @@ from pathlib import Path
 import pytest
 import zmq
 from decoupled_diloco.broker.broker import Broker
-from decoupled_diloco.common.auth_keys import new_key, revoke
 from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.sockets import Socket
-from decoupled_diloco.common.wire import (
-    Ping,
-)
+from decoupled_diloco.common.net.auth_keys import new_key, revoke
+from decoupled_diloco.common.net.messages import Ping
+from decoupled_diloco.common.net.sockets import Socket
 from keyed_broker import BULK, CALL, CONTROL, KeyedBroker, Peers, barred, frames, pass_on, read
 from transport import context, free_ports
 from waiting import wait_for

@@ -10,10 +10,8 @@ import zmq
 from decoupled_diloco.broker import acl, authorized_forwarder
 from decoupled_diloco.broker.acl import REFUSALS
 from decoupled_diloco.broker.authenticator import Authenticator
-from decoupled_diloco.common.auth_keys import KeyRing, new_key
-from decoupled_diloco.common.wire import (
-    Ping,
-)
+from decoupled_diloco.common.net.auth_keys import KeyRing, new_key
+from decoupled_diloco.common.net.messages import Ping
 from keyed_broker import BEAT, BULK, CALL, CONTROL, KeyedBroker, barred, hello, pass_on, read, welcome
 from transport import context, delta, update
 from waiting import wait_for

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from decoupled_diloco.learner import alive_and_goodbye, fragment_copy, join_protocol, link
+from decoupled_diloco.learner.net import link
+from decoupled_diloco.learner.protocol import fragment_receiver, heartbeat
+from decoupled_diloco.learner.protocol import join as join_protocol
 from link_trainer import Trainer, syncer_at, trainer
 from scripted_syncer import ScriptedSyncer, running_broker
 
@@ -14,9 +16,9 @@ from scripted_syncer import ScriptedSyncer, running_broker
 def _sooner(monkeypatch: pytest.MonkeyPatch) -> None:
     """What happens each second in a real run happens ten times as often."""
     monkeypatch.setattr(join_protocol, "HELLO_SECONDS", 0.05)
-    monkeypatch.setattr(alive_and_goodbye, "ALIVE_SECONDS", 0.1)
+    monkeypatch.setattr(heartbeat, "ALIVE_SECONDS", 0.1)
     monkeypatch.setattr(link, "OVERDUE_SECONDS", 0.12)
-    monkeypatch.setattr(fragment_copy, "GAP_SECONDS", 0.3)
+    monkeypatch.setattr(fragment_receiver, "GAP_SECONDS", 0.3)
 
 
 @pytest.fixture

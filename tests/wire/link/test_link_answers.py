@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from decoupled_diloco.common.frames import chunk_count
-from decoupled_diloco.common.wire import Alive, Delta, Update
+from decoupled_diloco.common.net.frames import chunk_count
+from decoupled_diloco.common.net.messages import Alive, Delta, Update
 from link_trainer import WIDTH, Trainer, talk_of, vectors
 from scripted_syncer import ScriptedSyncer
 from waiting import wait_for

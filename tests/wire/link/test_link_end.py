@@ -7,9 +7,7 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.errors import DilocoError, Diverged, Orphaned
-from decoupled_diloco.common.wire import (
-    Goodbye,
-)
+from decoupled_diloco.common.net.messages import Goodbye
 from link_trainer import WIDTH, Trainer, in_thread, link_of, syncer_at, talk_of, trainer, vectors
 from logged import logged
 from scripted_syncer import ScriptedSyncer, running_broker

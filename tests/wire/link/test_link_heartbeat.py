@@ -8,8 +8,9 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.wire import Alive, Hello
-from decoupled_diloco.learner import core, global_model_copy, join_protocol
+from decoupled_diloco.common.net.messages import Alive, Hello
+from decoupled_diloco.learner.protocol import core, public_model
+from decoupled_diloco.learner.protocol import join as join_protocol
 from link_trainer import Trainer, in_thread, settings, trainer, vectors
 from scripted_syncer import ScriptedSyncer
 from waiting import wait_for
@@ -44,7 +45,7 @@ def test_progress_is_reported_while_a_delta_is_encoded_and_an_update_is_hashed(
         me.step()
         syncer.wait_for(Alive, 3, local_steps=2, tokens=20)
     syncer.delta(slot=0, name="me")
-    with held_up(global_model_copy, "version_digest") as called:
+    with held_up(public_model, "version_digest") as called:
         syncer.merge(1, vectors(9.0)[1])
         wait_for(called.is_set, "hashing has started")
         me.step()

@@ -7,19 +7,11 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.errors import PeerLost, Refused
-from decoupled_diloco.common.wire import (
-    Alive,
-    Fetch,
-    Goodbye,
-    Hello,
-    Keyframe,
-    Message,
-    Seed,
-)
-from decoupled_diloco.learner import connect as joining
-from decoupled_diloco.learner.connect import await_joined
-from decoupled_diloco.learner.link import Link
-from decoupled_diloco.learner.mailbox import Joined
+from decoupled_diloco.common.net.messages import Alive, Fetch, Goodbye, Hello, Keyframe, Message, Seed
+from decoupled_diloco.learner.net import connect as joining
+from decoupled_diloco.learner.net.connect import await_joined
+from decoupled_diloco.learner.net.link import Link
+from decoupled_diloco.learner.state.mailbox import Joined
 from link_trainer import Trainer, in_thread, settings, trainer, vectors
 from scripted_syncer import ScriptedSyncer
 from waiting import wait_for

@@ -6,14 +6,10 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.common.codec import CODECS
 from decoupled_diloco.common.errors import DilocoError, Diverged, SettingError
-from decoupled_diloco.common.wire import (
-    Delta,
-    Hello,
-    Welcome,
-)
-from decoupled_diloco.learner.model_layout import layout_of
+from decoupled_diloco.common.net.messages import Delta, Hello, Welcome
+from decoupled_diloco.common.tensors.codec import CODECS
+from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.session import join
 from link_trainer import Model, Trainer, settings, talk_of, trainer, vectors
 from scripted_syncer import ScriptedSyncer, running_broker

@@ -5,15 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import torch
-from decoupled_diloco.common.wire import (
-    Alive,
-    Call,
-    Delta,
-    Fetch,
-    Hello,
-    Message,
-    Update,
-)
+from decoupled_diloco.common.net.messages import Alive, Call, Delta, Fetch, Hello, Message, Update
 from link_trainer import WIDTH, Trainer, syncer_at, talk_of, trainer, vectors
 from scripted_syncer import ScriptedSyncer
 from waiting import wait_for

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from decoupled_diloco.learner import alive_and_goodbye, join_protocol
+from decoupled_diloco.learner.protocol import heartbeat
+from decoupled_diloco.learner.protocol import join as join_protocol
 from scripted_syncer import running_broker
 
 
 @pytest.fixture(autouse=True)
 def _sooner(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(join_protocol, "HELLO_SECONDS", 0.05)
-    monkeypatch.setattr(alive_and_goodbye, "ALIVE_SECONDS", 0.1)
+    monkeypatch.setattr(heartbeat, "ALIVE_SECONDS", 0.1)
 
 
 @pytest.fixture(scope="module")

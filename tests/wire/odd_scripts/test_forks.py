@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import torch
 from decoupled_diloco.common.errors import DilocoError, SettingError
-from decoupled_diloco.common.wire import Goodbye
-from decoupled_diloco.learner.link import Link
+from decoupled_diloco.common.net.messages import Goodbye
+from decoupled_diloco.learner.net.link import Link
 from decoupled_diloco.learner.observer import Observer
 from decoupled_diloco.learner.session import join
 from odd_scripts import member, model_of, move, syncer_at, trained, trained_of

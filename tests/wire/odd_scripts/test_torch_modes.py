@@ -8,13 +8,13 @@ from contextlib import AbstractContextManager, contextmanager
 
 import pytest
 import torch
-from decoupled_diloco.common.codec import CODECS
-from decoupled_diloco.common.flat_vectors import cast_through
-from decoupled_diloco.common.wire import Goodbye
-from decoupled_diloco.learner import core
-from decoupled_diloco.learner.link import Link
-from decoupled_diloco.learner.local_model import LocalModel
+from decoupled_diloco.common.net.messages import Goodbye
+from decoupled_diloco.common.tensors.codec import CODECS
+from decoupled_diloco.common.tensors.flat_vectors import cast_through
+from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.learner.net.link import Link
 from decoupled_diloco.learner.observer import Observer
+from decoupled_diloco.learner.protocol import core
 from decoupled_diloco.learner.session import Session
 from odd_scripts import member, model_of, move, syncer_at, trained_of
 from scripted_syncer import ScriptedSyncer

@@ -11,13 +11,13 @@ import click
 import pytest
 import torch
 from decoupled_diloco.cli.options_from_settings import options_of
-from decoupled_diloco.common.codec import CODECS, Codec
 from decoupled_diloco.common.config import CODEC_NAMES, RunSettings
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.fragments import ALIGN
-from decoupled_diloco.common.wire import Keyframe
-from decoupled_diloco.learner.fragment_copy import GAP_SECONDS
-from decoupled_diloco.learner.global_model_copy import GlobalModelCopy, Request
+from decoupled_diloco.common.net.messages import Keyframe
+from decoupled_diloco.common.tensors.codec import CODECS, Codec
+from decoupled_diloco.common.tensors.fragments import ALIGN
+from decoupled_diloco.learner.protocol.fragment_receiver import GAP_SECONDS
+from decoupled_diloco.learner.protocol.public_model import GlobalModelCopy, Request
 from fragment_source import CHUNK, Source, asked, plan_of
 from syncer_run import syncer_run
 

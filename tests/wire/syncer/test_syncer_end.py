@@ -9,10 +9,12 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.errors import SaveFailed
-from decoupled_diloco.common.registry import list_runs, read_status
-from decoupled_diloco.common.wire import Beat
-from decoupled_diloco.compose.embedded_redis import EmbeddedRedis
-from decoupled_diloco.syncer import end_of_run, loop, membership
+from decoupled_diloco.common.net.messages import Beat
+from decoupled_diloco.common.registry.registry import list_runs, read_status
+from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.syncer import loop
+from decoupled_diloco.syncer.protocol import end_of_run
+from decoupled_diloco.syncer.rounds import membership
 from logged import logged
 from scripted_learner import TOKENS, ScriptedLearner
 from syncer_run import SyncerRun, syncer_run

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.errors import SettingError, Superseded
-from decoupled_diloco.common.wire import Beat, Update
-from decoupled_diloco.syncer import end_of_run
-from decoupled_diloco.syncer.checkpoint import Checkpoints
-from decoupled_diloco.syncer.core import SyncerCore
+from decoupled_diloco.common.net.messages import Beat, Update
+from decoupled_diloco.syncer.protocol import end_of_run
+from decoupled_diloco.syncer.protocol.core import SyncerCore
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from logged import logged
 from syncer_run import SyncerRun, syncer_run
 from syncer_state import answers_until, finished, versions

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.fragments import Layout, TensorSpec
-from decoupled_diloco.common.wire import Beat, Welcome
-from decoupled_diloco.syncer import membership
+from decoupled_diloco.common.net.messages import Beat, Welcome
+from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
+from decoupled_diloco.syncer.rounds import membership
 from safetensors.torch import save_file
 from scripted_learner import LAYOUT, filled
 from syncer_run import SyncerRun, syncer_run

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.errors import Diverged
-from decoupled_diloco.common.frames import split
-from decoupled_diloco.common.wire import Welcome
-from decoupled_diloco.syncer.checkpoint import Checkpoints
-from decoupled_diloco.syncer.rounds import FAILED_MERGES
+from decoupled_diloco.common.net.frames import split
+from decoupled_diloco.common.net.messages import Welcome
+from decoupled_diloco.syncer.rounds.rounds import FAILED_MERGES
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from scripted_learner import TOKENS, filled
 from syncer_run import SyncerRun, syncer_run
 from syncer_state import versions

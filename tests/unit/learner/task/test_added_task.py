@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.journal import read_journal
-from decoupled_diloco.common.run_folder import RunFolder, Setup
-from decoupled_diloco.compose.final_report import judge_final, sample_text
-from decoupled_diloco.compose.preflight import _hash_text
+from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.common.run.journal import read_journal
+from decoupled_diloco.compose.local.final_report import judge_final, sample_text
+from decoupled_diloco.compose.local.preflight import _hash_text
 from decoupled_diloco.experiments.methods import METHODS, Cell, train
 from decoupled_diloco.learner.task.catalogue import ENTRY_POINTS, TASKS, make_task
 from decoupled_diloco.learner.task.evaluator import Evaluator

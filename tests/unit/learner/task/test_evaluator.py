@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 import torch
 from decoupled_diloco.common.config import TaskSettings
-from decoupled_diloco.common.fragmentation import balanced_plan
-from decoupled_diloco.common.run_folder import RunFolder
-from decoupled_diloco.learner.local_model import LocalModel
-from decoupled_diloco.learner.model_layout import layout_of
+from decoupled_diloco.common.run.folder import RunFolder
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.task.evaluator import Evaluator, follow
 from decoupled_diloco.learner.task.text_task import TextTask
 from decoupled_diloco.monitor.read_status import validation
-from decoupled_diloco.syncer.atomic_folder import write_folder
+from decoupled_diloco.syncer.storage.atomic_folder import write_folder
 
 if TYPE_CHECKING:
     from decoupled_diloco.learner.observer import Observer

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.huggingface_files import HuggingFaceFiles
-from decoupled_diloco.common.run_folder import RunFolder, Setup
+from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.common.run.huggingface_files import HuggingFaceFiles
 from decoupled_diloco.learner.task import huggingface_task
 from decoupled_diloco.learner.task.catalogue import make_task
 

@@ -9,8 +9,8 @@ from typing import cast
 import pytest
 import torch
 from decoupled_diloco.common.config import RunSettings, TaskSettings
-from decoupled_diloco.learner.run_progress import Progress
 from decoupled_diloco.learner.session import Session
+from decoupled_diloco.learner.state.timing import Progress
 from decoupled_diloco.learner.task import main
 from decoupled_diloco.learner.task.task import Batch
 from decoupled_diloco.learner.task.text_task import TextTask

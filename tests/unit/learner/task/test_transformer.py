@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 from decoupled_diloco.common.config import TaskSettings
-from decoupled_diloco.common.fragmentation import balanced_plan, default_fragments
-from decoupled_diloco.learner.model_layout import layout_of
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan, default_fragments
+from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.task.task import EVALUATED_TOKENS, WARM_UP_STEPS, schedule
 from decoupled_diloco.learner.task.text_task import TextTask
 from decoupled_diloco.learner.task.transformer import Transformer, sample

@@ -1,0 +1,1 @@
+"""Messages, their wire format, sockets and authentication keys."""

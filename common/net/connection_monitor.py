@@ -1,0 +1,208 @@
+"""Monitor of a socket's connection, which detects that the broker rejects it. libzmq reports no error and stops
+reconnecting after an authentication failure, so the socket's events are watched and the socket is reconnected.
+
+libzmq does not report a failed host name lookup either, so a background thread resolves the name as well.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import socket
+import socket as network
+import threading
+import time
+from concurrent.futures import Future
+from enum import Enum
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import zmq
+from zmq.utils.monitor import parse_monitor_message
+
+OPENING = b"\xff" + bytes(8) + b"\x7f\x03"
+"""ZMTP 3 signature and version (RFC 23): enough for an answer, without a mechanism that the peer could reject."""
+MECHANISM = slice(12, 32)
+"""The bytes of the peer's greeting that name its mechanism, `NULL` or `CURVE`, padded with zeros."""
+ANSWER_SECONDS = 2.0
+LOOKUP_INTERVAL_SECONDS = 2.0
+"""Time from one resolution to the next while the connection is down."""
+SLOW_SECONDS = 4.0
+"""A resolver that takes longer is reported."""
+FIRST_SECONDS = 0.5
+"""Longest time that a new connection waits for the resolution of its host name before it connects anyway."""
+
+
+def mechanism_of(endpoint: str) -> str:
+    """`NULL`, `CURVE` or another mechanism of the ZeroMQ peer at tcp://HOST:PORT; "" if no such peer answers."""
+    place = urlsplit(endpoint)
+    greeting = b""
+    try:
+        with socket.create_connection((place.hostname or "", place.port or 0), ANSWER_SECONDS) as peer:
+            peer.sendall(OPENING)
+            while len(greeting) < MECHANISM.stop and (part := peer.recv(64)):
+                greeting += part
+    except (OSError, UnicodeError):
+        return ""
+    return greeting[MECHANISM].rstrip(b"\0").decode("ascii", "replace") if len(greeting) >= MECHANISM.stop else ""
+
+
+AGAIN_SECONDS = 2.0
+"""Delay before reconnecting after a rejection: the broker may know the key by then."""
+LOOK_SECONDS = 0.05
+"""Shortest time between two reads of the events: the caller's loop may turn a thousand times a second."""
+BROKEN_OFF = 5
+"""Consecutive connections cut in the handshake after which the broker's mechanism is probed. If only one side has a
+key, one in three handshakes ends before the reason arrives, and nearly all on a busy machine.
+"""
+EVENTS = (
+    zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    | zmq.EVENT_CLOSED
+    | zmq.EVENT_DISCONNECTED
+)
+NUMBERS = itertools.count(1)
+
+
+class Refusal(Enum):
+    """Why a reachable broker rejects a connection; the value is the predicate of a sentence about it."""
+
+    WANTS_KEY = "requires a key: give --key FILE (see diloco keys new)"
+    TAKES_NO_KEYS = "does not use keys: omit --key {file}, or start the broker with --keys"
+    UNKNOWN_KEY = "rejects the key {file} (unknown or revoked)"
+    OTHER_BROKER = "is not the one that the key {file} was made for: make a key in its own key directory"
+    NO_BROKER = "uses another protocol: it is not a diloco broker"
+
+    def sentence(self, broker: str, file: Path | None) -> str:
+        """The sentence for the user; `file` is the key's file."""
+        return f"the broker at {broker} {self.value.format(file=file)}"
+
+
+class ConnectionMonitor:
+    """Monitor of one socket that will connect to `endpoint`. Used by the socket's own thread only."""
+
+    def __init__(self, context: zmq.Context[Any], socket: zmq.Socket[Any], endpoint: str, *, keyed: bool) -> None:
+        self.refusal: Refusal | None = None
+        """Why the last handshake was rejected; None if it was not, or no broker is reachable."""
+        self.connected = False
+        """The last handshake succeeded and the connection is open."""
+        self._socket, self._endpoint, self._keyed = socket, endpoint, keyed
+        self._broken_off = 0
+        self._look_at = 0.0
+        self._reconnect_at: float | None = None
+        self._probe: Future[str] | None = None
+        """The peer's mechanism, once it is known."""
+        place = f"inproc://handshakes-{next(NUMBERS)}"
+        socket.monitor(place, EVENTS)
+        self._events = context.socket(zmq.PAIR)
+        self._events.setsockopt(zmq.RCVHWM, 0)  # a full queue would block libzmq's I/O thread
+        self._events.setsockopt(zmq.LINGER, 0)
+        self._events.connect(place)
+
+    def look(self) -> None:
+        """Read new events, and reconnect where libzmq has given up. Never blocks, and costs little if called often."""
+        now = time.monotonic()
+        if now < self._look_at:
+            return
+        self._look_at = now + LOOK_SECONDS
+        while int(self._events.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
+            event = parse_monitor_message(self._events.recv_multipart(zmq.NOBLOCK))
+            self._take(int(event["event"]), int(event["value"]))
+        if self._probe is not None and self._probe.done():
+            self._answered(self._probe.result())
+        if self._reconnect_at is not None and now >= self._reconnect_at:
+            self._reconnect_at = None
+            self.reconnect()
+
+    def reconnect(self) -> None:
+        """Disconnect and connect again, with the socket's present options."""
+        self._socket.disconnect(self._endpoint)
+        self._socket.connect(self._endpoint)
+
+    def close(self) -> None:
+        """Stop monitoring. Call before the socket itself is closed."""
+        if not self._socket.closed:
+            self._socket.monitor(None, 0)
+        self._events.close()
+
+    def _take(self, event: int, value: int) -> None:
+        self.connected = event == zmq.EVENT_HANDSHAKE_SUCCEEDED
+        if event == zmq.EVENT_DISCONNECTED:  # also follows a rejection, whose reason is kept
+            return
+        if event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
+            self._broken_off += 1  # libzmq reconnects by itself
+            if self._broken_off >= BROKEN_OFF and self._probe is None and self.refusal is None:
+                self._start_probe()
+            return
+        self._broken_off, self._probe = 0, None
+        if event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_CLOSED):  # CLOSED: no peer at the endpoint
+            self.refusal = None
+            return
+        self._reconnect_at = time.monotonic() + AGAIN_SECONDS
+        if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+            self.refusal = Refusal.UNKNOWN_KEY
+        elif value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
+            self.refusal = Refusal.TAKES_NO_KEYS if self._keyed else Refusal.WANTS_KEY
+        elif value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
+            self.refusal = Refusal.OTHER_BROKER
+        else:
+            self.refusal = Refusal.NO_BROKER
+
+    def _start_probe(self) -> None:
+        """Ask for the peer's mechanism, in a thread of its own, since resolving a name may take long."""
+        probe = self._probe = Future[str]()
+        threading.Thread(target=lambda: probe.set_result(mechanism_of(self._endpoint)), daemon=True).start()
+
+    def _answered(self, mechanism: str) -> None:
+        """Derive the reason from the mechanism of a peer that cuts handshakes; without an answer it is no broker."""
+        self._broken_off, self._probe = 0, None
+        if mechanism == "CURVE":
+            self.refusal = Refusal.OTHER_BROKER if self._keyed else Refusal.WANTS_KEY
+        elif mechanism == "NULL" and self._keyed:
+            self.refusal = Refusal.TAKES_NO_KEYS
+
+
+class HostWatch:
+    """The host of one connection's endpoint, whose name is resolved again and again while the connection is down."""
+
+    def __init__(self, host: str) -> None:
+        """Waits at most FIRST_SECONDS for the first resolution."""
+        self.family: network.AddressFamily | None = None
+        """IPv4 if the host has such an address, else IPv6; None before the first successful resolution."""
+        self.unresolved = ""
+        """Why the name cannot be resolved, in a sentence; "" if it can, or the connection is up."""
+        self._host = host
+        self._thread = threading.Thread()
+        self._started_at = -math.inf
+        self.look(connected=False, now=time.monotonic())
+        if self._thread.is_alive():
+            self._thread.join(FIRST_SECONDS)
+
+    def look(self, *, connected: bool, now: float) -> None:
+        """Update `family` and `unresolved`. To be called often; never blocks."""
+        if connected:
+            self.unresolved = ""
+        elif self._thread.is_alive():
+            if now - self._started_at >= SLOW_SECONDS:
+                self.unresolved = f"host name {self._host} cannot be resolved: no name server answers"
+        elif now - self._started_at >= LOOKUP_INTERVAL_SECONDS:
+            thread = threading.Thread(target=self._resolve, name="diloco-lookup", daemon=True)
+            with contextlib.suppress(RuntimeError):  # the limit of threads: a later call tries again
+                thread.start()
+                self._thread, self._started_at = thread, now
+
+    def _resolve(self) -> None:
+        errors = []
+        for family in (network.AF_INET, network.AF_INET6):
+            try:
+                network.getaddrinfo(self._host, None, family, network.SOCK_STREAM)
+            except (OSError, UnicodeError) as wrong:
+                errors.append(getattr(wrong, "strerror", None) or wrong)
+            else:
+                self.family, self.unresolved = family, ""
+                return
+        self.unresolved = f"host name {self._host} cannot be resolved ({errors[0]}); is it spelled right?"

@@ -1,0 +1,226 @@
+"""Wire format: messages as ZeroMQ frames, and large payloads as chunks.
+
+Frames: [topic][header: one msgpack map][at most one payload frame]. The topic is RUN "/" KIND "/" DETAIL "/"; the last
+delimiter matters, since subscriptions match prefixes. `decode` checks every field before any use and raises Malformed,
+whose `reason` receivers count. No pickle, no extension types, no nesting deeper than 4.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import msgpack
+
+from ..config import CHUNK_BYTES, MAX_FRAGMENTS, MAX_TENSORS, MESSAGE_BYTES
+from ..errors import Malformed
+from ..tensors.fragments import Layout, tensor_from_wire
+from ..tensors.memory_pool import new_memory
+from .messages import CHECKS, MAX_CALLS, MESSAGES, PROTOCOL, Chunked, Message, build_message
+
+try:
+    from isal.isal_zlib import crc32  # gives the same value as zlib's, in a fifth of the time
+except ImportError:
+    from zlib import crc32
+
+LAYOUT_STEP_BYTES, LAYOUT_ROW_BYTES, LAYOUT_BYTES = 2**14, 2**16, 2**25
+"""A Hello's layout is inflated in steps, with limits for one tensor with all its names and for the whole layout: zlib
+can inflate a message to a thousand times its size."""
+MAX_NAMES = 1024
+"""Maximum number of names of one tensor (tied weights have several)."""
+
+
+def encode(message: Message) -> list[bytes | memoryview]:
+    """The frames of `message`: topic, header, and the payload if its kind has one."""
+    header = _to_map(message)
+    header["protocol"] = PROTOCOL
+    frames: list[bytes | memoryview] = [message.topic(), msgpack.packb(header)]
+    if message.HAS_PAYLOAD:
+        frames.append(message.payload)  # type: ignore[attr-defined]
+    return frames
+
+
+def _to_map(message: Message) -> dict[str, Any]:
+    rows = {name: getattr(message, name) for name in CHECKS[type(message)]}
+    if "calls" in rows:
+        rows["calls"] = [_to_map(call) for call in rows["calls"]]
+    return rows
+
+
+def decode(frames: Sequence[bytes | memoryview]) -> Message:
+    """The message in `frames`, with every field checked and the topic equal to the header's; Malformed otherwise.
+
+    Allocates no more memory than the frames take.
+    """
+    if not 2 <= len(frames) <= 3:
+        raise Malformed("frames", f"{len(frames)} frames")
+    if len(frames[0]) > 256 or len(frames[1]) > MESSAGE_BYTES:
+        raise Malformed("frames", "a frame is too long")
+    topic = bytes(frames[0])
+    parts = topic.split(b"/")
+    cls = MESSAGES.get(parts[1].decode("ascii", "replace")) if len(parts) > 2 else None
+    if cls is None:
+        raise Malformed("topic", repr(topic[:80]))
+    if (len(frames) == 3) != cls.HAS_PAYLOAD:
+        raise Malformed("frames", f"{len(frames)} frames in a {cls.KIND}")
+    rows = unpack(frames[1], "header")
+    if type(rows) is not dict:
+        raise Malformed("header", "not a map")
+    if rows.pop("protocol", None) != PROTOCOL:
+        raise Malformed("protocol", f"this side speaks protocol {PROTOCOL}; install the same version on both sides")
+    message = build_message(cls, rows, **({"payload": frames[2]} if cls.HAS_PAYLOAD else {}))
+    if message.topic() != topic:
+        raise Malformed("topic", f"{topic[:80]!r} does not fit the {cls.KIND}'s header")
+    if isinstance(message, Chunked):
+        _check_chunk(message)
+    return message
+
+
+def unpack(frame: bytes | memoryview, what: str) -> Any:
+    """The msgpack value in `frame`; Malformed, with the reason `what`, if it is invalid or of a type that no message
+    has.
+    """
+
+    def unique(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+        rows = dict(pairs)
+        if len(rows) != len(pairs):
+            raise ValueError("a key occurs twice")
+        return rows
+
+    size = len(frame)
+    try:
+        scan = msgpack.Unpacker(read_size=max(1, size), max_buffer_size=max(1, size))
+        scan.feed(frame)
+        scan.skip()  # allocates nothing: a declared length beyond the frame's end fails here, before memory is taken
+        return msgpack.unpackb(
+            frame, raw=False, strict_map_key=True, object_pairs_hook=unique, max_ext_len=0,
+            max_str_len=size, max_bin_len=0, max_array_len=min(size, MAX_FRAGMENTS), max_map_len=min(size, 256),
+        )  # fmt: skip
+    except (ValueError, TypeError, msgpack.UnpackException, UnicodeDecodeError, RecursionError) as wrong:
+        raise Malformed(what, f"{type(wrong).__name__}: {wrong}"[:200]) from wrong
+
+
+def _check_chunk(message: Chunked) -> None:
+    if message.chunks != chunk_count(message.size) or message.chunk >= message.chunks:
+        raise Malformed("chunk", f"chunk {message.chunk} of {message.chunks} does not fit {message.size} bytes")
+    if len(message.payload) != min(CHUNK_BYTES, message.size - message.chunk * CHUNK_BYTES):
+        raise Malformed("chunk", f"{len(message.payload)} bytes in chunk {message.chunk} of {message.size} bytes")
+    if crc32(message.payload) != message.crc:
+        raise Malformed("checksum", f"chunk {message.chunk} of a {message.KIND}")
+
+
+HEADER_BYTES = 8192
+"""Upper bound of a header without the fields that grow with the run: fragments, learners, calls."""
+CALL_BYTES, NAMED_IN_CALL_BYTES, NAMED_IN_UPDATE_BYTES = 256, 96, 72
+"""Upper bounds: of a Call that names no learner, of a learner in a Call (twice), and of a learner in an Update."""
+
+
+def most_calls(fragments: int, learners: int) -> int:
+    """Maximum number of open calls that fit into a Beat of a run with `fragments`, if each call names `learners`."""
+    room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments
+    return max(0, min(MAX_CALLS, room // (CALL_BYTES + NAMED_IN_CALL_BYTES * learners)))
+
+
+def most_learners(fragments: int, calls: int) -> int:
+    """Maximum number of learners that fit into a Beat with `fragments` and `calls`, and into a chunk of an Update."""
+    room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments
+    in_update = (MESSAGE_BYTES - CHUNK_BYTES - HEADER_BYTES) // NAMED_IN_UPDATE_BYTES
+    return max(1, min(in_update, (room // calls - CALL_BYTES) // NAMED_IN_CALL_BYTES))
+
+
+def chunk_count(size: int) -> int:
+    """Chunks of a payload of `size` bytes; an empty payload is sent as one empty chunk."""
+    return max(1, -(-size // CHUNK_BYTES))
+
+
+def _part_of(chunk: int) -> slice:
+    """The bytes of chunk number `chunk` in a payload."""
+    return slice(chunk * CHUNK_BYTES, (chunk + 1) * CHUNK_BYTES)
+
+
+def split(payload: bytes | memoryview, chunks: Sequence[int] | None = None) -> list[dict[str, Any]]:
+    """The chunk fields (size, chunk, chunks, crc, payload) of the messages that carry `payload`, or of those in
+    `chunks` only.
+
+    >>> [part["chunk"] for part in split(b"abc")]
+    [0]
+    """
+    view = memoryview(payload).cast("B") if len(payload) else memoryview(b"")
+    size, count = len(view), chunk_count(len(view))
+    rows = []
+    for chunk in range(count) if chunks is None else [c for c in chunks if c < count]:
+        part = view[_part_of(chunk)]
+        rows.append({"size": size, "chunk": chunk, "chunks": count, "crc": crc32(part), "payload": part})
+    return rows
+
+
+def pack_layout(layout: Layout) -> bytes:
+    """A Hello's payload: the layout's rows, each in msgpack, concatenated and compressed with zlib."""
+    return zlib.compress(b"".join(msgpack.packb(row) for row in layout.to_wire()))
+
+
+def unpack_layout(payload: bytes | memoryview) -> Layout:
+    """The layout in a Hello's payload; Malformed if it is invalid. Inflates no more than LAYOUT_BYTES."""
+    try:
+        return Layout.of_tensors(tuple(tensor_from_wire(row) for row in _layout_rows(payload)))
+    except (zlib.error, ValueError, TypeError, msgpack.UnpackException, RecursionError) as wrong:
+        raise Malformed("layout", f"{type(wrong).__name__}: {wrong}"[:200]) from wrong
+
+
+def _layout_rows(payload: bytes | memoryview) -> Iterator[object]:
+    """Yields each row as soon as it is inflated, so that the caller can stop at an invalid one."""
+    inflate, rest, rows = zlib.decompressobj(), bytes(payload), 0
+    scan = msgpack.Unpacker(raw=False, strict_map_key=True, max_ext_len=0, max_bin_len=0, max_map_len=0,
+                            max_str_len=LAYOUT_ROW_BYTES, max_array_len=MAX_NAMES)  # fmt: skip
+    row_began = fed = 0
+    while not inflate.eof:
+        part = inflate.decompress(rest, LAYOUT_STEP_BYTES)
+        rest = inflate.unconsumed_tail
+        if not part and not rest:
+            raise Malformed("layout", "it ends early")
+        scan.feed(part)
+        fed += len(part)
+        if fed > LAYOUT_BYTES:
+            raise Malformed("layout", f"its names and shapes take more than {LAYOUT_BYTES} bytes")
+        for row in scan:
+            yield row
+            row_began, rows = scan.tell(), rows + 1
+            if rows > MAX_TENSORS:
+                raise Malformed("layout", f"more than {MAX_TENSORS} tensors")
+        if fed - row_began > LAYOUT_ROW_BYTES:
+            raise Malformed("layout", "a tensor takes too much room")
+    if fed > row_began or inflate.unused_data:
+        raise Malformed("layout", "bytes follow after its end")
+
+
+class Assembly:
+    """Collects the chunks of one payload, in any order. Its size is known beforehand, and memory is allocated once, at
+    the first chunk.
+    """
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self.missing = set(range(chunk_count(size)))
+        self._payload = memoryview(b"")
+
+    def add(self, message: Chunked) -> bool:
+        """Add a chunk; repeated ones are ignored. Returns whether all have arrived. Malformed if the size differs."""
+        if message.size != self.size:
+            raise Malformed("size", f"{message.size} bytes instead of {self.size}")
+        if message.chunk in self.missing:
+            self._payload = self._payload or new_memory(self.size)
+            self._payload[_part_of(message.chunk)] = message.payload
+            self.missing.discard(message.chunk)
+        return not self.missing
+
+    def clear_missing(self) -> None:
+        """Set the bytes of all missing chunks to 0; before that they are arbitrary."""
+        for chunk in self.missing:
+            part = self._payload[_part_of(chunk)]
+            part[:] = bytes(len(part))
+
+    @property
+    def payload(self) -> memoryview:
+        """The whole payload; its missing chunks hold arbitrary bytes."""
+        return self._payload

@@ -1,0 +1,460 @@
+"""Every message as a frozen dataclass, with a check for each field. docs/protocol.md is tested against it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, fields
+from enum import Enum
+from typing import Any, ClassVar
+
+from ..config import CODEC_NAMES, MAX_FRAGMENTS, NAME_PATTERN
+from ..errors import Malformed
+
+PROTOCOL = 5
+"""Version of the wire format, in every header as `protocol`; both sides must use the same."""
+MAX_COUNT = 2**53
+"""Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
+MAX_SECONDS = 1e12
+MAX_LOSS = 1e15
+"""Largest durations and losses in a message. Senders clamp their figures, so that none makes a message invalid."""
+GOODBYE_REASONS = ("finished", "left", "stopped", "diverged", "failed")
+MAX_CALLS = 1_000
+"""Open calls in one Beat."""
+FETCH_WINDOW = 16
+"""Maximum number of chunks of one Fetch."""
+Who = tuple[str, int]
+"""(name, incarnation): one process of a learner or observer."""
+
+
+class Plane(Enum):
+    """Two planes, so that bulk never starves control; each is one XSUB/XPUB pair of ports in the broker."""
+
+    CONTROL = 0
+    BULK = 1
+
+
+# --- checks of fields ------------------------------------------------------------------------------------------------
+Check = Callable[[Any], Any]
+"""Converts a value from msgpack to the field's value; raises ValueError if it is not permitted."""
+
+
+def _whole(low: int = 0, high: int = MAX_COUNT) -> Check:
+    def check(value: Any) -> int:
+        if type(value) is not int or not low <= value <= high:
+            raise ValueError(f"must be a whole number from {low} to {high}")
+        return value
+
+    return check
+
+
+def _real(low: float = 0.0, high: float = 1e15) -> Check:
+    def check(value: Any) -> float:
+        if type(value) not in (int, float) or not math.isfinite(value) or not low <= value <= high:
+            raise ValueError(f"must be a finite number from {low} to {high}")
+        return float(value)
+
+    return check
+
+
+def _flag(value: Any) -> bool:
+    if type(value) is not bool:
+        raise ValueError("must be true or false")
+    return value
+
+
+def _text(limit: int) -> Check:
+    def check(value: Any) -> str:
+        if type(value) is not str or len(value) > limit or not (value.isprintable() or value == ""):
+            raise ValueError(f"must be printable text of at most {limit} characters")
+        return value
+
+    return check
+
+
+def _one_of(allowed: Sequence[str]) -> Check:
+    def check(value: Any) -> str:
+        if type(value) is not str or value not in allowed:
+            raise ValueError(f"must be one of {', '.join(allowed)}")
+        return value
+
+    return check
+
+
+def _name(value: Any) -> str:
+    if type(value) is not str or not NAME_PATTERN.fullmatch(value):
+        raise ValueError(f"must match {NAME_PATTERN.pattern}")
+    return value
+
+
+def _or_none(inner: Check) -> Check:
+    return lambda value: None if value is None else inner(value)
+
+
+def _list(inner: Check, limit: int) -> Check:
+    def check(value: Any) -> tuple[Any, ...]:
+        if type(value) not in (list, tuple) or len(value) > limit:
+            raise ValueError(f"must be a list of at most {limit}")
+        return tuple(inner(v) for v in value)
+
+    return check
+
+
+def _tuple(*inner: Check) -> Check:
+    def check(value: Any) -> tuple[Any, ...]:
+        if type(value) not in (list, tuple) or len(value) != len(inner):
+            raise ValueError(f"must be a list of {len(inner)}")
+        return tuple(c(v) for c, v in zip(inner, value, strict=True))
+
+    return check
+
+
+def _scalars(limit: int) -> Check:
+    """A flat map of text to scalars (settings; their meaning is checked by config)."""
+
+    def check(value: Any) -> dict[str, Any]:
+        if type(value) is not dict or len(value) > limit:
+            raise ValueError(f"must be a map of at most {limit} entries")
+        for key, v in value.items():
+            if type(key) is not str or len(key) > 64 or type(v) not in (str, int, float, bool):
+                raise ValueError("must map short text to scalars")
+            if type(v) is str and len(v) > 4096:
+                raise ValueError("has a text of more than 4096 characters")
+        return value
+
+    return check
+
+
+def _part(cls: type[Any]) -> Check:
+    """A message nested in another one as a map of its fields (open calls in a Beat)."""
+
+    def check(value: Any) -> Any:
+        if isinstance(value, cls):
+            return value
+        if type(value) is not dict:
+            raise ValueError("must be a map")
+        return build_message(cls, value)
+
+    return check
+
+
+_epoch, _version, _count = _whole(0), _whole(0), _whole(0)
+_fragment, _incarnation = _whole(0, MAX_FRAGMENTS), _whole(1)
+_digest = _text(64)
+_seconds = _real(0, MAX_SECONDS)
+
+
+def _f(check: Check, **more: Any) -> Any:
+    return field(metadata={"check": check}, **more)
+
+
+# --- messages --------------------------------------------------------------------------------------------------------
+@dataclass(frozen=True, kw_only=True)
+class Message:
+    """Base of all messages. `sequence` numbers a publisher's messages of one KIND; receivers count the gaps."""
+
+    KIND: ClassVar[str]
+    PLANE: ClassVar[Plane] = Plane.CONTROL
+    HAS_PAYLOAD: ClassVar[bool] = False
+
+    run: str = _f(_name)
+    sequence: int = _f(_count, default=0)
+    """0 = not numbered (Welcome, Keyframe: each goes to a part of the subscribers)."""
+
+    def __init_subclass__(cls, kind: str = "") -> None:
+        cls.KIND = kind
+
+    def topic(self) -> bytes:
+        """RUN/KIND/, then FRAGMENT/ and NAME/ where the message has them; a learner's topics end with its name."""
+        parts = [self.run, self.KIND]
+        parts += [str(self.fragment)] if self.KIND in FRAGMENT_KINDS else []  # type: ignore[attr-defined]
+        parts += [self.name] if self.KIND in NAMED_KINDS else []  # type: ignore[attr-defined]
+        return ("/".join(parts) + "/").encode()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Identified(Message):
+    """Base of messages from or to one process of a learner or observer."""
+
+    name: str = _f(_name)
+    incarnation: int = _f(_incarnation)
+
+    @property
+    def who(self) -> Who:
+        return self.name, self.incarnation
+
+
+@dataclass(frozen=True, kw_only=True)
+class Chunked(Message):
+    """Base of bulk messages: each carries one chunk, of at most CHUNK_BYTES, of a larger payload."""
+
+    PLANE: ClassVar[Plane] = Plane.BULK
+    HAS_PAYLOAD: ClassVar[bool] = True
+
+    fragment: int = _f(_fragment)
+    size: int = _f(_whole(0, 2**42))
+    """Bytes of the whole payload, over all chunks."""
+    chunk: int = _f(_whole(0, 2**22))
+    chunks: int = _f(_whole(1, 2**22))
+    crc: int = _f(_whole(0, 2**32 - 1))
+    """CRC-32 of this chunk's payload."""
+    payload: bytes | memoryview = b""
+    """Sent as the third frame, not in the header."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Call(Message, kind="call"):
+    """Syncer -> all: a request for a Delta from each learner that stepped since it last adopted or captured this
+    fragment.
+    """
+
+    epoch: int = _f(_epoch)
+    slot: int = _f(_count)
+    t: int = _f(_count)
+    """Global step at which the slot opened."""
+    fragment: int = _f(_fragment)
+    version: int = _f(_version)
+    """The fragment's current version, v; the merge will make v + 1."""
+    attempt: int = _f(_whole(1))
+    contributors: tuple[Who, ...] = _f(_list(_tuple(_name, _incarnation), 10_000), default=())
+    """(name, incarnation) of the learners merged into v. One of them must adopt v before it answers."""
+    received: tuple[str, ...] = _f(_list(_name, 10_000), default=())
+    """Learners whose answers to this attempt are complete; the others send theirs again."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Beat(Message, kind="beat"):
+    """Syncer -> all, each second, on both planes, under `_/beat/RUN/`: all that a joining process needs to know."""
+
+    epoch: int = _f(_epoch)
+    state: str = _f(_one_of(("waiting", "seeding", "running", "draining", "finished", "stopping")))
+    t: int = _f(_count)
+    steps: int = _f(_count)
+    """T, the run's number of global steps."""
+    step_seconds: float = _f(_seconds)
+    """Typical seconds of an inner step: the lower median over live learners; 0 = not known yet."""
+    versions: tuple[int, ...] = _f(_list(_version, MAX_FRAGMENTS), default=())
+    """Current version of each fragment; empty until the run is seeded."""
+    calls: tuple[Call, ...] = _f(_list(_part(Call), MAX_CALLS), default=())
+    """All open calls, repeated for learners that missed a Call."""
+    settings: dict[str, Any] = _f(_scalars(64), default_factory=dict)
+    """RunSettings."""
+    task: dict[str, Any] = _f(_scalars(64), default_factory=dict)
+    """TaskSettings; empty where learners bring their own model."""
+    fingerprint: str = _f(_digest, default="")
+    """The run's layout; empty until the run is seeded."""
+    data_hash: str = _f(_digest, default="")
+    model_hash: str = _f(_digest, default="")
+    """sha256 over all final fragments; set when finished."""
+    buffer_source: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
+    """(name, incarnation) of the learner requested to send its Buffers, after the end of the run."""
+    buffers_held: bool = _f(_flag, default=False)
+    """The final model has its buffers, so no learner needs to wait for a request."""
+    syncer: int = _f(_whole(0))
+    """Random number of the syncer process. A Beat with another number and a higher epoch supersedes this syncer."""
+
+    def topic(self) -> bytes:
+        return beat_topic(self.run)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Hello(Identified, kind="hello"):
+    """Learner or observer -> syncer: a request to join, repeated until a Welcome arrives. The payload is the model's
+    layout (`pack_layout`).
+    """
+
+    HAS_PAYLOAD: ClassVar[bool] = True
+
+    role: str = _f(_one_of(("learner", "observer")))
+    fingerprint: str = _f(_digest)
+    data_hash: str = _f(_digest, default="")
+    device: str = _f(_text(64), default="")
+    host: str = _f(_text(255), default="")
+    pid: int = _f(_whole(0, 2**31), default=0)
+    bulk_proven: bool = _f(_flag)
+    """The sender has read the broker's subscription on its bulk socket, so that deltas will not be lost silently."""
+    payload: bytes | memoryview = b""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Welcome(Identified, kind="welcome"):
+    """Syncer -> one learner: the answer to its Hello, or at any time a command (reset) or a warning (notice)."""
+
+    epoch: int = _f(_epoch)
+    verdict: str = _f(_one_of(("welcome", "wait", "seed", "refused", "finished", "reset", "notice")))
+    """wait: repeat the Hello later, since the run is being seeded or the name's previous holder is not silent yet.
+    seed: send version 0. reset: drop all pending work and fetch every fragment again. notice: `reason` says which
+    messages are rejected and why; the learner only logs it."""
+    reason: str = _f(_text(1000), default="")
+    fragments: int = _f(_whole(0, MAX_FRAGMENTS), default=0)
+    """P, the number of fragments."""
+    plan_digest: str = _f(_digest, default="")
+    missing: tuple[int, ...] = _f(_list(_fragment, MAX_FRAGMENTS), default=())
+    """With verdict seed: fragments that are not complete yet (P = the static tensors)."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Alive(Identified, kind="alive"):
+    """Learner -> syncer, each second: counters, cumulative since the learner's start."""
+
+    epoch: int = _f(_epoch)
+    """Epoch of the versions below."""
+    local_steps: int = _f(_count)
+    tokens: int = _f(_count)
+    step_seconds: float = _f(_seconds)
+    """EMA of the duration of an inner step; 0 = no step timed yet (the first after a join is not timed)."""
+    last_step_age_seconds: float = _f(_seconds)
+    inner_seconds: float = _f(_seconds)
+    """Time in inner steps since the first one began."""
+    session_seconds: float = _f(_seconds)
+    """Time in session calls since the first inner step began: the cost to the training thread."""
+    since_first_step_seconds: float = _f(_seconds)
+    loss: float | None = _f(_or_none(_real(-MAX_LOSS, MAX_LOSS)), default=None)
+    versions: tuple[int, ...] = _f(_list(_version, MAX_FRAGMENTS), default=())
+    """Adopted version of each fragment."""
+    digests: tuple[str, ...] = _f(_list(_text(16), MAX_FRAGMENTS), default=())
+    """First 16 hex digits of the digest of each received public fragment, at `digest_versions`."""
+    digest_versions: tuple[int, ...] = _f(_list(_version, MAX_FRAGMENTS), default=())
+    bytes_up: int = _f(_count, default=0)
+    bytes_down: int = _f(_count, default=0)
+    gaps: int = _f(_count, default=0)
+    """Messages that did not arrive, counted by gaps in the sequence numbers."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Goodbye(Identified, kind="goodbye"):
+    """Learner -> syncer: it leaves. After the end of the run it confirms that it holds the final model."""
+
+    reason: str = _f(_one_of(GOODBYE_REASONS))
+    local_steps: int = _f(_count)
+    tokens: int = _f(_count)
+    model_hash: str = _f(_digest, default="")
+    buffers: int | None = _f(_or_none(_count), default=0)
+    """After the end of a run: the number of static tensors that training has changed here; None = not known yet."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fetch(Identified, kind="fetch"):
+    """Learner or observer -> syncer: a request for chunks, for the first time or again."""
+
+    epoch: int = _f(_epoch)
+    what: str = _f(_one_of(("update", "keyframe")))
+    """update: the last Update of the fragment. keyframe: its current f32 values. initial: version 0."""
+    fragment: int = _f(_fragment)
+    """P = the static tensors (what = keyframe)."""
+    version: int = _f(_version)
+    """The requested version; a keyframe of a newer version may be sent instead."""
+    chunks: tuple[int, ...] = _f(_list(_whole(0, 2**22), FETCH_WINDOW))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Delta(Identified, Chunked, kind="delta"):
+    """Learner -> syncer: the outer gradient of one fragment, and the interval of the learner's work that it covers."""
+
+    epoch: int = _f(_epoch)
+    slot: int = _f(_count)
+    attempt: int = _f(_whole(1))
+    base_version: int = _f(_version)
+    """The version from which the delta is measured."""
+    tokens_from: int = _f(_count)
+    tokens_to: int = _f(_count)
+    """Interval [from, to) of the learner's cumulative tokens."""
+    steps_from: int = _f(_count)
+    steps_to: int = _f(_count)
+    codec: str = _f(_one_of(CODEC_NAMES))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Update(Chunked, kind="fragment"):
+    """Syncer -> all: a merged fragment, as the quantized step from version `base_version` to `version`."""
+
+    epoch: int = _f(_epoch)
+    slot: int = _f(_count)
+    t: int = _f(_count)
+    """Global step at the merge."""
+    version: int = _f(_version)
+    base_version: int = _f(_version)
+    contributors: tuple[tuple[str, int, int, int], ...] = _f(
+        _list(_tuple(_name, _incarnation, _count, _count), 10_000), default=()
+    )
+    """(name, incarnation, steps_to, tokens_to) of each merged capture."""
+    codec: str = _f(_one_of(CODEC_NAMES))
+    digest: str = _f(_digest)
+    """Identifies the new version (`version_digest` in common/tensors/digests.py)."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Keyframe(Chunked, kind="keyframe"):
+    """Syncer -> one requester: a public fragment in f32 (fragment = P: the static tensors as raw bytes)."""
+
+    epoch: int = _f(_epoch)
+    t: int = _f(_count)
+    version: int = _f(_version)
+    digest: str = _f(_digest)
+    """BLAKE3 (hex) of the whole payload."""
+    version_digest: str = _f(_digest)
+    """The digest that identifies this version, as in the Update that made it."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Seed(Identified, Chunked, kind="seed"):
+    """Chosen learner -> syncer: version 0 of a fragment in f32 (fragment = P: the static tensors as raw bytes)."""
+
+    epoch: int = _f(_epoch)
+    digest: str = _f(_digest)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Buffers(Identified, Chunked, kind="buffers"):
+    """Learner named by the Beat -> syncer: the static tensors that its training has changed (fragment = P)."""
+
+    epoch: int = _f(_epoch)
+    digest: str = _f(_digest)
+    """BLAKE3 (hex) of the whole payload, whose format is in common/tensors/static_tensor_format.py."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Ping(Message, kind="ping"):
+    """Any process -> itself, through the broker, on both planes: its return proves the path in both directions."""
+
+    name: str = _f(_name)
+    nonce: int = _f(_whole(1))
+    """Random number that distinguishes this ping from others of the same name."""
+
+
+MESSAGES: dict[str, type[Message]] = {
+    cls.KIND: cls
+    for cls in (Beat, Call, Hello, Welcome, Alive, Goodbye, Fetch, Delta, Update, Keyframe, Seed, Buffers, Ping)
+}
+CHECKS: dict[type[Message], dict[str, Check]] = {
+    cls: {f.name: f.metadata["check"] for f in fields(cls) if "check" in f.metadata} for cls in MESSAGES.values()
+}
+"""For each kind: the fields of its header, and the check of each."""
+FRAGMENT_KINDS = frozenset({"call", "delta", "fragment", "keyframe", "seed", "buffers"})
+NAMED_KINDS = frozenset({"hello", "welcome", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "ping"})
+BOTH_PLANES = frozenset({"beat", "ping"})
+"""Kinds that are sent on both planes."""
+
+
+def beat_topic(run: str = "") -> bytes:
+    """The fixed topic of a run's beats; without a run, the prefix of the beats of all runs."""
+    return f"_/beat/{run}/".encode() if run else b"_/beat/"
+
+
+def prefix(run: str, kind: str, detail: str | int = "") -> bytes:
+    """The prefix for a subscription: `RUN/KIND/` or `RUN/KIND/DETAIL/`."""
+    return f"{run}/{kind}/{detail}/".encode() if detail != "" else f"{run}/{kind}/".encode()
+
+
+def build_message(cls: type[Message], rows: dict[str, Any], **payload: Any) -> Message:
+    checks = CHECKS[cls]
+    if rows.keys() != checks.keys():
+        odd = sorted(str(k)[:40] for k in rows.keys() ^ checks.keys())
+        raise Malformed("header", f"missing or unknown in a {cls.KIND}: {', '.join(odd[:5])}")
+    values = {}
+    for name, check in checks.items():
+        try:
+            values[name] = check(rows[name])
+        except ValueError as wrong:
+            raise Malformed("field", f"{name} of a {cls.KIND} {wrong}") from None
+    return cls(**values, **payload)

@@ -1,0 +1,1 @@
+"""Process-level concerns: signals, resource limits and standard streams."""

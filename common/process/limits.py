@@ -1,0 +1,133 @@
+"""Resource limits of this process: memory, CPU cores, open files and threads.
+
+Files and threads are checked before ZeroMQ opens sockets, since libzmq aborts the process when it runs out of either.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+try:
+    import resource
+except ImportError:  # Windows has no such limits
+    resource = None  # type: ignore[assignment]
+
+from ..errors import LimitReached
+
+SPARE_FILES = 8
+"""For other needs than sockets: a log file, a tape, a host name's resolution, a module imported late."""
+NO_THREAD = "can't start new thread"
+"""Python's text for it, in a RuntimeError."""
+OWN_CGROUPS = Path("/proc/self/cgroup")
+CGROUP_MOUNT = Path("/sys/fs/cgroup")
+
+
+def usable_memory_bytes() -> int:
+    """Return the machine's memory, or the limit of this process's container (cgroup v1 or v2) if that is lower."""
+    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
+    for group in _cgroups("memory"):
+        limits += _read_limit(group, "memory.max") or _read_limit(group, "memory.limit_in_bytes")
+    return min(limits)
+
+
+def usable_cores() -> int:
+    """Return the number of cores that the CPU affinity and the container's CPU quota allow, rounded up."""
+    limits = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
+    for group in _cgroups("cpu"):
+        match _read_limit(group, "cpu.max") or _read_limit(group, "cpu.cfs_quota_us", "cpu.cfs_period_us"):
+            case [quota, period]:
+                limits.append(math.ceil(quota / period))
+    return min(limits)
+
+
+def _cgroups(controller: str) -> list[Path]:
+    """The folders of this process's cgroup and of its ancestors, whose limits apply too.
+
+    Some may not exist: a container can have its own cgroup mounted as the root.
+    """
+    folders = []
+    with suppress(OSError):  # not Linux
+        for line in OWN_CGROUPS.read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if not controllers or controller in controllers.split(","):  # cgroup v2 lists no controllers
+                own = Path(path.lstrip("/"))
+                folders += [CGROUP_MOUNT / controllers / group for group in (own, *own.parents)]
+    return folders
+
+
+def _read_limit(group: Path, *files: str) -> list[int]:
+    """The numbers in a cgroup's files; empty if a file is missing or sets no limit ("max" or -1)."""
+    try:
+        words = [word for file in files for word in (group / file).read_text().split()]
+    except OSError:
+        return []
+    return [int(word) for word in words] if all(word.isdecimal() for word in words) else []
+
+
+def check_room(who: str, *, files: int, threads: int) -> None:
+    """Raises LimitReached, naming the limit, unless this process can open `files` more files and start `threads` more
+    threads.
+    """
+    files += SPARE_FILES
+    opened: list[int] = []
+    try:
+        while len(opened) < files:
+            opened.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
+    except OSError as wrong:
+        raise LimitReached(f"{who} needs {files} more open files: {_files_sentence()}") from wrong
+    finally:
+        for descriptor in opened:
+            os.close(descriptor)
+    end = threading.Event()
+    waiting = [threading.Thread(target=end.wait, daemon=True) for _ in range(threads)]
+    try:
+        for thread in waiting:
+            thread.start()
+    except RuntimeError as wrong:
+        raise LimitReached(f"{who} needs {threads} more threads: {_threads_sentence()}") from wrong
+    finally:
+        end.set()
+        for thread in waiting:
+            if thread.ident is not None:
+                thread.join()
+
+
+def limit_of(wrong: BaseException) -> str:
+    """A sentence that names the limit behind the error `wrong`; "" if no limit caused it."""
+    number = getattr(wrong, "errno", None)  # ZeroMQ's errors have it, too
+    if number in (errno.EMFILE, errno.ENFILE):
+        return _files_sentence()
+    no_process = isinstance(wrong, BlockingIOError) and wrong.filename is None
+    if no_process or (isinstance(wrong, RuntimeError) and NO_THREAD in str(wrong)):
+        return _threads_sentence()
+    return ""
+
+
+def raise_file_limit() -> None:
+    """Raise this process's limit of open files to the hard limit. For processes that serve many connections."""
+    if resource is not None:
+        with suppress(OSError, ValueError):
+            _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+def _files_sentence() -> str:
+    return f"this process may have {_limit('RLIMIT_NOFILE')} files open at a time (ulimit -n); raise that limit"
+
+
+def _threads_sentence() -> str:
+    return (
+        f"its user may have {_limit('RLIMIT_NPROC')} processes and threads at a time (ulimit -u), and a container has "
+        "its own limit; raise the one that is reached"
+    )
+
+
+def _limit(name: str) -> str:
+    number = getattr(resource, name, None)
+    soft = -1 if number is None else resource.getrlimit(number)[0]
+    return "any number of" if soft < 0 else str(soft)

@@ -1,0 +1,69 @@
+"""Stop signals and the parent-death signal. Only the commands install handlers, not `join()`.
+
+Run as a script, `signals.py PARENT PROGRAM ARGUMENTS` requests the parent-death signal and executes PROGRAM. This
+module must therefore import only the standard library.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+_STOP = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOP_EXIT_CODES = frozenset(128 + number for number in _STOP)
+"""Exit codes after a graceful stop. Shells and container engines use the same if the signal kills a process."""
+_received: list[int] = []
+
+
+def handle_stop_signals(handler: Callable[[int, FrameType | None], object]) -> dict[int, Any]:
+    """Call `handler` at SIGINT (Ctrl-C), SIGTERM and SIGHUP (closed terminal); returns the former handlers.
+
+    SIGHUP stays ignored where it is, as under nohup.
+    """
+
+    def record_and_handle(number: int, frame: FrameType | None) -> None:
+        _received.append(number)
+        handler(number, frame)
+
+    _received.clear()
+    handled = [each for each in _STOP if each != signal.SIGHUP or signal.getsignal(each) is not signal.SIG_IGN]
+    return {each: signal.signal(each, record_and_handle) for each in handled}
+
+
+def stop_exit_code() -> int:
+    """Return the exit code of a command that was stopped before it finished: 128 + the first stop signal.
+
+    If no signal was handled here, the cause is Python's own handler for Ctrl-C.
+    """
+    return 128 + (_received[0] if _received else signal.SIGINT)
+
+
+def die_with(parent: int) -> None:
+    """Have this process killed as soon as its parent process, `parent`, is gone.
+
+    For Linux the parent is the thread that started this process: start children from the main thread.
+    """
+    if sys.platform == "linux":
+        ctypes.CDLL(None, use_errno=True).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
+        if os.getppid() != parent:  # the parent ended before the line above
+            os.kill(os.getpid(), signal.SIGKILL)
+    else:
+        threading.Thread(target=_watch, args=(parent,), name="die-with-parent", daemon=True).start()
+
+
+def _watch(parent: int) -> None:
+    while os.getppid() == parent:
+        time.sleep(1)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    die_with(int(sys.argv[1]))
+    os.execv(sys.argv[2], sys.argv[2:])  # noqa: S606 without a shell on purpose

@@ -1,0 +1,1 @@
+"""The run's membership, token counts and step metadata in Redis."""

@@ -1,0 +1,35 @@
+"""Redis key space of a run: the only place that defines key names. docs/redis.md lists their fields."""
+
+from __future__ import annotations
+
+from ..config import check_name
+
+PREFIX = "dd:"
+"""Prefix of all keys of all runs."""
+
+
+class RedisKeys:
+    """Names of all keys of one run. Run and learner names are checked, so that no name can address another key."""
+
+    def __init__(self, run: str) -> None:
+        self._prefix = f"{PREFIX}{check_name('--run', run)}:"
+        self.all = self._prefix + "*"
+        """Pattern of the run's keys."""
+        self.run = self._prefix + "run"
+        """HASH: the run's state and totals."""
+        self.learners = self._prefix + "learners"
+        """ZSET: learner -> last seen, in unix seconds by the syncer's clock."""
+        self.fragments = self._prefix + "fragments"
+        """ZSET: fragment -> last merge, in unix seconds by the syncer's clock; 0 = not since the syncer's start."""
+        self.events = self._prefix + "events"
+        """STREAM, capped: what happened."""
+        self.epoch = self._prefix + "epoch"
+        """STRING: the epoch of the syncer that serves the run."""
+
+    def learner(self, name: str) -> str:
+        """HASH: one learner."""
+        return f"{self._prefix}learner:{check_name('learner', name)}"
+
+    def fragment(self, fragment: int) -> str:
+        """HASH: one fragment."""
+        return f"{self._prefix}fragment:{int(fragment)}"

@@ -1,0 +1,274 @@
+"""Registry: a run's status in Redis, written by the syncer and read by status and watch.
+
+The registry is a view. The syncer's files and memory are the authority, so nothing waits for Redis: callers queue new
+values, and a thread (registry_writer) writes them. docs/redis.md explains each field.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
+from itertools import count
+from numbers import Integral, Real
+from typing import Any
+
+from structlog.typing import FilteringBoundLogger
+
+from ..errors import SettingError
+from ..printable import printable
+from ..run.metrics import TEXTS
+from .client import FAILURES, connect, connected, explain, foreign_key, is_wrong_type
+from .keys import PREFIX, RedisKeys
+from .writer import RegistryWriter, Snapshot
+
+Value = object
+"""Text, a number, a flag, None, or a list of them; anything else is converted to text, except bytes."""
+KEPT_EVENTS = 1_000
+"""Maximum number of events that wait while Redis does not answer, and that are written again after a loss of the
+stream; the newest are kept."""
+TEXT_CHARACTERS = 1_000
+
+_WHOLE = re.compile(r"-?[0-9]{1,20}")
+_REAL = re.compile(r"-?[0-9]{1,40}(\.[0-9]{1,40})?(e[+-]?[0-9]{1,4})?")
+_COUNTER = re.compile(r"[0-9]{1,14}")
+"""Counters of a run have no more digits. A larger value in Redis, written by other programs, would raise epochs and
+versions above what messages can hold.
+"""
+_TEXTS = {"kind", "learner", "learners", "reason", "sentence", *TEXTS}
+"""Fields that are text, even if their value looks like a number. All other fields of a hash are numbers."""
+_FRAGMENTS_AT_ONCE = 256
+
+
+class Registry:
+    """The syncer's side. Only `stored_epoch`, `stored_versions` and `close` wait; no method fails because of Redis."""
+
+    def __init__(self, url: str | None, run: str, log: FilteringBoundLogger) -> None:
+        """`url` None: no Redis, and every method does nothing. SettingError for a malformed URL or name."""
+        self._keys = RedisKeys(run)
+        self._url, self._log = url, log
+        self._lock = threading.Lock()
+        self._rows: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        self._events: deque[dict[str, str]] = deque(maxlen=KEPT_EVENTS)
+        self._event_count, self._last_event_at = 0, 0.0
+        self._writer: RegistryWriter | None = None
+        if url is not None:
+            connect(url)  # a malformed URL is an error of the caller, not of the thread
+            self._writer = RegistryWriter(url, self._keys, self._snapshot, self.event, log)
+            self._writer.start()
+
+    @property
+    def healthy(self) -> bool:
+        """The last write reached Redis (True without Redis)."""
+        return self._writer is None or (self._writer.connected and self._writer.is_alive())
+
+    def publish_run(self, **fields: Value) -> None:
+        """Fields keep their last value until they are given again; None and non-finite numbers become empty."""
+        self._put(self._keys.run, fields)
+
+    def publish_learner(self, name: str, last_seen_unix: float, **fields: Value) -> None:
+        self._put(self._keys.learner(name), fields)
+        self._put(self._keys.learners, {name: last_seen_unix})
+
+    def publish_fragment(self, fragment: int, *, merged_at: float = 0.0, **fields: Value) -> None:
+        """`merged_at`: unix seconds of its last merge; 0 = not since the syncer's start."""
+        self._put(self._keys.fragment(fragment), {"merged_at": merged_at, **fields})
+        self._put(self._keys.fragments, {str(int(fragment)): merged_at})
+
+    def write_epoch(self, epoch: int) -> None:
+        """Queued for the thread like everything else: the syncer's file is the authority."""
+        self._put(self._keys.epoch, {"epoch": epoch})
+
+    def forget_learner(self, name: str) -> None:
+        """Remove its hash and its entry in the set; a later publish_learner creates them again."""
+        with self._lock:
+            self._rows.pop(self._keys.learner(name), None)
+            self._rows[self._keys.learners].pop(name, None)
+
+    def event(self, kind: str, /, **fields: Value) -> None:
+        """One entry of the stream: `at`, in unix seconds and unique, the fields, and `kind` (which replaces a field of
+        that name).
+        """
+        texts = {name: _text(value) for name, value in fields.items() if value is not None}
+        with self._lock:
+            self._event_count += 1
+            self._last_event_at = max(time.time(), self._last_event_at + 2e-6)
+            self._events.append({"at": f"{self._last_event_at:.6f}", **texts, "kind": _text(kind)})
+
+    def _put(self, key: str, fields: Mapping[str, Value]) -> None:
+        texts = {name: _text(value) for name, value in fields.items()}
+        with self._lock:
+            self._rows[key].update(texts)
+
+    def _snapshot(self) -> Snapshot:
+        with self._lock:
+            rows = {key: dict(row) for key, row in self._rows.items()}
+            events, event_count = tuple(self._events), self._event_count
+        if self._keys.run in rows:
+            rows[self._keys.run]["updated_at"] = f"{time.time():.3f}"
+        return Snapshot(rows=rows, events=events, event_count=event_count)
+
+    def stored_epoch(self) -> int:
+        """The epoch in Redis; 0 if there is none or Redis does not answer within a second."""
+        return _count(self._read(lambda view: view.read([("get", self._keys.epoch)])[0]))
+
+    def stored_versions(self) -> dict[int, int]:
+        """Fragment -> version, as far as Redis has them; empty if it does not answer within a second."""
+        rows = self._read(lambda view: view.fragments(self._keys)) or {}
+        return {p: _count(row["version"]) for p, row in rows.items() if _COUNTER.fullmatch(row.get("version", ""))}
+
+    def close(self) -> None:
+        """Write what is pending; waits 3 s at most."""
+        if self._writer is not None:
+            self._writer.close()
+
+    def _read(self, query: Callable[[_RedisView], Any]) -> Any:
+        if self._url is None:
+            return None
+        with connect(self._url) as client:
+            view = _RedisView(client)
+            try:
+                return query(view)
+            except FAILURES as error:
+                view.notes.append(str(explain(self._url, error)))
+                return None
+            finally:
+                for note in view.notes:
+                    self._log.warning("registry_unreadable", reason=note)
+
+
+def read_status(url: str, run: str, events: int = 50) -> dict[str, Any]:
+    """The status of `run` in Redis: {"run": {field: value}, "epoch": int, "learners": {name: {"last_seen": float,
+    field: value}}, "fragments": {p: {field: value}}, "events": [{"at", "kind", field: value}], oldest first,
+    "notes": [sentence]}.
+
+    Numbers are parsed, unknown values are None. Everything is empty for a run that is not in Redis. Values that no run
+    writes are left out, and a note says so. PeerLost or SettingError if Redis does not answer.
+    """
+    keys = RedisKeys(run)
+    with connected(url) as client:
+        view = _RedisView(client)
+        run_row, epoch, members, stream = view.read(
+            [("hgetall", keys.run), ("get", keys.epoch), ("zrange", keys.learners, 0, -1, False, True),
+             ("xrevrange", keys.events, "+", "-", events)]
+        )  # fmt: skip
+        seen = {name: score for name, score in members or () if view.is_name(keys, name)}
+        learners = view.read([("hgetall", keys.learner(name)) for name in seen])
+        fragments = view.fragments(keys)
+    return {
+        "run": view.values(keys.run, run_row),
+        "epoch": _count(epoch),
+        "learners": {
+            name: view.values(keys.learner(name), row) | {"last_seen": seen[name]}
+            for name, row in zip(seen, learners, strict=True)
+        },
+        "fragments": {fragment: view.values(keys.fragment(fragment), row) for fragment, row in fragments.items()},
+        "events": [_values(row) for _, row in reversed(stream or ())],
+        "notes": view.notes,
+    }
+
+
+def list_runs(url: str) -> list[str]:
+    """Sorted names of all runs in Redis. PeerLost or SettingError if it does not answer."""
+    with connected(url) as client:
+        keys = [key.split(":") for key in client.scan_iter(match=f"{PREFIX}*:run", count=1000)]
+    return sorted(parts[1] for parts in keys if len(parts) == 3)
+
+
+class _RedisView:
+    """Reads a run's keys with the caution needed for a Redis that other programs write to as well."""
+
+    def __init__(self, client: Any) -> None:
+        self.notes: list[str] = []
+        """Sentences: what was left out, why, and what to do."""
+        self._client = client
+
+    def read(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
+        """The replies to client commands whose first argument is a key; None if that key has another type."""
+        pipe = self._client.pipeline(transaction=False)
+        for name, *arguments in commands:
+            getattr(pipe, name)(*arguments)
+        return [
+            self._own_type(str(command[1]), reply)
+            for command, reply in zip(commands, pipe.execute(raise_on_error=False), strict=True)
+        ]
+
+    def fragments(self, keys: RedisKeys) -> dict[int, dict[str, str]]:
+        """All fragments' rows. Their number is unknown: reads until _FRAGMENTS_AT_ONCE in a row are missing."""
+        found: dict[int, dict[str, str]] = {}
+        for start in count(0, _FRAGMENTS_AT_ONCE):
+            rows = self.read([("hgetall", keys.fragment(start + i)) for i in range(_FRAGMENTS_AT_ONCE)])
+            found |= {start + i: row for i, row in enumerate(rows) if row}
+            if not any(rows):
+                break
+        return found
+
+    def values(self, key: str, row: Mapping[str, str] | None) -> dict[str, Any]:
+        """A hash's values; None for fields that should be numbers, but are not."""
+        values = _values(row)
+        invalid = sorted(name for name, value in values.items() if isinstance(value, str) and name not in _TEXTS)
+        if invalid:
+            more = f" and {len(invalid) - 3} more" if len(invalid) > 3 else ""
+            named = ", ".join(name[:40] for name in invalid[:3]) + more
+            self.notes.append(
+                f"in {key} {named} should be a number and is left out; if the run does not write it again, delete it"
+            )
+        return values | dict.fromkeys(invalid)
+
+    def is_name(self, keys: RedisKeys, name: str) -> bool:
+        try:
+            keys.learner(name)
+        except SettingError:
+            self.notes.append(
+                f"in {keys.learners} {name[:40]!r} is not a learner's name and is left out; remove it (ZREM)"
+            )
+            return False
+        return True
+
+    def _own_type(self, key: str, reply: Any) -> Any:
+        if is_wrong_type(reply):
+            self.notes.append(foreign_key(key))
+            return None
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
+
+
+def _text(value: Value) -> str:
+    """One line of plain text: flags are 0 or 1, lists are joined by blanks, None and non-finite numbers are empty."""
+    if value is None:
+        return ""
+    if isinstance(value, Integral):
+        return str(int(value))
+    if isinstance(value, Real):
+        return format(float(value), ".13g") if math.isfinite(value) else ""  # unix seconds keep their milliseconds
+    if isinstance(value, list | tuple):
+        return " ".join(_text(inner) for inner in value[:TEXT_CHARACTERS])[:TEXT_CHARACTERS]
+    if isinstance(value, bytes | bytearray | memoryview):
+        raise TypeError("a registry's value is text or a number, not bytes")
+    return printable(str(value)[:TEXT_CHARACTERS])
+
+
+def _values(row: Mapping[str, str] | None) -> dict[str, Any]:
+    return {name: _value(name, text) for name, text in (row or {}).items()}
+
+
+def _value(name: str, text: str) -> int | float | str | None:
+    """The value whose text this is; None if it was unknown or not finite."""
+    if name in _TEXTS:
+        return text[:TEXT_CHARACTERS]
+    if not text:
+        return None
+    if _WHOLE.fullmatch(text):
+        return int(text)
+    if _REAL.fullmatch(text):
+        return number if math.isfinite(number := float(text)) else None
+    return text[:TEXT_CHARACTERS]
+
+
+def _count(text: str | None) -> int:
+    """A stored counter; 0 if there is none or it is not a plausible number."""
+    return int(text) if text is not None and _COUNTER.fullmatch(text) else 0

@@ -1,0 +1,168 @@
+"""Background thread that writes the registry to Redis: everything, at most twice a second, as one transaction.
+
+So a Redis that was flushed, restarted or frozen, or that lost a single key, is complete again within a second of its
+return.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from structlog.typing import FilteringBoundLogger
+
+from ..errors import SettingError
+from .client import FAILURES, connect, explain, is_wrong_type, redact_url
+from .keys import RedisKeys
+
+WRITE_SECONDS = 0.5
+"""Pause after a write, and between two attempts while Redis does not answer."""
+PAUSE_SHARE = 10
+"""A pause lasts at least this many times the CPU time of the write before it: thousands of fragments must not load the
+syncer."""
+CLOSE_SECONDS = 3.0
+STREAM_EVENTS = 10_000
+"""Approximate length of the stream."""
+WARNING_SECONDS = 60.0
+"""Minimum interval between warnings about keys that vanish (for example, because Redis evicts them)."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Snapshot:
+    """All that Redis should hold."""
+
+    rows: Mapping[str, Mapping[str, str]]
+    """Key -> name -> value: the fields of a hash, the members of a sorted set with their scores, or the epoch."""
+    events: tuple[Mapping[str, str], ...]
+    """The newest events."""
+    event_count: int
+    """Number of all events so far."""
+
+
+class RegistryWriter(threading.Thread):
+    """Writer thread. `snapshot` returns what to write, and `report` adds an event to it."""
+
+    def __init__(
+        self, url: str, keys: RedisKeys, snapshot: Callable[[], Snapshot], report: Callable[..., None],
+        log: FilteringBoundLogger,
+    ) -> None:  # fmt: skip
+        super().__init__(name="registry", daemon=True)
+        self.connected = False
+        """The last write arrived."""
+        self._url, self._keys, self._snapshot, self._report, self._log = url, keys, snapshot, report, log
+        self._closing = threading.Event()
+        self._client: Any = None
+        self._held: dict[str, frozenset[str]] = {}
+        """Key -> the names that it may have in Redis."""
+        self._arrived = 0
+        """Number of events known to have reached Redis."""
+        self._sent, self._sent_at = 0, ""
+        """Number of events up to the newest one of the last write, and its time, which identifies it."""
+        self._lost_since: float | None = None
+        self._warned_at = -math.inf
+
+    def run(self) -> None:
+        closing = False
+        while not closing:
+            closing, started = self._closing.is_set(), time.thread_time()
+            try:
+                vanished, dropped_events = self._write()
+            except (*FAILURES, SettingError) as error:  # a file that the URL names may be missing for a while
+                self._disconnect()
+                self._report_lost(error)
+                self._closing.wait(WRITE_SECONDS)
+            else:
+                self._report_arrived(vanished, dropped_events)
+                self._closing.wait(max(WRITE_SECONDS, PAUSE_SHARE * (time.thread_time() - started)))
+        self._disconnect()
+
+    def close(self) -> None:
+        """Write everything once more and end; waits CLOSE_SECONDS at most."""
+        self._closing.set()
+        self.join(CLOSE_SECONDS)
+
+    def _disconnect(self) -> None:
+        if self._client is not None:
+            self._client.close()
+            self._client = None
+
+    def _write(self) -> tuple[list[str], int]:
+        """Returns the keys that had vanished, and the number of events that were dropped because too many waited."""
+        self._client = self._client or connect(self._url)
+        # A Redis that resumes after a freeze still executes the commands of an abandoned connection. It does so before
+        # it answers this, so older values cannot overwrite newer ones, and no event is written twice.
+        newest_at = self._newest_event_at()
+        if newest_at == self._sent_at:
+            self._arrived = self._sent
+        is_stream_lost = newest_at is None and self._arrived > 0
+        snapshot = self._snapshot()
+        waiting, kept = snapshot.event_count - self._arrived, len(snapshot.events)
+        events = snapshot.events if is_stream_lost else snapshot.events[max(0, kept - waiting) :]
+        self._sent, self._sent_at = snapshot.event_count, snapshot.events[-1]["at"] if kept else ""
+        vanished = self._execute(snapshot.rows, events)
+        self._arrived = self._sent
+        return [self._keys.events] * is_stream_lost + vanished, max(0, waiting - kept)
+
+    def _newest_event_at(self) -> str | None:
+        """The time of the newest event in Redis; None if there is none."""
+        try:
+            newest = self._client.xrevrange(self._keys.events, count=1)
+        except FAILURES as wrong:
+            if not is_wrong_type(wrong):
+                raise
+            return ""  # the key is another program's; the other keys are written all the same
+        return str(newest[0][1].get("at")) if newest else None
+
+    def _execute(self, rows: Mapping[str, Mapping[str, str]], events: tuple[Mapping[str, str], ...]) -> list[str]:
+        pipe = self._client.pipeline(transaction=True)
+        checks: list[tuple[int, str, int]] = []  # index of the reply, key, names that it adds if nothing has vanished
+        for key in {**self._held, **rows}:
+            row, held = rows.get(key, {}), self._held.get(key, frozenset())
+            if held - row.keys():  # a learner was forgotten
+                pipe.delete(key)
+                held = frozenset()
+            if row:
+                if held:
+                    checks.append((len(pipe), key, len(row.keys() - held)))
+                self._put(pipe, key, row)
+        for event in events:
+            pipe.xadd(self._keys.events, event, maxlen=STREAM_EVENTS, approximate=True)
+        self._held |= {key: self._held.get(key, frozenset()) | row.keys() for key, row in rows.items()}
+        replies = pipe.execute()
+        self._held = {key: frozenset(row) for key, row in rows.items()}
+        return [key for index, key, added in checks if int(replies[index]) > added]
+
+    def _put(self, pipe: Any, key: str, row: Mapping[str, str]) -> None:
+        """Queue a command that replies how many names it has added."""
+        if key == self._keys.epoch:
+            pipe.setnx(key, row["epoch"]).set(key, row["epoch"])
+        elif key in (self._keys.learners, self._keys.fragments):
+            pipe.zadd(key, row)
+        else:
+            pipe.hset(key, mapping=row)
+
+    def _report_lost(self, error: Exception) -> None:
+        self.connected = False
+        if self._lost_since is None:
+            self._lost_since = time.monotonic()
+            reason = error if isinstance(error, SettingError) else explain(self._url, error)
+            self._log.warning("registry_lost", reason=str(reason))
+
+    def _report_arrived(self, vanished: list[str], dropped_events: int) -> None:
+        self.connected = True
+        now = time.monotonic()
+        if self._lost_since is not None:
+            seconds, self._lost_since = round(now - self._lost_since, 1), None
+            self._log.info(
+                "registry_back", seconds=seconds, rewritten_keys=len(vanished), dropped_events=dropped_events
+            )
+            self._report("registry_back", seconds=seconds, dropped_events=dropped_events)
+        elif vanished and now >= self._warned_at + WARNING_SECONDS:
+            self._warned_at = now
+            reason = f"keys vanished from Redis and were written again, such as {vanished[0]}"
+            self._log.warning("registry_lost", url=redact_url(self._url), reason=reason, keys=len(vanished))
+            self._report("registry_lost", reason=reason)

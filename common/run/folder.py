@@ -1,0 +1,293 @@
+"""A run's folder, `runs/NAME/`: its files, and functions to read and write them.
+
+settings.json        the run's settings, the hash of its text, and the options of `diloco up` (this file makes it a run)
+run.json             ports, process ids and faults of the current or last `diloco up`
+up.lock              locked by that `diloco up` while it runs
+global/              written by the syncer: version 0 and checkpoints
+logs/NAME.jsonl      one JSON line per event; logs/NAME.err: the process's stderr
+evaluations.jsonl    written by the evaluator: one line per evaluation
+model-files/         config.json and tokenizer of --task hf, as they were given
+summary.json         the syncer's figures when it finished or stopped
+model.safetensors, metrics.csv, loss.png     the results
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any, Literal
+
+from ..config import RunSettings, TaskSettings
+from ..errors import Malformed, SettingError
+from ..files import write_json
+from ..printable import printable
+from .huggingface_files import NO_FILES, HuggingFaceFiles
+from .metrics import TEXTS, LearnerFigures, RunFigures
+
+Part = Literal["A", "B"]
+TUNING_PART: Part = "A"
+REPORTED_PART: Part = "B"
+"""Held-out parts of the data: for choosing settings, and for all summaries."""
+_EVALUATION = {"t": int, "part": str, "size": str, "val_loss": int | float, "seconds": int | float}
+CHECKPOINT = "checkpoint-"
+"""Prefix of a checkpoint folder's name, before its number."""
+RUNS = Path("runs")
+"""Where runs are created and searched, relative to the working directory."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """The content of settings.json."""
+
+    settings: RunSettings
+    task: TaskSettings | None
+    """None if learners bring their own model."""
+    data_hash: str = ""
+    local: Mapping[str, Any] | None = None
+    """Options of `diloco up` on this machine (number of learners, device, ...); None without `up`."""
+
+
+@dataclass(frozen=True)
+class RunFolder:
+    """One run's folder; `path` is absolute."""
+
+    path: Path
+
+    @property
+    def name(self) -> str:
+        return display_path(self.path)
+
+    @property
+    def holds_run(self) -> bool:
+        return (self.path / "settings.json").is_file()
+
+    @property
+    def model(self) -> Path:
+        return self.path / "model.safetensors"
+
+    @property
+    def version_zero(self) -> Path:
+        """Folder of the initial global model, written by the syncer before the first merge."""
+        return self.path / "global" / "version-0"
+
+    @property
+    def model_files(self) -> HuggingFaceFiles:
+        """The run's copies, if it has any."""
+        folder = self.path / "model-files"
+        return HuggingFaceFiles(model_config=folder, tokenizer=folder) if folder.is_dir() else NO_FILES
+
+    @property
+    def how_to_continue(self) -> str:
+        """The command that continues this run, for messages."""
+        own_model = self.setup().task is None
+        return "the `diloco syncer` command that started it" if own_model else f"`diloco up --resume {self.name}`"
+
+    def log(self, process: str) -> Path:
+        return self.path / "logs" / f"{process}.jsonl"
+
+    def stderr(self, process: str) -> Path:
+        return self.path / "logs" / f"{process}.err"
+
+    # --- settings.json -----------------------------------------------------------------------------------------------
+    @staticmethod
+    def create(path: Path, setup: Setup, model_files: HuggingFaceFiles = NO_FILES) -> RunFolder:
+        """Create the folder of a new run, with copies of its `model_files`; SettingError if it is not empty or cannot
+        be written.
+        """
+        folder = RunFolder(path.absolute())
+        if folder.holds_run:
+            raise SettingError(
+                f"{folder.name} already holds the run {folder.setup().settings.run!r}; "
+                f"continue it with {folder.how_to_continue}, or choose another --run or --dir"
+            )
+        try:
+            folder.path.mkdir(parents=True, exist_ok=True)
+            if any(folder.path.iterdir()):
+                raise SettingError(f"{folder.name} is not empty; choose an empty --dir, or one that does not exist yet")
+            (folder.path / "logs").mkdir()
+            model_files.copy_to(folder.path / "model-files")
+            folder.write_setup(setup)
+        except OSError as error:
+            raise SettingError(f"cannot write {folder.name}: {error.strerror}; choose another --dir") from error
+        return folder
+
+    def setup(self) -> Setup:
+        """Read settings.json; SettingError if this version cannot read it."""
+        rows = self._read("settings.json")
+        try:
+            task = None if rows.get("task") is None else TaskSettings.from_map(rows["task"])
+            settings, data_hash = RunSettings.from_map(rows["run"]), str(rows["data_hash"])
+            return Setup(settings=settings, task=task, data_hash=data_hash, local=rows.get("local"))
+        except (KeyError, TypeError, AttributeError, Malformed) as error:
+            raise SettingError(
+                f"{self.name}/settings.json is not a run's settings ({error}); if a different version of this package "
+                "wrote it, use that version"
+            ) from error
+
+    def write_setup(self, setup: Setup) -> None:
+        task = None if setup.task is None else setup.task.to_map()
+        rows = {"run": setup.settings.to_map(), "task": task, "data_hash": setup.data_hash, "local": setup.local}
+        write_json(self.path / "settings.json", rows)
+
+    # --- state and results --------------------------------------------------------------------------------------------
+    def run_map(self) -> dict[str, Any]:
+        """run.json; {} if `diloco up` never ran here. SettingError if it is invalid."""
+        rows = self._read("run.json", missing={})
+        kinds = {"faults": int, "learners_asked": list, "processes": dict, "redis": str, "pid": int}
+        invalid = [name for name, kind in kinds.items() if not isinstance(rows.get(name, kind()), kind)]
+        if not invalid and not all(isinstance(name, str) for name in rows.get("learners_asked", ())):
+            invalid = ["learners_asked"]
+        self._check("run.json", invalid)
+        return rows
+
+    def write_run_map(self, rows: Mapping[str, Any]) -> None:
+        write_json(self.path / "run.json", rows)
+
+    def summary(self) -> dict[str, Any]:
+        """The syncer's figures of a run that finished or stopped; {} otherwise. SettingError if they are invalid."""
+        rows = self._read("summary.json", missing={})
+        learners = rows.get("learners", [])
+        if not isinstance(learners, list) or not all(isinstance(row, dict) and row.get("name") for row in learners):
+            self._check("summary.json", ["learners"])
+        figures = [RunFigures.read(rows), *map(LearnerFigures.read, learners)]
+        known = [(name, value) for each in figures for name, value in vars(each).items() if value is not None]
+        invalid = [name for name, value in known if not isinstance(value, str if name in TEXTS else int | float)]
+        invalid += [name for name, kind in (("t", int), ("state", str)) if not isinstance(rows.get(name, kind()), kind)]
+        self._check("summary.json", invalid)
+        return rows
+
+    def saved_step(self) -> int | None:
+        """The global step of the newest checkpoint, for runs without a summary; None if there is none."""
+        for path in sorted((self.path / "global").glob(f"{CHECKPOINT}*/state.json"), reverse=True):
+            try:
+                return int(json.loads(path.read_text("utf-8"))["bookkeeping"]["rounds"]["t"])
+            except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
+                continue  # incomplete or damaged: the syncer would use an older one, too
+        return None
+
+    def evaluations(self) -> list[dict[str, Any]]:
+        """All evaluations of the global model so far, oldest first, without invalid or incomplete lines.
+
+        seconds       since the evaluator's first start in this run
+        t             global step
+        part, size    held-out part (A or B); small: on a few windows, full: at version 0 and at the end
+        val_loss      nats per byte
+        cpu_seconds   CPU time of this evaluation
+        """
+        try:
+            lines = (self.path / "evaluations.jsonl").read_text("utf-8", "replace").splitlines()
+        except FileNotFoundError:
+            return []
+        rows = []
+        for line in lines:
+            try:
+                row = json.loads(line)
+            except (ValueError, RecursionError):
+                continue  # the last line, half written; the next call returns it
+            if isinstance(row, dict) and all(isinstance(row.get(name), kind) for name, kind in _EVALUATION.items()):
+                rows.append(row)
+        return rows
+
+    def _read(self, name: str, missing: dict[str, Any] | None = None) -> dict[str, Any]:
+        try:
+            rows = json.loads((self.path / name).read_text("utf-8"))
+        except FileNotFoundError:
+            if missing is None:
+                raise SettingError(f"{self.name} has no {name}") from None
+            return missing
+        except (OSError, ValueError, RecursionError) as error:
+            raise SettingError(f"cannot read {self.name}/{name}: {error}") from error
+        if not isinstance(rows, dict):
+            raise SettingError(f"{self.name}/{name} is not a map")
+        return rows
+
+    def _check(self, name: str, invalid: list[str]) -> None:
+        if invalid:
+            raise SettingError(
+                f"{self.name}/{name} has invalid fields ({', '.join(sorted(set(invalid)))}); "
+                "restore it from a copy, or move it away"
+            )
+
+    # --- processes ---------------------------------------------------------------------------------------------------
+    def lock(self) -> IO[bytes] | None:
+        """Lock this folder for one `diloco up`, as an open file; None if another process holds the lock."""
+        file = (self.path / "up.lock").open("ab")
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            file.close()
+            return None
+        return file
+
+    def is_up(self) -> bool:
+        """Whether a `diloco up` is running here."""
+        return _is_locked(self.path / "up.lock")
+
+    def is_served(self) -> bool:
+        """Whether a syncer is running here, started by `diloco up` or not."""
+        lock = self.path / "global" / "lock"
+        try:
+            os.kill(int(lock.read_text()), 0)  # checked first: probing the lock must not disturb a syncer that starts
+        except PermissionError:
+            return _is_locked(lock)  # a process of another user
+        except (OSError, ValueError):
+            return False
+        return _is_locked(lock)
+
+
+def saved_at(directory: Path) -> float | None:
+    """Unix time at which the newest checkpoint in `directory`, a run's folder `global`, was written; None if none."""
+    times = []
+    with suppress(OSError):
+        for state in directory.glob(f"{CHECKPOINT}*/state.json"):
+            with suppress(OSError):  # the oldest one may be removed meanwhile
+                times.append(state.stat().st_mtime)
+    return max(times, default=None)
+
+
+def _is_locked(path: Path) -> bool:
+    try:
+        file = path.open("rb")
+    except OSError:
+        return False
+    with file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError:
+            return True
+    return False
+
+
+def find_run(run: str) -> RunFolder:
+    """The folder of the run with this path or name under `runs/`, '' for the newest; SettingError if there is none."""
+    if not run:
+        runs = all_runs()
+        if not runs:
+            raise SettingError(f"there is no run in {RUNS}/ here; start one with `diloco up`, or give a run's folder")
+        return runs[-1]
+    for folder in (RunFolder(Path(run).absolute()), RunFolder((RUNS / run).absolute())):
+        if folder.holds_run:
+            return folder
+    known = [folder.path.name for folder in all_runs()]
+    known_runs = f"; there are {', '.join(known[-5:])}" if known else ""
+    raise SettingError(f"there is no run {run!r} in {RUNS}/ or at that path{known_runs}")
+
+
+def all_runs() -> list[RunFolder]:
+    """All runs under `runs/`, oldest first."""
+    try:
+        runs = [folder for path in RUNS.iterdir() if (folder := RunFolder(path.absolute())).holds_run]
+    except OSError:
+        return []
+    return sorted(runs, key=lambda folder: (folder.path.stat().st_mtime, folder.path.name))
+
+
+def display_path(path: Path) -> str:
+    """`path` for display: relative to the working directory if it is inside, unprintable characters escaped."""
+    path = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+    return printable(str(path))

@@ -1,0 +1,1 @@
+"""Fragment layouts, flat vectors, digests and codecs."""

@@ -1,0 +1,392 @@
+"""Codecs f32, bf16, int8 and int4: flat f32 vectors to bytes and back, bit-identical on all devices and torch builds.
+
+Each is one object in the table `CODECS`; docs/adding-a-codec.md adds another. A payload begins with one bf16 scale
+(little endian) for each block of 128 elements, followed by the codes:
+
+    f32    no scales; the values themselves, 4 bytes each
+    bf16   no scales; each value rounded to the nearest bf16, 2 bytes each
+    int8   codes -127..127, one byte each
+    int4   codes -7..7, two to a byte: the low nibbles carry the first half of the blocks (the larger half, if their
+           number is odd), the high nibbles the second half; both in two's complement
+
+Scales are rounded up to bf16, so that `code * scale` is exact in f32: eager, compiled and fused kernels on any device
+then agree to the bit. For the same reason no element is divided, and inexact values are computed once for each block,
+in f64. A block whose scale would be below 2^-100 is zero. The error of an element is at most half its block's scale
+(times 1 + 2^-15, since the product before rounding is in f32), and a scale is at most 1.008 * max|block| / 7 (int8:
+/ 127).
+
+The papers (arXiv 2604.21428, appendix D.3; Streaming DiLoCo, arXiv 2501.18512) give neither block size, nor scale
+format, nor rounding.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor
+
+from ..config import CODEC_NAMES
+from ..errors import Malformed
+from . import kernels
+from .flat_vectors import new_vector
+from .fragments import ALIGN
+
+Buffer = bytes | bytearray | memoryview | Tensor
+"""Types of a payload: any contiguous bytes, or a 1-D uint8 tensor."""
+
+SMALLEST_SCALE = 2.0**-100
+"""Below it a block is zero: products with it would approach the subnormal numbers, which some devices flush to zero."""
+SCALE_LIMIT = 2.0**120
+"""Scales are below it, so that no code times scale can overflow; a block beyond it counts as not finite."""
+SLAB = 255 * ALIGN
+"""Elements of one operation on a CPU. They fit the second-level cache, and torch does not spread fewer than 2^15 over
+its threads (the network thread must not compete with the training thread for all cores)."""
+BAND = 16 * SLAB
+"""Elements whose scales are computed together on a CPU, so that operations on scales cost less than the rest."""
+DEVICE_SLAB = 2**26
+"""Replaces both on an accelerator, where only the size of temporaries matters."""
+
+_SMALLEST_BITS, _LIMIT_BITS = 0x0D80, 0x7B80
+"""SMALLEST_SCALE and SCALE_LIMIT as bf16; the bit patterns of positive numbers are ordered like the numbers."""
+
+_ROUNDER = 1.5 * 2.0**23
+"""f32 has no fractions at this magnitude: adding it to a small number rounds that number."""
+
+
+class Codec(ABC):
+    """Encoding of fragments on their way between learners and syncer. Several threads use one object at once.
+
+    Vectors are 1-D f32, a multiple of ALIGN elements, and never modified. A subclass has a name, `most_bytes`, `encode`
+    and `decode`; the last two write into memory that they are given.
+    """
+
+    name: str
+    needs_anchor = False
+    """Whether `decode_delta` reads the anchor's values, so that the syncer must keep those of the last versions."""
+
+    @abstractmethod
+    def most_bytes(self, length: int) -> int:
+        """Upper bound of a payload's bytes for `length` elements. Receivers reject larger payloads unread."""
+
+    @abstractmethod
+    def encode(self, start: Tensor, end: Tensor, payload: Tensor) -> int:
+        """Write end - start to `payload` (1-D uint8, `most_bytes` long); returns the number of bytes written.
+
+        Malformed ("nonfinite") if a value is NaN, infinite, or too large for the codec.
+        """
+
+    @abstractmethod
+    def decode(self, payload: Tensor, start: Tensor | None, out: Tensor) -> None:
+        """Write start + difference to `out`; without `start`, the difference. No element depends on another of `start`,
+        since some may not have arrived yet.
+
+        Malformed for whatever `encode` cannot write, before more than `most_bytes` are allocated for it, and
+        ("nonfinite") if a sum overflows.
+        """
+
+    @torch.no_grad()
+    def encode_delta(self, anchor: Tensor, theta: Tensor) -> Tensor:
+        """The payload (1-D uint8, on the inputs' device) of one fragment's outer gradient anchor - theta (arXiv
+        2604.21428, section 3). Malformed as in `encode`.
+        """
+        return self._encoded(theta, anchor)
+
+    @torch.no_grad()
+    def decode_delta(self, anchor: Tensor, payload: Buffer) -> Tensor:
+        """The outer gradient in a payload, 1-D f32 or f64. Malformed as in `decode`.
+
+        Unless the codec `needs_anchor`, only the anchor's length and device matter.
+        """
+        delta = torch.empty_like(anchor)
+        self.decode(payload_tensor(payload, anchor.device), None, delta)
+        return delta
+
+    @torch.no_grad()
+    def encode_step(self, public: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
+        """The payload of the step from the public fragment towards `target`, and the resulting public fragment.
+
+        `apply_step` on the same `public` gives the same bits; target - new_public is the residual for error feedback.
+        Malformed as in `encode`, and if the new public fragment would not be finite.
+        """
+        payload = self._encoded(public, target)
+        return payload, self.apply_step(public, payload)
+
+    @torch.no_grad()
+    def apply_step(self, public: Tensor, payload: Buffer) -> Tensor:
+        """The public fragment after a step, as a new tensor. Malformed as in `decode`."""
+        new = new_vector(len(public)) if public.device.type == "cpu" else torch.empty_like(public)
+        self.decode(payload_tensor(payload, public.device), public, new)
+        return new
+
+    def _encoded(self, start: Tensor, end: Tensor) -> Tensor:
+        _check_pair(start, end)
+        most_bytes = self.most_bytes(len(start))
+        if start.device.type == "cpu":
+            payload = new_vector(most_bytes, torch.uint8)
+        else:
+            payload = start.new_empty(most_bytes, dtype=torch.uint8)
+        return payload[: self.encode(start, end, payload)]
+
+
+class F32(Codec):
+    """Values in place of differences: the target down, and theta up, so that the syncer forms the difference in f64."""
+
+    name, needs_anchor = "f32", True
+
+    def most_bytes(self, length: int) -> int:
+        return 4 * length
+
+    def encode(self, start: Tensor, end: Tensor, payload: Tensor) -> int:
+        del start
+        _copy_finite(end, payload.view(torch.float32))
+        return len(payload)
+
+    def decode(self, payload: Tensor, start: Tensor | None, out: Tensor) -> None:
+        del start
+        _check_size(payload, self.most_bytes(len(out)))
+        _copy_finite(payload.view(torch.float32), out)
+
+    def encode_delta(self, anchor: Tensor, theta: Tensor) -> Tensor:
+        return super().encode_delta(theta, anchor)
+
+    @torch.no_grad()
+    def decode_delta(self, anchor: Tensor, payload: Buffer) -> Tensor:
+        delta = torch.empty_like(anchor, dtype=torch.float64)
+        self.decode(payload_tensor(payload, anchor.device), None, delta)
+        for part in slabs(delta):
+            torch.sub(anchor[part], delta[part], out=delta[part])
+        return delta
+
+
+class BF16(Codec):
+    """Differences, each value rounded to the nearest bf16."""
+
+    name = "bf16"
+
+    def most_bytes(self, length: int) -> int:
+        return 2 * length
+
+    def encode(self, start: Tensor, end: Tensor, payload: Tensor) -> int:
+        values = payload.view(torch.bfloat16)
+        for part in slabs(values):
+            values[part] = end[part] - start[part]
+            check_finite(values[part])
+        return len(payload)
+
+    def decode(self, payload: Tensor, start: Tensor | None, out: Tensor) -> None:
+        _check_size(payload, self.most_bytes(len(out)))
+        values = payload.view(torch.bfloat16)
+        for part in slabs(out):
+            out[part] = values[part]
+            check_finite(out[part] if start is None else out[part].add_(start[part]))
+
+
+class BlockQuantized(Codec):
+    """Differences as codes from -levels to levels, with one scale for each block of ALIGN elements."""
+
+    def __init__(self, name: str, levels: int) -> None:
+        self.name, self.levels = name, levels
+        self._packed = levels < 8
+        """Two codes to a byte."""
+
+    def most_bytes(self, length: int) -> int:
+        if length < 0 or length % ALIGN:
+            raise ValueError(f"a flat vector has a multiple of {ALIGN} elements, not {length}")
+        blocks = length // ALIGN
+        return blocks * 2 + ((blocks + 1) // 2 if self._packed else blocks) * ALIGN
+
+    def encode(self, start: Tensor, end: Tensor, payload: Tensor) -> int:
+        room = torch.empty_like(end[: _size(end, BAND)])
+        for part, scales, codes, high in self._stretches(payload, len(end), BAND):
+            values = room[: part.stop - part.start]
+            found = self._subtract(start[part], end[part], values)
+            scales.copy_(found)
+            inverse = inverse_scales(found).unsqueeze(1)
+            for slab in slabs(values):
+                own = inverse[slab.start // ALIGN : slab.stop // ALIGN]
+                new = block_codes(values[slab].view(-1, ALIGN), own).view(-1)
+                if high:
+                    codes[slab].add_(new, alpha=16)
+                elif self._packed:
+                    torch.bitwise_and(new, 15, out=codes[slab])
+                else:
+                    codes[slab] = new
+        return len(payload)
+
+    def decode(self, payload: Tensor, start: Tensor | None, out: Tensor) -> None:
+        _check_size(payload, self.most_bytes(len(out)))
+        _check_scales(payload[: len(out) // ALIGN * 2].view(torch.int16))
+        for part, scales, codes, high in self._stretches(payload, len(out), SLAB):
+            if self._packed:
+                codes = codes >> 4 if high else (codes << 4).bitwise_right_shift_(4)  # noqa: PLW2901
+            if int(codes.amin()) < -self.levels:
+                raise Malformed("code", f"a code below -{self.levels} in a payload of codec {self.name}")
+            out[part].copy_(codes).view(-1, ALIGN).mul_(scales.unsqueeze(1))
+            if start is not None:
+                check_finite(out[part].add_(start[part]))
+
+    def _stretches(self, payload: Tensor, length: int, size: int) -> Iterator[tuple[slice, Tensor, Tensor, bool]]:
+        """Divide a payload into blocks whose codes are contiguous, at most `size` elements at a time.
+
+        Yields their elements of the flat vector, their scales (a bf16 view), their codes (an int8 view), and whether
+        these are high nibbles, whose low ones belong to other blocks. The low nibbles come first.
+        """
+        blocks = length // ALIGN
+        middle = (blocks + 1) // 2 * ALIGN if self._packed else length
+        scales, codes = payload[: blocks * 2].view(torch.bfloat16), payload[blocks * 2 :].view(torch.int8)
+        size = _size(payload, size)
+        for first, last in ((0, middle), (middle, length)):
+            for part in _slices(first, last, size):
+                own = scales[part.start // ALIGN : part.stop // ALIGN]
+                yield part, own, codes[part.start - first : part.stop - first], first > 0
+
+    def _subtract(self, start: Tensor, end: Tensor, out: Tensor) -> Tensor:
+        """Write end - start to `out`; returns the scales of its blocks. Malformed ("nonfinite")."""
+        tops = end.new_empty(len(end) // ALIGN)
+        sizes = torch.empty_like(end[: _size(end, SLAB)])
+        for part in slabs(out):
+            difference = torch.sub(end[part], start[part], out=out[part])
+            magnitudes = torch.abs(difference, out=sizes[: len(difference)]).view(-1, ALIGN)
+            torch.amax(magnitudes, 1, out=tops[part.start // ALIGN : part.stop // ALIGN])
+        scales = block_scales(tops, self.levels)
+        if not float(scales.amax()) < torch.inf:
+            raise Malformed("nonfinite", "a value is NaN, infinite, or too large to be carried")
+        return scales
+
+
+class Int4(BlockQuantized):
+    """BlockQuantized with 7 levels; on a CPU by the fused kernels, once they are loaded."""
+
+    def __init__(self) -> None:
+        super().__init__("int4", 7)
+
+    def encode(self, start: Tensor, end: Tensor, payload: Tensor) -> int:
+        int4 = kernels.int4
+        if int4 is None or payload.device.type != "cpu":
+            return super().encode(start, end, payload)
+        self._check_lengths(payload, start, end)
+        int4.check(int4.encode(start.numpy(), end.numpy(), payload.numpy()))
+        return len(payload)
+
+    def decode(self, payload: Tensor, start: Tensor | None, out: Tensor) -> None:
+        int4 = kernels.int4
+        if int4 is None or payload.device.type != "cpu":
+            super().decode(payload, start, out)
+            return
+        _check_size(payload, self.most_bytes(len(out)))
+        if start is None:
+            start = out[:0]
+        else:
+            self._check_lengths(payload, start, out)
+        int4.check(int4.decode(payload.numpy(), start.numpy(), out.numpy()))
+
+    def _check_lengths(self, payload: Tensor, start: Tensor, end: Tensor) -> None:
+        """ValueError unless they fit together: the kernels check no bounds."""
+        if len(start) != len(end) or len(payload) != self.most_bytes(len(end)):
+            raise ValueError(f"{len(payload)} bytes for vectors of {len(start)} and {len(end)} elements")
+
+
+CODECS: dict[str, Codec] = {codec.name: codec for codec in (F32(), BF16(), BlockQuantized("int8", 127), Int4())}
+"""All codecs. Their names are also in `CODEC_NAMES`."""
+
+
+def register(codec: Codec) -> None:
+    """Add a codec to the table, and its name to those that settings, messages and options of this process accept."""
+    CODECS[codec.name] = codec
+    if codec.name not in CODEC_NAMES:
+        CODEC_NAMES.append(codec.name)
+
+
+def slabs(vector: Tensor) -> Iterator[slice]:
+    """Slices that cover a flat vector; an operation on one stays in the cache and in the calling thread."""
+    return _slices(0, len(vector), _size(vector, SLAB))
+
+
+# --- quantizing ------------------------------------------------------------------------------------------------------
+def block_scales(tops: Tensor, levels: int) -> Tensor:
+    """The scales of blocks with largest magnitudes `tops` (f32, any shape), as f32 rounded up to bf16 precision.
+
+    0 for a block encoded as zero, infinity for one that is not finite or reaches SCALE_LIMIT.
+    """
+    exact = (tops.double() * (1 / levels)).float()  # f64, so that a block made of codes * scale has that scale again
+    raised = ((exact.view(torch.int32) + 0xFFFF) & -0x10000).view(torch.float32)
+    scales = torch.where(exact < SMALLEST_SCALE, 0.0, raised)
+    return torch.where(exact < SCALE_LIMIT, scales, torch.inf)  # NaN gives infinity, too
+
+
+def block_codes(blocks: Tensor, inverse: Tensor) -> Tensor:
+    """The int8 codes of an f32 matrix of blocks, one a row; it is overwritten. inverse: 1 / scale in one column.
+
+    Rounded to the nearest, ties to even.
+    """
+    blocks.mul_(inverse)
+    if blocks.device.type == "cpu":
+        blocks.add_(_ROUNDER).sub_(_ROUNDER)  # equals round_(), which would start a pool of threads
+    else:
+        blocks.round_()  # a sum could be fused with the product there, and would then round once instead of twice
+    return blocks.to(torch.int8)
+
+
+def inverse_scales(scales: Tensor) -> Tensor:
+    """1 / scale as f32, computed in f64; 0 for a scale of 0."""
+    return torch.where(scales > 0, scales.double().reciprocal().float(), 0.0)
+
+
+def _size(vector: Tensor, size: int) -> int:
+    return size if vector.device.type == "cpu" else DEVICE_SLAB
+
+
+def _slices(first: int, last: int, size: int) -> Iterator[slice]:
+    for start in range(first, last, size):
+        yield slice(start, min(start + size, last))
+
+
+# --- checks ----------------------------------------------------------------------------------------------------------
+def payload_tensor(payload: Buffer, device: torch.device) -> Tensor:
+    """A payload as a 1-D uint8 tensor on `device`; copied if its memory is read-only, which torch does not accept."""
+    if not isinstance(payload, Tensor):
+        view = memoryview(payload).cast("B")
+        if not view:
+            return torch.empty(0, dtype=torch.uint8, device=device)
+        payload = torch.frombuffer(bytearray(view) if view.readonly else view, dtype=torch.uint8)
+    return payload.to(device)
+
+
+def _check_size(payload: Tensor, expected: int) -> None:
+    if len(payload) != expected:
+        raise Malformed("size", f"{len(payload)} bytes instead of {expected}")
+
+
+def _check_scales(bits: Tensor) -> None:
+    """Malformed unless each scale is zero, or positive and from SMALLEST_SCALE to below SCALE_LIMIT."""
+    for part in slabs(bits):
+        some = bits[part]
+        least, most = torch.aminmax(some)
+        if int(least) >= _SMALLEST_BITS and int(most) < _LIMIT_BITS:
+            continue  # the usual case: no scale is zero
+        fine = (some == 0) | ((some >= _SMALLEST_BITS) & (some < _LIMIT_BITS))
+        if not fine.all():
+            raise Malformed("scale", f"a block's scale is {some[~fine].view(torch.bfloat16)[0].item()}")
+
+
+def check_finite(values: Tensor) -> None:
+    """Malformed ("nonfinite") if a value is NaN or infinite."""
+    # A value that is not finite makes the sum not finite; checking each value takes twenty times as long.
+    if not math.isfinite(float(values.sum())) and not values.isfinite().all():
+        raise Malformed("nonfinite", "a value is NaN, infinite, or too large to be carried")
+
+
+def _copy_finite(source: Tensor, target: Tensor) -> None:
+    for part in slabs(source):
+        check_finite(target[part].copy_(source[part]))
+
+
+def _check_pair(first: Tensor, second: Tensor) -> None:
+    for vector in (first, second):
+        if vector.dtype != torch.float32 or vector.ndim != 1 or not vector.is_contiguous():
+            raise ValueError(f"expected a flat contiguous f32 vector, not {vector.dtype} {list(vector.shape)}")
+    if len(first) != len(second):
+        raise ValueError(f"vectors of {len(first)} and {len(second)} elements have different lengths")

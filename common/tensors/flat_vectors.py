@@ -1,0 +1,88 @@
+"""Flat f32 vectors of fragments: their bytes, their tensors, the holes between these, and the cast to the parameters'
+dtypes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from ..errors import Malformed
+from .fragments import DTYPES, Fragment, TensorSpan
+from .memory_pool import POOLED_BYTES, new_memory
+
+DTYPE_OF: dict[str, torch.dtype] = {name: getattr(torch, name) for name in DTYPES}
+
+
+def new_vector(length: int, dtype: torch.dtype = torch.float32) -> Tensor:
+    """A 1-D tensor in host memory, with arbitrary contents."""
+    if length * dtype.itemsize < POOLED_BYTES:
+        return torch.empty(length, dtype=dtype, device="cpu")
+    return torch.frombuffer(new_memory(length * dtype.itemsize), dtype=dtype)
+
+
+def bytes_of(tensor: Tensor) -> memoryview:
+    """The bytes of a tensor, row by row: its own memory if it is contiguous and on the host, else a copy."""
+    return tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data
+
+
+def views(fragment: Fragment, flat: Tensor) -> list[Tensor]:
+    """The fragment's tensors, or their rows, inside its flat vector, each in its own shape."""
+    return [flat[span.offset : span.stop].view(span.shape) for span in fragment.spans]
+
+
+@torch.no_grad()
+def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor], *, non_blocking: bool = False) -> None:
+    """Copy each source into its target, with one fused copy per pair of dtypes.
+
+    On CUDA, a fused copy into mixed dtypes corrupts values in releases without pytorch/pytorch#173531.
+    """
+    groups: dict[tuple[torch.dtype, torch.dtype], tuple[list[Tensor], list[Tensor]]] = {}
+    for target, source in zip(targets, sources, strict=True):
+        group_targets, group_sources = groups.setdefault((target.dtype, source.dtype), ([], []))
+        group_targets.append(target)
+        group_sources.append(source)
+    for group in groups.values():
+        torch._foreach_copy_(*group, non_blocking=non_blocking)
+
+
+def rows_of(span: TensorSpan, tensor: Tensor) -> Tensor:
+    """The part of the whole `tensor` that the span covers, as a view."""
+    return tensor if span.rows is None else tensor[span.rows.start : span.rows.stop]
+
+
+def holes(fragment: Fragment, flat: Tensor) -> list[Tensor]:
+    """The gap behind each tensor in a flat vector: zero in every vector that is sent or merged."""
+    ends = [span.offset for span in fragment.spans[1:]] + [fragment.length]
+    return [flat[span.stop : end] for span, end in zip(fragment.spans, ends, strict=True)]
+
+
+def cast_through(fragment: Fragment, public: Tensor) -> Tensor:
+    """The anchor of a delta, the same bits in learner and syncer: each tensor of `public` rounded to its parameter's
+    dtype, and back to f32. `public` itself if every tensor is f32.
+    """
+    if all(span.tensor.dtype == "float32" for span in fragment.spans):
+        return public
+    rounded = public.clone()
+    for span, view in zip(fragment.spans, views(fragment, rounded), strict=True):
+        view.copy_(view.to(DTYPE_OF[span.tensor.dtype]))
+    return rounded
+
+
+def check_range(fragment: Fragment, vector: Tensor) -> None:
+    """Malformed ("nonfinite") unless every value is finite, also in its parameter's dtype.
+
+    vector: f32, flat [fragment.length], or only the largest magnitude of each block [fragment.length / ALIGN].
+    """
+    block = fragment.length // len(vector)
+    if all(span.tensor.dtype == "float32" for span in fragment.spans):
+        ranges = [(vector, torch.float32)]
+    else:
+        ranges = [(vector[span.offset // block : -(-span.stop // block)], DTYPE_OF[span.tensor.dtype])
+                  for span in fragment.spans]  # fmt: skip
+    for values, dtype in ranges:
+        low, high = torch.aminmax(values)  # both are NaN if any value is; much faster than isfinite().all()
+        if not (low.to(dtype) > -torch.inf and high.to(dtype) < torch.inf):
+            raise Malformed("nonfinite", "a parameter, or its error feedback")

@@ -1,0 +1,278 @@
+"""Layout of a model (its tensors' names, shapes and dtypes) and the plan that says which fragment holds what.
+
+A fragment is sent and held as ONE flat f32 vector. Each tensor starts at a multiple of `ALIGN` elements and the holes
+are zero, so that a quantizer block never spans two tensors.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import zip_longest
+from typing import Literal, get_args
+
+from ..config import MAX_TENSORS
+from ..errors import Malformed
+
+ALIGN = 128
+"""Elements. The quantizer's block size, and the alignment of each tensor inside its fragment's flat vector."""
+
+SMALL_TENSOR = 32
+"""Tensors with fewer elements are merged by the weighted mean: a direction in so few dimensions means little."""
+
+DTYPES = {"float32": 4, "bfloat16": 2, "float16": 2, "float64": 8, "int64": 8, "int32": 4, "int16": 2, "int8": 1,
+          "uint8": 1, "bool": 1}  # fmt: skip
+"""Bytes per element of each dtype permitted in a layout."""
+
+TRAINABLE_DTYPES = ("float32", "bfloat16", "float16")
+
+Kind = Literal["trainable", "frozen", "buffer", "averaged"]
+MERGED_KINDS = ("trainable", "averaged")
+MergeKind = Literal["rda", "mean"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class TensorSpec:
+    """One tensor of the model. Tied names are one tensor: the first name is `name`, the others are `tied`."""
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: str
+    kind: Kind = "trainable"
+    """frozen and buffer (persistent buffers) are static: the run sends them once to each joining learner. averaged: a
+    persistent buffer of which the run keeps the learners' weighted mean."""
+    merge: MergeKind = "rda"
+    """mean for embeddings and tensors tied to one (arXiv 2604.21428, section 3: Avg on the embedding component, RDA on
+    all else)."""
+    tied: tuple[str, ...] = ()
+
+    @property
+    def numel(self) -> int:
+        return math.prod(self.shape)
+
+    @property
+    def bytes(self) -> int:
+        return self.numel * DTYPES[self.dtype]
+
+    @property
+    def blocks(self) -> int:
+        """Blocks of ALIGN elements that it takes in a flat vector."""
+        return math.ceil(self.numel / ALIGN)
+
+    def describe(self) -> str:
+        return f"{self.name} {list(self.shape)} {self.dtype} {self.kind}"
+
+
+@dataclass(frozen=True)
+class Layout:
+    """All tensors of a model, in the model's own order."""
+
+    tensors: tuple[TensorSpec, ...]
+
+    @cached_property
+    def trainable(self) -> tuple[TensorSpec, ...]:
+        """The tensors cut into fragments: trainable and not empty."""
+        return tuple(t for t in self.tensors if t.kind == "trainable" and t.numel)
+
+    @cached_property
+    def averaged(self) -> tuple[TensorSpec, ...]:
+        """The averaged buffers that are not empty: a fragment of their own."""
+        return tuple(t for t in self.tensors if t.kind == "averaged" and t.numel)
+
+    @cached_property
+    def static(self) -> tuple[TensorSpec, ...]:
+        """The static tensors: frozen parameters and persistent buffers, in layout order."""
+        return tuple(t for t in self.tensors if t.kind in ("frozen", "buffer"))
+
+    @property
+    def static_bytes(self) -> int:
+        return sum(t.bytes for t in self.static)
+
+    @property
+    def parameters(self) -> int:
+        return sum(t.numel for t in self.trainable)
+
+    @cached_property
+    def fingerprint(self) -> str:
+        """sha256 (hex) over names, shapes, dtypes, kinds, merge kinds and ties, in order."""
+        return hashlib.sha256(json.dumps(self.to_wire(), separators=(",", ":")).encode()).hexdigest()
+
+    def difference(self, other: Layout, own_name: str = "the run", other_name: str = "yours") -> str:
+        """The first difference as a sentence, '' if there is none. *_name: what the two models are called in it."""
+        names, other_names = ({tensor.name for tensor in layout.tensors} for layout in (self, other))
+        for mine, theirs in zip_longest(self.tensors, other.tensors):
+            if theirs is None or (mine and mine.name not in other_names and theirs.name in names):
+                return f"{other_name} lacks {mine.describe()}"
+            if mine is None or (mine.name in other_names and theirs.name not in names):
+                return f"{own_name} has no {theirs.describe()}"
+            if mine != theirs:
+                return f"{own_name} has {mine.describe()}, {other_name} has {theirs.describe()}{_hint(mine, theirs)}"
+        return ""
+
+    def to_wire(self) -> list[list[object]]:
+        """Plain lists, as in a Hello and in a checkpoint's manifest."""
+        return [[t.name, list(t.shape), t.dtype, t.kind, t.merge, list(t.tied)] for t in self.tensors]
+
+    @staticmethod
+    def from_wire(rows: object) -> Layout:
+        """The Layout in plain lists; Malformed if any value is invalid."""
+        if not isinstance(rows, list) or not rows:
+            raise Malformed("layout", "not a list of tensors")
+        return Layout.of_tensors(tuple(tensor_from_wire(row) for row in rows))
+
+    @staticmethod
+    def of_tensors(tensors: tuple[TensorSpec, ...]) -> Layout:
+        """The layout of `tensors`; Malformed if there are too many, a name is repeated, or none is trainable."""
+        if len(tensors) > MAX_TENSORS:
+            raise Malformed("layout", f"{len(tensors)} tensors; at most {MAX_TENSORS} are permitted")
+        names = [name for t in tensors for name in (t.name, *t.tied)]
+        if len(set(names)) != len(names):
+            raise Malformed("layout", "a name occurs twice")
+        if not any(t.kind == "trainable" and t.numel for t in tensors):
+            raise Malformed("layout", "no trainable tensor")
+        return Layout(tensors)
+
+
+MAX_ELEMENTS = 2**40
+
+
+def tensor_from_wire(row: object) -> TensorSpec:
+    """The tensor in one row of a layout; Malformed if any value is invalid."""
+    if not isinstance(row, list) or len(row) != 6:
+        raise Malformed("layout", "a tensor is not six values")
+    name, shape, dtype, kind, merge, tied = row
+    names = [name, *tied] if isinstance(tied, list) else [None]
+    if not all(isinstance(n, str) and 0 < len(n) <= 512 and n.isprintable() for n in names):
+        raise Malformed("layout", "a tensor's name")
+    if not isinstance(shape, list) or len(shape) > 16:
+        raise Malformed("layout", f"shape of {name}")
+    if not all(type(n) is int and 0 <= n <= MAX_ELEMENTS for n in shape) or math.prod(shape) > MAX_ELEMENTS:
+        raise Malformed("layout", f"shape of {name}")
+    if not isinstance(dtype, str) or dtype not in DTYPES:
+        raise Malformed("layout", f"dtype of {name}")
+    if kind not in get_args(Kind) or merge not in ("rda", "mean"):
+        raise Malformed("layout", f"kind or merge kind of {name}")
+    if kind in MERGED_KINDS and dtype not in TRAINABLE_DTYPES:
+        raise Malformed("layout", f"{name} is {kind} and {dtype}")
+    return TensorSpec(name=name, shape=tuple(shape), dtype=dtype, kind=kind, merge=merge, tied=tuple(tied))
+
+
+@dataclass(frozen=True, kw_only=True)
+class TensorSpan:
+    """Position of one tensor, or of some of its rows, in its fragment's flat vector."""
+
+    tensor: TensorSpec
+    offset: int
+    """Elements from the start of the flat vector; a multiple of ALIGN."""
+    rows: range | None = None
+    """The rows that the fragment holds, by their index in the tensor's first dimension; None: the whole tensor."""
+
+    @cached_property
+    def shape(self) -> tuple[int, ...]:
+        return self.tensor.shape if self.rows is None else (len(self.rows), *self.tensor.shape[1:])
+
+    @cached_property
+    def numel(self) -> int:
+        return math.prod(self.shape)
+
+    @cached_property
+    def stop(self) -> int:
+        return self.offset + self.numel
+
+
+@dataclass(frozen=True)
+class Fragment:
+    """One fragment of the plan: its tensors and the length of its flat vector."""
+
+    index: int
+    spans: tuple[TensorSpan, ...]
+    length: int
+    """Elements of the flat vector, holes included; a multiple of ALIGN."""
+
+    @cached_property
+    def parameters(self) -> int:
+        """Elements without the holes."""
+        return sum(span.numel for span in self.spans)
+
+    @property
+    def is_averaged(self) -> bool:
+        """It holds the averaged buffers, which are merged as values: a difference that is rounded, or extrapolated by
+        the outer optimizer, could make a variance negative.
+        """
+        return self.spans[0].tensor.kind == "averaged"
+
+    def codec(self, of_run: str) -> str:
+        """Name of the codec for this fragment, where the run's is `of_run`."""
+        return "f32" if self.is_averaged else of_run
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The partition of the trainable tensors into P fragments, the last of which holds averaged buffers, if any."""
+
+    layout: Layout
+    fragments: tuple[Fragment, ...]
+
+    @property
+    def P(self) -> int:
+        return len(self.fragments)
+
+    @property
+    def static_index(self) -> int:
+        """The number of the static tensors in messages: one past the last fragment."""
+        return self.P
+
+    @cached_property
+    def parameters(self) -> int:
+        return sum(f.parameters for f in self.fragments)
+
+    @property
+    def longest(self) -> int:
+        """Elements of the longest flat vector."""
+        return max(f.length for f in self.fragments)
+
+    @cached_property
+    def digest(self) -> str:
+        """sha256 (hex) over the position of each tensor, and the rows of a cut one; equal digests mean equal flat
+        vectors.
+        """
+        spans = [
+            [[s.tensor.name, s.offset, *((s.rows.start, s.rows.stop) if s.rows else ())] for s in f.spans]
+            for f in self.fragments
+        ]
+        return hashlib.sha256((self.layout.fingerprint + json.dumps(spans)).encode()).hexdigest()
+
+
+WRAPPER_NAMES = frozenset({"module", "_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"})
+"""Names under which torch's wrappers hold the wrapped module."""
+
+
+def _hint(mine: TensorSpec, theirs: TensorSpec) -> str:
+    """What else to say of a tensor of the run and the joiner's."""
+    if mine.describe() == theirs.describe():
+        return " (another tie or merge kind)"
+    if mine.name != theirs.name:
+        return " (all learners need the same names in the same order)"
+    if {mine.kind, theirs.kind} == {"buffer", "averaged"}:
+        return " (another choice of buffers= in join())"
+    if {mine.kind, theirs.kind} == {"trainable", "frozen"}:
+        return " (freeze the same parameters in all learners)"
+    if replace(theirs, dtype=mine.dtype) != mine:
+        return ""
+    if mine.dtype == "float32" and mine.kind == "trainable":
+        return " (load the model in float32 and train under autocast, or name float32 copies in masters= of join())"
+    return f" (convert the model by .to(torch.{mine.dtype}) before you make its optimizer)"
+
+
+def strip_wrappers(name: str) -> str:
+    """A tensor's name without the parts that torch.compile, DDP and FSDP insert. A guess: a model's own module may have
+    such a name, too.
+
+    >>> strip_wrappers("module._orig_mod.blocks.0.weight")
+    'blocks.0.weight'
+    """
+    parts = [p for p in name.split(".") if p not in WRAPPER_NAMES - {"module"}]
+    return ".".join(parts[1:] if len(parts) > 1 and parts[0] == "module" else parts)

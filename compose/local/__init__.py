@@ -1,0 +1,1 @@
+"""`diloco up`: the processes of a run on one machine."""

@@ -1,0 +1,238 @@
+"""Results of a run: summary, loss plot, metrics table, sample text and exported model."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from rich.table import Table
+
+from ...common.config import LearnerConfig, check_bounds
+from ...common.errors import DilocoError, PeerLost, SettingError
+from ...common.log import get_logger
+from ...common.run.folder import REPORTED_PART, TUNING_PART, RunFolder, display_path
+from ...common.run.huggingface_files import NO_FILES, HuggingFaceFiles
+from ...monitor.console_without_markup import PlainConsole
+from ...monitor.loss_report import write_report
+from ...monitor.read_status import find_source, read_summary
+from ...monitor.watch import duration, size
+
+log = get_logger("evaluator")
+
+_RESULT_FILES = ("model.safetensors", "loss.png", "metrics.csv", "summary.json", "logs", "global", "tape")
+_PICKLED = (".pt", ".pth", ".bin", ".ckpt")
+"""Endings of files that `torch.load` reads."""
+_SAMPLE_BYTES = 200
+_SHOWN_FIGURES = ("steps", "cycles", "merges", "faults", "uptime", "merge_participation", "goodput", "useful_share",
+                  "stall_share")  # fmt: skip
+_SUMMARY_SECONDS = 60.0
+"""Maximum time for which the syncer's summary is awaited after the end of the run."""
+_POLL_SECONDS = 0.2
+_FINISHED_JOIN_SECONDS = 10.0
+"""Join timeout for a run that has finished: its syncer may have been restarted, perhaps to continue the run."""
+
+
+def show_summary(shown: Mapping[str, Any], console: PlainConsole) -> None:
+    """Print the figures as a table, without those that are unknown."""
+    rows = Table(title=f"run {shown['run']}", title_justify="left", box=None, show_header=False, padding=(0, 2, 0, 0))
+    first, last = shown["val_loss_first"], shown["val_loss_last"]
+    if last is not None:
+        rows.add_row(
+            "validation loss", f"{last:.3f} nats per byte" + ("" if first is None else f" (began at {first:.3f})")
+        )
+    for name in _SHOWN_FIGURES:
+        if shown[name] is not None:
+            rows.add_row(name.replace("_", " "), str(shown[name]))
+    if shown["tokens_reported"] is not None:
+        rows.add_row("tokens reported", f"{shown['tokens_reported']:,}")
+        counts = ", ".join(f"{shown[f'tokens_{what}']:,} {what}" for what in ("merged", "pending", "lost"))
+        rows.add_row("", f"= {counts}")
+    if shown["bytes_up"] or shown["bytes_down"]:
+        rows.add_row("bytes", f"{size(shown['bytes_up'])} up, {size(shown['bytes_down'])} down")
+    if shown["bytes_f32_allreduce"]:
+        rows.add_row("f32 all-reduce", f"{size(shown['bytes_f32_allreduce'])}, if one were made at each step")
+    if shown["seconds"] is not None:
+        rows.add_row("time", duration(shown["seconds"]))
+    console.print(rows)
+
+
+def show_unconfirmed(folder: RunFolder, console: PlainConsole) -> None:
+    """Print which learners did not confirm the final model, and why."""
+    from ...syncer.protocol.end_of_run import describe_missing
+
+    missing = folder.summary().get("unconfirmed")
+    if isinstance(missing, dict) and missing:
+        console.print(f"final model not confirmed by: {describe_missing(missing)}", soft_wrap=True)
+
+
+def show_results(folder: RunFolder, console: PlainConsole, data: Path | None) -> None:
+    """Write the plots of a finished run and print its figures and a sample of the model. `data` as in `diloco up`."""
+    write_report(folder)
+    show_summary(read_summary(folder).results(), console)
+    show_unconfirmed(folder, console)
+    with suppress(SettingError):  # not every task generates text
+        text = sample_text(folder, "def " if data is None else "\n", _SAMPLE_BYTES)
+        console.rule(f"{_SAMPLE_BYTES} bytes written by the model", align="left", style="dim")
+        for line in text.removeprefix("\n").split("\n"):
+            console.print(line)
+        console.rule(style="dim")
+    files = ", ".join(name for name in _RESULT_FILES if (folder.path / name).exists())
+    console.print(f"in {folder.name}: {files}", soft_wrap=True)
+
+
+def judge_final(folder: RunFolder, data: Path | None) -> None:
+    """Make the last evaluation of a finished run, if its evaluator did not, and the first if it was over before the
+    evaluator had started. `data` as in `diloco up`.
+    """
+    setup, t = folder.setup(), folder.summary()["t"]
+    is_evaluated = any(row["size"] == "full" and row["t"] >= t for row in folder.evaluations())
+    if is_evaluated or setup.task is None:
+        return
+    from safetensors.torch import load_file
+
+    from ...learner.task.catalogue import make_task
+    from ...learner.task.evaluator import Evaluator
+
+    task, seed = make_task(setup.task, data, folder.model_files), setup.settings.seed
+    model = task.model(seed)
+    evaluator = Evaluator(folder.path, task, model, seed)
+    if not evaluator.has_version_zero and evaluator.load_version_zero():
+        evaluator.evaluate(REPORTED_PART, "full", 0)
+    model.load_state_dict(load_file(folder.model))
+    for part in (TUNING_PART, REPORTED_PART):
+        evaluator.evaluate(part, "full", t)
+
+
+def export_model(folder: RunFolder, to: Path | None = None) -> Path:
+    """Write the global model, or the newest checkpoint, as a safetensors file. SettingError if there is none."""
+    from ...syncer.storage.checkpoint import Checkpoints
+    from ...syncer.storage.model_file import save_model
+
+    target = to or folder.model
+    if target.suffix in _PICKLED:
+        raise SettingError(
+            f"torch.load() could not read {target}, since it would be in the safetensors format; "
+            "give it the ending .safetensors"
+        )
+    if _has_final_model(folder):
+        try:
+            with suppress(shutil.SameFileError):
+                shutil.copyfile(folder.model, target)
+        except OSError as error:
+            raise SettingError(f"cannot write {target}: {error.strerror}") from error
+        return target
+    restored = Checkpoints(folder.path / "global").restore(folder.setup().settings)
+    if restored is None:
+        raise SettingError(f"{folder.name} has no model yet; wait until its first learner has joined")
+    save_model(restored.state, target)
+    return target
+
+
+def export_folder(folder: RunFolder, given: HuggingFaceFiles, to: Path | None = None) -> Path:
+    """Write the global model, or the newest checkpoint, as a folder that transformers loads; returns it.
+
+    given: configuration and tokenizer, for a run that has none of its own. SettingError if there is no configuration,
+    or it is of another model.
+    """
+    from ...learner.task.huggingface_task import write_folder
+
+    target, model_files = to or folder.path / "hf", given.completed(folder.model_files)
+    if model_files.model_config is None:
+        raise SettingError(f"{folder.name} has no model configuration; give that of its model as --model-config")
+    write_folder(_newest_model(folder), model_files, target)
+    return target
+
+
+def sample_text(folder: RunFolder, prompt: str, length: int, seed: int = 0) -> str:
+    """`prompt` and the next `length` tokens, generated by the run's global model."""
+    check_bounds("bytes", length, at_least=0)
+    import torch
+    from safetensors.torch import load_file
+
+    from ...learner.task.catalogue import make_task
+
+    setup = folder.setup()
+    if setup.task is None:
+        raise SettingError(
+            f"{folder.name} trains a model that its learners define; `diloco export` writes it to a file"
+        )
+    torch.set_num_threads(1)  # steps of one byte are too small to be worth several threads
+    task = make_task(setup.task, None, folder.model_files)
+    model = task.model(setup.settings.seed)
+    model.load_state_dict(load_file(_newest_model(folder)))
+    return task.sample(model, prompt, length, seed)
+
+
+def _newest_model(folder: RunFolder) -> Path:
+    """File with the final model, or that of the newest checkpoint."""
+    return folder.model if _has_final_model(folder) else export_model(folder, folder.path / "model-now.safetensors")
+
+
+def _has_final_model(folder: RunFolder) -> bool:
+    return folder.model.exists() and bool(folder.summary())
+
+
+def show_report(folder: RunFolder) -> None:
+    """`diloco report`: write the files and print the figures; of an active run, the current ones."""
+    console = PlainConsole()
+    now = read_summary(folder)
+    if folder.is_up():
+        with suppress(SettingError):  # its Redis requires a password
+            now = find_source(str(folder.path), None).read()
+    for path in write_report(folder):
+        console.print(display_path(path), soft_wrap=True)
+    if folder.setup().task is not None and not folder.evaluations():
+        console.print("no loss.png: this run has no evaluations yet; `diloco evaluator` makes them while it runs")
+    show_summary(now.results(), console)
+    show_unconfirmed(folder, console)
+
+
+# --- diloco evaluator --report ---------------------------------------------------------------------------------------
+def evaluate_and_report(
+    config: LearnerConfig, data: Path | None, eval_every_seconds: float, model_files: HuggingFaceFiles = NO_FILES
+) -> int:
+    """Evaluate the run until it ends, then show its results as `diloco up` does; returns the exit code.
+
+    A finished run is reported again, even without its syncer. Raises what the evaluator raises, and DilocoError if the
+    folder holds no summary of the end.
+    """
+    from ...learner.task.evaluator import main as evaluate
+
+    folder = RunFolder((config.directory or Path()).absolute())
+
+    def report() -> None:
+        deadline = time.monotonic() + _SUMMARY_SECONDS
+        while not is_finished(folder):
+            if time.monotonic() >= deadline:
+                raise DilocoError(
+                    f"the run has ended, but after {_SUMMARY_SECONDS:g} s {folder.name}/summary.json does not say so; "
+                    "check that --dir is the folder that its syncer writes"
+                )
+            time.sleep(_POLL_SECONDS)
+        judge_final(folder, data)
+        show_results(folder, PlainConsole(), data)
+        log.info("reported", folder=folder.name)
+
+    if is_finished(folder):
+        config = replace(config, join_timeout_seconds=min(_FINISHED_JOIN_SECONDS, config.join_timeout_seconds))
+    try:
+        return evaluate(config, data, eval_every_seconds, model_files, report)
+    except PeerLost:
+        if not is_finished(folder):
+            raise
+        log.info("finished_already", folder=folder.name)
+        report()
+    return 0
+
+
+def is_finished(folder: RunFolder) -> bool:
+    """Whether the summary says that the run finished, with as many steps as it has now: more may have been added."""
+    if not folder.holds_run:
+        return False
+    summary = folder.summary()
+    return bool(summary.get("state") == "finished" and summary.get("t", 0) >= folder.setup().settings.steps)

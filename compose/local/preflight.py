@@ -1,0 +1,211 @@
+"""Preflight checks of `diloco up` and `diloco syncer`: all errors are found before anything is started or written."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from datetime import datetime
+from itertools import count
+from pathlib import Path
+from typing import IO, Any
+
+from ...common.config import FILE_HASHES, RunSettings, SyncerConfig, TaskSettings, check_name, flag, preset
+from ...common.errors import DilocoError, SettingError
+from ...common.net.auth_keys import held_key, run_of
+from ...common.registry.client import check_redis
+from ...common.run.folder import RUNS, RunFolder, Setup, find_run
+from ...common.run.huggingface_files import NO_FILES, HuggingFaceFiles
+from ...common.tensors.fragmentation import balanced_plan
+from .config import UpConfig
+from .ports import BROKER_PORTS, broker_port, port_of, taken_port
+
+
+@dataclass(frozen=True, kw_only=True)
+class Prepared:
+    """A run that has passed all checks."""
+
+    folder: RunFolder
+    setup: Setup
+    config: UpConfig
+    """With the broker's port chosen; with --resume, completed from the folder."""
+    fresh: bool
+    """The folder was created by this command."""
+    lock: IO[bytes]
+    """Held until this `diloco up` exits."""
+
+
+def prepare(given: Mapping[str, Any]) -> Prepared:
+    """Check everything and create the run's folder, or with --resume open it; SettingError if a check fails.
+
+    `given`: the options that were given on the command line or in the environment.
+    """
+    config = UpConfig.of(given)
+    if config.resume is not None:
+        return _resume(config.resume, given)
+    setup = new_setup({"run": new_name(), **given}, config.learners, config.remembered())
+    config.check(setup.settings)
+    config = _with_ports(config, setup.settings.run, {})
+    folder = RunFolder.create(config.directory or RUNS / setup.settings.run, setup, HuggingFaceFiles.of(given))
+    return Prepared(folder=folder, setup=setup, config=config, fresh=True, lock=_lock(folder))
+
+
+def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
+    folder = find_run(str(run))
+    with ExitStack() as stack:
+        lock = stack.enter_context(_lock(folder))
+        setup = continued_setup(folder, given)
+        if setup.task is None:
+            raise SettingError(
+                f"the learners of {folder.name} bring their own model; continue it with {folder.how_to_continue}"
+            )
+        remembered = dict(setup.local or {})
+        for name in ("data", "init"):
+            remembered[name] = Path(remembered[name]) if remembered.get(name) else None
+        config = UpConfig.of({**remembered, **given})
+        config.check(setup.settings)
+        summary = folder.summary()
+        if summary.get("state") == "finished" and setup.settings.steps <= summary.get("t", 0):
+            raise SettingError(
+                f"{folder.name} has finished its {summary['t']} steps; give a higher --steps to continue it, "
+                f"or show it with `diloco report {folder.name}`"
+            )
+        check_text(folder, setup, config.data)
+        config = _with_ports(config, setup.settings.run, folder.run_map())
+        folder.write_setup(setup)
+        stack.pop_all()
+    return Prepared(folder=folder, setup=setup, config=config, fresh=False, lock=lock)
+
+
+def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -> SyncerConfig:
+    """The configuration of a syncer, whose run's folder is created if it does not exist.
+
+    `given`: the options that were given on the command line or in the environment. SettingError if they are invalid or
+    contradict the run in the folder, or if Redis is unsuitable (unless `redis_is_checked`). A Redis that cannot be
+    reached is accepted, since it is only a view of the run: the registry reports that, and fills it once it answers.
+    """
+    key = held_key(given.get("key"), "syncer")
+    run = run_of(key, given.get("run", ""), given.get("key")) or given.get("run", RunSettings.run)
+    folder = RunFolder((given.get("directory") or RUNS / check_name("--run", run)).absolute())
+    is_new = not folder.holds_run
+    if is_new:
+        setup = new_setup({**given, "run": run}, given.get("quorum"))
+    else:
+        setup = continued_setup(folder, given)
+        if key is not None and key.run != setup.settings.run:
+            raise SettingError(
+                f"{folder.name} holds run {setup.settings.run}, but the key is for run {key.run}; "
+                "give another --dir or --key"
+            )
+        if given.get("own_model") and setup.task is not None:
+            raise SettingError(f"{folder.name} trains the built-in model; omit --own-model, or choose another --run")
+        if "data" in given:
+            check_text(folder, setup, given["data"])
+    if given.get("redis") and not redis_is_checked:
+        try:
+            check_redis(given["redis"], setup.settings.run)
+        except DilocoError as error:
+            if isinstance(error, SettingError):
+                raise
+    if is_new:
+        RunFolder.create(folder.path, setup, HuggingFaceFiles.of(given))
+    elif "steps" in given:
+        folder.write_setup(setup)
+    return SyncerConfig.of({**given, **vars(setup), "directory": folder.path / "global"})
+
+
+def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str, Any] | None = None) -> Setup:
+    """The setup of a new run: the `given` options, then those of its preset, for `learners` learners, then defaults.
+
+    SettingError if an option is invalid, a file or the text cannot be used, or the model has too few tensors for
+    --fragments.
+    """
+    options = {**preset(given.get("preset", "decoupled"), learners), **given}
+    model_files = HuggingFaceFiles.of(given)
+    settings, task = RunSettings.of(options), TaskSettings.of(options | model_files.hashes())
+    if "init" in given:
+        from ...syncer.storage.model_file import check_model_file
+
+        check_model_file(given["init"])
+    if settings.outer_optimizer != RunSettings.outer_optimizer:  # the default needs no look, which would load torch
+        from ...syncer.model.outer_optimizer import make_outer_optimizer
+
+        make_outer_optimizer(settings)
+    if given.get("own_model"):
+        if "data" in given:
+            raise SettingError("learners of --own-model have their own text; omit --data")
+        return Setup(settings=settings, task=None)
+    data_hash = _hash_text(given.get("data"), task, model_files)
+    if settings.fragments:
+        from ...learner.model.layout import layout_of
+        from ...learner.task.catalogue import make_task
+
+        balanced_plan(layout_of(make_task(task, None, model_files).model(settings.seed)), settings.fragments)
+    return Setup(settings=settings, task=task, data_hash=data_hash, local=local)
+
+
+def continued_setup(folder: RunFolder, given: Mapping[str, Any]) -> Setup:
+    """The setup with which the run in `folder` continues: its own, with --steps raised if they are `given`.
+
+    SettingError if another given option would change the run.
+    """
+    if given.get("preset", "decoupled") != "decoupled":
+        raise SettingError(f"{folder.name} continues with its own settings; omit --preset")
+    setup, given = folder.setup(), {**given, **HuggingFaceFiles.of(given).hashes()}
+    for name, has in {**vars(setup.settings), **(vars(setup.task) if setup.task else {})}.items():
+        if name != "steps" and given.get(name, has) != has:
+            option = flag(name)
+            if name in FILE_HASHES:
+                raise SettingError(f"{option} differs from the file of {folder.name}; omit {option}")
+            raise SettingError(f"{option} {given[name]} cannot change {folder.name}, which has {has}; omit {option}")
+    before = setup.settings.steps
+    steps = given.get("steps", before)
+    if steps < before:
+        raise SettingError(f"--steps {steps} is below the {before} of {folder.name}; it can only be raised")
+    return replace(setup, settings=replace(setup.settings, steps=steps))
+
+
+def check_text(folder: RunFolder, setup: Setup, data: Path | None) -> None:
+    """SettingError if `data` is not the text that the run in `folder` was started with."""
+    if setup.task is None or _hash_text(data, setup.task, folder.model_files) != setup.data_hash:
+        text = "the standard library here" if data is None else f"--data {data}"
+        raise SettingError(f"{text} is not the text that {folder.name} was started with; give that one as --data")
+
+
+def _hash_text(data: Path | None, task: TaskSettings, model_files: HuggingFaceFiles = NO_FILES) -> str:
+    """SHA-256 of the task's data; SettingError if it is missing or too small."""
+    from ...learner.task.catalogue import make_task
+
+    return make_task(task, data, model_files).data.sha256
+
+
+def new_name(now: datetime | None = None) -> str:
+    """A name, from date and time, that no run under `runs/` has."""
+    name = f"run-{now or datetime.now().astimezone():%Y%m%d-%H%M%S}"
+    numbered = (name if number == 1 else f"{name}-{number}" for number in count(1))
+    return next(candidate for candidate in numbered if not (RUNS / candidate).exists())
+
+
+def _with_ports(config: UpConfig, run: str, former: Mapping[str, Any]) -> UpConfig:
+    """`config` with its ports chosen: those of the `former` run.json, unless others are given or they are taken, since
+    learners that were started separately, and users, still expect broker and Redis there.
+
+    SettingError if a given port is taken or the given Redis is unsuitable.
+    """
+    broker, store = port_of(former.get("broker")), port_of(former.get("redis"))
+    if not config.broker_port and broker and not taken_port(broker, BROKER_PORTS):
+        config = replace(config, broker_port=broker)
+    if config.redis is not None:
+        check_redis(config.redis, run)
+    elif not config.redis_port and store and not taken_port(store):
+        config = replace(config, redis_port=store)
+    elif config.redis_port and taken_port(config.redis_port):
+        raise SettingError(f"port {config.redis_port} on 127.0.0.1 is taken; choose another --redis-port, or omit it")
+    return replace(config, broker_port=broker_port(config.broker_port))
+
+
+def _lock(folder: RunFolder) -> IO[bytes]:
+    lock = folder.lock()
+    if lock is None:
+        raise SettingError(f"{folder.name} is up already; stop that `diloco up` first")
+    return lock

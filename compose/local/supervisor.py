@@ -1,0 +1,238 @@
+"""Supervisor of one run's processes on this machine: Redis, broker, syncer, evaluator and learners."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from ...common.config import flag, variable
+from ...common.errors import PERMANENT_EXIT_CODES, DilocoError, SaveFailed, SettingError
+from ...common.log import get_logger
+from ...common.process.limits import usable_cores
+from ...common.process.signals import STOP_EXIT_CODES
+from ...common.registry.client import redact_url
+from ...common.run.journal import FOLDER
+from .child_processes import Child, ChildProcesses, last_line, spawn
+from .embedded_redis import EmbeddedRedis
+from .preflight import Prepared
+
+log = get_logger("up")
+
+FALSE_STARTS = 5
+"""Consecutive false starts of a process after which a run without any merge is given up. (The evaluator does not count:
+no other process waits for it.)"""
+FALSE_STARTS_LATER = 10
+"""The same after the first merge, for a process that the run needs: two to three minutes, with the back-off."""
+_SYNCER_STOP_SECONDS, _LEARNERS_STOP_SECONDS, _REST_STOP_SECONDS = 600.0, 2.0, 1.0
+"""Maximum time for each group, one after the other, when a stop is requested. Only the syncer has something to save: of
+a model of 100 million parameters about 1 GB.
+"""
+_LEARNERS_FINISH_SECONDS, _EVALUATOR_FINISH_SECONDS = 20.0, 120.0
+"""Maximum time for learners and evaluator to exit by themselves after the syncer has finished."""
+
+
+def learner_devices(device: str, learners: int) -> list[str]:
+    """Return the device of each learner: "cuda" assigns the visible GPUs round-robin, any other device is shared."""
+    if device == "cuda":
+        import torch
+
+        if gpus := torch.cuda.device_count():  # without any, the learners report why CUDA is unavailable
+            return [f"cuda:{index % gpus}" for index in range(learners)]
+    return [device] * learners
+
+
+class Supervisor:
+    """The processes of one run."""
+
+    def __init__(self, prepared: Prepared) -> None:
+        self.prepared, self.folder = prepared, prepared.folder
+        self.processes = ChildProcesses()
+        self.learners = [f"learner-{number}" for number in range(1, prepared.config.learners + 1)]
+        self.broker = f"tcp://127.0.0.1:{prepared.config.broker_port}"
+        self.redis = prepared.config.redis or ""
+        """URL of Redis; "" until the embedded one has started."""
+        inputs = vars(self.folder.model_files) | {"data": prepared.config.data}
+        self.inputs = [word for name, path in inputs.items() if path is not None for word in (flag(name), str(path))]
+        """Options of learners and evaluator that name the run's files on this machine."""
+        self.faults = 0
+        self.finished = False
+        """The syncer has exited and the run is finished."""
+        self._published_pids: dict[str, int] | None = {}
+        """Process ids in run.json; None while it could not be written."""
+        self._given_up: set[str] = set()
+        """Learners and evaluator that exited with a permanent error."""
+        self._joins_before: dict[str, int] = {}
+        """Name -> `_joins` at the last start of that process."""
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the run has a version 0, and can be continued."""
+        return self.folder.version_zero.exists()
+
+    # --- start -------------------------------------------------------------------------------------------------------
+    def start(self) -> None:
+        """Start all processes; the learners before the evaluator, since training begins with them."""
+        config = self.prepared.config
+        if config.redis is None:
+            store = EmbeddedRedis(self.folder.path / "logs", config.redis_port)
+            self.processes.add("store", store.start)
+            self.redis = store.url
+        self._add("broker", ["--port", str(config.broker_port)])
+        tape = ["--tape", str(self.folder.path / FOLDER)] if config.tape else []
+        init = [] if config.init is None else ["--init", str(config.init)]
+        self._add("syncer", ["--dir", str(self.folder.path), "--broker", self.broker, *init, *tape])
+        run = ["--run", self.prepared.setup.settings.run]
+        threads = config.threads or max(1, usable_cores() // config.learners)
+        for name, device in zip(self.learners, learner_devices(config.device, config.learners), strict=True):
+            where = ["--device", device, "--threads", str(threads), "--dir", str(self.folder.path)]
+            self._add(name, ["--broker", self.broker, *run, "--name", name, *where, *self.inputs, *tape], threads)
+        if config.evaluator:
+            where = ["--dir", str(self.folder.path), "--eval-every", str(config.eval_every)]
+            self._add("evaluator", ["--broker", self.broker, *run, *where, *self.inputs])
+        self.write_run_map()
+
+    def _add(self, name: str, arguments: list[str], threads: int = 1) -> None:
+        kind = "learner" if name in self.learners else name
+        own = ["--parent", str(os.getpid()), "--log-file", str(self.folder.log(name))]
+        command = [sys.executable, "-P", "-m", "decoupled_diloco.cli", *own, kind, *arguments]
+        environment = {variable("redis"): self.redis} if kind == "syncer" else {}
+
+        def launch() -> subprocess.Popen[bytes]:
+            self._joins_before[name] = self._joins(name)
+            return spawn(command, self.folder.stderr(name), threads, **environment)
+
+        self.processes.add(name, launch, (lambda: self._has_joined(name)) if kind == "learner" else None)
+
+    def write_run_map(self) -> None:
+        """Write run.json: addresses and process ids, for `diloco status` and for users. If that fails, as on a full
+        disk, the run continues and each check tries again.
+        """
+        pids = self.processes.running()
+        rows = {
+            "run": self.prepared.setup.settings.run, "pid": os.getpid(), "broker": self.broker,
+            "redis": redact_url(self.redis), "learners_asked": self.learners, "faults": self.faults, "processes": pids,
+        }  # fmt: skip
+        try:
+            self.folder.write_run_map(rows)
+            self._published_pids = pids
+        except OSError as error:
+            if self._published_pids is not None:
+                log.warning("run_map_not_written", error=str(error))
+            self._published_pids = None
+
+    # --- running -----------------------------------------------------------------------------------------------------
+    def check_processes(self, *, merged: bool) -> list[str]:
+        """Detect exits and restart processes; returns one sentence per event.
+
+        `merged`: whether anything has been merged in this run. SettingError or DilocoError if the run cannot continue.
+        """
+        exited = self.processes.poll(time.monotonic())
+        sentences = [self._handle_exit(child, merged) for child in exited]
+        if exited or self.processes.running() != self._published_pids:
+            self.write_run_map()
+        return [sentence for sentence in sentences if sentence]
+
+    def _handle_exit(self, child: Child, merged: bool) -> str:
+        if _has_failed(child.code):
+            if child.code in PERMANENT_EXIT_CODES and child.name in (*self.learners, "evaluator"):
+                child.restart_at = None
+                self._given_up.add(child.name)
+            self._raise_if_pointless(child, merged)
+            self._count_fault(child)
+            if child.name in self._given_up:
+                return f"{child.name} failed and is not restarted: {self._last_error(child.name)}"
+            return f"{child.name} died ({child.describe_exit()}); {_restart_delay(child)}"
+        if child.name == "syncer" and self.folder.summary().get("state") == "finished":
+            self.finished = True
+            return ""
+        log.info("process_ended", name=child.name)
+        if child.code == 0 and child.name in ("store", "broker", "syncer"):  # Redis exits with 0 at SIGTERM
+            child.schedule_restart(time.monotonic())
+        return "" if child.restart_at is None else f"{child.name} was stopped; {_restart_delay(child)}"
+
+    def _count_fault(self, child: Child) -> None:
+        self.faults += 1
+        log.warning("process_died", name=child.name, how=child.describe_exit(), ran_seconds=round(child.ran_seconds, 1))
+
+    def _raise_if_pointless(self, child: Child, merged: bool) -> None:
+        name, sentence = child.name, child.reason or self._last_error(child.name)
+        is_rejected = child.code == 2 and child.starts == 1 and not self._has_joined(name)
+        is_needed = name == "syncer" or self._given_up.issuperset(self.learners)
+        if is_rejected or (is_needed and child.code in PERMANENT_EXIT_CODES):
+            error = SettingError(sentence or f"{name} failed ({child.describe_exit()})")
+            error.exit_code = child.code
+            raise error
+        if (
+            name != "evaluator"
+            and name not in self._given_up
+            and (self._is_blocked_by(name) if merged else child.false_starts >= FALSE_STARTS)
+        ):
+            resume = f"; once fixed, continue with `diloco up --resume {self.folder.name}`" if merged else ""
+            raise DilocoError(
+                f"{name} failed {child.false_starts} times in a row right after its start ({child.describe_exit()}); "
+                f"its last line of output: {sentence or 'none'} (all output: {self.folder.stderr(name)}){resume}"
+            )
+
+    def _is_blocked_by(self, name: str) -> bool:
+        """Whether the run cannot continue without `name`. A single learner is needed only if no other one can start."""
+        needed = set(self.learners) - self._given_up if name in self.learners else {name}
+        return all(self.processes.children[each].false_starts >= FALSE_STARTS_LATER for each in needed)
+
+    def _last_error(self, name: str) -> str:
+        return last_line(self.folder.stderr(name)).removeprefix("diloco: ")
+
+    # --- end ---------------------------------------------------------------------------------------------------------
+    def finish(self, is_interrupted: Callable[[], bool]) -> None:
+        """After the syncer has finished, wait for learners and evaluator to exit, then stop the rest."""
+        now = time.monotonic()
+        for child in self.processes.children.values():
+            child.restart_at = None
+        late = [name for name in (*self.learners, "evaluator") if not self._has_joined(name)]
+        self.processes.stop(late, now + _LEARNERS_STOP_SECONDS)  # the syncer no longer answers them
+        self.processes.wait(self.learners, now + _LEARNERS_FINISH_SECONDS, is_interrupted)
+        self.processes.wait(["evaluator"], now + _EVALUATOR_FINISH_SECONDS, is_interrupted)
+        for child in self.processes.poll(time.monotonic()):
+            if _has_failed(child.code) and child.name not in late:
+                self._count_fault(child)
+        self.stop()
+
+    def _has_joined(self, name: str) -> bool:
+        """Whether a learner or evaluator has joined the run since its last start, according to its log."""
+        return self._joins(name) > self._joins_before.get(name, 0)
+
+    def _joins(self, name: str) -> int:
+        with suppress(FileNotFoundError):
+            return self.folder.log(name).read_bytes().count(b'"event":"joined"')
+        return 0
+
+    def stop(self) -> None:
+        """Stop the syncer, which first finishes its round and saves; then learners; then the rest."""
+        killed = self.processes.stop(["syncer"], time.monotonic() + _SYNCER_STOP_SECONDS)
+        killed += self.processes.stop([*self.learners, "evaluator"], time.monotonic() + _LEARNERS_STOP_SECONDS)
+        killed += self.processes.stop(["broker", "store"], time.monotonic() + _REST_STOP_SECONDS)
+        if killed:
+            log.warning("processes_killed", names=killed)
+        self.write_run_map()
+        self.finished = self.folder.summary().get("state") == "finished"
+
+    def check_saved(self) -> None:
+        """SaveFailed if the syncer, when stopped, did not exit successfully."""
+        process = self.processes.children["syncer"].process
+        code = process.poll() if process is not None else -signal.SIGKILL if self.has_begun else None
+        if code not in (None, 0, -signal.SIGTERM, *STOP_EXIT_CODES):
+            is_told = code == SaveFailed.exit_code
+            how = self._last_error("syncer") if is_told else f"the syncer failed (exit code {code})"
+            raise SaveFailed(f"{how}; continue from the last checkpoint with `diloco up --resume {self.folder.name}`")
+
+
+def _has_failed(code: int) -> bool:
+    return code != 0 and code not in STOP_EXIT_CODES
+
+
+def _restart_delay(child: Child) -> str:
+    return f"it is restarted in {max(0.0, (child.restart_at or 0.0) - time.monotonic()):.1f} s"

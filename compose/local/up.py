@@ -1,0 +1,153 @@
+"""`diloco up`: one run on this machine, from the preflight checks to the final report."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import time
+from collections.abc import Mapping
+from contextlib import closing, suppress
+from typing import Any
+
+from ...common.errors import DilocoError, SettingError
+from ...common.log import configure, get_logger
+from ...common.printable import json_line
+from ...common.process.signals import stop_exit_code
+from ...common.process.stdio import deliver, make_stdout_expendable
+from ...common.registry.client import redis_advice
+from ...common.registry.keys import RedisKeys
+from ...monitor.console_without_markup import PlainConsole
+from ...monitor.read_status import RunSource, read_summary
+from ...monitor.watch import Display, open_display
+from .final_report import judge_final, show_results
+from .ports import port_of
+from .preflight import Prepared, prepare
+from .signals import StopRequest
+from .supervisor import Supervisor
+
+log = get_logger("up")
+
+_POLL_SECONDS = 0.1
+_DISPLAY_SECONDS = 1.0
+
+
+def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
+    """Check and prepare the run, supervise its processes until it finishes or is stopped, and report.
+
+    `given`: the options that were given on the command line or in the environment. Returns the exit code.
+    """
+    as_json = bool(given.get("as_json"))
+    if not as_json:
+        make_stdout_expendable()
+    console = PlainConsole(stderr=as_json)
+    with StopRequest() as stop_request:
+        prepared = prepare(given)
+        with prepared.lock:
+            _begin_log(prepared, logging)
+            supervisor = Supervisor(prepared)
+            stop_request.on_second = supervisor.processes.kill_now
+            stop_request.second_message = f"killed; {_how_to_continue(supervisor)}"
+            try:
+                _serve(supervisor, stop_request, console)
+            except DilocoError as error:
+                if not (isinstance(error, SettingError) and _remove_if_never_started(supervisor)):
+                    supervisor.stop()
+                raise
+            finally:
+                supervisor.processes.kill()
+            _show(supervisor, stop_request, console)
+    return 0 if supervisor.finished else stop_exit_code()
+
+
+def _begin_log(prepared: Prepared, logging: Mapping[str, Any]) -> None:
+    file = logging["log_file"] or prepared.folder.log("up")
+    configure("up", json_file=file, level=logging["log_level"], terminal=False)
+    with suppress(FileNotFoundError):  # that of an earlier part of the run must not be taken for this one's
+        (prepared.folder.path / "summary.json").unlink()
+
+
+def _serve(supervisor: Supervisor, stop_request: StopRequest, console: PlainConsole) -> None:
+    """Start all processes, supervise them until the run finishes or is stopped, then stop them in order."""
+    if stop_request.requested:
+        return
+    supervisor.start()
+    _print_start(supervisor, console)
+    with closing(open_display(console)) as display:
+        _supervise(supervisor, stop_request, display)
+        if supervisor.finished:
+            display.note("all steps are done; evaluating the final model")
+            supervisor.finish(is_interrupted=lambda: stop_request.requested)
+        else:
+            display.note("stopping: finishing the open round and saving (Ctrl-C again kills the run)")
+            supervisor.stop()
+            supervisor.check_saved()
+
+
+def _print_start(supervisor: Supervisor, console: PlainConsole) -> None:
+    settings, folder = supervisor.prepared.setup.settings, supervisor.folder
+    lines = [f"run {settings.run} in {folder.name}, broker {supervisor.broker}"]
+    lines += [f"  join:         {shlex.join(['diloco', 'learner', '--broker', supervisor.broker, *supervisor.inputs])}"]
+    if supervisor.prepared.config.redis is None:
+        lines += [f"  inspect:      redis-cli -p {port_of(supervisor.redis)} HGETALL {RedisKeys(settings.run).run}"]
+    if folder.name.startswith("runs/"):
+        lines += [f"  status:       diloco status {shlex.quote(folder.path.name)}"]
+    lines += [f"  note:         {sentence}" for sentence in (*settings.advice(), *redis_advice(supervisor.redis))]
+    for line in lines:
+        console.print(line, soft_wrap=True)
+    log.info("run_started", run=settings.run, broker=supervisor.broker, pids=supervisor.processes.running())
+
+
+def _supervise(supervisor: Supervisor, stop_request: StopRequest, display: Display) -> None:
+    """Restart processes and show progress until the run finishes or a stop is requested."""
+    source = RunSource(supervisor.prepared.setup.settings.run, supervisor.redis, supervisor.folder)
+    now, shown_at = source.read(), 0.0
+    while not (supervisor.finished or stop_request.requested):
+        for sentence in supervisor.check_processes(merged=bool(now.figures.merges)):
+            display.note(sentence)
+        if time.monotonic() - shown_at >= _DISPLAY_SECONDS:
+            now, shown_at = source.read(), time.monotonic()
+            display.show(now)
+        time.sleep(_POLL_SECONDS)
+
+
+def _remove_if_never_started(supervisor: Supervisor) -> bool:
+    """Remove the folder of a new run that could not start, so that the same command works once the cause is fixed."""
+    never_started = supervisor.prepared.fresh and not supervisor.has_begun
+    if never_started:
+        supervisor.processes.kill()
+        shutil.rmtree(supervisor.folder.path, ignore_errors=True)
+    return never_started
+
+
+def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConsole) -> None:
+    """Print the results of a finished run, or how to continue a stopped one."""
+    folder, config = supervisor.folder, supervisor.prepared.config
+    final = read_summary(folder)  # first, because the folder may be removed
+    if supervisor.finished and not stop_request.requested:
+        if config.evaluator:
+            judge_final(folder, config.data)
+        show_results(folder, console, config.data)
+        final = read_summary(folder)
+    elif supervisor.finished:
+        console.print(f"finished; show its results with: diloco report {shlex.quote(folder.name)}", soft_wrap=True)
+    elif _remove_if_never_started(supervisor):
+        console.print("stopped before any training; its folder is removed")
+    else:
+        console.print(f"stopped at step {final.figures.step or 0}; {_how_to_continue(supervisor)}", soft_wrap=True)
+    if config.as_json:
+        _deliver(json_line(final.results()), folder.name)
+
+
+def _how_to_continue(supervisor: Supervisor) -> str:
+    return f"continue with: diloco up --resume {shlex.quote(supervisor.folder.name)}"
+
+
+def _deliver(line: str, name: str) -> None:
+    """Print the JSON line of `diloco up --json`; DilocoError if that fails. The run has already been saved."""
+    try:
+        deliver(line + "\n")
+    except OSError as error:
+        raise DilocoError(
+            f"the figures of {name} could not be written to standard output: {error.strerror}; the run is saved, and "
+            f"`diloco status {shlex.quote(name)} --json` prints them again"
+        ) from error

@@ -1,0 +1,190 @@
+"""Step counter: a session call counts as an inner step only if an optimizer step was made before it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
+
+import torch
+from torch import Tensor
+from torch.utils.hooks import RemovableHandle
+
+from ..model.tensors import own_part
+from .training_checks import sample_of
+
+TRUSTED_CALLS = 64
+"""After this many calls without an optimizer step reported by torch (or before the first), values are compared."""
+WINDOW_CALLS = 32
+"""Calls in a window."""
+UNSTEPPED_CALLS = 8
+"""Calls without an optimizer step, in one window, that cause a warning."""
+EMPTY_STEPS = 8
+"""Steps in a row on no tokens that cause a warning."""
+SAMPLED_TENSORS, SAMPLED_ELEMENTS = 8, 16
+_version = attrgetter("_version")
+
+
+class PendingTokens:
+    """Tokens whose gradients wait for an optimizer step. They are dropped if the loop discards the gradients."""
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self.count = 0
+        self._parameters = parameters
+        self._hook: RemovableHandle | None = None
+
+    def take(self) -> int:
+        """Return the count and reset it."""
+        self.stop_watching()
+        count, self.count = self.count, 0
+        return count
+
+    def watch_gradients(self) -> bool:
+        """Call after a batch without an optimizer step. Returns whether it left usable gradients; waits for the device.
+
+        A skipped batch looks like a micro-batch until the loop zeroes its gradients, which may be as late as the start
+        of the next iteration. So one gradient is checked again just before the next backward pass adds to it.
+        """
+        self.stop_watching()
+        if not _gradients_live(self._parameters):
+            self.count = 0
+            return False
+        witness = next((each for each in self._parameters if each.requires_grad and _gradients_live([each])), None)
+        if witness is not None:
+            self._hook = witness.register_hook(lambda _: self._check(witness))  # type: ignore[no-untyped-call]
+        return True
+
+    def _check(self, witness: Tensor) -> None:
+        self.stop_watching()
+        if not _gradients_live([witness]):
+            self.count = 0
+
+    def stop_watching(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+            self._hook = None
+
+
+class StepCounter:
+    """Counts tokens with the optimizer step that learns from them."""
+
+    def __init__(self, sources: Sequence[Tensor], parameters: Sequence[Tensor]) -> None:
+        """sources: tensors that optimizers step. parameters: tensors that may have gradients; with masters, both."""
+        self.pending = PendingTokens(parameters)
+        full = [source for source in sources if source.numel()]
+        self._sampled = full[:: -(-len(full) // SAMPLED_TENSORS)]
+        self._sample: Tensor | None = self._take_sample()
+        self._writable = [source for source in sources if not source.is_inference()]
+        self._writes: int | None = self._count_writes()
+        """In-place writes as of the last call; None after a step that torch reported."""
+        self._first_writes = self._count_writes(1)
+        """The same for the first tensor only, which is cheap enough to read after every step."""
+        self._written = False
+        """A manual step was made before other weights were written into the model."""
+        self._since_seen = TRUSTED_CALLS
+        """Calls since an optimizer step was seen; initially none has been."""
+        self._moving = 0
+        """Calls in a row after which the values had changed although no optimizer step was seen."""
+        self._calls = self._unstepped = self._without_gradients = self._empty = 0
+
+    def begin_call(self, tokens: int, *, stepped: bool) -> int | None:
+        """A session call on `tokens` tokens. Returns the tokens of the inner step that has ended; None if none has."""
+        written, self._written = self._was_written(), False
+        self._writes = None if stepped else 0
+        self._since_seen = 0 if stepped or written else self._since_seen + 1
+        if self._calls == WINDOW_CALLS:
+            self._calls = self._unstepped = self._without_gradients = 0
+        self._calls += 1
+        self.pending.count += tokens
+        if stepped or written or self._moved():
+            counted = self.pending.take()
+            self._empty = self._empty + 1 if not counted else 0
+            return counted
+        self._unstepped += 1
+        if not self.pending.watch_gradients():
+            self._without_gradients += 1
+        elif self._first_writes != self._count_writes(1):  # an unreported step may have used the gradients
+            self.pending.stop_watching()
+        return None
+
+    def end_call(self) -> None:
+        """The call ends; adoptions are written."""
+        self.disregard_writes()
+        is_compared = self._since_seen >= TRUSTED_CALLS and self._moving < WINDOW_CALLS
+        self._sample = self._take_sample() if is_compared else None
+
+    def before_swap(self) -> None:
+        """Other weights are about to be written into the model for a while."""
+        self._written = self._was_written()
+
+    def disregard_writes(self) -> None:
+        """What was written until now was no step: adoptions, or the learner's own weights again after a swap."""
+        self._first_writes = self._count_writes(1)
+        if self._writes is not None:
+            self._writes = self._count_writes()
+
+    def warnings(self) -> Iterator[tuple[str, str]]:
+        """(event, sentence) of each probable mistake in the last calls."""
+        if self._unstepped >= UNSTEPPED_CALLS:
+            skipped = 2 * self._without_gradients >= self._unstepped
+            event, sentence = ("steps_skipped", _SKIPPED) if skipped else ("calls_without_step", _MICRO)
+            yield event, sentence.format(self._unstepped, self._calls)
+        if self._empty >= EMPTY_STEPS:
+            yield "no_tokens", _EMPTY.format(self._empty)
+
+    # --- steps that no hook reports ----------------------------------------------------------------------------------
+    def _was_written(self) -> bool:
+        """Whether tensors were written in place since the last call. Torch counts writes, so this does not wait for the
+        device.
+
+        It detects a step whose hooks were removed (torch.compile does so in some versions of torch) and a manual step,
+        however few values it changed.
+        """
+        return self._written or (self._writes is not None and self._writes != self._count_writes())
+
+    def _count_writes(self, tensors: int | None = None) -> int:
+        return sum(map(_version, self._writable[:tensors]))
+
+    def _moved(self) -> bool:
+        """Whether the model has changed without a counted write: through `.data`, or by a replayed graph.
+
+        Once it has changed WINDOW_CALLS times in a row, each call counts as a step: comparing waits for the device.
+        """
+        if self._since_seen < TRUSTED_CALLS:
+            self._moving = self._moving if self._since_seen else 0
+            return False
+        if self._moving == WINDOW_CALLS:
+            return True
+        moved = self._sample is not None and not torch.equal(self._take_sample(), self._sample)
+        self._moving = self._moving + 1 if moved else 0
+        return moved
+
+    def _take_sample(self) -> Tensor:
+        return torch.cat([sample_of(tensor, SAMPLED_ELEMENTS).to("cpu", torch.float64) for tensor in self._sampled])
+
+
+def _gradients_live(parameters: Iterable[Tensor]) -> bool:
+    """Whether there are gradients, all finite and not all zero, from which a later optimizer step may learn.
+
+    Waits for their devices.
+    """
+    gradients = [own_part(parameter.grad) for parameter in parameters if parameter.grad is not None]
+    dense = [gradient.coalesce().values() if gradient.is_sparse else gradient for gradient in gradients]
+    filled = [values for values in dense if values.numel()]
+    return bool(filled) and 0 < float(torch.nn.utils.get_total_norm(filled, math.inf)) < math.inf
+
+
+_SKIPPED = (
+    "{0} of the last {1} calls of session.step() had no optimizer step before them and no usable gradients (a gradient "
+    "scaler skipped the step, or it was not made): they are not counted and their tokens are not merged; lower the "
+    "loss scale, or train in bf16"
+)
+_MICRO = (
+    "{0} of the last {1} calls of session.step() had no optimizer step before them: they are not counted as steps, and "
+    "their tokens are counted with the next step; call session.step() once for each optimizer step, with the tokens of "
+    "all its micro-batches"
+)
+_EMPTY = (
+    "the last {0} steps were on tokens=0, so nothing of this learner is merged; pass session.step(tokens=...) the "
+    "number of tokens (or samples) that the step was trained on"
+)

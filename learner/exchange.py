@@ -1,0 +1,87 @@
+"""Step boundary: the training thread adopts the fragments that have arrived and captures those that are called for."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from ..common.net.messages import Call
+from .model.local_model import LocalModel
+from .state.counters import Counters, Counts
+from .state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
+
+
+class ModelExchange:
+    """Exchange between one learner's model and the mailbox, with its counters. Only the training thread uses it."""
+
+    def __init__(self, mailbox: Mailbox, joined: Joined, local_model: LocalModel, counters: Counters) -> None:
+        self.plan, self.settings = joined.plan, joined.settings
+        self.local_model, self.counters = local_model, counters
+        self.public: list[PublicFragment] = list(joined.public)
+        """The public fragments that were adopted last: the anchors of the deltas."""
+        self.epoch = joined.epoch
+        """That of the newest adoption."""
+        self._mailbox = mailbox
+        self._captures: dict[int, Capture] = {}
+        """The last capture of each fragment, kept where a rebase needs it."""
+
+    def begin(self, joined: Joined, keep: Collection[str] = ()) -> list[str]:
+        """Write the run's model into this one: the static values, except for the names in `keep`, and every fragment.
+        Returns the names of the static tensors that held other values before.
+        """
+        replaced = self.local_model.load_static(joined.static, keep)
+        buffers = [self.local_model.new_buffer(fragment.length) for fragment in self.plan.fragments[:2]]
+        for buffer in buffers:
+            buffer.zero_()  # the captures use this memory again; its first use takes ten times as long as a copy
+        self._take([Arrival(p, joined.epoch, public) for p, public in enumerate(joined.public)], "overwrite")
+        return replaced
+
+    def adopt(self, arrivals: Sequence[Arrival], *, reset: bool) -> None:
+        """Adopt the arrivals by the run's rule; with `reset` keep none of the learner's own progress."""
+        self._take(arrivals, "overwrite" if reset else self.settings.adopt)
+        if reset:
+            self._captures.clear()
+            self.counters.reset()
+
+    def conclude(self, final: Sequence[PublicFragment]) -> None:
+        """Write the final model into this one."""
+        for fragment, public in zip(self.plan.fragments, final, strict=True):
+            self.local_model.overwrite(fragment, public.vector)
+        self.public = list(final)
+
+    def answer(self, calls: Sequence[Call]) -> list[Call]:
+        """Capture the fragment of each call that may be answered now. Returns these calls."""
+        wanted = [call for call in calls if self.counters.may_answer(call)]
+        for call in wanted:
+            self._capture(call)
+        return wanted
+
+    def _take(self, arrivals: Sequence[Arrival], how: str) -> None:
+        for arrival in arrivals:
+            since = self._write(arrival, how)
+            self.public[arrival.fragment] = arrival.public
+            self.counters.adopted(arrival.fragment, arrival.epoch, arrival.public.version, since)
+        self.epoch = arrivals[-1].epoch
+
+    def _write(self, arrival: Arrival, how: str) -> Counts | None:
+        """Write one fragment. Returns the counters since which the learner's own progress was kept, if it was."""
+        fragment, vector = self.plan.fragments[arrival.fragment], arrival.public.vector
+        capture = self._captures.pop(arrival.fragment, None)
+        if how == "rebase" and capture is not None and arrival.own == capture.until and not fragment.is_averaged:
+            self.local_model.rebase(fragment, vector, capture.theta)
+            return capture.until
+        if how == "mix":
+            self.local_model.mix(fragment, vector, self.settings.mix_alpha)
+        else:
+            self.local_model.overwrite(fragment, vector)
+        return None
+
+    def _capture(self, call: Call) -> None:
+        fragment, public = self.plan.fragments[call.fragment], self.public[call.fragment]
+        is_read = self._mailbox.sends(call.fragment) or self.settings.adopt == "rebase"
+        theta = self.local_model.new_buffer(fragment.length if is_read else 0)
+        ready = self.local_model.capture(fragment, theta) if is_read else ()
+        since, until = self.counters.captured(call)
+        capture = Capture(call, public.version, public.vector, theta, since, until, ready)
+        if self.settings.adopt == "rebase":
+            self._captures[call.fragment] = capture
+        self._mailbox.put_capture(capture)

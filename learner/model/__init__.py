@@ -1,0 +1,1 @@
+"""The user's model as fragments: layout, capture and adoption."""

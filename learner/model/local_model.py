@@ -1,0 +1,270 @@
+"""Local model of a learner: its own tensors, addressed by fragment, captured and written in place."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cached_property, wraps
+from pathlib import Path
+from typing import ParamSpec, TypeVar
+
+import torch
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+from ...common.errors import Malformed
+from ...common.tensors.flat_vectors import bytes_of, copy_all, new_vector, rows_of, views
+from ...common.tensors.fragments import MERGED_KINDS, Fragment, Plan
+from ...common.tensors.static_tensor_format import static_tensors
+from .layout import inventory
+from .shards import in_mesh
+from .tensors import Entry, own_part, shards_again
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+STAGING_BUFFERS = 2
+"""One pinned buffer can be filled while the device reads the other."""
+
+
+def outside_inference_mode(function: Callable[P, R]) -> Callable[P, R]:
+    """Decorator: `function` makes and writes ordinary tensors, even if the training script calls it inside
+    torch.inference_mode(). Tensors made there cannot be written anywhere else, not even by the network thread.
+    """
+
+    @wraps(function)
+    def run(*args: P.args, **kwargs: P.kwargs) -> R:
+        if not torch.is_inference_mode_enabled():  # entering a mode takes 30 us
+            return function(*args, **kwargs)
+        with torch.inference_mode(mode=False), torch.no_grad():
+            return function(*args, **kwargs)
+
+    return run
+
+
+def cuda_event(device: torch.device) -> torch.cuda.Event:
+    """An event after everything that this thread has queued on `device` so far."""
+    event = torch.cuda.Event()  # type: ignore[no-untyped-call]
+    event.record(torch.cuda.current_stream(device))
+    return event
+
+
+def _cuda_events(tensors: Sequence[Tensor]) -> tuple[torch.cuda.Event, ...]:
+    return tuple(cuda_event(device) for device in {tensor.device for tensor in tensors if tensor.is_cuda})
+
+
+class LocalModel:
+    """The tensors of one model, addressed by the fragments of `plan`.
+
+    Only the training thread may call methods that read or write the model. With masters (bf16 parameters that follow
+    f32 tensors of the optimizer), fragments consist of the masters; the parameters are updated
+    when a fragment is adopted.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        plan: Plan,
+        masters: Mapping[str, Tensor] | None = None,
+        public_device: torch.device = torch.device("cpu"),  # noqa: B008 it is immutable
+    ) -> None:
+        """public_device: holds the public model and the captures."""
+        self.model, self.plan, self.public_device = model, plan, public_device
+        self.all_entries = inventory(model, masters=masters)
+        """Trained and static tensors, in the model's order."""
+        self.in_mesh = in_mesh()
+        """Other processes train this model, too."""
+        self._entries = {entry.name: entry for entry in self.all_entries}
+        for spec in plan.layout.averaged:
+            self._entries[spec.name].kind = "averaged"
+        self._made_in_inference = any(entry.tensor.is_inference() for entry in self.all_entries)
+        self._sharded = [
+            (place, name, parameter)
+            for place in (module._parameters for module in model.modules())  # noqa: SLF001 - there is no faster way
+            for name, parameter in place.items()
+            if hasattr(parameter, "device_mesh")
+        ]
+        """Where modules have their sharded parameters: FSDP2 puts gathered ones there for a forward pass."""
+        self._staging: deque[tuple[Tensor, tuple[torch.cuda.Event, ...]]] = deque()
+        """Staging buffers, least recently used first, each with the events after which it can be reused."""
+
+    def entries(self, fragment: Fragment) -> list[Entry]:
+        if fragment.is_averaged:
+            self._find_buffers()
+        return [self._entries[span.tensor.name] for span in fragment.spans]
+
+    def sources(self, fragment: Fragment) -> list[Tensor]:
+        """The tensors that hold the fragment's training state: masters, if there are any."""
+        return [rows_of(s, own_part(e.source)) for s, e in zip(fragment.spans, self.entries(fragment), strict=True)]
+
+    def _find_buffers(self) -> None:
+        """A model may assign other tensors to its buffers instead of writing them in place."""
+        buffers = dict(self.model.named_buffers(remove_duplicate=False))
+        for entry in self.all_entries:
+            if entry.kind in ("buffer", "averaged"):
+                entry.tensor = buffers.get(min(entry.given_names), entry.tensor)
+
+    @cached_property
+    def on_cuda(self) -> bool:
+        return any(entry.source.is_cuda for entry in self.all_entries)
+
+    # --- out of the model --------------------------------------------------------------------------------------------
+    def new_buffer(self, length: int) -> Tensor:
+        """Memory for a flat vector: pinned, if only the model is on a CUDA device. Contents arbitrary."""
+        if not self.on_cuda:
+            return new_vector(length)
+        pinned = self.public_device.type == "cpu"
+        return torch.empty(length, dtype=torch.float32, device=self.public_device, pin_memory=pinned)
+
+    def capture(self, fragment: Fragment, out: Tensor) -> tuple[torch.cuda.Event, ...]:
+        """Copy the fragment into the buffer `out` (flat f32; its holes are not written).
+
+        On a CUDA device the copy is only queued, ahead of the next inner step: wait for the returned events, in
+        another thread, before reading `out`.
+        """
+        sources = self.sources(fragment)
+        copy_all(views(fragment, out), sources, non_blocking=self.on_cuda)
+        return _cuda_events(sources)
+
+    def vector(self, fragment: Fragment) -> Tensor:
+        """The fragment's current values as a new flat f32 host vector, holes zero. Waits for the device."""
+        out = torch.zeros(fragment.length, dtype=torch.float32, device="cpu")
+        copy_all(views(fragment, out), self.sources(fragment))
+        return out
+
+    # --- into the model ----------------------------------------------------------------------------------------------
+    def overwrite(self, fragment: Fragment, public: Tensor) -> None:
+        """theta <- Theta, the rule of arXiv 2604.21428. `public` must not be written again."""
+        with self._incoming(fragment, public) as tensors:
+            self._write(fragment, tensors)
+
+    def rebase(self, fragment: Fragment, public: Tensor, captured: Tensor) -> None:
+        """theta <- Theta + (theta - theta at the capture): a contributor keeps its progress since."""
+        values = []
+        with self._incoming(fragment, public) as tensors:
+            for new, old, now in zip(tensors, views(fragment, captured), self.sources(fragment), strict=True):
+                since = now.float() - old.to(now.device, non_blocking=self.on_cuda)
+                values.append(since.add_(new.to(now.device, non_blocking=self.on_cuda)))
+        self._write(fragment, values)
+
+    def mix(self, fragment: Fragment, public: Tensor, alpha: float) -> None:
+        """theta <- alpha theta + (1 - alpha) Theta (arXiv 2604.21428, D.1; Streaming DiLoCo's blend)."""
+        with self._incoming(fragment, public) as tensors:
+            values = [
+                now.float() * alpha + new.to(now.device, non_blocking=self.on_cuda) * (1 - alpha)
+                for new, now in zip(tensors, self.sources(fragment), strict=True)
+            ]
+        self._write(fragment, values)
+
+    @contextmanager
+    def _incoming(self, fragment: Fragment, public: Tensor) -> Iterator[list[Tensor]]:
+        """The tensors in a public vector, valid for copies to the model's device that are queued inside the block."""
+        if public.is_cuda:  # allocated on the network thread's stream, which must not reuse it before it is read
+            public.record_stream(torch.cuda.current_stream(public.device))
+        if public.is_cuda or not self.on_cuda:
+            yield views(fragment, public)
+            return
+        buffer = self._staging_buffer()  # only a copy from pinned memory is asynchronous
+        yield views(fragment, buffer[: len(public)].copy_(public))
+        self._staging.append((buffer, _cuda_events(self.sources(fragment))))
+
+    @outside_inference_mode
+    def _staging_buffer(self) -> Tensor:
+        """A buffer that fits any fragment. Waits if the device is still reading all of them."""
+        if len(self._staging) < STAGING_BUFFERS:
+            return self.new_buffer(max(fragment.length for fragment in self.plan.fragments))
+        buffer, events = self._staging.popleft()
+        for event in events:
+            event.synchronize()
+        return buffer
+
+    def _write(self, fragment: Fragment, values: Sequence[Tensor]) -> None:
+        entries = zip(fragment.spans, self.entries(fragment), strict=True)
+        with self._writable():
+            copy_all(self.sources(fragment), values, non_blocking=self.on_cuda)
+            followers = [(span, entry) for span, entry in entries if entry.master is not None]
+            if followers:
+                sources = [rows_of(span, own_part(entry.source)) for span, entry in followers]
+                copy_all([rows_of(span, own_part(entry.tensor)) for span, entry in followers], sources)
+
+    def _writable(self) -> AbstractContextManager[object]:
+        """Tensors that were made in torch.inference_mode() can only be written there."""
+        if any(place.get(name) is not parameter for place, name, parameter in self._sharded):
+            shards_again(self.model.modules())
+        return torch.inference_mode() if self._made_in_inference else nullcontext()
+
+    # --- static tensors ----------------------------------------------------------------------------------------------
+    def static_bytes(self) -> bytes:
+        """Frozen parameters and persistent buffers, their bytes (little endian) concatenated in layout order."""
+        return b"".join(map(bytes_of, self.static_tensors()))
+
+    def static_tensors(self) -> list[Tensor]:
+        """Frozen parameters and persistent buffers, in layout order."""
+        self._find_buffers()
+        return [own_part(self._entries[spec.name].tensor) for spec in self.plan.layout.static]
+
+    @torch.no_grad()
+    def load_static(self, content: bytes | memoryview, keep: Collection[str] = ()) -> list[str]:
+        """Write the static part into the model, except for the names in `keep`. Returns the names of the tensors that
+        held other values before. Raises Malformed, and writes nothing, if the content has the wrong size.
+        """
+        if len(content) != self.plan.layout.static_bytes:
+            raise Malformed("size", f"{len(content)} bytes of static values, not {self.plan.layout.static_bytes}")
+        replaced = []
+        for name, values in static_tensors(self.plan.layout, content):
+            if name not in keep:
+                tensor = own_part(self._entries[name].tensor)
+                if not torch.equal(tensor.cpu(), values):
+                    replaced.append(name)
+                with self._writable():
+                    tensor.copy_(values)
+        return replaced
+
+    # --- the whole model ---------------------------------------------------------------------------------------------
+    @outside_inference_mode
+    @torch.no_grad()
+    def keep_parameters(self) -> list[Tensor]:
+        """Copies of all trainable parameters (not of masters) and averaged buffers, for `put_back`."""
+        return [tensor.clone() for tensor in self._merged_tensors()]
+
+    @outside_inference_mode
+    @torch.no_grad()
+    def put_back(self, kept: Sequence[Tensor]) -> None:
+        """Restore what `keep_parameters` copied, bit for bit."""
+        with self._writable():
+            for tensor, values in zip(self._merged_tensors(), kept, strict=True):
+                tensor.copy_(values)
+
+    def _merged_tensors(self) -> list[Tensor]:
+        self._find_buffers()
+        return [own_part(entry.tensor) for entry in self.all_entries if entry.kind in MERGED_KINDS]
+
+    @outside_inference_mode
+    @torch.no_grad()
+    def show(self, vectors: Sequence[Tensor]) -> None:
+        """Write all public fragments into the model, not into masters: for evaluation, not for training."""
+        with self._writable():
+            for fragment, vector in zip(self.plan.fragments, vectors, strict=True):
+                with self._incoming(fragment, vector) as tensors:
+                    for span, entry, view in zip(fragment.spans, self.entries(fragment), tensors, strict=True):
+                        rows_of(span, own_part(entry.tensor)).copy_(view)
+
+    def save(self, path: Path) -> None:
+        """All tensors as a safetensors file; a tied tensor has its first name, and the metadata has the others.
+
+        In a mesh all processes must call this. Together they write a folder for torch.distributed.checkpoint.
+        """
+        if self.in_mesh:
+            from torch.distributed.checkpoint.api import CheckpointException  # noqa: PLC0415 it takes a second
+            from torch.distributed.checkpoint.state_dict_saver import save  # noqa: PLC0415
+
+            try:
+                save({name: e.source for e in self.all_entries for name in e.names}, checkpoint_id=path)
+            except CheckpointException as error:
+                rank, (why, _) = next(iter(error.failures.items()))
+                raise OSError(f"rank {rank}: {why}") from error
+            return
+        tensors = {e.name: e.source.detach().cpu().contiguous().clone() for e in self.all_entries}
+        tied = {name: e.name for e in self.all_entries for name in e.names[1:]}
+        save_file(tensors, path, metadata={"format": "pt", **tied})

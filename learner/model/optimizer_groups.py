@@ -1,0 +1,99 @@
+"""Optimizer groups: whether they hold exactly the tensors that the run trains."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import torch
+
+from ...common.errors import SettingError
+from .tensors import Entry
+
+Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None
+
+
+def as_list(optimizer: Optimizers) -> list[torch.optim.Optimizer]:
+    """Each optimizer, of torch or with groups like those of torch. Raises SettingError for anything else."""
+    if optimizer is None:
+        return []
+    several = isinstance(optimizer, Iterable) and not hasattr(optimizer, "param_groups")
+    found: list[Any] = list(optimizer) if several else [optimizer]  # type: ignore[arg-type]
+    for each in found:
+        if not hasattr(each, "param_groups"):
+            raise SettingError(
+                f"optimizer must be a torch optimizer, several of them, or None, and a {type(each).__name__} has no "
+                "param_groups"
+            )
+    return found
+
+
+def unstepped(entries: Iterable[Entry], optimizers: Iterable[torch.optim.Optimizer]) -> Iterator[Entry]:
+    """The trainable entries that none of these optimizers steps."""
+    held = {id(tensor) for each in optimizers for group in each.param_groups for tensor in group["params"]}
+    for entry in entries:
+        if entry.kind == "trainable" and entry.tensor.numel() and all(id(s) not in held for s in entry.sources):
+            yield entry
+
+
+def check_groups(entries: Sequence[Entry], optimizers: Sequence[torch.optim.Optimizer]) -> None:
+    """SettingError unless these optimizers step each trainable entry, and nothing else."""
+    for entry in unstepped(entries, optimizers):
+        what = "its master" if entry.master is not None else "it"
+        raise SettingError(
+            f"{entry.name} is trainable, but no optimizer group holds {what}: what the run sends would be undone "
+            "or never trained. If the optimizer was made before this layer was added or converted, make it afterwards; "
+            "else pass all optimizers, freeze it, or pass the f32 tensor that is stepped in masters"
+        )
+    trained = TrainedTensors(entries)
+    for each in optimizers:
+        if (problem := trained.problem_in(each)) is not None:
+            raise SettingError(problem)
+
+
+class TrainedTensors:
+    """The tensors of a model that the run trains: an optimizer that steps one of them may step no others."""
+
+    def __init__(self, entries: Iterable[Entry]) -> None:
+        self._entry_of: dict[int, Entry] = {}
+        """By the id of each parameter and buffer. It keeps them alive, so that ids stay unique."""
+        self._trained: set[int] = set()
+        """Ids of the tensors that an optimizer steps: parameters, or their masters."""
+        for entry in entries:
+            self._entry_of.update((id(tensor), entry) for tensor in entry.objects)
+            if entry.kind == "trainable":
+                self._trained.update(id(source) for source in entry.sources)
+
+    def any_in(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Whether the optimizer steps at least one of them."""
+        return any(id(tensor) in self._trained for group in optimizer.param_groups for tensor in group["params"])
+
+    def problem_in(self, optimizer: torch.optim.Optimizer) -> str | None:
+        """What is wrong with the optimizer's groups, as a sentence; None if they hold nothing else."""
+        for number, group in enumerate(optimizer.param_groups):
+            for place, tensor in enumerate(group["params"]):
+                if id(tensor) in self._trained or not tensor.numel():
+                    continue
+                where = f"group {number} of {type(optimizer).__name__}"
+                entry = self._entry_of.get(id(tensor))
+                if entry is None:
+                    names = group.get("param_names") or ()
+                    what = names[place] if place < len(names) else f"a tensor of shape {list(tensor.shape)}"
+                    return (
+                        f"{where} holds {what}, which is not part of the model that joined: its training would be in "
+                        "no file and reach no other learner. Join with a module that contains it as well (such as an "
+                        "nn.ModuleList of both), or give it an optimizer of its own, and it stays local to this learner"
+                    )
+                if entry.master is not None:
+                    return f"{where} holds {entry.name} itself, but its master is to be stepped; pass only the master"
+                if tensor.requires_grad:
+                    return f"{where} would train {entry.name}, which is {_UNTRAINED[entry.kind]}"
+        return None
+
+
+_UNTRAINED = {
+    "buffer": "a buffer, and buffers are not merged; make it a parameter before join()",
+    "averaged": "a buffer, and the run averages buffers but does not train them; make it a parameter before join()",
+    "frozen": "frozen in this run, so its training would be in no file and reach no other learner; to unfreeze it "
+    "later, join with requires_grad=True and freeze it after join()",
+}

@@ -1,0 +1,156 @@
+"""Tensors of a model: each parameter and persistent buffer once, with its names and what this process holds of it.
+
+Names are those of the model's own state_dict, without the parts that wrappers such as torch.compile and DDP insert. A
+tensor with several names is one tensor: it is sent once and written once, in place, and so stays tied.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from ...common.tensors.fragments import MERGED_KINDS, Kind, MergeKind, TensorSpec
+
+WRAPPERS = (
+    ("torch._dynamo.eval_frame", "OptimizedModule", "_orig_mod"),
+    ("torch.nn.parallel.distributed", "DistributedDataParallel", "module"),
+    ("torch.nn.parallel.data_parallel", "DataParallel", "module"),
+    ("torch.distributed.fsdp.fully_sharded_data_parallel", "FullyShardedDataParallel", "_fsdp_wrapped_module"),
+    ("torch.distributed.algorithms._checkpoint.checkpoint_wrapper", "ActivationWrapper", "_checkpoint_wrapped_module"),
+)
+"""Wrapper modules: where the class is defined, its name, and the attribute that holds the wrapped module."""
+
+
+@dataclass
+class Entry:
+    """One tensor of the model: its names, and the tensors to read and write."""
+
+    names: list[str]
+    tensor: Tensor
+    """The model's own parameter or buffer."""
+    kind: Kind
+    master: Tensor | None = None
+    """f32 tensor of the same shape that the optimizer steps instead of the parameter."""
+    merge: MergeKind = "rda"
+    given_names: set[str] = field(default_factory=set)
+    """The same names including the parts that wrappers insert, as in the model that was passed."""
+    objects: list[Tensor] = field(default_factory=list)
+    """Every parameter or buffer object with these names: several if two objects are views of the same memory."""
+
+    @property
+    def name(self) -> str:
+        return self.names[0]
+
+    @property
+    def source(self) -> Tensor:
+        """The tensor that holds the training state: the master, if there is one."""
+        return self.tensor if self.master is None else self.master
+
+    @property
+    def sources(self) -> list[Tensor]:
+        """Tensors of which an optimizer must hold at least one, so that the entry is trained."""
+        return self.objects if self.master is None else [self.master]
+
+    def spec(self) -> TensorSpec:
+        return TensorSpec(
+            name=self.name, shape=tuple(self.tensor.shape), dtype=str(self.source.dtype).removeprefix("torch."),
+            kind=self.kind, merge=self.merge if self.kind in MERGED_KINDS else "rda", tied=tuple(self.names[1:]),
+        )  # fmt: skip
+
+
+def entries_of(model: nn.Module) -> list[Entry]:
+    """Every parameter and persistent buffer of `model`, each once, in the model's order, parameters first.
+
+    Names of the same memory become one entry, whether of one object or of two views.
+    """
+    entries: dict[Any, Entry] = {}
+    for name, given_name, tensor, kind, embedding in named_tensors(model):
+        key: Any = id(tensor)
+        if not is_lazy(tensor) and tensor.layout is torch.strided and not tensor.is_meta:
+            part = own_part(tensor)
+            if part.numel():
+                key = (part.device, part.data_ptr(), part.shape, part.stride(), part.dtype)
+        entry = entries.setdefault(key, Entry(names=[], tensor=tensor, kind=kind))
+        if name not in entry.names:
+            entry.names.append(name)
+        entry.given_names.add(given_name)
+        if all(tensor is not known for known in entry.objects):
+            entry.objects.append(tensor)
+        if embedding:
+            entry.merge = "mean"
+        if kind == "trainable":
+            entry.kind = kind
+    return list(entries.values())
+
+
+class _Named(NamedTuple):
+    """A tensor under one of its names."""
+
+    name: str
+    given_name: str
+    tensor: Tensor
+    kind: Kind
+    embedding: bool = False
+
+
+def named_tensors(model: nn.Module) -> Iterator[_Named]:
+    """Each parameter and persistent buffer, once for each of its names."""
+    modules = dict(model.named_modules(remove_duplicate=False))
+    shards_again(modules.values())
+    own = _own_paths(modules)
+    embeddings = {id(m.weight) for m in modules.values() if isinstance(m, nn.Embedding | nn.EmbeddingBag)}
+    for path, module in modules.items():
+        for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
+            kind: Kind = "trainable" if parameter.requires_grad else "frozen"
+            yield _Named(_join(own[path], name), _join(path, name), parameter, kind, id(parameter) in embeddings)
+    for path, module in modules.items():
+        for name, buffer in module._buffers.items():  # noqa: SLF001 - torch has no public way to ask what is persistent
+            if buffer is not None and name not in module._non_persistent_buffers_set:  # noqa: SLF001
+                yield _Named(_join(own[path], name), _join(path, name), buffer, "buffer")
+
+
+def _own_paths(modules: Mapping[str, nn.Module]) -> dict[str, str]:
+    """Path -> the same path in the model without its wrappers. Parents precede their children."""
+    wrappers = [
+        (getattr(sys.modules[place], name), attribute)
+        for place, name, attribute in WRAPPERS
+        if place in sys.modules  # a class that was never imported has no objects
+    ]
+    own: dict[str, str] = {}
+    for path in modules:
+        parent, _, attribute = path.rpartition(".")
+        holder = modules[parent] if path else None
+        wrapped = any(isinstance(holder, wrapper) and attribute == held for wrapper, held in wrappers)
+        own[path] = own[parent] if wrapped else _join(own[parent], attribute) if path else ""
+    return own
+
+
+def _join(path: str, name: str) -> str:
+    return f"{path}.{name}" if path else name
+
+
+def own_part(tensor: Tensor) -> Tensor:
+    """What this process holds of a tensor, without its gradient: its shard of a DTensor, or all of any other one.
+
+    Ask again for each use: FSDP2 may replace a shard's memory in the first forward pass.
+    """
+    if not hasattr(tensor, "to_local"):
+        return tensor.detach()
+    with torch.no_grad():
+        shard: Tensor = tensor.to_local()
+        return shard
+
+
+def shards_again(modules: Iterable[Any]) -> None:
+    """Have modules of FSDP2 hold their shards again, where a forward pass has left its gathered parameters in place of
+    them. Others are ignored.
+    """
+    for module in modules:
+        if hasattr(module, "reshard"):
+            module.reshard()

@@ -1,0 +1,97 @@
+"""Connecting to a run: find it, identify this process, start its network thread, and wait for the public model.
+
+It is the only time that a training thread blocks on the network.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ...common.config import LearnerConfig
+from ...common.errors import PeerLost, Refused
+from ...common.log import get_logger
+from ...common.tensors.kernels import load_kernels
+from ..model.tensors import Entry
+from ..protocol.heartbeat import HURRY_SECONDS
+from ..protocol.join import InitialModelOf
+from ..state.identity import Identity, identify, layout_to_send
+from ..state.mailbox import Joined, Mailbox
+from .discovery import SAY_SECONDS, discover, resolve_name
+from .link import Link
+
+log = get_logger("learner")
+
+LOOK_UP_SECONDS = 0.2
+"""How often a waiting join wakes up, so that Ctrl-C takes effect."""
+
+
+def connect(
+    entries: Sequence[Entry],
+    address: str,
+    *,
+    run: str,
+    name: str | None,
+    key: Path | str | None,
+    initial_model: InitialModelOf | None = None,
+    data_hash: str = "",
+    public_device: torch.device | str = "cpu",
+    make_link: Callable[[LearnerConfig, Identity, InitialModelOf | None], Link] = Link,
+    **more: Any,
+) -> tuple[Link, Joined]:
+    """Join with the model in `entries`, as an observer if there is no `initial_model`. more: fields of LearnerConfig.
+
+    Without `run` or `name` it uses the key's; without a key, the only run at `address` and a name made from the host
+    name. Raises SettingError, Refused, PeerLost, LimitReached.
+    """
+    layout, file = layout_to_send(entries), None if key is None else Path(key)
+    own = resolve_name(run, name, file, *(("learner",) if initial_model else ("observer", "learner")))
+    config = LearnerConfig(broker=address, key=file, run=own["run"], name=own["name"], **more)
+    if not config.run:
+        config = replace(config, run=discover(address, "", config.join_timeout_seconds).run)
+    me = identify(
+        config.run, config.name, entries, layout,
+        data_hash=data_hash, observer=initial_model is None, public_device=public_device,
+    )  # fmt: skip
+    link = make_link(config, me, initial_model)
+    return link, await_joined(link)
+
+
+def await_joined(link: Link) -> Joined:
+    """Start the link and wait for the public model. Raises PeerLost if nothing progresses for the join timeout."""
+    config, mailbox = link.config, link.mailbox
+    link.start()
+    start = logged_at = time.monotonic()
+    try:
+        load_kernels(link.me.layout.parameters)  # while the link waits for answers
+        while True:
+            joined = mailbox.wait_joined(LOOK_UP_SECONDS)
+            now = time.monotonic()
+            if joined is not None:
+                log.info("joined", run=config.run, learner=config.name, fragments=joined.plan.P, t=joined.t,
+                         seconds=round(now - start, 3))  # fmt: skip
+                return joined
+            if now - max(start, mailbox.progress_at) > config.join_timeout_seconds:
+                raise _lost(config, mailbox)
+            if now - logged_at >= SAY_SECONDS:
+                logged_at = now
+                log.info("waiting", waits_for=mailbox.refusal or mailbox.waits_for, address=config.broker,
+                         seconds=round(now - start))  # fmt: skip
+    except BaseException:
+        link.leave("left", HURRY_SECONDS)
+        raise
+
+
+def _lost(config: LearnerConfig, mailbox: Mailbox) -> PeerLost | Refused:
+    if mailbox.refusal:
+        error = Refused if mailbox.broker_refuses else PeerLost
+        return error(f"{mailbox.refusal}; {config.name} waited {config.join_timeout_seconds:g} s")
+    return PeerLost(
+        f"{config.name} waited {config.join_timeout_seconds:g} s for {mailbox.waits_for} at {config.broker} "
+        f"(run {config.run}); are the broker and the syncer running?"
+    )

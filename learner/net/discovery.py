@@ -1,0 +1,119 @@
+"""Run discovery: which run sends beats at a broker's address; and run and name of a process that joins one, as given or
+as in its key. Does not load torch.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import secrets
+import socket
+import time
+from pathlib import Path
+
+import zmq
+
+from ...common.config import check_name
+from ...common.errors import PeerLost, Refused, SettingError
+from ...common.log import get_logger
+from ...common.net.auth_keys import Key, Role, check_called, held_key, run_of
+from ...common.net.messages import Beat, beat_topic
+from ...common.net.sockets import CONTROL_MESSAGES, Address, SubscribeSocket, check_sockets, refusal_of, unresolved_of
+from ..protocol.syncer_contact import other_version
+
+log = get_logger("learner")
+
+SINCE_FIRST_SECONDS = 0.15
+"""How long to listen after the first beat if the run is not named. A new subscriber gets the newest beat of each run
+at once."""
+SAY_SECONDS = 5.0
+NAME_CHARACTERS = 40
+
+
+def discover(address: str, run: str = "", timeout_seconds: float = 60.0, key: Path | None = None) -> Beat:
+    """A beat of run `run`, or of the key's run, or of the only run with beats at `address` (tcp://HOST:PORT).
+
+    Raises SettingError if there are several runs (it lists them) or the key is of another run, PeerLost without a beat
+    within `timeout_seconds`, or Refused if the broker still rejects the key by then.
+    Logs every few seconds what it waits for.
+    """
+    if run:
+        check_name("--run", run)
+    place, held = Address.parse(address), held_key(key)
+    run = run_of(held, run, key)
+    check_sockets("looking for a run", 1)
+    with zmq.Context[zmq.Socket[bytes]](io_threads=1) as context:
+        downlink = SubscribeSocket(context, place.control_out, hwm_messages=CONTROL_MESSAGES, key=held)
+        try:
+            downlink.subscribe(beat_topic(run))
+            beats = _listen(downlink, address, run, timeout_seconds, key)
+        finally:
+            downlink.close()
+    if len(beats) > 1:
+        raise SettingError(
+            f"several runs are at {address}: {', '.join(sorted(beats))}; choose one by --run, or in a script by run="
+        )
+    return next(iter(beats.values()))
+
+
+def _listen(
+    downlink: SubscribeSocket, address: str, run: str, timeout_seconds: float, key: Path | None
+) -> dict[str, Beat]:
+    start = time.monotonic()
+    until, logged_at = start + timeout_seconds, start
+    beats: dict[str, Beat] = {}
+    problem = ""
+    missing, rejected = f"syncer of run {run}" if run else "syncer", downlink.rejected
+    while (now := time.monotonic()) < until:
+        downlink.socket.poll(min(100, math.ceil((until - now) * 1000)))
+        downlink.look()
+        while (message := downlink.receive()) is not None:
+            if isinstance(message, Beat):
+                if message.run == run:
+                    return {run: message}
+                if message.state == "stopping":
+                    continue
+                if not beats:
+                    until = now + SINCE_FIRST_SECONDS
+                if message.run not in beats or message.epoch >= beats[message.run].epoch:
+                    beats[message.run] = message
+        problem = refusal_of([downlink], address, key) or unresolved_of([downlink])
+        if not beats and now - logged_at >= SAY_SECONDS:
+            logged_at = now
+            log.info("waiting", waits_for=problem or f"a {missing}{other_version(rejected)}", address=address,
+                     seconds=round(now - start))  # fmt: skip
+    if not beats:
+        if problem:
+            error = Refused if refusal_of([downlink], address, key) else PeerLost
+            raise error(f"{problem}; nothing arrived for {timeout_seconds:g} s")
+        raise PeerLost(
+            f"no {missing} answered at {address} within {timeout_seconds:g} s{other_version(rejected)}; "
+            "are the broker and the syncer running, and is the address right?"
+        )
+    return beats
+
+
+def default_name(key: Key | None = None) -> str:
+    """The host name, made valid, and four random characters, so that replicas of one image get different names.
+
+    With a key, they follow the key's name as far as the length of a name permits.
+    """
+    host = re.sub(r"[^a-z0-9]+", "-", socket.gethostname().lower()).strip("-")[:32].rstrip("-") or "learner"
+    mark = secrets.token_hex(2)
+    if key is None:
+        return f"{host}-{mark}"
+    room = NAME_CHARACTERS - len(key.name) - 1
+    if room <= 0:
+        return key.name
+    host = host[: room - len(mark) - 1].strip("-") if room > len(mark) + 1 else ""
+    return f"{key.name}-{f'{host}-{mark}' if host else mark[:room]}"
+
+
+def resolve_name(run: str, name: str | None, key: Path | None, *roles: Role, otherwise: str = "") -> dict[str, str]:
+    """`run` and `name` of a membership: as given, if the key in the file `key` permits them, else as in the key.
+
+    otherwise: the name if neither a name nor a key is given. Raises SettingError, before anything connects.
+    """
+    held = held_key(key, *roles)
+    made = default_name(held) if held is not None or not otherwise else otherwise
+    return {"run": run_of(held, run, key), "name": check_called(held, made if name is None else name, key)}

@@ -1,0 +1,293 @@
+"""Network thread of a learner or observer: owns its four sockets, passes messages between them and the protocol core,
+and supplies the time.
+
+It is a daemon thread, so it never keeps a program alive. The session's next call raises any failure of it.
+
+Encoding, decoding, hashing or gathering a large fragment can take longer than the syncer waits for a heartbeat, so a
+second thread sends the heartbeats that are overdue.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Protocol
+
+import torch
+import zmq
+
+from ...common.config import LearnerConfig
+from ...common.errors import DilocoError
+from ...common.log import get_logger
+from ...common.net.auth_keys import held_key
+from ...common.net.messages import Alive, Hello, Plane, beat_topic, prefix
+from ...common.net.sockets import (
+    CONTROL_MESSAGES,
+    Address,
+    BrokerConnection,
+    Context,
+    PublishSocket,
+    SubscribeSocket,
+    Waker,
+    check_sockets,
+    refusal_of,
+    unresolved_of,
+)
+from ...common.process.limits import limit_of
+from ...common.tensors.fragments import Fragment
+from ..protocol.core import LearnerCore
+from ..protocol.heartbeat import ALIVE_SECONDS, ByteCounts
+from ..protocol.join import InitialModelOf
+from ..state.identity import Identity
+from ..state.mailbox import Capture, Mailbox
+from .thread_setup import give_way_to_training, one_thread_for_torch, own_stream
+
+log = get_logger("learner")
+
+UP_MESSAGES = 32
+"""Maximum number of chunks queued in the bulk uplink's socket; further ones are queued in the core."""
+DOWN_MESSAGES = 256
+"""Maximum number of chunks queued in the bulk downlink while this thread decodes: a quarter are fetched, the rest are
+of updates."""
+POLL_MS = 100
+"""The loop's longest sleep, and the resolution of its timers."""
+BUSY_MS = 5
+"""The same while bulk messages wait for room in the socket, which raises no event."""
+BATCH = 64
+"""Maximum number of messages read from one plane before the other is read."""
+SEND_BATCH = 16
+"""Maximum number of bulk messages sent in one turn of the loop."""
+OVERDUE_SECONDS = ALIVE_SECONDS + 2 * POLL_MS / 1000
+"""Time without a heartbeat after which the heartbeat thread sends one."""
+
+
+class SessionLink(Protocol):
+    """What a session requires of its connection to the run: a Link, or a simulator's substitute."""
+
+    config: LearnerConfig
+    me: Identity
+    mailbox: Mailbox
+
+    def now(self) -> float:
+        """Seconds of the clock by which messages arrive."""
+
+    def wake(self) -> None:
+        """The training thread has put something into the mailbox."""
+
+    def leave(self, reason: str, patience_seconds: float) -> None:
+        """Say goodbye and end, without a goodbye once nothing has progressed for that long. The first reason counts."""
+
+
+class Link:
+    """Connects to the broker, and delivers the public model and the syncer's calls to the mailbox until it leaves."""
+
+    def __init__(self, config: LearnerConfig, me: Identity, initial_model: InitialModelOf | None = None) -> None:
+        """Raises LimitReached if this process may not open its sockets or start its threads."""
+        check_sockets(f"{me.role} {me.name}", 4, threads=3)
+        self.config, self.me = config, me
+        self._key = held_key(config.key)
+        self.address = Address.parse(config.broker)
+        self.mailbox, self.core = self.new_core(initial_model)
+        self._waker = Waker()
+        self._wants_keyframes = False
+        self._abandoned = False
+        self._control_lock = threading.Lock()
+        """Guards the control uplink, which the heartbeat thread shares. Never held during work on tensors."""
+        self._overdue_at = 0.0
+        self._thread = threading.Thread(target=self._run, name=f"diloco-link-{me.name}", daemon=True)
+
+    def new_core(self, initial_model: InitialModelOf | None) -> tuple[Mailbox, LearnerCore]:
+        """The protocol core, and the mailbox that it fills."""
+        mailbox = Mailbox()
+        return mailbox, LearnerCore(self.config, self.me, mailbox, initial_model)
+
+    # --- for the training thread -------------------------------------------------------------------------------------
+    def start(self) -> None:
+        self._thread.start()
+
+    def now(self) -> float:
+        return time.monotonic()
+
+    def wake(self) -> None:
+        self._waker.wake()
+
+    def leave(self, reason: str, patience_seconds: float) -> None:
+        self.mailbox.leave(reason)
+        self._waker.wake()
+        progress_at = -math.inf
+        while self._thread.is_alive() and self.mailbox.progress_at > progress_at:  # its buffers are being sent
+            progress_at = self.mailbox.progress_at
+            self._thread.join(patience_seconds)
+        if self._thread.is_alive():
+            self._abandoned = True
+            self._waker.wake()
+
+    # --- the thread --------------------------------------------------------------------------------------------------
+    def _run(self) -> None:
+        """Serve until the end. However this thread ends, the mailbox reports it to the training thread."""
+        try:
+            one_thread_for_torch()
+            give_way_to_training()
+            torch.set_flush_denormal(False)  # threads inherit it, and all processes must compute the same bits
+            context: Context = zmq.Context(io_threads=1)
+            try:
+                with own_stream(self.me.public_device):
+                    self._serve(context)
+            except BaseException as failure:  # noqa: BLE001 the training thread raises it
+                self._report(failure)  # a waiting join must not depend on how long closing takes
+            finally:
+                context.destroy()
+        except BaseException as failure:  # noqa: BLE001 as above
+            self._report(failure)
+        finally:
+            if not (self.core.over or self._abandoned):  # the first failure counts
+                sentence = f"the network thread of {self.me.name}, connected to {self.address}, has ended"
+                self.mailbox.fail(DilocoError(sentence))
+            self._waker.close()
+
+    def _report(self, failure: BaseException) -> None:
+        """Hand the failure over to the training thread."""
+        if isinstance(failure, DilocoError):
+            self.mailbox.fail(failure)
+            return
+        reason = limit_of(failure)
+        error = DilocoError(
+            f"the link of {self.me.name} to {self.address} failed: {type(failure).__name__}: {failure}"
+            + (f" ({reason})" if reason else "")
+        )
+        error.__cause__ = failure
+        self.mailbox.fail(error)
+        log.error("link_failed", exc_info=failure)
+
+    def _serve(self, context: Context) -> None:
+        """Open the sockets, loop, close them. Their linger time lets messages that were sent go out."""
+        address, run = self.address, self.config.run
+        beats, welcomes = beat_topic(run), prefix(run, "welcome", self.me.name)
+        down = {
+            Plane.CONTROL: self._subscriber(
+                context, address.control_out, CONTROL_MESSAGES, beats, prefix(run, "call"), welcomes
+            ),
+            Plane.BULK: self._subscriber(context, address.bulk_out, DOWN_MESSAGES, beats, prefix(run, "fragment")),
+        }
+        up = {
+            Plane.CONTROL: PublishSocket(context, address.control_in, hwm_messages=CONTROL_MESSAGES, key=self._key),
+            Plane.BULK: PublishSocket(context, address.bulk_in, hwm_messages=UP_MESSAGES, key=self._key),
+        }
+        connections: list[BrokerConnection] = [*down.values(), *up.values()]
+        poller = zmq.Poller()
+        for socket in (*(connection.socket for connection in connections), self._waker.socket):
+            poller.register(socket, zmq.POLLIN)
+        try:
+            with self._heartbeat_thread(up, down):
+                while not self.core.over and not self._abandoned:
+                    with self._control_lock:
+                        poller.poll(BUSY_MS if self.core.busy else POLL_MS)
+                        self._waker.clear()
+                        self._check_connections(connections)
+                    self._receive(down)
+                    self._answer_calls()
+                    with self._control_lock:
+                        self._send_control(up, down)
+                    self._send_bulk(up[Plane.BULK])
+        finally:
+            for connection in connections:
+                connection.close()
+
+    @contextmanager
+    def _heartbeat_thread(self, up: dict[Plane, PublishSocket], down: dict[Plane, SubscribeSocket]) -> Iterator[None]:
+        """Send overdue heartbeats from a second thread until the block exits."""
+        stop = threading.Event()
+
+        def run() -> None:
+            try:
+                while not (stop.wait(self._overdue_at - time.monotonic()) or self._abandoned):
+                    with self._control_lock:
+                        if (now := time.monotonic()) >= self._overdue_at:
+                            self._overdue_at = now + OVERDUE_SECONDS
+                            if (message := self.core.heartbeat(now, _traffic(up, down))) is not None:
+                                up[Plane.CONTROL].send(message)
+            except Exception as failure:  # noqa: BLE001 the training thread raises it
+                self._report(failure)
+
+        thread = threading.Thread(target=run, name=f"diloco-heartbeat-{self.me.name}", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join()
+
+    def _subscriber(self, context: Context, endpoint: str, most_messages: int, *topics: bytes) -> SubscribeSocket:
+        socket = SubscribeSocket(
+            context, endpoint, hwm_messages=most_messages, key=self._key,
+            on_malformed=lambda _, error: self.core.reject(error),
+        )  # fmt: skip
+        for topic in topics:
+            socket.subscribe(topic)
+        return socket
+
+    def _check_connections(self, connections: list[BrokerConnection]) -> None:
+        """Note whether the broker rejects this learner or cannot be found, and log it when that changes."""
+        for connection in connections:
+            connection.look()
+        refusal = refusal_of(connections, self.config.broker, self.config.key)
+        problem = refusal or unresolved_of(connections)
+        if problem and problem != self.mailbox.refusal:
+            log.warning("broker_refuses" if refusal else "host_unresolved", learner=self.me.name, sentence=problem)
+        self.mailbox.broker_refuses = bool(refusal)
+        self.mailbox.note_refusal(problem)
+
+    def _receive(self, down: dict[Plane, SubscribeSocket]) -> None:
+        for plane, downlink in down.items():
+            for _ in range(BATCH):
+                message = downlink.receive()
+                if message is None:
+                    break
+                self.core.receive(message, plane, time.monotonic())
+        model = self.core.public_model
+        wants = model is not None and model.wants_keyframes
+        if wants != self._wants_keyframes:  # a subscriber receives all keyframes, also those for others
+            self._wants_keyframes = wants
+            change = down[Plane.BULK].subscribe if wants else down[Plane.BULK].unsubscribe
+            change(prefix(self.config.run, "keyframe"))
+
+    def _answer_calls(self) -> None:
+        for fragment, capture in self.core.take_captures():
+            self.core.answer(fragment, self.gather(fragment, capture))
+
+    def gather(self, fragment: Fragment, capture: Capture) -> Capture:  # noqa: ARG002 - for a mesh
+        """Return the capture of the whole fragment, given this process's part of it."""
+        return capture
+
+    def _send_control(self, up: dict[Plane, PublishSocket], down: dict[Plane, SubscribeSocket]) -> None:
+        core, now = self.core, time.monotonic()
+        for uplink in up.values():
+            uplink.read_subscriptions()
+        proven = {"control_proven": up[Plane.CONTROL].proven, "bulk_proven": up[Plane.BULK].proven}
+        for message in core.tick(now, **proven, traffic=_traffic(up, down)):
+            if up[Plane.CONTROL].send(message):
+                core.sent(message, now)
+                if isinstance(message, Alive | Hello):
+                    self._overdue_at = now + OVERDUE_SECONDS
+
+    def _send_bulk(self, uplink: PublishSocket) -> None:
+        core = self.core
+        for _ in range(SEND_BATCH):
+            bulk = core.next_bulk()
+            if bulk is None:
+                break
+            if not uplink.send(bulk):
+                core.unsent(bulk)
+                break
+            core.sent(bulk, time.monotonic())
+
+
+def _traffic(up: dict[Plane, PublishSocket], down: dict[Plane, SubscribeSocket]) -> ByteCounts:
+    return ByteCounts(
+        bytes_up=sum(uplink.bytes_sent for uplink in up.values()),
+        bytes_down=sum(downlink.bytes_received for downlink in down.values()),
+        gaps=sum(downlink.gaps for downlink in down.values()),
+    )

@@ -1,0 +1,199 @@
+"""One fragment of the public model as one process holds it, and what has arrived of its newer versions. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field, replace
+from typing import Generic, TypeVar
+
+import torch
+
+from ...common.config import CHUNK_BYTES
+from ...common.errors import Malformed
+from ...common.net.frames import Assembly, chunk_count
+from ...common.net.messages import Keyframe, Update
+from ...common.tensors.codec import Codec
+from ...common.tensors.fragments import Fragment
+from ..state.mailbox import PublicFragment
+
+GAP_SECONDS = 1.5
+"""A fragment that is behind the newest Beat, and of whose next version nothing came for this long, has a gap."""
+UPDATE_TRIES = 3
+"""After this many requests without result, a keyframe is requested in place of an update."""
+UPDATES_KEPT = 3
+"""Updates of one fragment that are kept while an older one, or a keyframe, is missing."""
+
+
+Payload = TypeVar("Payload", Update, Keyframe)
+
+
+@dataclass
+class Incoming(Generic[Payload]):
+    """A payload being received: the message of its first chunk, and the chunks so far."""
+
+    first: Payload
+    assembly: Assembly
+
+    @property
+    def complete(self) -> bool:
+        return not self.assembly.missing
+
+
+@dataclass
+class FragmentCopy:
+    """State of one fragment, or of the static part, which has no updates."""
+
+    index: int
+    keyframe_bytes: int
+    fragment: Fragment | None
+    """None for the static part."""
+    codec: Codec
+    """Of its updates."""
+    held: PublicFragment | None = None
+    latest: int = 0
+    """Newest known version."""
+    wants_keyframe: bool = True
+    floor: int = 0
+    """Keyframes below this version are obsolete."""
+    keyframe: Incoming[Keyframe] | None = None
+    updates: dict[int, Incoming[Update]] = field(default_factory=dict)
+    """By base version."""
+    quiet_since: float = 0.0
+    """When a missing chunk last came, or when the fragment was first found to be incomplete."""
+    requested: set[int] = field(default_factory=set)
+    """Chunks under way."""
+    tries: int = 0
+    """Times that requested chunks did not come."""
+
+    @property
+    def behind(self) -> bool:
+        return self.held is None or self.held.version < self.latest
+
+    @property
+    def chunk_bytes(self) -> int:
+        """Size of its chunks, roughly: of an update they may be smaller."""
+        return max(1, min(CHUNK_BYTES, self.keyframe_bytes))
+
+    def hold(self, public: PublicFragment, now: float) -> None:
+        """A new version is complete."""
+        self.held = public
+        self.latest = max(self.latest, public.version)
+        self.quiet_since = now
+        self.forget_requests()
+        for base in [base for base in self.updates if base < public.version]:
+            del self.updates[base]
+
+    # --- received chunks ---------------------------------------------------------------------------------------------
+    def check_update(self, message: Update) -> None:
+        """Malformed if this fragment has no such update."""
+        if message.codec != self.codec.name or message.version <= message.base_version:
+            raise Malformed("update", f"codec {message.codec}, version {message.version} on {message.base_version}")
+        most_bytes = self._most_update_bytes
+        if message.size > most_bytes:
+            raise Malformed("size", f"{message.size} bytes, expected at most {most_bytes}")
+
+    def add_update(self, message: Update) -> None:
+        """Take a chunk of an update that was checked, and drop the oldest updates if there are too many."""
+        incoming = self.updates.get(message.base_version)
+        if incoming is None or not _same(incoming.first, message):
+            incoming = self.updates[message.base_version] = Incoming(message, Assembly(message.size))
+            if len(self.updates) > UPDATES_KEPT:
+                self._advance_keyframe(message.base_version)
+            for base in sorted(self.updates)[:-UPDATES_KEPT]:
+                del self.updates[base]
+        incoming.assembly.add(message)
+
+    def pop_update(self) -> Incoming[Update] | None:
+        """The complete update that follows the held version, if it is here."""
+        if self.held is None or self.wants_keyframe:
+            return None
+        incoming = self.updates.get(self.held.version)
+        return self.updates.pop(self.held.version) if incoming is not None and incoming.complete else None
+
+    def add_keyframe(self, message: Keyframe) -> Incoming[Keyframe] | None:
+        """Take a chunk of a keyframe. Returns what has arrived of it; None if the chunk is obsolete, or not wanted.
+        Raises Malformed.
+        """
+        if not self.wants_keyframe or message.version < self.floor:
+            return None
+        if message.size != self.keyframe_bytes:
+            raise Malformed("size", f"{message.size} bytes, expected {self.keyframe_bytes}")
+        self._advance_keyframe(message.version)
+        incoming = self.keyframe
+        if incoming is not None and message.version < incoming.first.version:
+            return None
+        if incoming is None or not _same(incoming.first, message):
+            incoming = self.keyframe = Incoming(message, Assembly(message.size))
+        incoming.first = message  # updates may have been applied since the first one: this one has the content's digest
+        incoming.assembly.add(message)
+        return incoming
+
+    def _advance_keyframe(self, to_version: int) -> None:
+        """Apply the complete updates to a partly received keyframe, so that its remaining chunks may be newer.
+
+        Otherwise no keyframe would ever be complete if a fragment is merged faster than it can be fetched. A codec
+        steps each element by itself, so chunks that are still missing may hold any finite values meanwhile.
+        """
+        keyframe = self.keyframe
+        while keyframe is not None and keyframe.first.version < to_version and self.fragment is not None:
+            update = self.updates.get(keyframe.first.version)
+            if update is None or not update.complete:
+                return
+            del self.updates[keyframe.first.version]
+            keyframe.assembly.clear_missing()
+            values = torch.frombuffer(keyframe.assembly.payload, dtype=torch.float32)
+            values.copy_(self.codec.apply_step(values, update.assembly.payload))
+            keyframe.first = replace(keyframe.first, version=update.first.version, version_digest=update.first.digest)
+
+    # --- what to fetch -----------------------------------------------------------------------------------------------
+    def want_keyframe(self, floor: int) -> None:
+        """Fetch this fragment anew, at version `floor` or a newer one."""
+        self.wants_keyframe, self.floor, self.keyframe = True, floor, None
+        self.forget_requests()
+
+    def lacking(self, now: float, chunk_seconds: float) -> tuple[str, int, set[int]]:
+        """(what, version, chunks) to fetch; no chunks if nothing is missing or it may still come unrequested.
+
+        chunk_seconds: longest time that a chunk should take.
+        """
+        held = self.held
+        if not self.wants_keyframe and held is not None and self.behind:
+            if not self.requested and now - self.quiet_since < max(GAP_SECONDS, chunk_seconds):
+                return "update", self.latest, set()
+            if held.version + 1 == self.latest and self.tries < UPDATE_TRIES:
+                incoming = self.updates.get(held.version)
+                every = range(chunk_count(self._most_update_bytes))
+                return "update", self.latest, set(every) if incoming is None else incoming.assembly.missing
+            self.want_keyframe(self.latest)
+        if not self.wants_keyframe:
+            return "keyframe", 0, set()
+        every = range(chunk_count(self.keyframe_bytes))
+        missing = set(every) if self.keyframe is None else self.keyframe.assembly.missing
+        return "keyframe", max(self.floor, self.latest), missing
+
+    def note_request(self, version: int, chunks: Collection[int]) -> None:
+        """These chunks of `version` are requested now."""
+        self.requested.update(chunks)
+        if self.keyframe is None:
+            self.floor = max(self.floor, version)
+
+    def expire_requests(self) -> None:
+        """The chunks under way count as lost."""
+        self.tries += bool(self.requested)
+        self.requested.clear()
+
+    def forget_requests(self) -> None:
+        self.requested.clear()
+        self.tries = 0
+
+    @property
+    def _most_update_bytes(self) -> int:
+        return self.codec.most_bytes(self.keyframe_bytes // 4)  # a keyframe is f32
+
+
+def _same(first: Update | Keyframe, other: Update | Keyframe) -> bool:
+    return _identity(first) == _identity(other)
+
+
+def _identity(message: Update | Keyframe) -> tuple[int, int, str]:
+    return message.version, message.size, message.version_digest if isinstance(message, Keyframe) else message.digest

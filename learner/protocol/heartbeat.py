@@ -1,0 +1,210 @@
+"""Alive and Goodbye messages of a learner: its report each second, and its departure. No socket, no clock, no thread.
+
+A message with one figure out of range is rejected as a whole, and its sender is then considered lost. So every figure
+is clamped to its range here.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from ...common.log import get_logger
+from ...common.net.frames import split
+from ...common.net.messages import GOODBYE_REASONS, MAX_COUNT, MAX_LOSS, MAX_SECONDS, Alive, Beat, Buffers, Goodbye
+from ...common.tensors.digests import digest
+from ..state.counters import Counts
+from ..state.identity import Identity
+from ..state.mailbox import Mailbox, TrainingStatus
+from ..state.timing import StepTimes
+from .outbox import LONGEST_RESEND_SECONDS, RESEND_SECONDS, Outbox
+from .public_model import GlobalModelCopy
+from .syncer_contact import SyncerContact
+
+log = get_logger("learner")
+
+ALIVE_SECONDS = 1.0
+"""Between two Alive messages."""
+GOODBYE_SECONDS = 1.0
+"""Between two goodbyes of a learner that holds the final model."""
+LEAVE_SECONDS = 5.0
+"""How long a learner that leaves mid-run waits until the syncer has its last answers."""
+HURRY_SECONDS = 1.0
+"""The same when it leaves because of an error or Ctrl-C."""
+ABSENT_SECONDS = 1.0
+"""The same when no broker listens."""
+BUFFERS_SECONDS = 30.0
+"""How long a learner that leaves after the end waits until the final model has the buffers of one learner."""
+
+
+@dataclass(frozen=True)
+class ByteCounts:
+    """Byte counts and gaps of the sockets so far."""
+
+    bytes_up: int = 0
+    bytes_down: int = 0
+    gaps: int = 0
+
+
+class Reports:
+    """The Alive messages of one process: one each second, and a last one."""
+
+    def __init__(self, me: Identity, mailbox: Mailbox) -> None:
+        self._me, self._mailbox = me, mailbox
+        self._is_member, self._due = False, 0.0
+        self._has_reported_speed = self._has_reported_end = False
+
+    def begin(self, *, is_member: bool) -> None:
+        """The syncer has admitted this process. It counts on members only: an observer, or a learner that joined after
+        the end, sends no Alive.
+        """
+        self._is_member, self._due = is_member, 0.0
+
+    def note_answer(self) -> None:
+        """An answer is ready, and the syncer may not know yet that this learner is fast enough for it."""
+        if not self._has_reported_speed:
+            self._due = 0.0
+
+    def due(self, model: GlobalModelCopy, traffic: ByteCounts, now: float) -> Iterator[Alive]:
+        if not self._is_member:
+            return
+        status = self._mailbox.status
+        if status is not None and status.times.step_seconds > 0 and not self._has_reported_speed:
+            self._has_reported_speed, self._due = True, now  # the first call may be waiting for this figure
+        if now >= self._due:
+            self._due = now + ALIVE_SECONDS
+            yield self._alive(model, traffic, now)
+
+    def current(self, model: GlobalModelCopy, traffic: ByteCounts, now: float) -> Alive | None:
+        """Return a member's report, whether or not one is due. Changes no state."""
+        return self._alive(model, traffic, now) if self._is_member else None
+
+    def last(self, model: GlobalModelCopy, traffic: ByteCounts, now: float) -> Iterator[Alive]:
+        """Once, when the learner leaves or holds the final model: its whole traffic and time."""
+        if self._is_member and not self._has_reported_end:
+            self._has_reported_end = True
+            yield self._alive(model, traffic, now)
+
+    def _alive(self, model: GlobalModelCopy, traffic: ByteCounts, now: float) -> Alive:
+        before_join = TrainingStatus(Counts(), StepTimes(now, now), None, model.epoch, (0,) * model.plan.P)
+        counts, times, loss, epoch, versions = self._mailbox.status or before_join
+        fragments = model.fragments()
+        held = fragments if len(fragments) == model.plan.P else []
+        return Alive(
+            **self._me.sender, epoch=_count(epoch), local_steps=_count(counts.steps), tokens=_count(counts.tokens),
+            step_seconds=_seconds(times.step_seconds), last_step_age_seconds=_seconds(now - times.last_step_at),
+            inner_seconds=_seconds(times.inner_seconds), session_seconds=_seconds(times.session_seconds),
+            since_first_step_seconds=_seconds(now - times.started_at), loss=_loss(loss), versions=versions,
+            digests=tuple(public.digest[:16] for public in held),
+            digest_versions=tuple(public.version for public in held),
+            bytes_up=_count(traffic.bytes_up), bytes_down=_count(traffic.bytes_down), gaps=_count(traffic.gaps),
+        )  # fmt: skip
+
+
+class Departure:
+    """The end of one membership, from the final model or the script's close() on."""
+
+    def __init__(self, me: Identity, mailbox: Mailbox, contact: SyncerContact, outbox: Outbox) -> None:
+        self._me, self._mailbox, self._contact, self._outbox = me, mailbox, contact, outbox
+        self._leaving_since: float | None = None
+        self._goodbye_due = 0.0
+        self._has_offered = self._has_warned = False
+        self._buffers_due, self._buffers_wait = 0.0, RESEND_SECONDS
+        """When the buffers are sent again if the syncer still requests them, and the last wait before that."""
+
+    def due_goodbye(self, final_hash: str, now: float) -> Goodbye | None:
+        """The goodbye, if one is due. A learner that holds the final model, with hash `final_hash`, sends one each
+        second, and when it leaves; one that leaves in mid-run once the syncer has its last answers, or the time is up.
+        """
+        reason = self._mailbox.leaving
+        if final_hash:
+            return self._after_the_end(reason, final_hash, now)
+        if not reason:
+            return None
+        has_work = self._outbox.queue or (reason == "left" and self._outbox.unconfirmed > 0)
+        return None if now < self._deadline(now) and has_work else goodbye(self._me, reason, self._mailbox.status, "")
+
+    def _after_the_end(self, reason: str, model_hash: str, now: float) -> Goodbye | None:
+        changed = self._mailbox.static_changes
+        is_news = changed is not None and bool(changed.count) and not self._has_offered
+        if not (is_news or self._is_goodbye_due(now) or (reason and not self.awaits_buffers(now))):
+            return None
+        self._has_offered |= is_news
+        unknown = 0 if reason else None
+        buffers = unknown if changed is None else changed.count
+        return goodbye(self._me, "finished", self._mailbox.status, model_hash, buffers)
+
+    def gives_up(self, now: float, *, is_member: bool) -> bool:
+        """No broker listens: whether a learner that leaves ends without a goodbye now."""
+        if not self._mailbox.leaving or now < self._deadline(now, ABSENT_SECONDS):
+            return False
+        if is_member:
+            log.warning("goodbye_not_sent", learner=self._me.name, answers_unconfirmed=self._outbox.unconfirmed)
+        return True
+
+    def send_buffers(self, beat: Beat, now: float) -> None:
+        """Queue the static tensors that training has changed, if the syncer requests them from this learner; again if
+        it still does some time later.
+        """
+        changed, is_asked = self._mailbox.static_changes, beat.buffer_source == self._me.who and not beat.buffers_held
+        if changed is None or not is_asked or now < self._buffers_due or self._outbox.queue:
+            return
+        self._buffers_wait = min(LONGEST_RESEND_SECONDS, 2 * self._buffers_wait)
+        self._buffers_due = now + self._buffers_wait
+        fields = self._me.sender | {"fragment": len(beat.versions), "digest": digest(changed.payload)}
+        self._outbox.queue.extend(Buffers(**fields, epoch=beat.epoch, **part) for part in split(changed.payload))
+
+    def awaits_buffers(self, now: float) -> bool:
+        """Whether the syncer may still request this learner's buffers, so that it does not leave yet."""
+        changed, beat = self._mailbox.static_changes, self._contact.beat
+        if changed is None or not changed.count or beat is None or (beat.state == "finished" and beat.buffers_held):
+            return False
+        self._leaving_since = now if self._leaving_since is None else self._leaving_since
+        if self._contact.is_live(now) and now - self._leaving_since < BUFFERS_SECONDS:
+            self._mailbox.note_progress(now)
+            return True
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("buffers_not_taken", learner=self._me.name, tensors=changed.count)
+        return False
+
+    def _is_goodbye_due(self, now: float) -> bool:
+        if now < self._goodbye_due:
+            return False
+        self._goodbye_due = now + GOODBYE_SECONDS
+        return True
+
+    def _deadline(self, now: float, most_seconds: float = LEAVE_SECONDS) -> float:
+        if self._leaving_since is None:
+            self._leaving_since = now
+        patience = LEAVE_SECONDS if self._mailbox.leaving == "left" else HURRY_SECONDS
+        return self._leaving_since + min(patience, most_seconds)
+
+
+def goodbye(
+    me: Identity, reason: str, status: TrainingStatus | None, model_hash: str, buffers: int | None = 0
+) -> Goodbye:
+    """Goodbye with the last counters. A reason unknown to the protocol is sent as `stopped`."""
+    counts = status.counts if status is not None else Counts()
+    return Goodbye(
+        **me.sender, reason=reason if reason in GOODBYE_REASONS else "stopped", model_hash=model_hash,
+        local_steps=_count(counts.steps), tokens=_count(counts.tokens), buffers=buffers,
+    )  # fmt: skip
+
+
+def _count(value: int) -> int:
+    return min(max(int(value), 0), MAX_COUNT)
+
+
+def _seconds(value: float) -> float:
+    """0 for an invalid duration: negative, because a clock went back, or not finite."""
+    value = float(value)
+    return min(max(value, 0.0), MAX_SECONDS) if math.isfinite(value) else 0.0
+
+
+def _loss(value: float | None) -> float | None:
+    """The loss, clamped to its range; None if there is none or it is not finite."""
+    if value is None or not math.isfinite(value):
+        return None
+    return min(max(float(value), -MAX_LOSS), MAX_LOSS)

@@ -1,0 +1,132 @@
+"""Outbox of a learner: the queue of its bulk messages. Encoded deltas are kept until their call closes, and resent
+unchanged if needed. No socket, no clock.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from ...common.log import get_logger
+from ...common.net.frames import split
+from ...common.net.messages import Buffers, Call, Delta, Seed
+from ...common.tensors.codec import CODECS
+from ...common.tensors.flat_vectors import cast_through, holes
+from ...common.tensors.fragments import Fragment
+from ..state.identity import Identity
+from ..state.mailbox import Capture
+
+log = get_logger("learner")
+
+RESEND_SECONDS = 1.0
+"""Wait before an answer that the syncer does not list as received is sent again; doubled each time."""
+LONGEST_RESEND_SECONDS = 16.0
+
+
+@dataclass
+class EncodedDelta:
+    """The chunks of one encoded delta, and when they were last sent."""
+
+    call: Call
+    deltas: list[Delta]
+    sent_at: float | None = None
+    """None while it still waits to be sent."""
+    wait_seconds: float = RESEND_SECONDS
+
+
+def encode_answer(me: Identity, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:
+    """Wait for the capture's copy, and encode its delta in chunks. Malformed ("nonfinite") if a value is not finite.
+
+    codec: the run's.
+    """
+    codec = fragment.codec(codec)
+    for event in capture.ready:
+        event.synchronize()
+    call, theta = capture.call, capture.theta[: fragment.length]
+    for hole in holes(fragment, theta):  # a reused buffer holds any values there
+        hole.zero_()
+    payload = CODECS[codec].encode_delta(cast_through(fragment, capture.public), theta)
+    return [
+        Delta(
+            **me.sender, epoch=call.epoch, slot=call.slot, attempt=call.attempt, fragment=call.fragment,
+            base_version=capture.base_version, tokens_from=capture.since.tokens, tokens_to=capture.until.tokens,
+            steps_from=capture.since.steps, steps_to=capture.until.steps, codec=codec, **part,
+        )
+        for part in split(payload.cpu().numpy().data)
+    ]  # fmt: skip
+
+
+class Outbox:
+    """Open calls under the newest epoch, the answers to them, and all bulk messages that wait to be sent."""
+
+    def __init__(self, me: Identity) -> None:
+        self.name = me.name
+        self.calls: dict[int, Call] = {}
+        """By slot."""
+        self.queue: deque[Delta | Seed | Buffers] = deque()
+        self._kept: dict[int, EncodedDelta] = {}
+
+    def add_call(self, call: Call) -> None:
+        """Take a call. A fragment has one at a time, so those of earlier slots have closed."""
+        of_fragment = [known for known in self.calls.values() if known.fragment == call.fragment]
+        if any((known.slot, known.attempt) > (call.slot, call.attempt) for known in of_fragment):
+            return  # overtaken by a newer one
+        for known in of_fragment:
+            del self.calls[known.slot]
+        self.calls[call.slot] = call
+        self._forget_closed()
+
+    def update_open_calls(self, calls: Iterable[Call], now: float) -> None:
+        """Take all open calls from a Beat, and queue the answers again that the syncer lacks."""
+        self.calls = {call.slot: call for call in calls}
+        self._forget_closed()
+        for slot, answer in self._kept.items():
+            late = answer.sent_at is not None and now - answer.sent_at > answer.wait_seconds
+            if late and self.name not in self.calls[slot].received:
+                answer.sent_at = None
+                answer.wait_seconds = min(LONGEST_RESEND_SECONDS, 2 * answer.wait_seconds)
+                self.queue.extend(answer.deltas)
+                log.info("delta_resent", fragment=answer.call.fragment, slot=slot)
+
+    def wanted(self, call: Call) -> bool:
+        """Whether the call is still open, in this attempt."""
+        known = self.calls.get(call.slot)
+        return known is not None and (known.epoch, known.attempt) == (call.epoch, call.attempt)
+
+    def keep(self, answer: EncodedDelta) -> None:
+        """Queue an answer, and keep it; it replaces one to an earlier attempt."""
+        self._kept[answer.call.slot] = answer
+        self.queue.extend(answer.deltas)
+
+    def next(self) -> Delta | Seed | Buffers | None:
+        """The next message to send, or None. Chunks of an answer that is no longer kept are dropped."""
+        while self.queue:
+            message = self.queue.popleft()
+            if not isinstance(message, Delta) or self.keeps(message.slot, message.attempt):
+                return message
+        return None
+
+    def keeps(self, slot: int, attempt: int) -> bool:
+        """Whether the answer to this attempt is still kept."""
+        return slot in self._kept and self._kept[slot].call.attempt == attempt
+
+    def sent(self, slot: int, attempt: int, now: float) -> None:
+        """The last chunk of this answer was sent."""
+        if self.keeps(slot, attempt):
+            self._kept[slot].sent_at = now
+
+    @property
+    def unconfirmed(self) -> int:
+        """Number of answers to open calls that no Beat has listed as received."""
+        return sum(self.name not in self.calls[slot].received for slot in self._kept if slot in self.calls)
+
+    def drop(self) -> None:
+        """Forget all calls, answers and queued messages (another epoch, a reset)."""
+        self.calls.clear()
+        self._kept.clear()
+        self.queue.clear()
+
+    def _forget_closed(self) -> None:
+        """Forget the answers to closed calls and to earlier attempts."""
+        self._kept = {slot: answer for slot, answer in self._kept.items() if self.wanted(answer.call)}

@@ -1,0 +1,299 @@
+"""Public model as one process holds it: all of its fragments, and what to fetch of them. Pure.
+
+Vectors are replaced, never overwritten, so a caller may keep one. Everything missing, for whatever reason (a join, a
+lost chunk, a gap, a reset), is repaired by the same Fetch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from ...common.config import CHUNK_BYTES
+from ...common.errors import Malformed
+from ...common.net.messages import FETCH_WINDOW, Chunked, Keyframe, Update
+from ...common.tensors.codec import CODECS, check_finite
+from ...common.tensors.digests import digest, model_hash, version_digest
+from ...common.tensors.fragments import Fragment, Plan
+from ..state.mailbox import PublicFragment
+from .fragment_receiver import FragmentCopy, Incoming
+
+RETRY_SECONDS = 1.0
+"""Chunks never count as lost before this time."""
+MOST_PATIENCE = 16.0
+"""Limit of that factor."""
+WINDOW_SECONDS = 1.0
+"""As many bytes may be under way as arrive in this time, and at least one chunk."""
+SLACK = 3.0
+"""Chunks may take this many times as long as at the measured rate: updates for all learners use the same line."""
+FIRST_RATE, SLOWEST_RATE = 300_000, 100_000
+"""Bytes a second: assumed until the rate has been measured, and if less is measured. Small chunks show the latency of a
+path, not its rate."""
+MOST_BYTES = 64 * CHUNK_BYTES
+"""Limit of what is under way: a quarter of the queues in the broker and in the learner's socket."""
+SAMPLE_SECONDS = 0.05
+"""Shortest time over which the rate is measured."""
+
+
+@dataclass(frozen=True)
+class Request:
+    """Chunks to fetch; the fields of a Fetch."""
+
+    what: str
+    fragment: int
+    version: int
+    chunks: tuple[int, ...]
+
+
+class GlobalModelCopy:
+    """The public model as one process holds it, under one epoch. At first nothing is held and everything is wanted.
+
+    static_bytes: size of the static part, which is then fetched too; 0 = there is none, or it is held already.
+    device: holds the vectors.
+    """
+
+    def __init__(
+        self,
+        plan: Plan,
+        codec_down: str,
+        epoch: int,
+        static_bytes: int = 0,
+        device: torch.device = torch.device("cpu"),  # noqa: B008 it is immutable
+    ) -> None:
+        self._device = device
+        self.plan, self.epoch = plan, epoch
+        self.static: bytes | None = None if static_bytes else b""
+        self._copies = [FragmentCopy(f.index, f.length * 4, f, CODECS[f.codec(codec_down)]) for f in plan.fragments]
+        self._static = FragmentCopy(
+            plan.static_index, static_bytes, None, CODECS["f32"], wants_keyframe=bool(static_bytes)
+        )
+        self._unsettled = {copy.index for copy in (*self._copies, self._static) if copy.wants_keyframe}
+        """Fragments of which something is missing; only these are checked when requests are due."""
+        self._window = FetchWindow()
+
+    # --- what is held ------------------------------------------------------------------------------------------------
+    @property
+    def complete(self) -> bool:
+        """Every fragment is held, at any version, and so is the static part."""
+        return self.static is not None and all(c.held is not None and not c.wants_keyframe for c in self._copies)
+
+    def take_static(self) -> bytes:
+        """The values of the static tensors, once: of a model that is mostly frozen they are most of its memory."""
+        static, self.static = self.static or b"", b""
+        return static
+
+    @property
+    def wants_keyframes(self) -> bool:
+        return any(copy.wants_keyframe for copy in self._incomplete())
+
+    def fragments(self) -> list[PublicFragment]:
+        """The fragments that are held, at any version: all of them if `complete`."""
+        # `held` is read once, because the heartbeat thread may call this during a reset.
+        return [held for copy in self._copies if (held := copy.held) is not None]
+
+    def hash(self) -> str:
+        """The hash of the model, if it is `complete`."""
+        return model_hash(public.vector for public in self.fragments())
+
+    def hold(self, fragment: Fragment, vector: Tensor, digest: str) -> Tensor:  # noqa: ARG002 - for a mesh
+        """Where the vector of a new version is held: as far as it is this process's, in a mesh."""
+        return vector.to(self._device)
+
+    # --- current versions --------------------------------------------------------------------------------------------
+    def note_versions(self, versions: Sequence[int], now: float) -> None:
+        """The current version of each fragment, from a Beat."""
+        if len(versions) == len(self._copies):
+            for copy, version in zip(self._copies, versions, strict=True):
+                self._note_version(copy, version, now)
+
+    def note_version(self, fragment: int, version: int, now: float) -> None:
+        """The current version of one fragment, from a Call."""
+        if fragment < len(self._copies):
+            self._note_version(self._copies[fragment], version, now)
+
+    def _note_version(self, copy: FragmentCopy, version: int, now: float) -> None:
+        if version > copy.latest:
+            if not copy.behind:
+                copy.quiet_since = now
+            copy.latest = version
+            self._unsettled.add(copy.index)
+
+    def want_all(self) -> None:
+        """Drop everything held and fetch every fragment again (a reset)."""
+        for copy in self._copies:
+            copy.held = None
+            copy.updates.clear()
+            self._want_keyframe(copy, copy.latest)
+
+    def want_final(self, versions: Sequence[int]) -> None:
+        """The run is over: fetch each fragment that is not held at its final version."""
+        if len(versions) != len(self._copies):
+            return
+        for copy, version in zip(self._copies, versions, strict=True):
+            copy.latest = max(copy.latest, version)
+            at = -1 if copy.held is None else copy.held.version
+            if at != version and not (copy.wants_keyframe and copy.floor == version):
+                self._want_keyframe(copy, version)
+
+    # --- received payloads -------------------------------------------------------------------------------------------
+    def take_update(self, message: Update, now: float) -> PublicFragment | None:
+        """Take a chunk of an update. Returns the fragment's new public state if it changes. Raises Malformed."""
+        if message.epoch != self.epoch or message.fragment >= len(self._copies):
+            return None
+        copy = self._copies[message.fragment]
+        copy.check_update(message)
+        self._note_version(copy, message.version, now)
+        if copy.held is not None and message.base_version < copy.held.version:
+            return None
+        copy.add_update(message)
+        self._note_chunk(copy, message, now, of_request=not copy.wants_keyframe)
+        return self._advance(copy, now)
+
+    def take_keyframe(self, message: Keyframe, now: float) -> PublicFragment | None:
+        """Take a chunk of a wanted keyframe. Returns the fragment's new public state once it is complete. Raises
+        Malformed.
+        """
+        if message.epoch != self.epoch or message.fragment > len(self._copies):
+            return None
+        copy = self._copies[message.fragment] if message.fragment < len(self._copies) else self._static
+        incoming = copy.add_keyframe(message)
+        if incoming is None:
+            return None
+        self._note_chunk(copy, message, now, of_request=True)
+        return self._finish_keyframe(copy, incoming, now) if incoming.complete else None
+
+    def _note_chunk(self, copy: FragmentCopy, message: Chunked, now: float, *, of_request: bool) -> None:
+        is_requested = of_request and message.chunk in copy.requested
+        if is_requested:
+            copy.requested.discard(message.chunk)
+        self._window.receive(len(message.payload), now, is_requested=is_requested)
+        copy.quiet_since = now
+
+    def _finish_keyframe(self, copy: FragmentCopy, incoming: Incoming[Keyframe], now: float) -> PublicFragment | None:
+        content, first = incoming.assembly.payload, incoming.first
+        copy.keyframe = None
+        if digest(content) != first.digest:
+            copy.forget_requests()
+            raise Malformed("digest", f"keyframe {first.version} of fragment {copy.index}")
+        if copy.fragment is None:
+            self.static = bytes(content)
+            copy.wants_keyframe = False
+            return None
+        vector = torch.frombuffer(content, dtype=torch.float32)
+        try:
+            check_finite(vector)
+        except Malformed as wrong:
+            copy.forget_requests()
+            raise Malformed("nonfinite", f"keyframe {first.version} of fragment {copy.index}") from wrong
+        copy.wants_keyframe = False
+        vector = self.hold(copy.fragment, vector, first.version_digest)
+        copy.hold(PublicFragment(first.version, vector, first.version_digest), now)
+        return self._advance(copy, now) or copy.held
+
+    def _advance(self, copy: FragmentCopy, now: float) -> PublicFragment | None:
+        """Apply the complete updates that follow the held version. Returns the newest state if there were any."""
+        moved: PublicFragment | None = None
+        while copy.held is not None and (incoming := copy.pop_update()) is not None:
+            update = incoming.first
+            try:
+                vector = self.decode(copy.held, update, incoming.assembly.payload)
+            except Malformed:
+                self._want_keyframe(copy, update.version)
+                raise
+            moved = PublicFragment(update.version, vector, update.digest, update.contributors)
+            copy.hold(moved, now)
+        return moved
+
+    def decode(self, held: PublicFragment, update: Update, payload: memoryview) -> Tensor:
+        """The public vector after a complete update. Malformed if it has other bits than the syncer's."""
+        vector = self._copies[update.fragment].codec.apply_step(held.vector, payload)
+        if vector.is_cuda:
+            torch.cuda.current_stream(vector.device).synchronize()
+        if version_digest(update.version, held.digest, payload, vector) != update.digest:
+            raise Malformed("digest", f"update {update.version} of fragment {update.fragment}")
+        return vector
+
+    # --- requests ----------------------------------------------------------------------------------------------------
+    def requests(self, now: float) -> Iterator[Request]:
+        """The chunks to fetch now, as far as the window permits. Send each at once."""
+        incomplete = self._incomplete()
+        under_way = sum(len(copy.requested) * copy.chunk_bytes for copy in incomplete)
+        if self._window.expires(under_way, now):
+            for copy in incomplete:
+                copy.expire_requests()
+            under_way = 0
+        for copy in incomplete:
+            size = copy.chunk_bytes
+            what, version, missing = copy.lacking(now, self._window.seconds(size))
+            count = min(FETCH_WINDOW, max(int(not under_way), self._window.room(under_way) // size))
+            chunks = tuple(sorted(missing - copy.requested)[:count])
+            if chunks:
+                self._window.request(under_way, now)
+                under_way += len(chunks) * size
+                copy.note_request(version, chunks)
+                yield Request(what, copy.index, version, chunks)
+
+    def _want_keyframe(self, copy: FragmentCopy, floor: int) -> None:
+        copy.want_keyframe(floor)
+        self._unsettled.add(copy.index)
+
+    def _incomplete(self) -> list[FragmentCopy]:
+        """Copies of which something is missing, in order of the fragments."""
+        copies = [self._copies[p] if p < len(self._copies) else self._static for p in sorted(self._unsettled)]
+        settled = {c.index for c in copies if not c.wants_keyframe and (c.held is None or not c.behind)}
+        self._unsettled -= settled
+        return [copy for copy in copies if copy.index not in settled]
+
+
+class FetchWindow:
+    """Limits the bytes in flight, and decides when requested chunks count as lost.
+
+    Both follow the measured rate, because repeated requests would fill a slow link with copies. Chunks count as lost
+    after max(1 s, 3 * bytes in flight / rate) without any arrival, and that timeout doubles each time.
+    """
+
+    def __init__(self) -> None:
+        self._rate = 0.0
+        """Bytes a second; 0 = not measured yet."""
+        self._since, self._bytes = 0.0, 0
+        """Start of the present sample, and the bytes received since."""
+        self._quiet_since = 0.0
+        """When a requested chunk last came, or the first one under way was requested."""
+        self._patience = 1.0
+
+    def room(self, under_way: int) -> int:
+        """Bytes that may be requested now."""
+        return min(MOST_BYTES, max(CHUNK_BYTES, int(self._rate * WINDOW_SECONDS))) - under_way
+
+    def request(self, under_way: int, now: float) -> None:
+        """Chunks are requested, in addition to those under way."""
+        if not under_way:
+            self._quiet_since = self._since = now
+            self._bytes = 0
+
+    def receive(self, size: int, now: float, *, is_requested: bool) -> None:
+        """A chunk of `size` bytes has arrived, requested or not."""
+        self._bytes += size
+        if not is_requested:
+            return
+        self._quiet_since, self._patience = now, 1.0
+        seconds, is_first = now - self._since, not self._rate and self._bytes >= CHUNK_BYTES
+        if seconds >= SAMPLE_SECONDS or is_first:  # a first chunk that comes sooner gives a lower bound
+            rate = max(SLOWEST_RATE, self._bytes / max(SAMPLE_SECONDS, seconds))
+            self._rate = max(rate, (self._rate + rate) / 2)
+            self._since, self._bytes = now, 0
+
+    def seconds(self, size: int) -> float:
+        """Longest time that `size` bytes should take on this path; 0 until its rate has been measured."""
+        return SLACK * size / self._rate if self._rate else 0.0
+
+    def expires(self, under_way: int, now: float) -> bool:
+        """Whether the chunks under way count as lost. The next ones get twice the time."""
+        usual = max(RETRY_SECONDS, self.seconds(under_way) or under_way / FIRST_RATE)
+        if not under_way or now - self._quiet_since < usual * self._patience:
+            return False
+        self._patience = min(MOST_PATIENCE, 2 * self._patience)
+        return True

@@ -1,0 +1,1 @@
+"""State that the training thread shares with the network thread."""

@@ -1,0 +1,97 @@
+"""Counters of a learner: inner steps and tokens, the adopted version of each fragment, and which calls it may answer.
+
+Pure.
+"""
+
+from __future__ import annotations
+
+import operator
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from ...common.config import MAX_LAG
+from ...common.errors import SettingError
+from ...common.net.messages import MAX_COUNT, Call, Who
+
+
+class Counts(NamedTuple):
+    """Inner steps and tokens since join, at one moment."""
+
+    steps: int = 0
+    tokens: int = 0
+
+
+@dataclass
+class FragmentCounters:
+    """State of one fragment."""
+
+    epoch: int = -1
+    version: int = 0
+    """Adopted, under `epoch`."""
+    since: Counts = field(default_factory=Counts)
+    """Start of the next delta's interval."""
+    captured_steps: int = 0
+    """The step counter at the last capture or adoption."""
+    answered: tuple[int, int, int] = (-1, -1, -1)
+    """(epoch, slot, attempt) of the last answered call."""
+
+
+class Counters:
+    """Counters since join, in total and for each fragment. Only the training thread uses it."""
+
+    def __init__(self, who: Who, fragments: int) -> None:
+        self.who = who
+        self.now = Counts()
+        self.fragments = [FragmentCounters() for _ in range(fragments)]
+        self.versions = (0,) * fragments
+        """The version of each fragment that was adopted under the newest epoch; 0 = none yet."""
+
+    def count(self, tokens: int) -> None:
+        """One inner step was made, on `tokens` tokens."""
+        self.now = Counts(self.now.steps + 1, self.now.tokens + tokens)
+
+    def adopted(self, fragment: int, epoch: int, version: int, since: Counts | None = None) -> None:
+        """The fragment was written into the model. With `since`, progress from that capture on was kept."""
+        state = self.fragments[fragment]
+        state.epoch, state.version = epoch, version
+        state.since = self.now if since is None else since
+        state.captured_steps = self.now.steps
+        self.versions = tuple(each.version if each.epoch == epoch else 0 for each in self.fragments)
+
+    def reset(self) -> None:
+        """Deltas that were not merged are dropped, so the open calls may be answered again."""
+        for state in self.fragments:
+            state.answered = FragmentCounters.answered
+
+    def may_answer(self, call: Call) -> bool:
+        """Whether to capture the fragment for this call now."""
+        if call.fragment >= len(self.fragments):
+            return False
+        state = self.fragments[call.fragment]
+        lag = call.version - state.version
+        return (
+            state.epoch == call.epoch
+            and (call.epoch, call.slot, call.attempt) > state.answered
+            and self.now.steps > state.captured_steps
+            and self.now.tokens > state.since.tokens  # its weight in the merge
+            and 0 <= lag <= MAX_LAG
+            and not (lag and self.who in call.contributors)  # its own merged work would be counted twice
+        )
+
+    def captured(self, call: Call) -> tuple[Counts, Counts]:
+        """The fragment is captured for `call`. Returns the interval [from, to) that the answer covers."""
+        state = self.fragments[call.fragment]
+        state.answered = (call.epoch, call.slot, call.attempt)
+        state.captured_steps = self.now.steps
+        return state.since, self.now
+
+
+def token_count(tokens: Any, before: int) -> int:
+    """Tokens that a training script counts in one step, after `before` earlier ones. Raises SettingError."""
+    try:
+        count = operator.index(tokens)
+    except TypeError:
+        raise SettingError(f"tokens must be a whole number, not {tokens!r}") from None
+    if not 0 <= count <= MAX_COUNT - before:
+        raise SettingError(f"tokens must be a whole number from 0 on, below 2^53 in total, not {count}")
+    return count

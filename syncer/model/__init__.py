@@ -1,0 +1,1 @@
+"""The global model, delta aggregation and the outer optimizer."""

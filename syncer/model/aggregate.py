@@ -1,0 +1,180 @@
+"""Aggregation of outer gradients (arXiv 2604.21428, section 3): token weights, and Radial-Directional Averaging (RDA)
+of each tensor.
+
+RDA averages directions and norms separately, so that M nearly orthogonal outer gradients of norm R give one of norm R,
+where the plain mean gives R / sqrt(M). Both are weighted sums of the outer gradients; for RDA, the factors follow from
+their inner products.
+
+The arithmetic is in f64, with each operation rounded by itself. An inner product is summed over each
+block of ALIGN elements first, and then over the blocks in their order. A weighted sum adds the outer gradients in the
+given order, and its result is rounded once. For the codecs int4 and int8 the sum over a block is exact, so that every
+path and every machine gives the same bits. Callers sort contributors by (name, incarnation), which makes the result
+independent of the order of arrival.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from ...common.errors import Malformed
+from ...common.tensors import kernels
+from ...common.tensors.codec import CODECS, slabs
+from ...common.tensors.flat_vectors import holes, new_vector
+from ...common.tensors.fragments import ALIGN, SMALL_TENSOR, Fragment
+
+CANCELLED = 1e-6
+"""If the sum of unit vectors is shorter than this share of the sum of weights, it has no meaningful direction."""
+F64 = NDArray[np.float64]
+
+
+def token_weight(tokens: int, steps: int) -> float:
+    """w = c_tokens * (c_tokens / c_steps), "quantity x quality" (arXiv 2604.21428, section 3); 0 without steps."""
+    return tokens * tokens / steps if steps else 0.0
+
+
+class Aggregate(NamedTuple):
+    """The aggregate of several outer gradients."""
+
+    delta: Tensor
+    """A new flat vector, zero in the holes between tensors; f64 if one of the outer gradients is, else f32."""
+    norm: float
+    """Its Euclidean norm, up to rounding."""
+
+
+@torch.no_grad()
+def merge(fragment: Fragment, deltas: Sequence[Tensor], weights: Sequence[float]) -> Aggregate:
+    """Aggregate outer gradients of one fragment.
+
+    deltas: flat f32 or f64 vectors, finite, or checked payloads of codec int4 (uint8). weights: >= 0; deltas of weight
+    0 are left out, and if one is left, the result equals it bit for bit.
+    Malformed ("weights") if all weights are 0, or one is negative or not finite.
+    """
+    sizes = {torch.uint8: CODECS["int4"].most_bytes(fragment.length)}
+    if len(deltas) != len(weights) or any(len(d) != sizes.get(d.dtype, fragment.length) for d in deltas):
+        raise ValueError(f"{len(deltas)} deltas, {len(weights)} weights: each delta has {fragment.length} elements")
+    if not all(0 <= weight < math.inf for weight in weights) or not any(weights):
+        raise Malformed("weights", f"{len(weights)} contributors weigh {sum(weights)} together")
+    present = [delta for delta, weight in zip(deltas, weights, strict=True) if weight > 0]
+    total = math.fsum(weights)
+    shares = np.array([weight / total for weight in weights if weight > 0])
+    if any(delta.dtype != torch.uint8 for delta in present) or kernels.int4 is None:
+        present = [_decoded(delta, fragment.length) for delta in present]
+    bounds = np.array([*(span.offset for span in fragment.spans), fragment.length]) // ALIGN
+    products = inner_products(present, bounds)
+    factors = np.ones((len(products), 1)) if len(present) == 1 else _factors(fragment, products, shares)
+    delta = _combine(present, bounds, factors)
+    for hole in holes(fragment, delta):
+        if len(hole):
+            hole.zero_()
+    return Aggregate(delta, math.sqrt(max(0.0, np.einsum("ti,tij,tj->", factors, products, factors))))
+
+
+def _factors(fragment: Fragment, products: F64, shares: F64) -> F64:
+    """The factor of each outer gradient in the sum for each tensor, [tensors, M].
+
+    Weighted RDA (arXiv 2604.21428, section 3): (sum w_i |v_i| / sum w_i) * phi(sum w_i phi(v_i) / sum w_i), where
+    phi(v) = v / |v| and phi(0) = 0. The weighted mean where the paper or a missing direction requires it.
+    """
+    norms = np.sqrt(np.diagonal(products, axis1=1, axis2=2))
+    units = np.divide(shares, norms, out=np.zeros_like(norms), where=norms > 0)
+    radius, square = np.zeros(len(products)), np.zeros(len(products))
+    for i in range(len(shares)):
+        radius += shares[i] * norms[:, i]
+        for j in range(len(shares)):
+            square += units[:, i] * units[:, j] * products[:, i, j]
+    length = np.sqrt(np.maximum(square, 0))
+    by_mean = np.array([span.tensor.merge == "mean" or span.tensor.numel < SMALL_TENSOR for span in fragment.spans])
+    by_mean |= length < CANCELLED
+    stretch = np.divide(radius, length, out=np.zeros_like(radius), where=~by_mean)
+    return np.where(by_mean[:, None], shares, units * stretch[:, None])
+
+
+def inner_products(deltas: Sequence[Tensor], bounds: NDArray[np.int64]) -> F64:
+    """Inner products of all pairs of outer gradients for each tensor, [tensors, M, M].
+
+    deltas: flat f32 or f64 vectors; or payloads of codec int4 (uint8), where the kernels are loaded. bounds: the first
+    block of each tensor, and the number of blocks. Malformed for an invalid payload.
+    """
+    count = len(deltas)
+    result = np.zeros((len(bounds) - 1, count, count))
+    if deltas[0].dtype == torch.uint8:
+        int4 = _int4_kernels()
+        int4.check(int4.inner_products(_addresses(deltas), bounds, result))
+        return result
+    for tensor, (begin, end) in enumerate(pairwise(bounds * ALIGN)):
+        views = [delta[begin:end] for delta in deltas]
+        for part in slabs(views[0]):
+            rows = torch.stack([view[part].double() for view in views]).view(count, -1, ALIGN).transpose(0, 1)
+            of_blocks = torch.bmm(rows, rows.transpose(1, 2)).numpy()
+            result[tensor] = np.add.accumulate(np.concatenate([result[tensor][None], of_blocks]))[-1]
+    return result
+
+
+def _combine(deltas: Sequence[Tensor], bounds: NDArray[np.int64], factors: F64) -> Tensor:
+    """The sum of factor * outer gradient, with the factors of each tensor, [tensors, M]; otherwise as above."""
+    length = int(bounds[-1]) * ALIGN
+    if deltas[0].dtype == torch.uint8:
+        merged = new_vector(length)
+        _int4_kernels().combine(_addresses(deltas), bounds, factors, merged.numpy())
+        return merged
+    dtype = torch.float64 if any(delta.dtype == torch.float64 for delta in deltas) else torch.float32
+    merged = torch.empty(length, dtype=dtype, device="cpu")
+    for (begin, end), of_tensor in zip(pairwise(bounds * ALIGN), factors.tolist(), strict=True):
+        out, *views = (vector[begin:end] for vector in (merged, *deltas))
+        for part in slabs(out):
+            total = views[0][part].double() * of_tensor[0]
+            for view, factor in zip(views[1:], of_tensor[1:], strict=True):
+                total += view[part].double() * factor
+            out[part] = total
+    return merged
+
+
+def _int4_kernels() -> Any:
+    assert kernels.int4 is not None  # noqa: S101 without them, payloads are decoded first
+    return kernels.int4
+
+
+def _addresses(payloads: Sequence[Tensor]) -> NDArray[np.int64]:
+    """Addresses of the payloads, which the kernels read in place. Valid as long as the caller holds the payloads."""
+    return np.array([payload.data_ptr() for payload in payloads])
+
+
+def norm(delta: Tensor, length: int) -> float:
+    """Euclidean norm of an outer gradient of `length` elements, in any of the forms that `merge` accepts. Malformed for
+    an invalid payload.
+    """
+    if delta.dtype != torch.uint8:
+        return _norm(delta)
+    if len(delta) != (most := CODECS["int4"].most_bytes(length)):
+        raise Malformed("size", f"{len(delta)} bytes instead of {most}")
+    if kernels.int4 is None:
+        delta = _decoded(delta, length)
+    return math.sqrt(inner_products([delta], np.array([0, length // ALIGN]))[0, 0, 0])
+
+
+def _norm(vector: Tensor) -> float:
+    """Euclidean norm of a flat vector, correct for all finite f32 values, however large or small."""
+    length = _norm_in(vector, vector.dtype)
+    if vector.dtype == torch.float32 and not 1e-12 < length < math.inf:  # the squares are out of f32's range
+        length = _norm_in(vector, torch.float64)
+    return length
+
+
+def _norm_in(vector: Tensor, dtype: torch.dtype) -> float:
+    """The norm with squares and sums in `dtype`, one slab at a time."""
+    return math.hypot(*(float(torch.linalg.vector_norm(vector[part], dtype=dtype)) for part in slabs(vector)))
+
+
+def _decoded(delta: Tensor, length: int) -> Tensor:
+    """The values of an outer gradient, flat f32 or f64. Malformed for an invalid payload."""
+    if delta.dtype != torch.uint8:
+        return delta
+    return CODECS["int4"].decode_delta(torch.empty(length, dtype=torch.float32, device="cpu"), delta)

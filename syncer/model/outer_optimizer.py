@@ -1,0 +1,138 @@
+"""Outer optimizers (arXiv 2604.21428, section 3): steps of the global model along merged outer gradients.
+
+How to add one: docs/adding-an-outer-optimizer.md.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from ...common.config import RunSettings
+from ...common.errors import Malformed, SettingError
+from ...common.tensors import kernels
+from ...common.tensors.codec import CODECS, Codec, slabs
+from ...common.tensors.flat_vectors import check_range, new_vector
+from ...common.tensors.fragments import ALIGN, Fragment
+
+State = Mapping[str, Tensor]
+"""An optimizer's tensors for one fragment, under the names that they have in checkpoints."""
+
+
+class EncodedStep(NamedTuple):
+    """An outer step as learners receive it, and what follows from it. No tensor shares memory with the old ones."""
+
+    payload: Tensor
+    """1-D uint8."""
+    public: Tensor
+    """The fragment after the step, flat f32; the same for residual."""
+    residual: Tensor
+    """The error feedback e: what the payload could not carry."""
+    state: State
+
+
+@dataclass(frozen=True, kw_only=True)
+class OuterOptimizer(ABC):
+    """An outer optimizer's hyperparameters and its step. It holds no tensors: state is passed in and returned."""
+
+    lr: float
+    momentum: float
+
+    @abstractmethod
+    def initial_state(self, public: Tensor) -> State:
+        """State of a fragment before its first step from `public`, flat f32; {} if the optimizer keeps none."""
+
+    @abstractmethod
+    def step(self, start: Tensor, delta: Tensor, state: State) -> tuple[Tensor, State]:
+        """The fragment after one step from `start`, flat f32, and the new state. Modifies none of the arguments.
+
+        start: flat f32, the public fragment plus the error feedback e. delta: flat f32, or f64 if learners send f32;
+        the merged anchor - theta, which points uphill like a gradient. Both are zero in the holes between tensors, and
+        the result must be, too.
+        """
+
+    def encoded_step(
+        self, fragment: Fragment, public: Tensor, residual: Tensor, delta: Tensor, state: State, *, codec: Codec
+    ) -> EncodedStep:
+        """`step` from public + residual, encoded by `codec`; `delta` may be overwritten. Malformed if a value is not
+        finite, also in its parameter's dtype.
+        """
+        target, new_state = self.step(public + residual, delta, state)
+        payload, new = codec.encode_step(public, target)
+        for vector in (target, new):
+            check_range(fragment, vector)
+        if not all(tensor.isfinite().all() for tensor in new_state.values()):
+            raise Malformed("nonfinite", "the outer optimizer's state")
+        return EncodedStep(payload, new, target - new, new_state)
+
+
+class Nesterov(OuterOptimizer):
+    """SGD with Nesterov momentum b: b <- mu b + d, then Theta <- Theta - lr (d + mu b). Without momentum: no state."""
+
+    def initial_state(self, public: Tensor) -> State:
+        return {"momentum": torch.zeros_like(public)} if self.momentum else {}
+
+    def step(self, start: Tensor, delta: Tensor, state: State) -> tuple[Tensor, State]:
+        """A f64 delta is computed in f64 and rounded once, so that lr 1 without momentum returns a lone learner's
+        parameters exactly. Each operation is rounded by itself: `alpha` arguments would be fused on some CPUs.
+        """
+        target, new = torch.empty_like(start), {name: torch.empty_like(old) for name, old in state.items()}
+        for part in slabs(start):
+            step, begin = delta[part], start[part].to(delta.dtype)
+            if self.momentum or state:  # at momentum 0, too, if it may rise later
+                velocity = state["momentum"][part].to(delta.dtype).mul(self.momentum).add_(step)
+                new["momentum"][part] = velocity
+                step = velocity.mul_(self.momentum).add_(step)
+            torch.sub(begin, step if self.lr == 1 else step.mul(self.lr), out=target[part])
+        return target, new
+
+    def encoded_step(
+        self, fragment: Fragment, public: Tensor, residual: Tensor, delta: Tensor, state: State, *, codec: Codec
+    ) -> EncodedStep:
+        """As above, to the same bit; for codec int4 in one pass, once the kernels are loaded."""
+        int4 = kernels.int4
+        if int4 is None or codec is not CODECS["int4"] or delta.dtype != torch.float32:
+            return super().encoded_step(fragment, public, residual, delta, state, codec=codec)
+        if any(len(vector) != len(public) for vector in (residual, delta, *state.values())):  # the kernel checks none
+            raise ValueError(f"the fragment has {len(public)} elements, but its residual, delta or momentum has not")
+        payload = new_vector(codec.most_bytes(len(public)), torch.uint8)
+        new, tops = new_vector(len(public)), torch.empty(len(public) // ALIGN, dtype=torch.int32, device="cpu")
+        old_velocity = state["momentum"] if self.momentum or state else public[:0]
+        velocity = new_vector(len(old_velocity))
+        given, results = (public, residual, delta, old_velocity), (velocity, payload, new, tops)
+        int4.check(
+            int4.nesterov_step(
+                *(tensor.numpy() for tensor in given), self.lr, self.momentum, *(tensor.numpy() for tensor in results)
+            )
+        )
+        check_range(fragment, tops.view(torch.float32))
+        return EncodedStep(payload, new, delta, {"momentum": velocity} if state else {})
+
+
+class Replacement(OuterOptimizer):
+    """The step of averaged buffers, whose deltas are measured from 0: they become the merged values. So a variance is
+    never negative, whatever the run's outer optimizer.
+    """
+
+    def initial_state(self, public: Tensor) -> State:  # noqa: ARG002
+        return {}
+
+    def step(self, start: Tensor, delta: Tensor, state: State) -> tuple[Tensor, State]:
+        return torch.sub(0.0, delta).to(start.dtype), state
+
+
+OUTER_OPTIMIZERS: dict[str, type[OuterOptimizer]] = {"nesterov": Nesterov}
+"""By the name that --outer-optimizer takes."""
+
+
+def make_outer_optimizer(settings: RunSettings) -> OuterOptimizer:
+    """The outer optimizer that the run's settings describe; SettingError if none has that name."""
+    name = settings.outer_optimizer
+    if name not in OUTER_OPTIMIZERS:
+        raise SettingError(f"--outer-optimizer must be one of {', '.join(OUTER_OPTIMIZERS)}, not {name!r}")
+    return OUTER_OPTIMIZERS[name](lr=settings.outer_lr, momentum=settings.outer_momentum)

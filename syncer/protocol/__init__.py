@@ -1,0 +1,1 @@
+"""The syncer's side of the protocol, without sockets, clocks or disk access. Start with core.py."""

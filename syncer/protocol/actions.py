@@ -1,0 +1,130 @@
+"""Actions of the syncer core: what its loop, or a virtual network, carries out for it, in order."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from ...common.errors import DilocoError, Malformed
+from ...common.net.messages import Message, Plane, Who
+from ...common.tensors.fragments import Plan
+from ..model.global_model import GlobalModel, Snapshot
+from ..rounds.types import ClosedRound
+from .final_buffers import ReceivedBuffers
+
+
+@dataclass(frozen=True)
+class Send:
+    message: Message
+    plane: Plane | None = None
+    """None = the message's own."""
+
+
+@dataclass(frozen=True)
+class StartMerge:
+    """Call FragmentStore.merge, here or in another thread, then SyncerCore.merged with its result."""
+
+    closed: ClosedRound
+
+
+@dataclass(frozen=True)
+class ReadModel:
+    """Read version 0 from a file, for the learner that described its layout; then call Admission.model_read."""
+
+    path: Path
+    plan: Plan
+    learner: Who
+
+
+@dataclass(frozen=True)
+class StoreVersionZero:
+    """Make version 0 durable, then call SyncerCore.serve."""
+
+    model: GlobalModel
+    source: str
+    """Name of a learner, or a file."""
+
+
+@dataclass(frozen=True)
+class Save:
+    """Write a checkpoint once the disk is free. For the final one, then call SyncerCore.finish."""
+
+    snapshot: Snapshot
+    bookkeeping: dict[str, Any]
+    t: int
+
+
+@dataclass(frozen=True)
+class StoreBuffers:
+    """Check and store the final buffers, then call SyncerCore.buffers_stored."""
+
+    plan: Plan
+    received: ReceivedBuffers
+    static: bytes
+
+
+@dataclass(frozen=True, kw_only=True)
+class StoredBuffers:
+    """Result of checking and writing one learner's final buffers."""
+
+    received: ReceivedBuffers
+    moved: tuple[int, ...] = ()
+    """Indices into the layout's static tensors."""
+    static: bytes = b""
+    """All static tensors with those values."""
+    refused: Malformed | None = None
+    """Why they cannot be used."""
+    error: str = ""
+    """'' = they are durable; otherwise they are valid, but not on disk."""
+
+
+@dataclass(frozen=True)
+class Event:
+    """For the log and the registry's event stream."""
+
+    kind: str
+    fields: Mapping[str, Any]
+    is_warning: bool
+
+
+@dataclass(frozen=True)
+class Rejected:
+    """A message was rejected; counted by learner and reason."""
+
+    learner: str
+    reason: str
+    fields: Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class PublishStatus:
+    """Write the run's status to the registry."""
+
+    forgotten: tuple[str, ...] = ()
+    """Learners that are no longer listed."""
+
+
+@dataclass(frozen=True)
+class End:
+    """Save, export and end; `error` is raised afterwards."""
+
+    error: DilocoError | None
+
+
+Action = Send | StartMerge | ReadModel | StoreVersionZero | Save | StoreBuffers | Event | Rejected | PublishStatus | End
+
+
+class Actions(deque[Action]):
+    """Actions that are still to be carried out."""
+
+    def send(self, message: Message, plane: Plane | None = None) -> None:
+        self.append(Send(message, plane))
+
+    def event(self, kind: str, **fields: Any) -> None:
+        self.append(Event(kind, fields, is_warning=False))
+
+    def warn(self, kind: str, **fields: Any) -> None:
+        self.append(Event(kind, fields, is_warning=True))

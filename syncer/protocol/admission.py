@@ -1,0 +1,251 @@
+"""Admission of learners and observers: Hellos are answered with Welcomes, and one learner, or a file, gives version 0.
+Pure.
+
+No learner is welcome until version 0 is complete on the syncer's disk. If no file has it, ONE learner chosen here sends
+it; the choice lapses when that learner is silent for 3 beats. After that no new learner can replace the model: another
+layout is refused, and the same layout fetches the run's values.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from ...common.config import RunSettings, SyncerConfig
+from ...common.errors import Malformed, SettingError
+from ...common.net.frames import Assembly, most_learners, unpack_layout
+from ...common.net.messages import Alive, Hello, Seed, Welcome, Who
+from ...common.printable import printable
+from ...common.process.limits import usable_memory_bytes
+from ...common.tensors.digests import digest
+from ...common.tensors.fragmentation import balanced_plan, default_fragments
+from ...common.tensors.fragments import Layout, Plan
+from ..model.global_model import GlobalModel
+from ..rounds.journal import Join
+from ..rounds.membership import SILENCE_SECONDS, Membership
+from .actions import Actions, ReadModel, StoreVersionZero
+from .coordinator import Coordinator
+from .rejections import SENDERS
+
+STUCK_SECONDS = 60.0
+"""A chosen learner that sends Hellos, but no chunk of version 0 for this time, is replaced for good."""
+STUCK_NAMES = 1000
+COPIES = 2
+"""Least number of f32 copies of the model in the syncer: Theta and the error feedback."""
+
+Verdict = Literal["welcome", "wait", "seed", "refused", "finished", "reset", "notice"]
+
+
+@dataclass(frozen=True)
+class Reply:
+    verdict: Verdict
+    reason: str = ""
+    missing: tuple[int, ...] = ()
+
+
+class SeedAssembly:
+    """Version 0 as received so far from the chosen learner."""
+
+    def __init__(self, who: Who, plan: Plan, now: float) -> None:
+        self.who, self.plan = who, plan
+        self.heard_at = self.progress_at = now
+        """Time of its last message, and of its last chunk or the choice."""
+        sizes = [f.length * 4 for f in plan.fragments] + [plan.layout.static_bytes]
+        self.parts = [Assembly(size) for size in sizes]
+
+    @property
+    def missing(self) -> tuple[int, ...]:
+        return tuple(p for p, part in enumerate(self.parts) if part.missing)
+
+
+def layout_of(hello: Hello) -> Layout:
+    """The layout in a Hello's payload; Malformed if it is invalid or does not match the Hello's fingerprint."""
+    layout = _layout_in(bytes(hello.payload))
+    if layout.fingerprint != hello.fingerprint:
+        raise Malformed("layout", "the fingerprint does not match the layout")
+    return layout
+
+
+@lru_cache(maxsize=2)
+def _layout_in(payload: bytes) -> Layout:
+    """Cached: a Hello is repeated until it is answered, and a layout of many tensors takes a while to decode."""
+    return unpack_layout(payload)
+
+
+def plan_for(layout: Layout, settings: RunSettings) -> Plan:
+    """The run's plan; SettingError if the settings cannot cut this layout."""
+    return balanced_plan(layout, settings.fragments or default_fragments(layout, settings.sync_every))
+
+
+def most_members(fragments: int, calls: int) -> int:
+    """Maximum number of live learners; a tenth is reserved for learners that are replaced while a call is open."""
+    return max(1, most_learners(fragments, calls) * 9 // 10)
+
+
+def _check_memory(plan: Plan) -> None:
+    """SettingError if the run exceeds this process's memory limit. Checked before any memory is allocated."""
+    needed = COPIES * 4 * sum(f.length for f in plan.fragments) + plan.layout.static_bytes
+    limit = usable_memory_bytes()
+    if needed > limit:
+        raise SettingError(
+            f"a model of {plan.parameters:,} parameters needs at least {needed / 2**30:,.2f} GiB of memory, but the "
+            f"syncer is limited to {limit / 2**30:,.2f} GiB; give its machine or container more memory"
+        )
+
+
+class Admission:
+    """Answers Hellos, and receives version 0."""
+
+    def __init__(self, config: SyncerConfig, epoch: int, actions: Actions) -> None:
+        self.plan: Plan | None = None
+        """None until version 0 is complete."""
+        self.seeding: SeedAssembly | None = None
+        """None while no learner is chosen to send version 0."""
+        self._config, self._epoch, self._actions = config, epoch, actions
+        self._stuck: set[str] = set()
+        """Names of learners that were chosen to send version 0 and stopped sending."""
+        self.greeted: dict[str, int] = {}
+        """Name -> incarnation of the last thousand senders of a valid Hello: only these get unrequested answers."""
+
+    def hello(self, hello: Hello, coordinator: Coordinator | None, now: float, *, finished: bool) -> Reply | None:
+        """Take a Hello. Returns the answer that is due; None if a file has to be read first."""
+        self.greeted.pop(hello.name, None)
+        self.greeted[hello.name] = hello.incarnation
+        if len(self.greeted) > SENDERS:
+            del self.greeted[next(iter(self.greeted))]
+        chosen = self.seeding
+        reply = self.reply(hello, coordinator.members if coordinator else Membership(), now, finished=finished)
+        if reply.verdict == "seed" and self._config.init is not None and self.seeding is not None:
+            self._actions.append(ReadModel(self._config.init, self.seeding.plan, hello.who))
+            return None
+        if reply.verdict == "refused":
+            self._actions.event("refused", learner=hello.name, reason=reply.reason)
+        if self.seeding is not None and self.seeding is not chosen:
+            self._actions.event("seeding", learner=hello.name)
+        if coordinator is not None and reply.verdict == "welcome" and hello.role == "learner":
+            self._join(hello, coordinator, now)
+        return reply
+
+    def welcome(self, who: Who, reply: Reply) -> None:
+        """Send a Welcome with this answer."""
+        plan = self.plan or (self.seeding.plan if self.seeding else None)
+        self._actions.send(
+            Welcome(
+                run=self._config.settings.run, name=who[0], incarnation=who[1], epoch=self._epoch,
+                verdict=reply.verdict, reason=printable(reply.reason)[:1000], fragments=plan.P if plan else 0,
+                plan_digest=plan.digest if plan else "", missing=reply.missing,
+            )
+        )  # fmt: skip
+
+    def answer_stranger(self, alive: Alive, members: Membership) -> None:
+        """A learner that was silent for too long is no longer a member; without an answer it would train in vain."""
+        reply, holder = Reply("wait", "you were silent for too long; repeat the Hello"), members.by_name.get(alive.name)
+        if holder is not None and holder.state in ("live", "stalled"):
+            reply = Reply("refused", f"another learner took the name {alive.name} while you were silent")
+        self.welcome(alive.who, reply)
+
+    # --- version 0 ---------------------------------------------------------------------------------------------------
+    def seed(self, message: Seed, now: float) -> None:
+        """Take one chunk of version 0. Malformed if it is invalid, or completes a model that is."""
+        seeding = self.seeding
+        if seeding is None or seeding.who != message.who:
+            raise Malformed("stranger", "not chosen to send version 0")
+        seeding.heard_at = now
+        if message.fragment >= len(seeding.parts):
+            raise Malformed("fragment", f"{message.fragment}")
+        seeding.progress_at = now
+        part = seeding.parts[message.fragment]
+        if part.missing and part.add(message) and digest(part.payload) != message.digest:
+            seeding.parts[message.fragment] = Assembly(part.size)
+            raise Malformed("digest", f"version 0 of fragment {message.fragment}")
+        if seeding.missing:
+            return
+        self.seeding = None  # also if what follows fails
+        *fragments, static = [part.payload for part in seeding.parts]
+        vectors = [torch.frombuffer(fragment, dtype=torch.float32) for fragment in fragments]
+        try:
+            model = GlobalModel.from_version_zero(seeding.plan, self._config.settings, vectors, static)
+        except Malformed as wrong:
+            self.welcome(seeding.who, Reply("refused", f"your model cannot be version 0: {wrong}"))
+            raise
+        self._actions.append(StoreVersionZero(model, message.name))
+
+    def model_read(self, action: ReadModel, content: tuple[list[Tensor], bytes] | SettingError) -> None:
+        """The result of a ReadModel: vectors and static bytes, or why the file does not hold the Hello's model."""
+        self.seeding = None
+        try:
+            if isinstance(content, SettingError):
+                raise content
+            model = GlobalModel.from_version_zero(action.plan, self._config.settings, *content)
+        except (SettingError, Malformed) as wrong:
+            self._actions.event("refused", learner=action.learner[0], reason=str(wrong))
+            self.welcome(action.learner, Reply("refused", str(wrong)))
+        else:
+            self._actions.append(StoreVersionZero(model, str(action.path)))
+            self.welcome(action.learner, Reply("wait", "version 0 has just been read"))
+
+    # --- decisions ---------------------------------------------------------------------------------------------------
+    def reply(self, hello: Hello, members: Membership, now: float, *, finished: bool = False) -> Reply:
+        """The answer to `hello`; Malformed if its layout is invalid."""
+        if self.plan is None:
+            return self._before_seed(hello, now)
+        if hello.fingerprint != self.plan.layout.fingerprint:
+            difference = self.plan.layout.difference(layout_of(hello))
+            return Reply("refused", f"your model differs from the run's: {difference}; build the same model")
+        if finished:
+            return Reply("finished") if hello.role == "observer" else _admit(hello, members, now, "finished")
+        if not hello.bulk_proven:
+            return Reply("wait", "your bulk uplink is not proven yet")
+        if hello.role == "observer":
+            return Reply("welcome")
+        most = most_members(self.plan.P, self._config.settings.resolved_overlap(self.plan.P))
+        if members.get(hello.who) is None and len(members.live()) >= most:
+            return Reply("refused", f"the run has {most} learners, as many as its messages can name; start another run")
+        return _admit(hello, members, now, "welcome")
+
+    def _before_seed(self, hello: Hello, now: float) -> Reply:
+        if hello.role == "observer" or not hello.bulk_proven:
+            return Reply("wait", "the run has no version 0 yet")
+        if self.seeding is not None and self._lapses(self.seeding, now):
+            self.seeding = None
+        if self.seeding is None and hello.name in self._stuck:
+            return Reply("wait", "you were chosen to send version 0 and did not; another learner will send it")
+        if self.seeding is None:
+            try:
+                plan = plan_for(layout_of(hello), self._config.settings)
+                _check_memory(plan)
+            except SettingError as wrong:
+                return Reply("refused", str(wrong))
+            self.seeding = SeedAssembly(hello.who, plan, now)
+        if self.seeding.who != hello.who:
+            return Reply("wait", f"{self.seeding.who[0]} is sending version 0")
+        self.seeding.heard_at = now
+        return Reply("seed", missing=self.seeding.missing)
+
+    def _lapses(self, seeding: SeedAssembly, now: float) -> bool:
+        """Whether the chosen learner is replaced: it is silent, or it sends Hellos but no chunk."""
+        if now - seeding.progress_at >= STUCK_SECONDS and len(self._stuck) < STUCK_NAMES:
+            self._stuck.add(seeding.who[0])
+            return True
+        return now - seeding.heard_at >= SILENCE_SECONDS
+
+    def _join(self, hello: Hello, coordinator: Coordinator, now: float) -> None:
+        is_new = coordinator.members.get(hello.who) is None
+        member = coordinator.handle(Join(now, hello.name, hello.incarnation))
+        member.host, member.device, member.pid = hello.host, hello.device, hello.pid
+        if is_new:
+            self._actions.event("joined", learner=hello.name, incarnation=hello.incarnation, host=hello.host)
+            if self._config.data_hash and hello.data_hash not in ("", self._config.data_hash):
+                self._actions.warn("data_differs", learner=hello.name)
+
+
+def _admit(hello: Hello, members: Membership, now: float, welcome: Verdict) -> Reply:
+    """The answer `welcome`, unless another live learner holds the name."""
+    verdict = members.admit(hello.name, hello.incarnation, now)
+    if verdict == "refused":
+        return Reply("refused", f"the name {hello.name} is in use by a live learner; choose another --name")
+    return Reply("wait", "the name's former holder is not silent yet") if verdict == "wait" else Reply(welcome)

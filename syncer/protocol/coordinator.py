@@ -1,0 +1,106 @@
+"""The syncer's bookkeeping: rounds, membership, the token ledger and run metrics. It never reads a tensor."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from ...common.config import RunSettings
+from ...common.errors import Malformed
+from ...common.net.messages import Alive, Delta
+from ...common.run.journal import JournalWriter, Row
+from ..rounds.journal import Answer, Begin, Commit, Forget, Report, RoundEvent, Tick
+from ..rounds.membership import Member
+from ..rounds.rounds import Rounds
+from ..rounds.types import ClosedRound, Contribution
+from .run_metrics import RunMetrics
+
+
+class Coordinator:
+    """Drives the round state machine. Every transition goes through `handle`, so a tape can replay it.
+
+    Args:
+        settings: The run's settings.
+        parameters: Number of elements in each fragment.
+        epoch: The syncer's epoch.
+        tape: Where events are recorded, if anywhere.
+        versions: Current version of each fragment. Defaults to zeros.
+        resumed: The `bookkeeping` of a checkpoint.
+        now: Time of the resume, in seconds.
+
+    """
+
+    def __init__(
+        self,
+        settings: RunSettings,
+        parameters: Sequence[int],
+        epoch: int,
+        tape: JournalWriter | None = None,
+        *,
+        versions: Sequence[int] = (),
+        resumed: Row | None = None,
+        now: float = 0.0,
+    ) -> None:
+        self.rounds = Rounds(settings, parameters, epoch)
+        self.members = self.rounds.members
+        self.metrics = RunMetrics(sum(parameters), self.rounds.schedule.steps_between)
+        self._tape = tape
+        self._recorded_since_tick = False
+        if resumed is not None:
+            self.metrics.load_json(resumed["figures"], now)
+        self.handle(Begin(list(versions or self.rounds.versions), resumed and resumed["rounds"]))
+
+    def handle(self, event: RoundEvent) -> Any:
+        """Apply an event to the rounds and return its result. Events without any effect are left off the tape."""
+        result = event.apply(self.rounds)
+        idle = isinstance(event, Forget) or (isinstance(event, Tick) and not self._recorded_since_tick)
+        if self._tape is not None and (result or not idle):
+            self._recorded_since_tick = not isinstance(event, Tick)
+            self._tape.write(event.what, **event.row(), **event.decided(result))
+        return result
+
+    def report(self, alive: Alive, now: float) -> Member | None:
+        """Record a heartbeat and return its sender, or None if the sender is not a member."""
+        member: Member | None = self.handle(Report(now, alive))
+        if member is not None:
+            self.metrics.record_first_step(now, alive.since_first_step_seconds)
+        return member
+
+    def check_header(self, delta: Delta) -> None:
+        """Raise Malformed if no round would accept this delta. Call it before allocating memory for the payload."""
+        rounds = self.rounds
+        if delta.epoch != rounds.epoch:
+            raise Malformed("epoch", f"{delta.epoch}, now {rounds.epoch}")
+        if delta.fragment >= len(rounds.versions):
+            raise Malformed("fragment", f"{delta.fragment} of {len(rounds.versions)}")
+        if reason := rounds.refusal(Contribution.announced(delta)):
+            raise Malformed(reason)
+
+    def accept(self, contribution: Contribution) -> bool:
+        """Add a complete delta to its round and return whether it counts. Raises Malformed if it is rejected."""
+        if reason := self.handle(Answer(contribution)):
+            raise Malformed(reason)
+        member = self.members.get(contribution.who)
+        if member is not None:
+            member.rejected_in_a_row = 0
+        return self.rounds.counts(contribution)
+
+    def commit(self, closed: ClosedRound, digest: str, now: float, seconds: float) -> int:
+        """Book a merge that took `seconds` and produced the version `digest`. Returns the global step."""
+        t, live, able = self.rounds.step(now), len(self.members.live()), self.rounds.may_answer()
+        self.handle(Commit(closed.call.slot, seconds, digest))
+        self.metrics.record_step(t, live)
+        self.metrics.record_merge(
+            now, contributors=len(closed.answers), live=able,
+            typical_seconds=self.members.typical_step_seconds(), seconds=seconds,
+        )  # fmt: skip
+        return t
+
+    def bookkeeping(self) -> Row:
+        """The state that a checkpoint stores next to the model."""
+        return {"rounds": self.rounds.to_json(), "figures": self.metrics.to_json()}
+
+    def close(self) -> None:
+        """Flush and close the tape."""
+        if self._tape is not None:
+            self._tape.close()

@@ -1,0 +1,398 @@
+"""Protocol core of a syncer, from its first beat to the end of the run. No socket, no clock, no disk, no thread.
+
+Inputs are method calls with the time; what is to be done collects in `actions`, for the caller to carry out in order.
+Two clocks are passed in: `now` stands still while no broker is connected, so that peers are not timed out for it;
+`real` never does, so that beats, a stop and the end of the run are not held up.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from enum import Enum
+from typing import Any
+
+from ...common.config import BEAT_SECONDS, SyncerConfig
+from ...common.errors import DilocoError, Diverged, Malformed, MergeFailed, Superseded
+from ...common.net.messages import (
+    Alive,
+    Beat,
+    Buffers,
+    Delta,
+    Fetch,
+    Goodbye,
+    Hello,
+    Identified,
+    Message,
+    Plane,
+    Seed,
+    Who,
+)
+from ..model.global_model import MergeResult
+from ..rounds.journal import End as RunEnded
+from ..rounds.journal import Failed, Forget, Leave, Pause, Tick
+from ..rounds.membership import RESET_AFTER, Member
+from ..rounds.types import Called, ClosedRound, Drained, Lost, Unmet
+from .actions import Actions, End, PublishStatus, Rejected, Save, StartMerge, StoredBuffers
+from .admission import Admission, Reply
+from .coordinator import Coordinator
+from .end_of_run import EndOfRun
+from .fragment_store import FragmentStore
+from .rejections import Rejections, describe_rejection, sender_from_topic
+from .stall_diagnosis import StallMonitor, broker_stall, seed_stall, stall_reason
+
+
+class Phase(Enum):
+    """State of the run, as beats name it."""
+
+    WAITING = "waiting"
+    """No learner has been chosen to send version 0."""
+    SEEDING = "seeding"
+    RUNNING = "running"
+    DRAINING = "draining"
+    """Every fragment has its last round, or the final model is being saved."""
+    FINISHED = "finished"
+    STOPPING = "stopping"
+
+
+class SyncerCore:
+    """The syncer's side of the protocol."""
+
+    def __init__(
+        self, config: SyncerConfig, epoch: int, number: int, real: float, beat_seconds: float = BEAT_SECONDS
+    ) -> None:
+        """number: random number of this syncer process, published in its beats."""
+        self.config, self.settings, self.epoch = config, config.settings, epoch
+        self.actions = Actions()
+        self.admission = Admission(config, epoch, self.actions)
+        self.coordinator: Coordinator | None = None
+        """None until there is a version 0."""
+        self._store: FragmentStore | None = None
+        self.end_of_run = EndOfRun(config, epoch, self.actions)
+        self.rejections = Rejections()
+        self.stall_monitor = StallMonitor()
+        self.broker_problem = "it has not answered yet"
+        """Why the broker does not forward messages, as a sentence; '' while it does. Set by the caller."""
+        self.ended = False
+        """End was requested: nothing more will happen."""
+        self._about: dict[str, Any] = {
+            "run": config.settings.run, "epoch": epoch, "steps": config.settings.steps,
+            "settings": config.settings.to_map(), "task": config.task.to_map() if config.task else {},
+            "data_hash": config.data_hash, "syncer": number,
+        }  # fmt: skip
+        """What all beats of this syncer have in common."""
+        self._number, self._beat_seconds = number, beat_seconds
+        self._echo_at = self._beat_at = real
+        """Time of the last own beat that returned through the broker, and of the next beat."""
+        self._stop_at: float | None = None
+        self._saved_step = 0
+        self._published_buffers: tuple[Who | None, bool] = (None, False)
+
+    @property
+    def phase(self) -> Phase:
+        if self.end_of_run.model_hash:
+            return Phase.FINISHED
+        if self.ended or self._stop_at is not None:
+            return Phase.STOPPING
+        if self.coordinator is None:
+            return Phase.SEEDING if self.admission.seeding else Phase.WAITING
+        return Phase.RUNNING if self.coordinator.rounds.state == "running" else Phase.DRAINING
+
+    @property
+    def store(self) -> FragmentStore:
+        """Available whenever there is a coordinator."""
+        assert self._store is not None  # noqa: S101 `serve` sets both
+        return self._store
+
+    def serve(self, coordinator: Coordinator, store: FragmentStore) -> None:
+        """There is a model, new or resumed: from now on learners can be welcomed."""
+        self.coordinator, self._store, self._saved_step = coordinator, store, coordinator.rounds.t
+        self.admission.plan, self.admission.seeding = store.model.plan, None
+
+    def finish(self, real: float, *, is_resumed: bool = False) -> None:
+        """The final model is saved, or its saving failed, for which the end does not wait."""
+        assert self.coordinator is not None  # noqa: S101 only a seeded run has a final model
+        model_hash = self.store.model.model_hash()
+        self.end_of_run.finish(model_hash, real, is_resumed=is_resumed)
+        self.coordinator.handle(RunEnded(model_hash))
+        self._beat_at = real
+        if not is_resumed:
+            self.actions.event("finished", step=self.settings.steps, model_hash=model_hash)
+
+    def stop(self, real: float) -> None:
+        """A stop is requested: open rounds are finished, and then the run ends."""
+        if self._stop_at is None:
+            self._stop_at = real
+            if self.coordinator is not None:
+                self.coordinator.handle(Pause())
+
+    # --- messages ----------------------------------------------------------------------------------------------------
+    def receive(self, message: Message, now: float, real: float) -> None:
+        """Take one message. An invalid one is counted and reported, and changes nothing."""
+        try:
+            self._dispatch(message, now, real)
+        except Malformed as wrong:
+            self._reject(message, wrong, now)
+        else:
+            if isinstance(message, Identified) and not isinstance(message, Delta):
+                self.rejections.accepted(message.who, message.KIND)  # of a delta, only the last chunk shows it
+
+    def _dispatch(self, message: Message, now: float, real: float) -> None:
+        coordinator = self.coordinator
+        match message:
+            case _ if message.run != self.settings.run:
+                raise Malformed("run", f"a {message.KIND} of {message.run}")
+            case Hello():
+                self._hello(message, now, real)
+            case Seed():
+                if coordinator is None:  # else a repeated chunk of version 0
+                    self.admission.seed(message, now)
+            case Alive():
+                if coordinator is not None:
+                    self._alive(message, coordinator, now)
+            case Goodbye():
+                self._goodbye(message, now)
+            case Delta():
+                if coordinator is None:
+                    raise Malformed("early", "the run has no version 0 yet")
+                coordinator.check_header(message)
+                contribution = self.store.assemble(message, [member.name for member in coordinator.members.live()])
+                if contribution is not None and coordinator.accept(contribution):
+                    self.rejections.accepted(message.who, message.KIND)
+            case Fetch():
+                self.end_of_run.confirmations.record_request(message.who, real)
+                if coordinator is not None and message.epoch == self.epoch:
+                    self.end_of_run.requested_at = now
+                    self.store.retransmissions.request(message, now)
+            case Buffers():
+                if coordinator is None:
+                    raise Malformed("early", "the run has no version 0 yet")
+                self.end_of_run.take_buffers(message, self.store.model, now)
+            case Beat():
+                self._other_beat(message, real)
+            case _:
+                raise Malformed("run", f"a {message.KIND} of {message.run}")
+
+    def _hello(self, hello: Hello, now: float, real: float) -> None:
+        self.end_of_run.requested_at = now
+        reply = self.admission.hello(hello, self.coordinator, now, finished=self.phase is Phase.FINISHED)
+        if reply is not None and reply.verdict == "finished":
+            reply = self.end_of_run.hello(hello, real)
+        if reply is not None:
+            self.admission.welcome(hello.who, reply)
+
+    def _alive(self, alive: Alive, coordinator: Coordinator, now: float) -> None:
+        members = coordinator.members
+        was = members.get(alive.who)
+        was_lost = was is not None and was.state == "lost"
+        member = coordinator.report(alive, now)
+        if member is None:
+            if was is None:
+                self.admission.answer_stranger(alive, members)
+            raise Malformed("stranger", "not a member")
+        if was_lost:
+            self.actions.event("returned", learner=member.name)
+        if alive.epoch == self.epoch and self.store.differs(alive):
+            self._reset(member, "its copy of the public model differs from the run's", now)
+
+    def _goodbye(self, goodbye: Goodbye, now: float) -> None:
+        coordinator = self.coordinator
+        member = coordinator.members.get(goodbye.who) if coordinator else None
+        known = member is not None or self.admission.greeted.get(goodbye.name) == goodbye.incarnation
+        confirms = self.end_of_run.goodbye(goodbye, now, known=known)
+        if coordinator is None or member is None or member.state == "left":
+            return  # a repeated Goodbye
+        coordinator.handle(Leave(*goodbye.who, goodbye.local_steps, goodbye.tokens))
+        self.actions.event("left", learner=goodbye.name, reason=goodbye.reason, tokens=goodbye.tokens)
+        if goodbye.reason == "finished" and not confirms:
+            self.actions.warn("model_hash_differs", learner=goodbye.name, theirs=goodbye.model_hash[:16])
+        self.actions.append(PublishStatus())
+
+    def _other_beat(self, beat: Beat, real: float) -> None:
+        """An own beat shows that the broker forwards; one of a higher epoch supersedes this syncer.
+
+        Syncers that start at the same time can take the same epoch. Their random numbers break the tie.
+        """
+        if beat.syncer == self._number:
+            self._echo_at = real
+        elif (beat.epoch, beat.syncer) > (self.epoch, self._number):
+            where = f"another syncer serves run {beat.run} under epoch {beat.epoch}, this one has {self.epoch}"
+            self._end(Superseded(f"{where}; this one exits, since a run has only one syncer"))
+
+    # --- rejections --------------------------------------------------------------------------------------------------
+    def undecodable(self, topic: bytes, wrong: Malformed, now: float) -> None:
+        """A message that could not be decoded, so that only its topic names the sender."""
+        name, kind = sender_from_topic(topic)
+        self._count_rejection((name, None), wrong.reason, {"message": kind, "detail": str(wrong)[:200]}, now)
+
+    def _reject(self, message: Message, wrong: Malformed, now: float) -> None:
+        who = message.who if isinstance(message, Identified) else ("?", 0)
+        about = {"message": message.KIND, "fragment": getattr(message, "fragment", -1), "detail": str(wrong)[:200]}
+        self._count_rejection(who, wrong.reason, about, now)
+
+    def _count_rejection(self, who: tuple[str, int | None], reason: str, about: dict[str, Any], now: float) -> None:
+        """Reset a learner after too many invalid deltas in a row, and notify a sender that is rejected repeatedly."""
+        (name, incarnation), kind, detail = who, about["message"], about.get("detail", "")
+        known: int | None
+        self.actions.append(Rejected(name, reason, about))
+        member = self.coordinator.members.by_name.get(name) if self.coordinator else None
+        if member is not None and incarnation in (None, member.incarnation):
+            incarnation = known = member.incarnation
+            if member.reject(kind, reason):
+                self._reset(member, f"{RESET_AFTER} rejected answers in a row, the last one: {detail}", now)
+        else:
+            known = self.admission.greeted.get(name)
+        if known is not None and incarnation in (None, known):
+            notice = self.rejections.rejected((name, known), kind, describe_rejection(reason, detail), now)
+            if notice:
+                self.admission.welcome((name, known), Reply("notice", notice))
+
+    def _reset(self, member: Member, why: str, now: float) -> None:
+        """Command a learner to drop its state and fetch every fragment, unless that was done a moment ago."""
+        if member.order_reset(now):
+            self.actions.warn("reset", learner=member.name, reason=why)
+            self.admission.welcome(member.who, Reply("reset", why))
+
+    # --- results of actions ------------------------------------------------------------------------------------------
+    def merged(self, closed: ClosedRound, result: MergeResult | MergeFailed, now: float, seconds: float) -> None:
+        """The result of a StartMerge, which took `seconds`."""
+        assert self.coordinator is not None  # noqa: S101 it has started the merge
+        fragment = closed.call.fragment
+        if isinstance(result, MergeFailed):
+            self.actions.warn("merge_failed", fragment=fragment, slot=closed.call.slot, detail=str(result))
+            try:
+                retry = self.coordinator.handle(Failed(now, closed.call.slot))
+                self.actions.send(self.coordinator.rounds.wire_call(retry.call))
+            except Diverged as diverged:
+                self._end(diverged)
+            return
+        t = self.coordinator.commit(closed, result.digest, now, seconds)
+        for update in self.store.commit(closed, result, t):
+            self.actions.send(update)
+        for answer in closed.answers:
+            self.rejections.accepted(answer.who, Delta.KIND)
+            if (watch := self.store.deltas.zero_watch).completes_cycle(answer):
+                self.actions.warn("zero_deltas", learner=answer.who[0], sentence=watch.ADVICE)
+        for answer in closed.unreported:
+            self._count_rejection(answer.who, "unreported", {"message": Delta.KIND, "fragment": fragment}, now)
+
+    def buffers_stored(self, stored: StoredBuffers, now: float) -> None:
+        """The result of a StoreBuffers."""
+        try:
+            self.end_of_run.buffers_stored(stored, self.store.model, now)
+        except Malformed as wrong:
+            self._reject(stored.received.last, wrong, now)
+
+    # --- time --------------------------------------------------------------------------------------------------------
+    @property
+    def awaits_save(self) -> bool:
+        """Every fragment had its last round, and the final model is being saved; then call `finish`."""
+        return (
+            self.coordinator is not None
+            and self.coordinator.rounds.state == "drained"
+            and self.phase is not Phase.FINISHED
+        )
+
+    def idle_seconds(self, now: float, real: float) -> float:
+        """Seconds until something is due without a message."""
+        due = [self._beat_at - real]
+        if self.coordinator is not None and self.phase is not Phase.FINISHED:
+            due.append(self.coordinator.rounds.next_deadline(now) - now)
+        if self.coordinator is not None and self.store.retransmissions.due_at is not None:
+            due.append(self.store.retransmissions.due_at - now)
+        return max(0.0, min(due))
+
+    def tick(self, now: float, real: float) -> None:
+        """Do whatever is due."""
+        if self.ended:
+            return
+        if self.coordinator is not None:
+            if self.phase is not Phase.FINISHED:
+                self._tick_rounds(self.coordinator, now)
+            for message in self.store.retransmissions.due(now, self.coordinator.rounds.t):
+                self.actions.send(message)
+        buffers = self.end_of_run.buffers
+        buffers.select_source(now)
+        if real >= self._beat_at or (buffers.source, buffers.held) != self._published_buffers:
+            self._published_buffers = buffers.source, buffers.held
+            self._beat_at = real + self._beat_seconds
+            self._publish_beat(now, real)
+        self._end_if_over(now, real)
+
+    def _tick_rounds(self, coordinator: Coordinator, now: float) -> None:
+        for action in coordinator.handle(Tick(now)):
+            match action:
+                case Called(call):
+                    self.actions.send(coordinator.rounds.wire_call(call))
+                case ClosedRound():
+                    self.actions.append(StartMerge(action))
+                case Lost(member):
+                    self.actions.event("lost", learner=member.name, incarnation=member.incarnation)
+                case Unmet(call):
+                    self.actions.warn("drain_unmet", fragment=call.fragment, attempt=call.attempt)
+                case Drained():
+                    self.store.finalize()
+                    self.save(phase=Phase.FINISHED)
+        if coordinator.rounds.state != "running":
+            self.end_of_run.confirmations.expect(member.who for member in coordinator.members.live())
+        if self.settings.checkpoint_every and coordinator.rounds.t - self._saved_step >= self.settings.checkpoint_every:
+            self.save()
+
+    def _end_if_over(self, now: float, real: float) -> None:
+        """End if the run has finished and all learners know it, or a stop was requested and no round is open."""
+        coordinator = self.coordinator
+        if coordinator is not None and self.phase is Phase.FINISHED:
+            coordinator.handle(Tick(now))  # no round is left, but silent learners still time out
+            live = [member.who for member in coordinator.members.live()]
+            if self.end_of_run.is_complete(live, now, real) or self._stop_at is not None:
+                self._end()
+        elif self._stop_at is not None:
+            in_time = real - self._stop_at < self.config.stop_seconds
+            if coordinator is None or not coordinator.rounds.calls or coordinator.rounds.hopeless() or not in_time:
+                self._end()
+
+    def _end(self, error: DilocoError | None = None) -> None:
+        self.ended = True
+        self.actions.append(End(error))
+
+    def save(self, phase: Phase | None = None) -> None:
+        """Write a checkpoint."""
+        if self.coordinator is not None:
+            self._saved_step = self.coordinator.rounds.t
+            bookkeeping = {"phase": (phase or self.phase).value, "epoch": self.epoch, **self.coordinator.bookkeeping()}
+            self.actions.append(Save(self.store.model.snapshot(), bookkeeping, self._saved_step))
+
+    # --- beats -------------------------------------------------------------------------------------------------------
+    def beat(self, now: float) -> Beat:
+        """The state of the run for all its processes."""
+        coordinator, buffers = self.coordinator, self.end_of_run.buffers
+        model: dict[str, Any] = {"t": 0, "step_seconds": 0.0}
+        if coordinator is not None:
+            model = {
+                "t": coordinator.rounds.step(now), "step_seconds": coordinator.members.typical_step_seconds(),
+                "versions": tuple(self.store.model.versions), "fingerprint": self.store.model.plan.layout.fingerprint,
+                "calls": coordinator.rounds.wire_calls(),
+            }  # fmt: skip
+        beat = Beat(
+            state=self.phase.value, model_hash=self.end_of_run.model_hash, buffer_source=buffers.source,
+            buffers_held=buffers.held, **self._about, **model,
+        )  # fmt: skip
+        return replace(beat, calls=()) if self.ended else beat
+
+    def _publish_beat(self, now: float, real: float) -> None:
+        beat = self.beat(now)
+        self.actions.send(beat, Plane.CONTROL)
+        self.actions.send(beat, Plane.BULK)
+        if self.phase in (Phase.FINISHED, Phase.STOPPING):
+            self.stall_monitor = StallMonitor()
+        else:
+            rounds = self.coordinator.rounds if self.coordinator else None
+            reason = broker_stall(self.config.broker, self.broker_problem, real - self._echo_at)
+            if reason is None:
+                reason = (
+                    stall_reason(rounds, self.rejections, now) if rounds else seed_stall(self.admission.seeding, now)
+                )
+            change = self.stall_monitor.update(reason, rounds and sum(rounds.versions), real)
+            if change is not None:
+                self.actions.append(change)
+        forgotten = self.coordinator.handle(Forget()) if self.coordinator else ()
+        self.actions.append(PublishStatus(tuple(member.name for member in forgotten)))

@@ -1,0 +1,141 @@
+"""Delta chunks, assembled, decoded and checked before memory is taken for them; deltas that are well formed
+and finite but far beyond the usual norm are filtered out.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection
+from dataclasses import replace
+from statistics import median
+
+from ...common.errors import Malformed
+from ...common.net.frames import Assembly
+from ...common.net.messages import Delta, Who
+from ...common.tensors.codec import CODECS
+from ..model.global_model import GlobalModel
+from ..rounds.types import ClosedRound, Contribution
+
+NORM_FACTOR = 100.0
+NORM_WINDOW = 32
+NORM_AFTER = 8
+"""Merged deltas before the filter judges: at the start the usual norm is unknown."""
+PERSISTENT_AFTER = 8
+"""Consecutive rejections of one learner at one fragment after which its norms count as persistent: more than
+twice those that lead to its reset."""
+
+
+class NormFilter:
+    """Filters deltas by norm. For each fragment it keeps the norms of the last 32 merged deltas, divided by the inner
+    steps that they cover: the first ones cover a step or two, later ones H.
+
+    The usual norm may change for all learners at once (a restarted schedule, an unfrozen layer, an outer step that
+    overshoots). So rejections are counted, and if more than half of the learners are rejected persistently, their norms
+    become the usual ones: otherwise that fragment would never be merged again, and the run would never end.
+    """
+
+    def __init__(self, fragments: int, most_steps: int) -> None:
+        """most_steps: upper bound of the steps used for a delta, since a larger claim would permit a larger norm."""
+        self._most_steps = most_steps
+        self._norms: list[deque[float]] = [deque(maxlen=NORM_WINDOW) for _ in range(fragments)]
+        self._refused: list[dict[str, tuple[int, float]]] = [{} for _ in range(fragments)]
+        """For each fragment, since its last merge: learner -> (rejections, norm of the last one)."""
+
+    def is_implausible(self, fragment: int, norm: float, steps: int, name: str, live: Collection[str]) -> bool:
+        """Whether the norm of `name`'s delta over `steps` exceeds 100 times the median, among the `live` learners.
+        False while the median is 0.
+        """
+        norm = self._a_step(norm, steps)
+        known = self._norms[fragment]
+        usual = median(known) if len(known) >= NORM_AFTER else 0.0
+        if not usual or norm <= NORM_FACTOR * usual:
+            return False
+        refused = self._refused[fragment]
+        refused[name] = (refused.get(name, (0, 0.0))[0] + 1, norm)
+        persistent = [last for who, (times, last) in refused.items() if who in live and times >= PERSISTENT_AFTER]
+        if 2 * len(persistent) <= len(live):
+            return True
+        known.clear()
+        known.extend([median(persistent)] * NORM_AFTER)
+        refused.clear()
+        return norm > NORM_FACTOR * median(persistent)
+
+    def merged(self, fragment: int, norm: float, steps: int) -> None:
+        self._norms[fragment].append(self._a_step(norm, steps))
+        self._refused[fragment].clear()
+
+    def _a_step(self, norm: float, steps: int) -> float:
+        return norm / min(max(1, steps), self._most_steps)
+
+
+class ZeroDeltaWatch:
+    """Finds learners whose deltas were zero for a whole cycle, that is, for every trained fragment in a row."""
+
+    ADVICE = (
+        "this learner's deltas were zero for a whole cycle, so its steps do not change the model; check that its "
+        "learning rate is not 0 and that its schedule is as long as the run"
+    )
+
+    def __init__(self, trained_fragments: Collection[int]) -> None:
+        self._trained = frozenset(trained_fragments)
+        self._zero: dict[str, set[int]] = {}
+        """Learner -> fragments with a zero delta since its last nonzero one."""
+
+    def completes_cycle(self, answer: Contribution) -> bool:
+        """Record a merged answer. Returns True once per streak of zero deltas, when it has covered every fragment."""
+        if answer.fragment not in self._trained:
+            return False
+        before = self._zero.pop(answer.who[0], set())
+        if answer.norm:
+            return False
+        after = self._zero[answer.who[0]] = before | {answer.fragment}
+        return after == self._trained and after != before
+
+
+class DeltaAssembler:
+    """Assembles deltas from chunks. Memory: at most one payload for each member and open call."""
+
+    def __init__(self, model: GlobalModel) -> None:
+        self._model = model
+        self._norm_filter = NormFilter(model.plan.P, most_steps=2 * model.settings.sync_every)
+        self.zero_watch = ZeroDeltaWatch([f.index for f in model.plan.fragments if not f.is_averaged])
+        self._assemblies: dict[tuple[Who, int], tuple[tuple[int, int, int], Assembly]] = {}
+        """One for each learner and fragment, with the slot, attempt and size that it belongs to."""
+
+    def take(self, delta: Delta, live: Collection[str]) -> Contribution | None:
+        """The contribution that this chunk completes; None while chunks are missing. Malformed if it is invalid."""
+        payload = self._assemble(delta)
+        return None if payload is None else self._decoded(Contribution.announced(delta), delta.codec, payload, live)
+
+    def merged(self, closed: ClosedRound) -> None:
+        """These answers were merged, and their call is closed: drop what belongs to it."""
+        for answer in closed.answers:
+            self._norm_filter.merged(answer.fragment, answer.norm, self._steps(answer))
+        for key in [k for k in self._assemblies if k[1] == closed.call.fragment]:
+            del self._assemblies[key]
+
+    def _assemble(self, delta: Delta) -> memoryview | None:
+        fragment = self._model.plan.fragments[delta.fragment]
+        codec = fragment.codec(self._model.settings.codec_up)
+        most_bytes = CODECS[codec].most_bytes(fragment.length)
+        if delta.size > most_bytes or delta.codec != codec:
+            raise Malformed("size", f"{delta.size} bytes of {delta.codec}, expected {codec} of at most {most_bytes}")
+        key, turn = (delta.who, delta.fragment), (delta.slot, delta.attempt, delta.size)
+        known = self._assemblies.get(key)
+        if known is None or known[0] != turn:
+            known = self._assemblies[key] = (turn, Assembly(delta.size))
+        if not known[1].add(delta):
+            return None
+        del self._assemblies[key]
+        return known[1].payload
+
+    def _steps(self, answer: Contribution) -> int:
+        """The steps that the norm of its delta grows with; averaged buffers are measured from 0, so theirs does not."""
+        return 1 if self._model.plan.fragments[answer.fragment].is_averaged else answer.steps
+
+    def _decoded(self, announced: Contribution, codec: str, payload: memoryview, live: Collection[str]) -> Contribution:
+        gradient, length = self._model.decode(announced.fragment, codec, payload, announced.base_version)
+        steps = self._steps(announced)
+        if self._norm_filter.is_implausible(announced.fragment, length, steps, announced.who[0], live):
+            raise Malformed("norm", f"{length:.3g}, per step over 100 times the usual norm of this fragment's merges")
+        return replace(announced, outer_gradient=gradient, norm=length)

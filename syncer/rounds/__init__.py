@@ -1,0 +1,1 @@
+"""The round state machine: schedule, quorum, grace window, membership and token ledger."""

@@ -1,0 +1,266 @@
+"""Journal of the rounds: every input of the round machine is an event, written to the tape with its result.
+
+A replay applies the same events to new Rounds and compares the results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Any, ClassVar
+
+from ...common.config import RunSettings
+from ...common.errors import Malformed, TapeError
+from ...common.net.messages import Alive
+from ...common.run.journal import BROKEN, JournalFile, JournalWriter, Row
+from .membership import Member
+from .rounds import Rounds
+from .types import COVERED, Action, Called, ClosedRound, Contribution, Drained, Lost, Unmet
+
+REPORTED = (
+    "epoch", "local_steps", "tokens", "step_seconds", "last_step_age_seconds", "inner_seconds", "session_seconds",
+    "since_first_step_seconds", "bytes_up", "bytes_down", "gaps",
+)  # fmt: skip
+"""Fields of an Alive that the rounds read."""
+
+
+@dataclass(frozen=True)
+class RoundEvent:
+    """One input of the rounds. A subclass with its own `what` adds one: `EVENTS` lists all."""
+
+    what: ClassVar[str]
+
+    def apply(self, rounds: Rounds) -> Any:
+        """Change the rounds; returns what they answer."""
+
+    def row(self) -> Row:
+        """The event's fields in a journal."""
+        return {f.name: getattr(self, f.name) for f in fields(self)}
+
+    @classmethod
+    def from_row(cls, row: Row) -> RoundEvent:
+        return cls(**{f.name: row[f.name] for f in fields(cls)})
+
+    def decided(self, result: Any) -> Row:
+        """What `apply` returned, as far as a replay compares it."""
+        del result
+        return {}
+
+
+@dataclass(frozen=True)
+class Begin(RoundEvent):
+    """State with which the rounds begin."""
+
+    what = "begin"
+    versions: Sequence[int]
+    resumed: Row | None
+    """Rounds.to_json of a run that continues."""
+
+    def apply(self, rounds: Rounds) -> None:
+        if self.resumed is not None:
+            rounds.load_json(self.resumed)
+        rounds.versions = list(self.versions)
+
+
+@dataclass(frozen=True)
+class Join(RoundEvent):
+    what = "join"
+    at: float
+    learner: str
+    incarnation: int
+
+    def apply(self, rounds: Rounds) -> Member:
+        return rounds.join(self.learner, self.incarnation, self.at)
+
+
+@dataclass(frozen=True)
+class Report(RoundEvent):
+    what = "alive"
+    at: float
+    alive: Alive
+
+    def apply(self, rounds: Rounds) -> Member | None:
+        return rounds.alive(self.alive, self.at)
+
+    def row(self) -> Row:
+        reported = {name: getattr(self.alive, name) for name in REPORTED}
+        return {"at": self.at, "learner": self.alive.name, "incarnation": self.alive.incarnation, **reported}
+
+    @classmethod
+    def from_row(cls, row: Row) -> Report:
+        reported = {name: row[name] for name in REPORTED}
+        return cls(row["at"], Alive(run="run", name=row["learner"], incarnation=row["incarnation"], **reported))
+
+
+@dataclass(frozen=True)
+class Leave(RoundEvent):
+    what = "leave"
+    learner: str
+    incarnation: int
+    local_steps: int
+    tokens: int
+
+    def apply(self, rounds: Rounds) -> None:
+        rounds.left((self.learner, self.incarnation), self.local_steps, self.tokens)
+
+
+@dataclass(frozen=True)
+class Forget(RoundEvent):
+    """Members that ended long ago are removed."""
+
+    what = "forget"
+
+    def apply(self, rounds: Rounds) -> list[Member]:
+        return rounds.forget_oldest()
+
+    def decided(self, result: Sequence[Member]) -> Row:
+        return {"learners": [member.name for member in result]}
+
+
+@dataclass(frozen=True)
+class Answer(RoundEvent):
+    what = "answer"
+    contribution: Contribution
+
+    def apply(self, rounds: Rounds) -> str:
+        return rounds.answer(self.contribution)
+
+    def decided(self, result: str) -> Row:
+        return {"refused": result}
+
+    def row(self) -> Row:
+        name, incarnation = self.contribution.who
+        return {"learner": name, "incarnation": incarnation} | {f: getattr(self.contribution, f) for f in COVERED}
+
+    @classmethod
+    def from_row(cls, row: Row) -> Answer:
+        return cls(Contribution(who=(row["learner"], row["incarnation"]), **{name: row[name] for name in COVERED}))
+
+
+@dataclass(frozen=True)
+class Tick(RoundEvent):
+    what = "tick"
+    at: float
+
+    def apply(self, rounds: Rounds) -> list[Action]:
+        return rounds.tick(self.at)
+
+    def decided(self, result: Sequence[Action]) -> Row:
+        return {"actions": [_row_of(action) for action in result]}
+
+
+@dataclass(frozen=True)
+class Commit(RoundEvent):
+    """The merge of this slot's call is done."""
+
+    what = "merged"
+    slot: int
+    seconds: float
+    digest: str
+    """Identifies the new version, see `version_digest`."""
+
+    def apply(self, rounds: Rounds) -> None:
+        rounds.merged(self.slot, self.seconds)
+
+
+@dataclass(frozen=True)
+class Failed(RoundEvent):
+    """The merge of this slot's call gave values that are not finite."""
+
+    what = "failed"
+    at: float
+    slot: int
+
+    def apply(self, rounds: Rounds) -> Called:
+        return rounds.failed(self.slot, self.at)
+
+
+@dataclass(frozen=True)
+class Pause(RoundEvent):
+    """No more slots are opened."""
+
+    what = "pause"
+
+    def apply(self, rounds: Rounds) -> None:
+        rounds.paused = True
+
+
+@dataclass(frozen=True)
+class End(RoundEvent):
+    """The run is over."""
+
+    what = "end"
+    model_hash: str
+
+
+@dataclass(frozen=True)
+class CloseLedger(RoundEvent):
+    """Nothing more will be merged, so all pending tokens are lost."""
+
+    what = "close"
+
+    def apply(self, rounds: Rounds) -> None:
+        rounds.ledger.close_all()
+
+
+EVENTS: dict[str, type[RoundEvent]] = {
+    event.what: event
+    for event in (Begin, Join, Report, Leave, Forget, Answer, Tick, Commit, Failed, Pause, End, CloseLedger)
+}
+
+
+def _row_of(action: Action) -> list[Any]:
+    """An action as a list in a journal: its kind and its subject."""
+    match action:
+        case Called(call):
+            return ["call", call.slot, call.fragment, call.version, call.attempt, call.t]
+        case ClosedRound(call, answers, unreported):
+            return ["merge", call.slot, [list(a.who) for a in answers], [list(a.who) for a in unreported]]
+        case Unmet(call):
+            return ["unmet", call.slot]
+        case Lost(member):
+            return ["lost", *member.who]
+        case Drained():
+            return ["drained"]
+
+
+def open_tape(
+    folder: Path | None, settings: RunSettings, parameters: Sequence[int], *, epoch: int, **head: Any
+) -> JournalWriter | None:
+    """The syncer's file in the tape `folder`; None without a folder. TapeError if it cannot be written there."""
+    if folder is None:
+        return None
+    return JournalWriter(
+        folder, f"syncer-{epoch}", of="syncer", run=settings.run, epoch=epoch, settings=settings.to_map(),
+        parameters=list(parameters),
+        **{"task": None, "data_hash": "", "plan_digest": "", **head},
+    )  # fmt: skip
+
+
+class ReplayedRounds:
+    """Applies the events of a journal to new Rounds, one by one, and compares the decisions."""
+
+    def __init__(self, file: JournalFile) -> None:
+        self.file = file
+        try:
+            self.settings = RunSettings.from_map(file["settings"])
+            self.rounds = Rounds(self.settings, file["parameters"], int(file["epoch"]))
+        except (Malformed, *BROKEN) as wrong:
+            raise TapeError(f"{file.path} is not a tape of this version: {wrong}") from wrong
+
+    def take(self, number: int, row: Row, change: Callable[[RoundEvent], RoundEvent] = lambda event: event) -> Any:
+        """Replay one event; returns its result. TapeError if it is invalid, or the decisions differ.
+
+        number: of the line, for messages. change: for example adds the decoded delta to an answer.
+        """
+        try:
+            event = change(EVENTS[row["what"]].from_row(row))
+            result = event.apply(self.rounds)
+            ours = event.decided(result)
+            taped = {name: row[name] for name in ours}
+        except BROKEN as wrong:
+            raise self.file.error(number, f"the event cannot be replayed ({wrong})") from wrong
+        if taped != ours:
+            raise self.file.error(number, f"decisions of {row['what']} differ: {taped!r} on the tape, {ours!r} here")
+        return result

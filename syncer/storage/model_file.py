@@ -1,0 +1,159 @@
+"""Model file: the global model as one safetensors file with the names, shapes and dtypes of the user's model."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import Tensor
+
+from ...common.errors import SettingError
+from ...common.files import replacing
+from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of, rows_of, views
+from ...common.tensors.fragments import MERGED_KINDS, WRAPPER_NAMES, Plan, TensorSpec, strip_wrappers
+from ...common.tensors.static_tensor_format import static_tensors
+from ..model.global_model import GlobalModel
+from .tensor_file import write_tensors
+
+
+def save_model(model: GlobalModel, path: Path) -> None:
+    """Write every tensor of the model, in its own dtype and shape, to `path` atomically. SettingError, naming the path,
+    if that fails.
+
+    Trained tensors come from public Theta, static ones from version 0 or the final buffers. Tied tensors are written
+    under each of their names, so that `load_state_dict` accepts the result of `load_file`; safetensors' `load_model`
+    needs strict=False then (it expects each group under one name). The metadata entry `tied` is a JSON list of the
+    groups.
+    """
+    layout = model.plan.layout
+    static, trained = dict(static_tensors(layout, model.static)), defaultdict(list)
+    for part, vector in zip(model.plan.fragments, model.public, strict=True):
+        for span, view in zip(part.spans, views(part, vector), strict=True):
+            trained[span.tensor.name].append((span, view))
+    specs = {name: spec for spec in layout.tensors for name in (spec.name, *spec.tied)}
+    forms = {name: (DTYPE_OF[spec.dtype], spec.shape) for name, spec in specs.items()}
+
+    def tensor(name: str) -> Tensor:
+        spec = specs[name]
+        if spec.name in static:
+            return static[spec.name]
+        whole = torch.empty(spec.shape, dtype=DTYPE_OF[spec.dtype], device="cpu")
+        for span, view in trained[spec.name]:
+            rows_of(span, whole).copy_(view)
+        return whole
+
+    tied = [[spec.name, *spec.tied] for spec in layout.tensors if spec.tied]
+    metadata = {"format": "pt", "run": model.settings.run, "tied": json.dumps(tied)}
+    try:
+        with replacing(path) as aside:
+            write_tensors(aside, forms, tensor, metadata)
+    except OSError as error:
+        raise SettingError(f"cannot write the model to {path}: {error}") from error
+
+
+def check_model_file(path: Path) -> None:
+    """SettingError unless `path` is a readable model file or folder; does not check which model it holds."""
+    _places_of(path)
+
+
+def read_model(plan: Plan, path: Path) -> tuple[list[Tensor], bytes]:
+    """Flat f32 vectors and static bytes for version 0 from a safetensors file with the layout's names, or from a folder
+    with model.safetensors or its shards, as `save_pretrained` writes it.
+
+    A tied tensor may have any of its names, a trained one any floating dtype. Names that the layout does not have and
+    the prefixes of a wrapper in which the model was saved are ignored. SettingError names the file and the first wrong
+    tensor. No more than one tensor is in memory beside the result.
+    """
+    places = _places_of(path)
+    names, members = _names_in_file(plan, list(places)), defaultdict(list)
+    for spec in plan.layout.tensors:
+        name = next((names[n] for n in (spec.name, *spec.tied) if n in names), None)
+        if name is None:
+            raise SettingError(f"{path} has no {spec.describe()}; give a file of the same model")
+        members[places[name]].append((spec, name))
+    vectors = [torch.zeros(part.length, dtype=torch.float32, device="cpu") for part in plan.fragments]
+    targets = defaultdict(list)
+    for part, vector in zip(plan.fragments, vectors, strict=True):
+        for span in part.spans:
+            targets[span.tensor.name].append((span, vector[span.offset : span.stop]))
+    static: dict[str, bytes] = {}
+    try:
+        for place, wanted in members.items():
+            with safe_open(place, framework="pt") as file:
+                for spec, name in wanted:
+                    tensor = _checked(spec, file.get_tensor(name), path)
+                    if spec.kind != "trainable" and spec.numel:
+                        static[spec.name] = bytes(bytes_of(tensor))
+                    for span, target in targets[spec.name]:
+                        target.copy_(rows_of(span, tensor).reshape(-1))
+    except (OSError, SafetensorError) as error:
+        raise SettingError(f"cannot read {path}: {error}") from error
+    return vectors, b"".join(static[spec.name] for spec in plan.layout.static if spec.numel)
+
+
+def _places_of(path: Path) -> dict[str, Path]:
+    """Name of each tensor -> its file. SettingError if a file is missing or cannot be read."""
+    places: dict[str, Path] = {}
+    for each in _files_of(path):
+        try:
+            with safe_open(each, framework="pt") as file:
+                places |= dict.fromkeys(file.keys(), each)
+        except (OSError, SafetensorError) as error:
+            reason = str(error).removesuffix(f": {each}")
+            raise SettingError(
+                f"cannot read {each}: {reason}; give --init a safetensors file, or a folder with model.safetensors or "
+                "all its shards, or omit it to train a new model"
+            ) from error
+    return places
+
+
+def _files_of(path: Path) -> list[Path]:
+    """The file `path`, or those of the folder `path`. SettingError if its index cannot be read."""
+    index = path / "model.safetensors.index.json"
+    if not index.exists():
+        if pickled := next(path.glob("*.bin"), None) if not (path / "model.safetensors").exists() else None:
+            raise SettingError(
+                f"{path} has no model.safetensors, only {pickled.name}, which could run code when it is read; if you "
+                f"trust it, convert it in Python: AutoModelForCausalLM.from_pretrained({str(path)!r})"
+                f".save_pretrained({str(path)!r})"
+            )
+        return [path / "model.safetensors" if path.is_dir() else path]
+    try:
+        return sorted({path / name for name in json.loads(index.read_text("utf-8"))["weight_map"].values()})
+    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+        raise SettingError(f"cannot read {index}: {error}; copy it again from where the model is") from error
+
+
+def _names_in_file(plan: Plan, names: Sequence[str]) -> dict[str, str]:
+    """Name in the layout -> name in the file. As little as possible is stripped as a wrapper's prefix, since the
+    model's own modules may have such names: first nothing, then a prefix common to all, then each wrapper's name. Last,
+    names without that of the model's body, as in files of Hugging Face models that were saved without their head.
+    """
+    wanted = [(spec.name, *spec.tied) for spec in plan.layout.tensors]
+    readings, shorter = [{name: name for name in names}], {name: name for name in names}
+    while shorter and len(fronts := {name.partition(".")[0] for name in shorter}) == 1 and fronts <= WRAPPER_NAMES:
+        shorter = {name.partition(".")[2]: full for name, full in shorter.items()}
+        readings.append(shorter)
+    readings.append({strip_wrappers(name): name for name in names})
+    (body, _), *_ = Counter(group[0].partition(".")[0] for group in wanted).most_common(1)
+    readings.append({f"{body}.{name}": name for name in names})
+    return max(readings, key=lambda found: sum(any(name in found for name in group) for group in wanted))
+
+
+def _checked(spec: TensorSpec, tensor: Tensor, path: Path) -> Tensor:
+    """`tensor` in the layout's dtype. SettingError if it does not match the layout, or is not finite."""
+    actual = f"{list(tensor.shape)} {str(tensor.dtype).removeprefix('torch.')}"
+    is_merged = spec.kind in MERGED_KINDS
+    fits = tensor.dtype.is_floating_point if is_merged else tensor.dtype == DTYPE_OF[spec.dtype]
+    if tuple(tensor.shape) != spec.shape or not fits:
+        raise SettingError(
+            f"{path} has {spec.name} {actual}, the model {spec.describe()}; give a file of the same model"
+        )
+    tensor = tensor.to(DTYPE_OF[spec.dtype])
+    if is_merged and not torch.isfinite(tensor).all():
+        raise SettingError(f"{path} has a value in {spec.name} that is not finite in {spec.dtype}")
+    return tensor

@@ -1,0 +1,192 @@
+"""Background thread that writes checkpoints and final buffers, so that the syncer's loop never waits for a disk."""
+
+from __future__ import annotations
+
+import copy
+import threading
+import time
+from collections import deque
+from typing import Any
+
+from ...common.errors import Malformed
+from ...common.run.folder import saved_at
+from ...common.tensors.static_tensor_format import replaced
+from ..model.global_model import Snapshot
+from ..protocol.actions import Event, Save, StoreBuffers, StoredBuffers
+from ..protocol.final_buffers import check
+from .checkpoint import Checkpoints
+
+RETRY_SECONDS = 5.0
+"""Initial delay after a failed write; it doubles with each consecutive failure, up to RETRY_LIMIT_SECONDS."""
+RETRY_LIMIT_SECONDS = 60.0
+EVENTS_KEPT = 100
+
+
+class CheckpointWriter:
+    """Writes the latest submitted snapshot. A failure is counted, reported and retried; it is never raised in the loop.
+
+    Holds at most two snapshots: the one being written and the latest pending one.
+    """
+
+    def __init__(self, checkpoints: Checkpoints, *, retry_seconds: float = RETRY_SECONDS) -> None:
+        self.saved = 0
+        self.failures = 0
+        self.last_error = ""
+        """Of the latest write; '' if it succeeded."""
+        self.saved_at = saved_at(checkpoints.directory)
+        """When the newest checkpoint was written, in unix seconds; None if there is none yet."""
+        self._checkpoints = checkpoints
+        self._retry_seconds = retry_seconds
+        self._failures_in_a_row = 0
+        self._failing_since = 0.0
+        self._changed = threading.Condition()
+        self._job: Save | None = None
+        self._untried: Save | None = None
+        """The latest job, until its first attempt has ended."""
+        self._buffers: StoreBuffers | None = None
+        self._stored: StoredBuffers | None = None
+        self._not_before = 0.0
+        self._closing = False
+        self._events: deque[Event] = deque(maxlen=EVENTS_KEPT)
+        self._thread = threading.Thread(target=self._run, name="checkpoints", daemon=True)
+        self._thread.start()
+
+    @property
+    def healthy(self) -> bool:
+        """Whether the latest write succeeded (or none was attempted yet)."""
+        return not self.last_error
+
+    @property
+    def running(self) -> bool:
+        """False once the writer is closed and its last write has ended."""
+        return self._thread.is_alive()
+
+    @property
+    def settled(self) -> bool:
+        """Whether the latest snapshot was attempted: it is durable, or it failed and is retried."""
+        return self._untried is None
+
+    def submit(self, snapshot: Snapshot, bookkeeping: dict[str, Any], *, t: int = 0) -> None:
+        """Write this as soon as the disk is free; an older pending snapshot is dropped. Returns at once.
+
+        bookkeeping: JSON data; copied, so that the caller may keep changing it.
+        """
+        job = Save(snapshot, copy.deepcopy(bookkeeping), t)
+        with self._changed:
+            self._job = self._untried = job
+            self._not_before = 0.0
+            self._changed.notify()
+
+    def store_buffers(self, job: StoreBuffers) -> None:
+        """Check a learner's buffers, put them into a copy of `static` and write them; see `stored`. Returns at once.
+
+        The write is attempted once: a failing disk must not delay the end of the run.
+        """
+        with self._changed:
+            self._buffers = job
+            self._changed.notify()
+
+    def stored(self) -> StoredBuffers | None:
+        """The result of the latest `store_buffers`, returned once; None before."""
+        with self._changed:
+            stored, self._stored = self._stored, None
+            return stored
+
+    def events(self) -> list[Event]:
+        """Written checkpoints, first failures and recoveries since the last call, oldest first."""
+        with self._changed:
+            events = list(self._events)
+            self._events.clear()
+        return events
+
+    def close(self, wait_seconds: float) -> bool:
+        """Write what is pending, retry a failed write once, and end. True if the last submitted snapshot is durable.
+
+        False after `wait_seconds`: the write continues (see `running`), and `close` may be called again.
+        """
+        with self._changed:
+            self._closing = True
+            self._changed.notify()
+        self._thread.join(wait_seconds)
+        return not self.running and self.healthy
+
+    def _run(self) -> None:
+        while self._run_next():
+            pass
+
+    def _run_next(self) -> bool:
+        """Wait for a job and run it; False when closing. Holds no reference to a snapshot afterwards."""
+        job = self._next()
+        if isinstance(job, Save):
+            self._write(job)
+        elif job is not None:
+            stored = self._checked_and_written(job)
+            with self._changed:
+                self._stored = stored
+        return job is not None
+
+    def _next(self) -> Save | StoreBuffers | None:
+        """Wait for the next job; None when closing."""
+        with self._changed:
+            while True:
+                if self._buffers is not None:
+                    buffers, self._buffers = self._buffers, None
+                    return buffers
+                pause = self._not_before - time.monotonic()
+                if self._job is not None and (pause <= 0 or self._closing):
+                    job, self._job = self._job, None
+                    return job
+                if self._closing:
+                    return None
+                self._changed.wait(pause if self._job is not None else None)
+
+    def _checked_and_written(self, job: StoreBuffers) -> StoredBuffers:
+        received, layout, error = job.received, job.plan.layout, ""
+        try:
+            moved = check(job.plan, received)
+            whole = replaced(layout, job.static, moved)
+        except Exception as failure:  # noqa: BLE001 for example MemoryError: another learner's buffers may be used
+            refused = failure if isinstance(failure, Malformed) else Malformed("unusable", _described(failure))
+            return StoredBuffers(received=received, refused=refused)
+        try:
+            self._checkpoints.write_buffers(layout, received.last.name, moved)
+        except Exception as failure:  # noqa: BLE001 the model uses them in any case
+            error = _described(failure)
+        return StoredBuffers(received=received, moved=tuple(sorted(moved)), static=whole, error=error)
+
+    def _write(self, job: Save) -> None:
+        began, number, size, error = time.monotonic(), 0, 0, ""
+        try:
+            number, size = self._checkpoints.save(job.snapshot, job.bookkeeping)
+        except Exception as failure:  # noqa: BLE001 training continues, and the failure is reported
+            error = _described(failure)
+        now = time.monotonic()
+        with self._changed:
+            self.last_error = error
+            if self._untried is job:
+                self._untried = None
+            failed = self._failures_in_a_row
+            if error:
+                if not failed:
+                    self._failing_since = began
+                    self._tell("checkpoint_failed", step=job.t, error=error)
+                self.failures += 1
+                self._failures_in_a_row += 1
+                if self._job is None and not self._closing:
+                    pause = min(self._retry_seconds * 2 ** min(failed, 10), RETRY_LIMIT_SECONDS)
+                    self._job, self._not_before = job, now + pause
+                return
+            if failed:
+                seconds = round(now - self._failing_since, 1)
+                self._tell("checkpoint_recovered", step=job.t, failed=failed, seconds=seconds)
+            self._tell("checkpoint", step=job.t, number=number, bytes=size, seconds=round(now - began, 3))
+            self._failures_in_a_row = 0
+            self.saved += 1
+            self.saved_at = time.time()
+
+    def _tell(self, kind: str, **fields: Any) -> None:
+        self._events.append(Event(kind, fields, is_warning=kind == "checkpoint_failed"))
+
+
+def _described(failure: Exception) -> str:
+    return f"{type(failure).__name__}: {failure}"

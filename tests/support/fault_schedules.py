@@ -1,0 +1,157 @@
+"""Fault schedules for runs in virtual time: what learners do, and what befalls their messages, until all is calm."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import count
+from random import Random
+
+from decoupled_diloco.common.config import RunSettings
+from decoupled_diloco.common.net.messages import Message
+from decoupled_diloco.simulator.failures import Stretch
+from decoupled_diloco.simulator.learner_lifetimes import StepStream
+from decoupled_diloco.simulator.network import NetworkPath
+
+UP, DOWN = ("hello", "alive", "goodbye", "delta", "fetch"), ("beat", "welcome", "call", "fragment", "keyframe")
+KINDS = [UP + DOWN, UP, DOWN, ("delta", "fragment", "keyframe"), ("alive", "beat"), *((kind,) for kind in UP + DOWN)]
+DURATIONS = [0.0, 0.2, 1.0, 2.5, 5.0, 12.0, 40.0]
+PAUSED_STEP = 3
+
+
+@dataclass(frozen=True, kw_only=True)
+class Trouble:
+    """What befalls some messages for a while."""
+
+    begins: float
+    seconds: float
+    learner: str
+    """Whose messages; '' = those of all."""
+    kinds: tuple[str, ...]
+    loss: float
+    """Share of messages that are lost; 1 = a partition."""
+    repeats: float
+    """Share of messages that arrive twice."""
+    delay_seconds: float
+    """Maximum additional delay, another one for each message, so that they overtake one another."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Life:
+    """One incarnation of a learner."""
+
+    absent_seconds: float
+    """Time since the end of the one before."""
+    seconds: float = math.inf
+    goodbye: str = ""
+    """Reason with which it leaves at its next step boundary; '' = it dies."""
+    pause_seconds: float = 0.0
+    """Pause before its step number PAUSED_STEP."""
+
+    def steps(self, begins: float, step_seconds: float) -> StepStream:
+        for number in count():
+            start = begins + number * step_seconds + (self.pause_seconds if number >= PAUSED_STEP else 0.0)
+            yield Stretch(start, start + step_seconds, 1.0, step_seconds)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Schedule:
+    settings: RunSettings
+    step_seconds: dict[str, float]
+    """By learner."""
+    lives: dict[str, tuple[Life, ...]]
+    """By learner. At least as many as the quorum have a last one without an end."""
+    troubles: tuple[Trouble, ...]
+    latency_seconds: float
+
+    @property
+    def calm_at(self) -> float:
+        """From this time on each message arrives once, and no learner comes or goes."""
+        lives = [
+            sum(
+                life.absent_seconds + life.pause_seconds + (life.seconds if life.seconds < math.inf else 0.0)
+                for life in each
+            )
+            for each in self.lives.values()
+        ]
+        return max(*lives, *(each.begins + each.seconds + each.delay_seconds for each in self.troubles), 0.0)
+
+    @property
+    def ends_by(self) -> float:
+        """Upper bound of the time of the final model.
+
+        A slot opens each H / P steps. Its round takes two steps of the slowest learner, one to adopt the last version
+        and one to answer, and the grace window. Resending and calling again have doubled their waits in the meantime.
+        """
+        H, P, slowest = self.settings.sync_every, self.settings.fragments, max(self.step_seconds.values())
+        slots = math.ceil(self.settings.steps * P / H) + P
+        round_seconds = max(H / P, 2) * slowest + self.settings.grace_seconds + 4 * self.latency_seconds
+        return self.calm_at + 60 + slots * round_seconds
+
+
+def any_schedule(random: Random) -> Schedule:
+    """A schedule that consists of choices of `random`."""
+    names, P = "abcd"[: random.randint(1, 4)], random.randint(1, 4)
+    quorum = random.randint(1, len(names))
+    codecs = ["int4", "f32", "int8", "bf16"]
+    settings = RunSettings(
+        seed=random.randint(0, 2**16), steps=random.randint(1, 40), sync_every=random.randint(P, 8), fragments=P,
+        quorum=quorum, overlap=random.randint(1, max(1, P - 1)), grace_seconds=random.choice([10.0, 0.0, 1.0]),
+        adopt=random.choice(["overwrite", "rebase", "mix"]),
+        codec_up=random.choice(codecs), codec_down=random.choice(codecs),
+    )  # fmt: skip
+    return Schedule(
+        settings=settings,
+        step_seconds={name: random.choice([1.0, 0.3, 0.7, 1.6, 4.0]) for name in names},
+        lives={name: _any_lives(random, stays=number < quorum) for number, name in enumerate(names)},
+        troubles=tuple(_any_trouble(random, names) for _ in range(random.choice([0, 1, 2, 4]))),
+        latency_seconds=random.choice([0.01, 0.0, 0.3]),
+    )
+
+
+def _any_lives(random: Random, *, stays: bool) -> tuple[Life, ...]:
+    lives = [
+        Life(
+            absent_seconds=random.choice(DURATIONS), seconds=random.choice([0.3, 2.0, 7.0, 30.0]),
+            goodbye=random.choice(["", "left", "stopped", "failed"]),
+            pause_seconds=random.choice([0.0, 0.0, 5.0, 20.0]),
+        )
+        for _ in range(random.choice([0, 0, 1, 2]))
+    ]  # fmt: skip
+    if stays or not lives or random.choice([True, False]):
+        lives.append(Life(absent_seconds=random.choice(DURATIONS)))
+    return tuple(lives)
+
+
+def _any_trouble(random: Random, names: str) -> Trouble:
+    return Trouble(
+        begins=random.choice([0.0, 1.0, 3.0, 8.0, 15.0, 30.0]), seconds=random.choice(DURATIONS),
+        learner=random.choice(["", *names]), kinds=random.choice(KINDS), loss=random.choice([0.0, 0.2, 0.7, 1.0]),
+        repeats=random.choice([0.0, 0.3]), delay_seconds=random.choice([0.0, 0.5, 2.5]),
+    )  # fmt: skip
+
+
+@dataclass(frozen=True, kw_only=True)
+class TroubledPath(NetworkPath):
+    """A path whose messages are lost, repeated, delayed and reordered by a schedule."""
+
+    troubles: tuple[Trouble, ...]
+    random: Random
+
+    @classmethod
+    def of(cls, schedule: Schedule) -> TroubledPath:
+        random = Random(schedule.settings.seed)
+        return cls(latency_seconds=schedule.latency_seconds, troubles=schedule.troubles, random=random)
+
+    def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
+        delays = [self.latency_seconds]
+        for trouble in self.troubles:
+            if not trouble.begins <= now < trouble.begins + trouble.seconds:
+                continue
+            if trouble.learner in ("", learner) and message.KIND in trouble.kinds:
+                if self.random.random() < trouble.loss:
+                    return ()
+                delays *= 1 + (self.random.random() < trouble.repeats)
+                delays = [delay + self.random.uniform(0, trouble.delay_seconds) for delay in delays]
+        return delays

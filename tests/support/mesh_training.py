@@ -1,0 +1,359 @@
+"""One process of a learner that may be a mesh: `python mesh_training.py FOLDER SCENARIO ...`, started by torchrun.
+
+Each process writes what a scenario returns to FOLDER/SCENARIO-RANK.pt. Rank 0 also runs the broker and the scripted
+syncer, so that all processes train through the same rounds.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import decoupled_diloco
+import torch
+import torch.distributed as dist
+from decoupled_diloco.common.errors import DilocoError
+from decoupled_diloco.learner.model.local_model import LocalModel
+from link_trainer import settings
+from mesh_models import SIZE, Model, OddModel, made_on_meta, sharded
+from scripted_rounds import Rounds
+from scripted_syncer import ScriptedSyncer, running_broker
+from torch import Tensor, nn
+from torch.distributed.checkpoint.state_dict_loader import load
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.distributed.tensor import DTensor, Partial
+from torch.nn.parallel import DistributedDataParallel
+
+RANK = int(os.environ.get("RANK", "0"))
+DEVICE = os.environ.get("MESH_DEVICE", "cpu")
+STEPS, ROWS = 50, 8
+NOWHERE = "tcp://127.0.0.1:9"
+"""No broker is there: a join that gets so far fails for another reason than the expected one."""
+
+
+def batches() -> Iterator[Tensor]:
+    """This process's part of each batch."""
+    made = torch.Generator().manual_seed(1)
+    while True:
+        yield torch.randint(0, 33, (ROWS, 9), generator=made).chunk(SIZE)[RANK].to(DEVICE)
+
+
+def state_of(model: nn.Module) -> dict[str, Tensor]:
+    """All values of a model, in every process."""
+    return whole(model.state_dict())
+
+
+def whole(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {
+        name.removeprefix("module."): (value.full_tensor() if isinstance(value, DTensor) else value).cpu().clone()
+        for name, value in state.items()
+    }
+
+
+@contextmanager
+def run(**more: Any) -> Iterator[tuple[str, ScriptedSyncer | None]]:
+    """The run's address, and its syncer in rank 0."""
+    place: list[Any] = [None]
+    if RANK:
+        dist.broadcast_object_list(place)
+        yield place[0], None
+        return
+    with running_broker() as address, ScriptedSyncer(address, settings(**more)) as syncer:
+        syncer.verdict = syncer.seed_first
+        if SIZE > 1:
+            dist.broadcast_object_list([address])
+        yield address, syncer
+
+
+class Exactness:
+    """Compares what the syncer gets and publishes with the whole model, bit for bit."""
+
+    def __init__(self, rounds: Rounds, syncer: ScriptedSyncer) -> None:
+        self._rounds, self.syncer = rounds, syncer
+        self.captures: list[bool] = []
+        self.adoptions: list[bool] = []
+        self._expected = Tensor()
+
+    def before_step(self) -> None:
+        if self._rounds.steps % 2 == 0 and self._rounds.steps:  # this round's answer has been merged
+            self.captures.append(torch.equal(self._rounds.delta, self._expected))
+
+    def after_step(self, state: dict[str, Tensor]) -> None:
+        model = Model()
+        model.load_state_dict(state)
+        assert self.syncer.plan is not None
+        fragment = self.syncer.plan.fragments[(self._rounds.steps - 1) // 2 % 2]
+        vector, public = LocalModel(model, self.syncer.plan).vector(fragment), self.syncer.public[fragment.index]
+        if self._rounds.steps % 2:
+            self._expected = public.double() - vector.double()  # as the syncer decodes it
+        else:
+            self.adoptions.append(torch.equal(vector, public))
+
+
+def train(how: str, steps: int = STEPS) -> dict[str, Any]:
+    """Train through rounds with a scripted syncer."""
+    model = made_on_meta() if how == "meta" else sharded(Model().to(DEVICE), how)
+    optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=1e-3)
+    found: dict[str, Any] = {"progress": []}
+    with run() as (address, syncer):
+        rounds = Rounds(syncer, steps) if syncer else None
+        exact = Exactness(rounds, syncer) if rounds and syncer else None
+        with decoupled_diloco.join(address, model, optimizer, name="me") as session:
+            for rows in batches():
+                if rounds and exact:
+                    rounds.before(session)
+                    exact.before_step()
+                    exact.syncer.t += 1
+                step_on(model, optimizer, rows)
+                if not session.step(tokens=rows.numel()):
+                    break
+                found["progress"].append(session.progress.exact)
+                state = state_of(model)
+                if exact:
+                    exact.after_step(state)
+        found |= {"steps": session.local_steps, "tokens": session.tokens, "versions": session.versions}
+        found |= {"model": state_of(model), "exact": exact and (exact.captures, exact.adoptions)}
+    return found
+
+
+def step_on(model: nn.Module, optimizer: torch.optim.Optimizer, rows: Tensor) -> Tensor:
+    loss = nn.functional.cross_entropy(model(rows[:, :-1]).flatten(0, 1), rows[:, 1:].flatten())
+    loss.backward()  # type: ignore[no-untyped-call]
+    optimizer.step()
+    optimizer.zero_grad()
+    return loss
+
+
+def train_odd(how: str) -> dict[str, Any]:
+    """A model with everything that is unusual, by the run's usual codecs; and what global_weights() shows."""
+    model = sharded(OddModel(how), how)
+    optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
+    before = state_of(model)
+    with run(codec_up="int4", codec_down="int4") as (address, syncer):
+        rounds = Rounds(syncer, 4) if syncer else None
+        with decoupled_diloco.join(address, model, optimizer, name="me") as session:
+            for rows in batches():
+                if rounds:
+                    rounds.before(session)
+                step_on(model, optimizer, rows)
+                if not session.step(tokens=rows.numel()):
+                    break
+                own = state_of(model)
+                with session.global_weights():
+                    shown = state_of(model)
+                same = all(map(torch.equal, own.values(), state_of(model).values()))
+        names = sorted(spec.name for spec in syncer.plan.layout.tensors) if syncer and syncer.plan else []
+        public = syncer and syncer.public
+    return {"before": before, "after": state_of(model), "shown": shown, "same": same, "names": names, "public": public}
+
+
+# --- what is refused -------------------------------------------------------------------------------------------------
+def error_of(call: Callable[[], Any]) -> str:
+    """The sentence with which it fails."""
+    try:
+        call()
+    except DilocoError as error:
+        return f"{type(error).__name__}: {error}"
+    return "no error"
+
+
+def refused(
+    model: nn.Module | None = None, trained: nn.Module | None = None, address: str = NOWHERE, **more: Any
+) -> str:
+    model = model or Model()
+    optimizer = torch.optim.SGD([p for p in (trained or model).parameters() if p.requires_grad])
+    more.setdefault("run", "r")
+    more.setdefault("join_timeout_seconds", 20.0)
+    return error_of(lambda: decoupled_diloco.join(address, model, optimizer, **more))
+
+
+class Reordered(Model):
+    """The same parameters in another order."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding = self._modules.pop("embedding")  # type: ignore[assignment]
+
+
+def missing(rank: int) -> str:
+    return "" if rank == RANK else refused(join_timeout_seconds=0.5)
+
+
+def without_values() -> str:
+    with torch.device("meta"):
+        model = Model()
+    return refused(sharded(model, "fsdp"))
+
+
+def partial_sums() -> str:
+    model = Model()
+    mesh = init_device_mesh("cpu", (SIZE,))
+    bias = nn.Parameter(DTensor.from_local(torch.zeros(37), mesh, [Partial()]))
+    model.block[0].bias = bias
+    return refused(model)
+
+
+def in_a_session(work: Callable[[decoupled_diloco.Session], Any]) -> str:
+    """How a step fails, once joined."""
+    model = DistributedDataParallel(Model())
+    optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad])
+    with run() as (address, _):
+        session = decoupled_diloco.join(address, model, optimizer, name="me")
+        found = error_of(lambda: work(session))
+        session.close("failed")
+    return found
+
+
+def step_in_another_thread(session: decoupled_diloco.Session) -> None:
+    if RANK == 0:
+        session.step(1)
+        return
+    found: list[str] = []
+    thread = threading.Thread(target=lambda: found.append(error_of(lambda: session.step(1))))
+    thread.start()
+    thread.join()
+    raise DilocoError(found[0].partition(": ")[2])
+
+
+def interrupted(session: decoupled_diloco.Session) -> None:
+    """Ctrl-C reaches one process while the other waits for it."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it
+    with suppress(KeyboardInterrupt), session:
+        if RANK:
+            signal.raise_signal(signal.SIGINT)
+        session.step(1)
+
+
+@contextmanager
+def several_hosts(first: str) -> Iterator[None]:
+    """These processes take this host for several. first: address of rank 0's."""
+    before = os.environ.copy()
+    os.environ |= {"LOCAL_WORLD_SIZE": "1", "MASTER_ADDR": first}
+    try:
+        yield
+    finally:
+        os.environ |= before
+
+
+def on_several_hosts() -> str:
+    with several_hosts("127.0.0.2"):
+        return in_a_session(lambda session: session.step(1))
+
+
+def unreachable() -> str:
+    with several_hosts("255.255.255.255"):
+        return refused(join_timeout_seconds=0.5)
+
+
+def nonfinite(session: decoupled_diloco.Session) -> None:
+    session.step(1, loss=float("nan") if RANK else 1.0)
+    raise DilocoError(f"resetting: {session._resetting}")
+
+
+def another_epoch() -> bool:
+    """Another syncer process serves the run: whether all adopt its model, and none of their own progress is left."""
+    model = sharded(Model(), "fsdp")
+    optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
+    before, batch = state_of(model), next(batches())
+    with run() as (address, syncer):
+        session = decoupled_diloco.join(address, model, optimizer, name="me")
+        step_on(model, optimizer, batch)
+        session.step(1)
+        if syncer:
+            syncer.new_epoch(2, versions=5)
+        while session.versions != (5, 5):
+            session.step(1)
+        session.close("failed")
+    return all(map(torch.equal, before.values(), state_of(model).values()))
+
+
+def finished_run() -> tuple[bool, dict[str, Tensor]]:
+    """A mesh joins a run that is over: whether its first step ends the training, and the model that it then holds."""
+    with run() as (address, syncer):
+        decoupled_diloco.join(address, sharded(Model(), "fsdp"), None, name="me").close()
+        if syncer:
+            syncer.merge(0, syncer.public[0] * 2)
+            syncer.finish()
+            syncer.verdict = syncer.welcome
+        model = sharded(Model(), "fsdp")
+        optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad])
+        with decoupled_diloco.join(address, model, optimizer, name="me") as session:
+            ends = not session.step(1)
+    return ends, state_of(model)
+
+
+def orphaned(folder: str) -> tuple[str, nn.Module]:
+    """The syncer falls silent: the error, and the model."""
+    model = sharded(Model(), "fsdp")
+    optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad])
+    with run() as (address, syncer):
+        session = decoupled_diloco.join(
+            address, model, optimizer, name="me", directory=folder, orphan_timeout_seconds=0.5
+        )
+        if syncer:
+            syncer.beating = False
+
+        def step_on() -> None:
+            while session.step(1):
+                pass
+
+        found = error_of(step_on)
+        session.close("failed")
+    return found, model
+
+
+def orphaned_and_saved(folder: str) -> tuple[str, bool]:
+    """The error, and whether the saved model has the same values."""
+    found, model = orphaned(folder)
+    loaded = {name: torch.zeros_like(values) for name, values in model.state_dict().items()}
+    load(loaded, checkpoint_id=f"{folder}/r-me-orphan")
+    return found, all(map(torch.equal, whole(loaded).values(), state_of(model).values()))
+
+
+SCENARIOS: dict[str, Callable[[], Any]] = {
+    "another-epoch": another_epoch,
+    "finished-run": finished_run,
+    "orphaned": lambda: orphaned_and_saved(sys.argv[1]),
+    "orphaned-without-disk": lambda: orphaned("/dev/null")[0],
+    "ddp": lambda: train("ddp"),
+    "fsdp": lambda: train("fsdp"),
+    "hsdp": lambda: train("hsdp"),
+    "meta": lambda: train("meta", 6),
+    "odd-ddp": lambda: train_odd("ddp"),
+    "odd-fsdp": lambda: train_odd("fsdp"),
+    "rank-1-missing": lambda: missing(1),
+    "rank-0-missing": lambda: missing(0),
+    "another-address": lambda: refused(address=NOWHERE if RANK else "tcp://127.0.0.1:19"),
+    "another-run": lambda: refused(run=f"r{RANK}"),
+    "another-order": lambda: refused(Reordered() if RANK else Model()),
+    "another-optimizer": lambda: refused(trained=Model() if RANK else None),
+    "another-option": lambda: refused(orphan_timeout_seconds=-1 if RANK else 1),
+    "partial-sums": partial_sums,
+    "without-values": without_values,
+    "bad-tokens": lambda: in_a_session(lambda session: session.step(-1 if RANK else 1)),
+    "another-thread": lambda: in_a_session(step_in_another_thread),
+    "several-hosts": on_several_hosts,
+    "unreachable": unreachable,
+    "fsdp1": lambda: refused(FullyShardedDataParallel(Model(), device_id=torch.device("cpu"), use_orig_params=True)),
+    "interrupted": lambda: in_a_session(interrupted),
+    "nonfinite": lambda: in_a_session(nonfinite),
+    "left": lambda: in_a_session(lambda session: session.close() if RANK else session.step(1)),
+}
+
+
+if __name__ == "__main__":
+    folder, *wanted = sys.argv[1:]
+    torch.set_num_threads(1)
+    torch.compiler.set_stance("force_eager")
+    dist.init_process_group("gloo")
+    for scenario in wanted or SCENARIOS:
+        torch.save(SCENARIOS[scenario](), Path(folder) / f"{scenario}-{RANK}.pt")
+        dist.barrier()
+    dist.destroy_process_group()
