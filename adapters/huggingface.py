@@ -55,9 +55,17 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._set_rates: Callable[[], None] = lambda: None
 
     def on_train_begin(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, *,
-        model: nn.Module, optimizer: Optimizer, lr_scheduler: Any, processing_class: Any = None, **_: Any,
-    ) -> None:  # fmt: skip
+        self,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        *,
+        model: nn.Module,
+        optimizer: Optimizer,
+        lr_scheduler: Any,
+        processing_class: Any = None,
+        **_: Any,
+    ) -> None:
         if args.load_best_model_at_end:
             raise SettingError("load_best_model_at_end would replace the run's final weights; leave it out")
         if state.global_step >= state.max_steps:

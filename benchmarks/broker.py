@@ -61,11 +61,17 @@ def bench_broker(plan: BrokerBench) -> Result:
     for (name, count, size), tries in found.items():
         speed, cpu = (statistics.median(row[figure] for row in tries) for figure in (0, 1))
         proxy = statistics.median(row[0] for row in found["zmq.proxy", count, size])
-        figures.append({
-            "broker": name, "subscribers": count, "message_bytes": SIZES[size], "messages_per_second": round(speed),
-            "cpu_us_per_message": round(cpu * 1e6, 1), "cpu_ms_per_mib": round(cpu * 1e3 * 2**20 / SIZES[size], 3),
-            "of_proxy": round(speed / proxy, 2),
-        })  # fmt: skip
+        figures.append(
+            {
+                "broker": name,
+                "subscribers": count,
+                "message_bytes": SIZES[size],
+                "messages_per_second": round(speed),
+                "cpu_us_per_message": round(cpu * 1e6, 1),
+                "cpu_ms_per_mib": round(cpu * 1e3 * 2**20 / SIZES[size], 3),
+                "of_proxy": round(speed / proxy, 2),
+            }
+        )
         row = figures[-1]
         rows.append(
             (
@@ -76,11 +82,14 @@ def bench_broker(plan: BrokerBench) -> Result:
             )
         )
     return Result(
-        bench="broker", title="broker: messages from one publisher", figures={"rows": figures}, rows=rows,
+        bench="broker",
+        title="broker: messages from one publisher",
+        figures={"rows": figures},
+        rows=rows,
         columns=("broker", "subscribers", "message", "messages/s", "CPU us each", "of zmq.proxy"),
         note="Each message goes to all subscribers. keyed: with --keys, encrypted and checked. zmq.proxy, the floor, "
         "does neither.",
-    )  # fmt: skip
+    )
 
 
 def _start(processes: Processes) -> dict[str, RunningBroker]:
@@ -129,9 +138,17 @@ def _measure(
 
 def _message(size: int, version: int = 2) -> Update:
     return Update(
-        run="run", epoch=1, slot=1, t=1, fragment=3, version=version, base_version=1, codec="int4", digest="0" * 64,
+        run="run",
+        epoch=1,
+        slot=1,
+        t=1,
+        fragment=3,
+        version=version,
+        base_version=1,
+        codec="int4",
+        digest="0" * 64,
         **split(bytes(size))[0],
-    )  # fmt: skip
+    )
 
 
 def _subscribe_all(processes: Processes, up: PublishSocket, downs: list[SubscribeSocket]) -> None:

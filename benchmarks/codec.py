@@ -42,10 +42,12 @@ def bench_codec(plan: CodecBench) -> Result:
     seconds = medians(calls, device)
     rows: dict[str, Any] = {
         name: {
-            "ns_per_parameter": round(each / length * 1e9, 3), "copies": round(each / seconds["copy"], 2),
+            "ns_per_parameter": round(each / length * 1e9, 3),
+            "copies": round(each / seconds["copy"], 2),
             "floor_copies": round(moved[name] / COPY_BYTES, 2),
-        } for name, each in seconds.items()
-    }  # fmt: skip
+        }
+        for name, each in seconds.items()
+    }
     return Result(
         bench="codec",
         title=f"codecs: {length / 1e6:.3g} million parameters, {device}, one thread",

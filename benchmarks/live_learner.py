@@ -123,9 +123,12 @@ class LiveLearner:
             cpu, window = thread_cpu_seconds(link), Window(self.plan.seconds, session)
             inside = self._step_with_pauses(session, SYNC_PAUSE_SECONDS, window)
             self.reporter.report(
-                "done", seconds=window.seconds(), inside=inside, link=thread_cpu_seconds(link) - cpu,
+                "done",
+                seconds=window.seconds(),
+                inside=inside,
+                link=thread_cpu_seconds(link) - cpu,
                 syncs=window.syncs(),
-            )  # fmt: skip
+            )
             self.reporter.meet("left")
 
     def stall(self) -> None:
@@ -147,9 +150,13 @@ class LiveLearner:
         self.reporter.meet("left")
         alone = before + self._train(Window(self.plan.seconds / 4))
         self.reporter.report(
-            "done", alone=fmean(alone), together=fmean(together), inside=timed.mean_step(), copy=timed.mean_copy(),
+            "done",
+            alone=fmean(alone),
+            together=fmean(together),
+            inside=timed.mean_step(),
+            copy=timed.mean_copy(),
             syncs_per_step=syncs / len(together),
-        )  # fmt: skip
+        )
 
     def run(self) -> None:
         """Take regular steps until the benchmark ends."""

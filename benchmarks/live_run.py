@@ -39,10 +39,18 @@ class LiveRun(Processes):
         self._address = f"tcp://127.0.0.1:{port}"
         overlap = min(2, max(1, plan.fragments - 1))
         self.syncer = self.start_diloco(
-            "syncer", "syncer", "--broker", self._address, "--own-model", "--run", "bench", "--dir",
-            self.folder / "run", "--steps", 10**9, "--checkpoint-every", 0, "--fragments", plan.fragments,
-            "--overlap", overlap, "--sync-every", max(CYCLE_STEPS, plan.fragments),
-        )  # fmt: skip
+            "syncer",
+            "syncer",
+            *("--broker", self._address),
+            "--own-model",
+            *("--run", "bench"),
+            *("--dir", self.folder / "run"),
+            *("--steps", 10**9),
+            *("--checkpoint-every", 0),
+            *("--fragments", plan.fragments),
+            *("--overlap", overlap),
+            *("--sync-every", max(CYCLE_STEPS, plan.fragments)),
+        )
         for name in self.names:
             self.start_learner(name, self._loop)
 
@@ -70,18 +78,28 @@ def bench_sync(plan: LiveBench) -> Result:
     _check_syncs(syncs, plan)
     syncer, broker, sent = (new - old for new, old in zip(after, before, strict=True))
     ns = {
-        "syncer": syncer, "broker": broker, "learner_network_thread": fmean(row["link"] for row in rows),
+        "syncer": syncer,
+        "broker": broker,
+        "learner_network_thread": fmean(row["link"] for row in rows),
         "session_step": fmean(row["inside"] for row in rows),
-    }  # fmt: skip
+    }
     ns = {name: round(seconds / syncs / parameters * 1e9, 2) for name, seconds in ns.items()}
     figures = {
-        "parameters": parameters, "learners": plan.learners, "fragments": plan.fragments,
-        "seconds_per_sync": round(passed / syncs, 4), "floor_seconds": round(floor, 4), "ns_per_parameter": ns,
-        "loopback_mb_per_sync": round(sent / syncs / 1e6, 1), "floor_mb": round(carried / 1e6, 1),
-    }  # fmt: skip
+        "parameters": parameters,
+        "learners": plan.learners,
+        "fragments": plan.fragments,
+        "seconds_per_sync": round(passed / syncs, 4),
+        "floor_seconds": round(floor, 4),
+        "ns_per_parameter": ns,
+        "loopback_mb_per_sync": round(sent / syncs / 1e6, 1),
+        "floor_mb": round(carried / 1e6, 1),
+    }
     return Result(
-        bench="sync", title=f"one synchronization of {plan.million} million parameters, {_size(plan)}", figures=figures,
-        columns=("figure", "value", "meaning"), rows=[
+        bench="sync",
+        title=f"one synchronization of {plan.million} million parameters, {_size(plan)}",
+        figures=figures,
+        columns=("figure", "value", "meaning"),
+        rows=[
             ("seconds", f"{figures['seconds_per_sync']:.3f}", f"floor: {floor:.3f}, its bytes over one connection"),
             ("MB over loopback", f"{figures['loopback_mb_per_sync']}", f"of all programs. floor: {carried / 1e6:.1f}"),
             ("syncer", f"{ns['syncer']}", "ns of CPU time a parameter: checks, merges, encodes"),
@@ -89,7 +107,7 @@ def bench_sync(plan: LiveBench) -> Result:
             ("network thread", f"{ns['learner_network_thread']}", "the same, of one learner: encodes, decodes"),
             ("session.step()", f"{ns['session_step']}", "ns a parameter in which one learner's training stands still"),
         ],
-    )  # fmt: skip
+    )
 
 
 def bench_stall(plan: LiveBench) -> Result:
@@ -106,15 +124,19 @@ def bench_stall(plan: LiveBench) -> Result:
     _check_syncs(mean("syncs_per_step"), plan)
     inside = mean("inside") / mean("syncs_per_step")
     figures = {
-        "parameters": plan.million * WIDTH**2, "learners": plan.learners, "fragments": plan.fragments,
-        "slow_ms": plan.slow_ms, "step_seconds_alone": round(mean("alone"), 5),
+        "parameters": plan.million * WIDTH**2,
+        "learners": plan.learners,
+        "fragments": plan.fragments,
+        "slow_ms": plan.slow_ms,
+        "step_seconds_alone": round(mean("alone"), 5),
         "step_seconds": round(mean("together"), 5),
         "slower_s_per_cycle": round(CYCLE_STEPS * (mean("together") - mean("alone")), 4),
         "session_s_per_cycle": round(CYCLE_STEPS * mean("inside"), 4),
         "syncs_per_cycle": round(CYCLE_STEPS * mean("syncs_per_step"), 3),
-        "copy_out_and_in_seconds": round(mean("copy"), 5), "session_copies": round(inside / mean("copy"), 2),
+        "copy_out_and_in_seconds": round(mean("copy"), 5),
+        "session_copies": round(inside / mean("copy"), 2),
         "tokens_per_second_share": round(_speed(rows, "together") / _speed(rows, "alone"), 4),
-    }  # fmt: skip
+    }
     meanings = {
         "step_seconds_alone": "mean step of the loops without a run, side by side",
         "step_seconds": "mean step of the same loops in a run",
@@ -125,10 +147,12 @@ def bench_stall(plan: LiveBench) -> Result:
         "tokens_per_second_share": "tokens a second of all learners, over those of the same loops alone. floor: 1",
     }
     return Result(
-        bench="stall", title=f"training {plan.million} million parameters in a run, {_size(plan)}", figures=figures,
+        bench="stall",
+        title=f"training {plan.million} million parameters in a run, {_size(plan)}",
+        figures=figures,
         columns=("figure", "value", "meaning"),
         rows=[(name, f"{figures[name]}", meaning) for name, meaning in meanings.items()],
-    )  # fmt: skip
+    )
 
 
 def bench_join(plan: LiveBench) -> Result:
@@ -142,16 +166,22 @@ def bench_join(plan: LiveBench) -> Result:
         (row,) = run.gather("done", ["late"])
     seconds = median(row["join_seconds"])
     figures = {
-        "parameters": plan.million * WIDTH**2, "learners": plan.learners, "join_seconds": round(seconds, 3),
-        "each": [round(each, 3) for each in row["join_seconds"]], "floor_seconds": round(floor, 4),
-    }  # fmt: skip
+        "parameters": plan.million * WIDTH**2,
+        "learners": plan.learners,
+        "join_seconds": round(seconds, 3),
+        "each": [round(each, 3) for each in row["join_seconds"]],
+        "floor_seconds": round(floor, 4),
+    }
     return Result(
-        bench="join", title=f"joining a run of {plan.million} million parameters beside {plan.learners} learners",
-        figures=figures, columns=("figure", "value", "meaning"), rows=[
+        bench="join",
+        title=f"joining a run of {plan.million} million parameters beside {plan.learners} learners",
+        figures=figures,
+        columns=("figure", "value", "meaning"),
+        rows=[
             ("seconds", f"{seconds:.2f}", "from join() with the broker's address to the whole model; median of 3"),
             ("floor", f"{floor:.3f}", f"{size / 1e6:.0f} MB over one connection on loopback"),
         ],
-    )  # fmt: skip
+    )
 
 
 def _check_syncs(syncs: float, plan: LiveBench) -> None:

@@ -42,9 +42,11 @@ def bench_merge(plan: MergeBench) -> Result:
     rows: dict[str, Any] = {
         name: {
             "ns_per_parameter": round(seconds[name] / len(public) * 1e9, 2),
-            "copies": round(seconds[name] / seconds["copy"], 2), "floor_copies": round(moved / COPY_BYTES, 2),
-        } for name, moved in least.items()
-    }  # fmt: skip
+            "copies": round(seconds[name] / seconds["copy"], 2),
+            "floor_copies": round(moved / COPY_BYTES, 2),
+        }
+        for name, moved in least.items()
+    }
     return Result(
         bench="merge",
         title=f"merge, outer step and encoding: {len(public) / 1e6:.3g} million parameters, int4, one thread",

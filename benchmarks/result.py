@@ -32,6 +32,9 @@ class Result:
 def machine() -> dict[str, Any]:
     """What figures depend on: usable cores, versions, and the load average of the last minute."""
     return {
-        "cores": usable_cores(), "torch": torch.__version__,
-        "numba": find_spec("numba") is not None, "version": __version__, "load": round(os.getloadavg()[0], 2),
-    }  # fmt: skip
+        "cores": usable_cores(),
+        "torch": torch.__version__,
+        "numba": find_spec("numba") is not None,
+        "version": __version__,
+        "load": round(os.getloadavg()[0], 2),
+    }

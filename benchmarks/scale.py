@@ -53,18 +53,24 @@ def bench_scale(plan: ScaleBench, on_progress: Callable[[str], object]) -> Resul
         names = ", ".join(f"{size:g}" for size in left_out)
         note += f" Left out, since they would not fit into this machine's free memory: {names} million parameters."
     return Result(
-        bench="scale", title="one synchronization of a whole model, by number of parameters and learners",
+        bench="scale",
+        title="one synchronization of a whole model, by number of parameters and learners",
         figures={"left_out_million": left_out, "rows": figures},
         columns=("million", "learners", "seconds", "syncer CPU s", "ns a parameter", "syncer GB", "bytes a parameter"),
         rows=[
             (
-                f"{row['parameters'] / 1e6:g}", f"{row['learners']}", f"{row['seconds']:.3f}",
+                f"{row['parameters'] / 1e6:g}",
+                f"{row['learners']}",
+                f"{row['seconds']:.3f}",
                 f"{row['syncer_cpu_seconds']:.3f}",
                 f"{row['syncer_cpu_seconds'] / row['parameters'] * 1e9:.1f}",
-                f"{row['syncer_bytes'] / 1e9:.2f}", f"{row['syncer_bytes'] / row['parameters']:.1f}",
-            ) for row in figures
-        ], note=note,
-    )  # fmt: skip
+                f"{row['syncer_bytes'] / 1e9:.2f}",
+                f"{row['syncer_bytes'] / row['parameters']:.1f}",
+            )
+            for row in figures
+        ],
+        note=note,
+    )
 
 
 def _numbers(option: str, text: str) -> list[float]:
@@ -84,10 +90,19 @@ def _measure(parameters: int, learners: int) -> dict[str, Any]:
         write_zeros(zeros, plan.layout)
         _, port = processes.start_broker("broker", "--queue-mib", "1000000")
         syncer = processes.start_diloco(
-            "syncer", "syncer", "--broker", f"tcp://127.0.0.1:{port}", "--own-model", "--run", "bench", "--dir",
-            processes.folder / "run", "--init", zeros, "--steps", 10**9, "--checkpoint-every", 0,
-            "--quorum", learners, "--fragments", FRAGMENTS, "--sync-every", FRAGMENTS,
-        )  # fmt: skip
+            "syncer",
+            "syncer",
+            *("--broker", f"tcp://127.0.0.1:{port}"),
+            "--own-model",
+            *("--run", "bench"),
+            *("--dir", processes.folder / "run"),
+            *("--init", zeros),
+            *("--steps", 10**9),
+            *("--checkpoint-every", 0),
+            *("--quorum", learners),
+            *("--fragments", FRAGMENTS),
+            *("--sync-every", FRAGMENTS),
+        )
         with ScriptedLearners(Address("127.0.0.1", port), "bench", plan, learners) as scripted:
 
             def run_until_slot(slot: int, seconds: float = 0.0) -> None:
@@ -105,9 +120,12 @@ def _measure(parameters: int, learners: int) -> dict[str, Any]:
             run_until_slot(first + FRAGMENTS, MEASURED_SECONDS)
             syncs = (scripted.newest_slot - first) / FRAGMENTS
             return {
-                "parameters": parameters, "learners": learners, "seconds": (time.perf_counter() - began) / syncs,
-                "syncer_cpu_seconds": (cpu_seconds(syncer) - cpu) / syncs, "syncer_bytes": _peak_bytes(syncer),
-            }  # fmt: skip
+                "parameters": parameters,
+                "learners": learners,
+                "seconds": (time.perf_counter() - began) / syncs,
+                "syncer_cpu_seconds": (cpu_seconds(syncer) - cpu) / syncs,
+                "syncer_bytes": _peak_bytes(syncer),
+            }
 
 
 def plan_of(parameters: int) -> Plan:

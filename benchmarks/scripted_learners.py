@@ -42,10 +42,17 @@ class ScriptedLearner:
     def answer(self, call: Call, chunks: list[dict[str, Any]]) -> None:
         self._steps += 1
         fields = self._me | {
-            "epoch": call.epoch, "slot": call.slot, "attempt": call.attempt, "fragment": call.fragment,
-            "base_version": call.version, "tokens_from": self._steps - 1, "tokens_to": self._steps,
-            "steps_from": self._steps - 1, "steps_to": self._steps, "codec": "int4",
-        }  # fmt: skip
+            "epoch": call.epoch,
+            "slot": call.slot,
+            "attempt": call.attempt,
+            "fragment": call.fragment,
+            "base_version": call.version,
+            "tokens_from": self._steps - 1,
+            "tokens_to": self._steps,
+            "steps_from": self._steps - 1,
+            "steps_to": self._steps,
+            "codec": "int4",
+        }
         self._due = 0.0  # the syncer counts no work that was not reported
         self._answers[call.fragment] = (Delta(**fields, **chunk) for chunk in chunks)
 
@@ -72,10 +79,17 @@ class ScriptedLearner:
         self._steps += 1
         self._control.send(
             Alive(
-                **self._me, epoch=epoch, local_steps=self._steps, tokens=self._steps, step_seconds=self._step_seconds,
-                last_step_age_seconds=0.0, inner_seconds=0.0, session_seconds=0.0, since_first_step_seconds=0.0,
+                **self._me,
+                epoch=epoch,
+                local_steps=self._steps,
+                tokens=self._steps,
+                step_seconds=self._step_seconds,
+                last_step_age_seconds=0.0,
+                inner_seconds=0.0,
+                session_seconds=0.0,
+                since_first_step_seconds=0.0,
             )
-        )  # fmt: skip
+        )
 
 
 class ScriptedLearners:
@@ -102,9 +116,12 @@ class ScriptedLearners:
             f"learner-{i}": ScriptedLearner(
                 opened(PublishSocket, address.control_in, CONTROL_MESSAGES),
                 opened(PublishSocket, address.bulk_in, BULK_MESSAGES),
-                f"learner-{i}", STEP_SECONDS if i else SLOWEST_STEP_SECONDS, dict(hello),
-            ) for i in range(count)
-        }  # fmt: skip
+                f"learner-{i}",
+                STEP_SECONDS if i else SLOWEST_STEP_SECONDS,
+                dict(hello),
+            )
+            for i in range(count)
+        }
 
     def __enter__(self) -> Self:
         return self

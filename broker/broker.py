@@ -111,11 +111,13 @@ class Broker:
         """For each plane: messages and bytes forwarded, messages dropped by reason, distinct subscriptions."""
         return {
             plane.plane.name.lower(): {
-                "messages": plane.messages, "bytes": plane.bytes, "subscriptions": len(plane.subscriptions.live),
+                "messages": plane.messages,
+                "bytes": plane.bytes,
+                "subscriptions": len(plane.subscriptions.live),
                 "dropped": dict(plane.dropped),
             }
             for plane in self._planes
-        }  # fmt: skip
+        }
 
     def _plane(self, plane: Plane, address: Address) -> Forwarder:
         open_pair = partial(self._open_pair, plane, address)

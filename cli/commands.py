@@ -41,9 +41,11 @@ _FOLDER_ARGUMENT = click.argument("folder", metavar="[RUN]", default="", type=fi
 
 
 @click.group(
-    cls=EnvironmentGroup, invoke_without_command=True, context_settings={"max_content_width": 110},
+    cls=EnvironmentGroup,
+    invoke_without_command=True,
+    context_settings={"max_content_width": 110},
     commands=[keys, simulate, replay, compare, bench],
-)  # fmt: skip
+)
 @click.version_option(package_name="decoupled-diloco")
 @click.option("--parent", type=int, hidden=True)
 @click.option("--log-file", type=PATH, help="Append log events to this file, one line of JSON each.")
@@ -178,9 +180,11 @@ def learner(context: click.Context, /, **options: Any) -> int:
 @group.command()
 @options_of(LearnerConfig, "broker", "run", "join_timeout_seconds", "key")
 @click.option(
-    "--dir", "directory", type=PATH,
+    "--dir",
+    "directory",
+    type=PATH,
     help="Folder for evaluations.jsonl: the run's folder. Without it: the working directory.",
-)  # fmt: skip
+)
 @options_of(HuggingFaceFiles)
 @options_of(UpConfig, "data", "eval_every")
 @click.option(

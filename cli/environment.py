@@ -24,7 +24,7 @@ _SERVICES = ("BROKER", "SYNCER", "LEARNER", "EVALUATOR", "REDIS")
 _LIMITS = [f"{service}_{limit}" for service in _SERVICES for limit in ("CPUS", "MEMORY")]
 COMPOSE_ONLY = {
     ENV_PREFIX + name for name in ("PORTS", "RESULTS", "TEXT", "MODEL", "KEY_FILE", "GPUS", "TORCH_INDEX", *_LIMITS)
-}  # fmt: skip
+}
 """Variables of the compose files that are not options of a command."""
 
 

@@ -14,13 +14,19 @@ from .options_from_settings import PATH
 
 _STDOUT = Path("-")
 _DIRECTORY = click.option(
-    "--dir", "keys",  # so that its environment variable is the one of `diloco broker --keys`
-    type=PATH, default=Path("keys"), show_default=True, help="The broker's key folder, its --keys.",
-)  # fmt: skip
+    "--dir",
+    "keys",  # so that its environment variable is the one of `diloco broker --keys`
+    type=PATH,
+    default=Path("keys"),
+    show_default=True,
+    help="The broker's key folder, its --keys.",
+)
 _ROLE = click.option(
-    "--role", type=click.Choice(["syncer", "learner", "observer"]), required=True,
+    "--role",
+    type=click.Choice(["syncer", "learner", "observer"]),
+    required=True,
     help="Role of the client. An observer, such as the evaluator, reads the model but sends no deltas.",
-)  # fmt: skip
+)
 _RUN = click.option("--run", required=True, help="The only run for which the key is valid.")
 _NAME = click.option(
     "--name", required=True, help="Allowed client name: NAME, or NAME-* for several clients with one key."
@@ -44,9 +50,10 @@ def keys(context: click.Context) -> None:
 @_NAME
 @_DIRECTORY
 @click.option(
-    "--out", type=PATH,
+    "--out",
+    type=PATH,
     help="Key file to write, or - for standard output. Without it: RUN.ROLE.NAME.key in the working directory.",
-)  # fmt: skip
+)
 def new(keys: Path, out: Path | None, **grant: Any) -> None:
     """Create a key for a client.
 

@@ -62,9 +62,15 @@ def _option(settings: type[Settings], f: Field[Any], shown_default: str | bool) 
         option = f"{option}/--no-{option.removeprefix('--')}"
     is_required = f.default is MISSING
     return click.option(
-        option, f.name, type=_click_type(kind), is_flag=kind is bool, required=is_required,
-        default=None if is_required else f.default, show_default=shown_default, help=_help(settings, f.name),
-    )  # fmt: skip
+        option,
+        f.name,
+        type=_click_type(kind),
+        is_flag=kind is bool,
+        required=is_required,
+        default=None if is_required else f.default,
+        show_default=shown_default,
+        help=_help(settings, f.name),
+    )
 
 
 def _click_type(hint: Any) -> Any:

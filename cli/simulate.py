@@ -231,8 +231,16 @@ def compare(*, data: Path | None, as_json: bool, **options: Any) -> None:
     from ..experiments.catalogue import SUITES, suite
 
     if options["list"]:
-        rows = [{"suite": each.name, "asks": each.asks, "cells": len(each.cells), "seeds": each.seeds,
-                 "core_hours": round(each.core_hours, 3)} for each in map(suite, SUITES)]  # fmt: skip
+        rows = [
+            {
+                "suite": each.name,
+                "asks": each.asks,
+                "cells": len(each.cells),
+                "seeds": each.seeds,
+                "core_hours": round(each.core_hours, 3),
+            }
+            for each in map(suite, SUITES)
+        ]
         line = "{suite}: {asks} ({cells} cells, {seeds} seeds, about {core_hours:.1g} core-hours)"
         echo(json_line({"suites": rows}) if as_json else "\n".join(line.format(**row) for row in rows))
         return
@@ -241,9 +249,14 @@ def compare(*, data: Path | None, as_json: bool, **options: Any) -> None:
     for wanted in map(suite, SUITES if plan.suite == "full" else [plan.suite]):
         seeds = plan.seeds or wanted.seeds
         results, untrained = runner.run(
-            wanted, plan.out, data=data, seeds=seeds, jobs=plan.jobs or usable_cores(),
-            minutes=(ends_at - time.monotonic()) / 60, report=lambda sentence: echo(sentence, err=True),
-        )  # fmt: skip
+            wanted,
+            plan.out,
+            data=data,
+            seeds=seeds,
+            jobs=plan.jobs or usable_cores(),
+            minutes=(ends_at - time.monotonic()) / 60,
+            report=lambda sentence: echo(sentence, err=True),
+        )
         failed += untrained
         if any(results.missing(seeds)):
             echo(f"{wanted.name}: {results.remaining(seeds)}; the same command continues", err=True)

@@ -62,10 +62,14 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
     "decoupled": {},
     "streaming": {"quorum": ALL_LEARNERS, "grace_seconds": 0.0, "codec_down": "bf16"},
     "diloco": {
-        "quorum": ALL_LEARNERS, "grace_seconds": 0.0, "fragments": 1, "overlap": 1,
-        "codec_up": "f32", "codec_down": "f32",
+        "quorum": ALL_LEARNERS,
+        "grace_seconds": 0.0,
+        "fragments": 1,
+        "overlap": 1,
+        "codec_up": "f32",
+        "codec_down": "f32",
     },
-}  # fmt: skip
+}
 """Changes that turn the defaults, which are Decoupled DiLoCo's (arXiv 2604.21428), into its predecessors: Streaming
 DiLoCo sends fragments and waits for all learners; DiLoCo also sends the whole model at once. The outer step and the
 adoption stay Decoupled DiLoCo's (learning rate 1, no momentum, overwrite), not the published ones: no other was shown

@@ -61,9 +61,12 @@ def configure(process: str, *, json_file: Path | None = None, level: str = "info
 def get_logger(name: str) -> FilteringBoundLogger:
     """Logger of one part of a process; `name` becomes the field `part` if it is not the name of the process."""
     wrapped = structlog.wrap_logger(
-        _outputs, processors=[_drop_below_level, structlog.processors.format_exc_info, _complete], part=name,
-        wrapper_class=structlog.make_filtering_bound_logger(logging.NOTSET), cache_logger_on_first_use=True,
-    )  # fmt: skip
+        _outputs,
+        processors=[_drop_below_level, structlog.processors.format_exc_info, _complete],
+        part=name,
+        wrapper_class=structlog.make_filtering_bound_logger(logging.NOTSET),
+        cache_logger_on_first_use=True,
+    )
     return cast("FilteringBoundLogger", wrapped)
 
 

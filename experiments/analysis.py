@@ -18,9 +18,28 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 STUDENT_95 = (
-    math.nan, 12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228, 2.201, 2.179, 2.160, 2.145,
-    2.131, 2.120, 2.110, 2.101, 2.093, 2.086,
-)  # fmt: skip
+    math.nan,
+    12.706,
+    4.303,
+    3.182,
+    2.776,
+    2.571,
+    2.447,
+    2.365,
+    2.306,
+    2.262,
+    2.228,
+    2.201,
+    2.179,
+    2.160,
+    2.145,
+    2.131,
+    2.120,
+    2.110,
+    2.101,
+    2.093,
+    2.086,
+)
 """Two-sided 95 % quantiles of Student's t by degrees of freedom; beyond the last one it is a little too wide."""
 
 
@@ -95,10 +114,19 @@ def _difference(contrast: Contrast, rows: Sequence[dict[str, Any]], figure: str)
     relative = [a / b - 1 for a, b in zip(ours, theirs, strict=True)]
     low, high = interval(relative)
     return Difference(
-        contrast.cell, contrast.against, contrast.within, mean(relative), low, high, len(seeds),
-        max((tokens[s] / others[s] - 1 for s in seeds), key=abs), contrast.equal == "neither",
-        *(_kept(ours, theirs, alone[0]) if alone else (None, None, None)), contrast.line, contrast.at,
-    )  # fmt: skip
+        contrast.cell,
+        contrast.against,
+        contrast.within,
+        mean(relative),
+        low,
+        high,
+        len(seeds),
+        max((tokens[s] / others[s] - 1 for s in seeds), key=abs),
+        contrast.equal == "neither",
+        *(_kept(ours, theirs, alone[0]) if alone else (None, None, None)),
+        contrast.line,
+        contrast.at,
+    )
 
 
 def _kept(
@@ -132,21 +160,29 @@ def markdown(suite: Suite, rows: Sequence[dict[str, Any]]) -> str:
     seeds = sorted({row["seed"] for row in rows})
     asks = suite.asks + (" Judged on part A." if suite.part == "A" else "")
     lines = [
-        f"## {suite.name}: {asks}", "",
-        f"{_sizes(suite)}; {_counted(len(seeds), 'seed')}{_so_far(suite, rows)}; {hours:.2f} core-hours.", "",
-        f"    diloco compare --suite {suite.name} --seeds {len(seeds)}", "",
-        _row(["cell", "tokens", "merged", "part A", "part B", *(f.replace("_", " ") for f in suite.figures),
-              "seeds"]),
+        f"## {suite.name}: {asks}",
+        "",
+        f"{_sizes(suite)}; {_counted(len(seeds), 'seed')}{_so_far(suite, rows)}; {hours:.2f} core-hours.",
+        "",
+        f"    diloco compare --suite {suite.name} --seeds {len(seeds)}",
+        "",
+        _row(["cell", "tokens", "merged", "part A", "part B", *(f.replace("_", " ") for f in suite.figures), "seeds"]),
         "|---" * (6 + len(suite.figures)) + "|",
-    ]  # fmt: skip
+    ]
     for cell in suite.cells:
         own = [row for row in rows if row["name"] == cell.name]
         if own:
-            lines.append(_row([
-                cell.name, *(f"{mean(r[count] for r in own):,.0f}" for count in ("tokens", "tokens_merged")),
-                *(f"{mean(r[part] for r in own):.4f}" for part in ("val_a", "val_b")),
-                *(_figure(figure, own) for figure in suite.figures), str(len(own)),
-            ]))  # fmt: skip
+            lines.append(
+                _row(
+                    [
+                        cell.name,
+                        *(f"{mean(r[count] for r in own):,.0f}" for count in ("tokens", "tokens_merged")),
+                        *(f"{mean(r[part] for r in own):.4f}" for part in ("val_a", "val_b")),
+                        *(_figure(figure, own) for figure in suite.figures),
+                        str(len(own)),
+                    ]
+                )
+            )
     return "\n".join([*lines, *_contrasts(differences(suite, rows)), *_bests(suite, rows)]) + "\n"
 
 
@@ -246,8 +282,14 @@ def _draw_contrasts(axes: Axes, found: Sequence[Difference], part: str) -> None:
         mean_, half = 100 * d.mean, _half(d)
         if abs(mean_) > most:
             beyond = f"{mean_:+.0f} % {'→' if mean_ > 0 else '←'}"
-            axes.annotate(beyond, (math.copysign(most, mean_), height), va="center", fontsize=8,
-                          ha="right" if mean_ > 0 else "left", color=BLUE)  # fmt: skip
+            axes.annotate(
+                beyond,
+                (math.copysign(most, mean_), height),
+                va="center",
+                fontsize=8,
+                ha="right" if mean_ > 0 else "left",
+                color=BLUE,
+            )
         else:
             axes.errorbar(mean_, height, xerr=half, fmt="o", color=BLUE, capsize=3, mfc=BLUE if d.seeds > 1 else "w")
         if d.within is not None:
@@ -270,14 +312,27 @@ def _draw_trends(axes: Axes, found: Sequence[Difference], suite: Suite) -> None:
         aside = 1.03 ** (number - (len(lines) - 1) / 2)  # so that intervals do not overlap
         of = line.rpartition(" for ")[2]  # lines for the same M share a colour
         color = colors.setdefault(of, f"C{len(colors)}")
-        axes.errorbar([d.at * aside for d in points], [100 * d.mean for d in points], yerr=[*map(_half, points)],
-                      fmt="o-" if of == line else "s:", capsize=3, color=color, label=line)  # fmt: skip
+        axes.errorbar(
+            [d.at * aside for d in points],
+            [100 * d.mean for d in points],
+            yerr=[*map(_half, points)],
+            fmt="o-" if of == line else "s:",
+            capsize=3,
+            color=color,
+            label=line,
+        )
         for d in points:
             if d.within is not None:
                 axes.plot(d.at * aside, 100 * d.within, "v", color=color, markeredgecolor="k", zorder=3)
             if d.kept is not None:
-                axes.annotate(f"{d.kept:.0%} kept", (d.at * aside, 100 * d.mean), xytext=(6, 5),
-                              textcoords="offset points", fontsize=8, color=color)  # fmt: skip
+                axes.annotate(
+                    f"{d.kept:.0%} kept",
+                    (d.at * aside, 100 * d.mean),
+                    xytext=(6, 5),
+                    textcoords="offset points",
+                    fontsize=8,
+                    color=color,
+                )
     axes.axhline(0, color="#8a8a8a", linewidth=0.8)
     axes.set_xscale("log")
     axes.set_xticks(sorted({d.at for d in found}), [f"{at:,.0f}" for at in sorted({d.at for d in found})], minor=False)

@@ -65,9 +65,13 @@ def _two(name: str) -> Suite:
     made = methods(SMALL, 2, T, {kind: INNER_LR[kind] for kind in kept})
     ours = made["Decoupled"].name
     return Suite(
-        name=name, asks="The same for M = 2, with other seeds?", cells=tuple(made.values()), seeds=16, first_seed=8,
+        name=name,
+        asks="The same for M = 2, with other seeds?",
+        cells=tuple(made.values()),
+        seeds=16,
+        first_seed=8,
         contrasts=tuple(Contrast(cell=ours, against=made[kind].name, within=0.005) for kind in kept[:2]),
-    )  # fmt: skip
+    )
 
 
 def _budget(name: str) -> Suite:
@@ -79,20 +83,31 @@ def _budget(name: str) -> Suite:
             cells |= {cell.name: cell for cell in (parallel, alone, ours)}
             contrasts.append(
                 Contrast(
-                    cell=ours.name, against=parallel.name, within=bound if steps == tuning_suites.BUDGETS[-1] else None,
-                    alone=alone.name, line=f"M = {learners}", at=steps,
+                    cell=ours.name,
+                    against=parallel.name,
+                    within=bound if steps == tuning_suites.BUDGETS[-1] else None,
+                    alone=alone.name,
+                    line=f"M = {learners}",
+                    at=steps,
                 )
-            )  # fmt: skip
+            )
             contrasts.append(
                 Contrast(
-                    cell=alone.name, against=parallel.name, equal="neither",
-                    line=f"lone, its share, for M = {learners}", at=steps,
+                    cell=alone.name,
+                    against=parallel.name,
+                    equal="neither",
+                    line=f"lone, its share, for M = {learners}",
+                    at=steps,
                 )
-            )  # fmt: skip
+            )
     return Suite(
-        name=name, asks="Does the gap to data-parallel close as the run gets longer?",
-        cells=tuple(cells.values()), contrasts=tuple(contrasts), seeds=3, along="steps of each learner",
-    )  # fmt: skip
+        name=name,
+        asks="Does the gap to data-parallel close as the run gets longer?",
+        cells=tuple(cells.values()),
+        contrasts=tuple(contrasts),
+        seeds=3,
+        along="steps of each learner",
+    )
 
 
 def _merge(name: str) -> Suite:
@@ -110,13 +125,20 @@ def _merge(name: str) -> Suite:
 def _codecs(name: str) -> Suite:
     rows: dict[str, dict[str, Any]] = {
         f"{up} up, {down} down": {"settings": {"codec_up": up, "codec_down": down}}
-        for up, down in (("f32", "f32"), ("bf16", "bf16"), ("int8", "int8"), ("int4", "int4"), ("int4", "f32"),
-                         ("f32", "int4"))
-    }  # fmt: skip
+        for up, down in (
+            ("f32", "f32"),
+            ("bf16", "bf16"),
+            ("int8", "int8"),
+            ("int4", "int4"),
+            ("int4", "f32"),
+            ("f32", "int4"),
+        )
+    }
     for codec in ("int4", "int8"):
         rows[f"{codec} up, {codec} down, no feedback"] = {
-            **rows[f"{codec} up, {codec} down"], "variant": Ablation(feedback=False)
-        }  # fmt: skip
+            **rows[f"{codec} up, {codec} down"],
+            "variant": Ablation(feedback=False),
+        }
     bound = {"int4 up, int4 down": 0.005}
     return varied(name, "What does quantization cost?", rows, "f32 up, f32 down", bound, seeds=6)
 
@@ -125,10 +147,13 @@ def _int4(name: str) -> Suite:
     made = _codecs(name)
     names = ("int4 up, int4 down", "f32 up, f32 down")
     return replace(
-        made, asks="The same for int4 both ways, with other seeds?", seeds=10, first_seed=6,
+        made,
+        asks="The same for int4 both ways, with other seeds?",
+        seeds=10,
+        first_seed=6,
         cells=tuple(cell for cell in made.cells if cell.name in names),
         contrasts=tuple(c for c in made.contrasts if c.cell == names[0] and c.against == names[1]),
-    )  # fmt: skip
+    )
 
 
 def _pace(name: str) -> Suite:
@@ -146,14 +171,19 @@ def _pace(name: str) -> Suite:
         "up to 1.7 times as slow, K=1, no grace": {**spread, "settings": {"grace_seconds": 0.0}},
     }
     made = varied(
-        name, "How long should rounds wait when learners differ in speed?", rows, "all equal",
+        name,
+        "How long should rounds wait when learners differ in speed?",
+        rows,
+        "all equal",
         {"one at half speed, K=1, grace": 0.0},
-        figures=("virtual_seconds", "merge_participation", "goodput"), seeds=6,
-    )  # fmt: skip
+        figures=("virtual_seconds", "merge_participation", "goodput"),
+        seeds=6,
+    )
     graced, not_graced = (
         replace(cell, name=f"{cell.name}, same T", equal_tokens=False)
-        for cell in made.cells if cell.name.startswith("up to") and cell.name.endswith(("gamma 0.8", "no grace"))
-    )  # fmt: skip
+        for cell in made.cells
+        if cell.name.startswith("up to") and cell.name.endswith(("gamma 0.8", "no grace"))
+    )
     same_time = Contrast(cell=not_graced.name, against=graced.name)
     return replace(made, cells=(*made.cells, graced, not_graced), contrasts=(*made.contrasts, same_time))
 
@@ -166,9 +196,15 @@ def _failures(name: str) -> Suite:
         for chips in (150_000, 600_000, 1_200_000, 2_400_000)
     }
     return varied(
-        name, "What do failing chips cost, M = 8, at equal merged tokens?", rows, "none", {"1200k chips": 0.01},
-        learners=8, figures=("goodput", "uptime", "merge_participation"), seeds=5,
-    )  # fmt: skip
+        name,
+        "What do failing chips cost, M = 8, at equal merged tokens?",
+        rows,
+        "none",
+        {"1200k chips": 0.01},
+        learners=8,
+        figures=("goodput", "uptime", "merge_participation"),
+        seeds=5,
+    )
 
 
 def _absence(name: str) -> Suite:
@@ -176,9 +212,14 @@ def _absence(name: str) -> Suite:
     rows: dict[str, dict[str, Any]] = {"always there": {}}
     rows |= {f"{share:.0%} absent": {**fields, "equal_tokens": True} for share, fields in away.items()}
     made = varied(
-        name, "What does it cost when learners die and return?", rows, "always there", {"30% absent": 0.01},
-        figures=("goodput", "uptime", "virtual_seconds"), seeds=6,
-    )  # fmt: skip
+        name,
+        "What does it cost when learners die and return?",
+        rows,
+        "always there",
+        {"30% absent": 0.01},
+        figures=("goodput", "uptime", "virtual_seconds"),
+        seeds=6,
+    )
     shorter = replace(
         next(c for c in made.cells if c.name == "30% absent"), name="30% absent, same T", equal_tokens=False
     )
@@ -201,9 +242,13 @@ def _scavenging(name: str) -> Suite:
             if extra:
                 contrasts.append(Contrast(cell=cells[-1].name, against=f"{kind}, +0%"))
     return Suite(
-        name=name, asks="How much sooner does a run of four learners finish if others join for half of its tokens?",
-        cells=tuple(cells), contrasts=tuple(contrasts), seeds=3, figures=("virtual_seconds", "useful_share"),
-    )  # fmt: skip
+        name=name,
+        asks="How much sooner does a run of four learners finish if others join for half of its tokens?",
+        cells=tuple(cells),
+        contrasts=tuple(contrasts),
+        seeds=3,
+        figures=("virtual_seconds", "useful_share"),
+    )
 
 
 def _warm(name: str) -> Suite:
@@ -213,15 +258,17 @@ def _warm(name: str) -> Suite:
     for variant, tag in ((Ablation(), "from scratch"), (warm, "warm")):
         made = methods(SMALL, 4, T)
         named = {
-            kind: replace(made[kind], name=f"{kind}, {tag}",
-                          variant=replace(made[kind].variant, warm_steps=variant.warm_steps, warm_lr=variant.warm_lr))
+            kind: replace(
+                made[kind],
+                name=f"{kind}, {tag}",
+                variant=replace(made[kind].variant, warm_steps=variant.warm_steps, warm_lr=variant.warm_lr),
+            )
             for kind in ("data-parallel", "DiLoCo", "Decoupled", "lone, its share")
-        }  # fmt: skip
+        }
         ours = named["Decoupled"]
         momentum = replace(
-            ours, name=f"Decoupled, lr 0.7, momentum 0.9, {tag}",
-            settings={**ours.settings, **PUBLISHED},
-        )  # fmt: skip
+            ours, name=f"Decoupled, lr 0.7, momentum 0.9, {tag}", settings={**ours.settings, **PUBLISHED}
+        )
         cells += [*named.values(), momentum]
         alone = named["lone, its share"].name
         contrasts += [
@@ -231,10 +278,13 @@ def _warm(name: str) -> Suite:
         ]
     return tuning_suites.tuned(
         Suite(
-            name=name, asks="Does it matter whether a run starts from scratch or from a pretrained model?",
-            cells=tuple(cells), contrasts=tuple(contrasts), seeds=3,
+            name=name,
+            asks="Does it matter whether a run starts from scratch or from a pretrained model?",
+            cells=tuple(cells),
+            contrasts=tuple(contrasts),
+            seeds=3,
         )
-    )  # fmt: skip
+    )
 
 
 def _rates_elsewhere(name: str) -> Suite:

@@ -250,9 +250,7 @@ def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
     return _Trial(model, outcome.figures.tokens_reported or 0, figures)
 
 
-def _steps_for_equal_tokens(
-    plan: ClusterPlan, failures: FailureModel, settings: RunSettings, task: Task
-) -> int:  # fmt: skip
+def _steps_for_equal_tokens(plan: ClusterPlan, failures: FailureModel, settings: RunSettings, task: Task) -> int:
     """T with which this cluster merges as many tokens as `settings.steps` would without failures and stragglers.
 
     Found by cost-only runs: failures depend on the seed and not on the training. SettingError if the run would be too

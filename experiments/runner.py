@@ -247,10 +247,17 @@ def _train_one(cell: Cell, seed: int, data: Path | None) -> dict[str, Any]:
     began, cpu = time.perf_counter(), time.process_time()
     result = train(cell, seed, data)
     return {
-        **result.figures, "cell": cell.identity, "name": cell.name, "seed": seed,
-        "val_a": result.val_a, "val_b": result.val_b, "tokens": result.tokens, "tokens_merged": result.tokens_merged,
-        "seconds": round(time.perf_counter() - began, 3), "core_seconds": round(time.process_time() - cpu, 3),
-    }  # fmt: skip
+        **result.figures,
+        "cell": cell.identity,
+        "name": cell.name,
+        "seed": seed,
+        "val_a": result.val_a,
+        "val_b": result.val_b,
+        "tokens": result.tokens,
+        "tokens_merged": result.tokens_merged,
+        "seconds": round(time.perf_counter() - began, 3),
+        "core_seconds": round(time.process_time() - cpu, 3),
+    }
 
 
 # --- output files ---------------------------------------------------------------------------------------------
@@ -280,6 +287,12 @@ def write(results: ResultsFile, folder: Path) -> list[Path]:
 def _cell_columns(cell: Cell) -> dict[str, Any]:
     settings = cell.run_settings(0)
     return {
-        "name": cell.name, "method": cell.method, "M": cell.learners, "T": cell.steps, "H": settings.sync_every,
-        "inner_lr": cell.task.inner_lr, "outer_lr": settings.outer_lr, "outer_momentum": settings.outer_momentum,
-    }  # fmt: skip
+        "name": cell.name,
+        "method": cell.method,
+        "M": cell.learners,
+        "T": cell.steps,
+        "H": settings.sync_every,
+        "inner_lr": cell.task.inner_lr,
+        "outer_lr": settings.outer_lr,
+        "outer_momentum": settings.outer_momentum,
+    }

@@ -118,9 +118,7 @@ def methods(
     }
 
 
-def searched(
-    name: str, asks: str, cells: Iterable[Cell], *, seeds: int, rates: Sequence[float]
-) -> Suite:  # fmt: skip
+def searched(name: str, asks: str, cells: Iterable[Cell], *, seeds: int, rates: Sequence[float]) -> Suite:
     """Search suite: each cell at `rates`, and at half, one and two times its own inner learning rate."""
     groups: dict[str, dict[str, Cell]] = {}
     for cell in cells:
@@ -136,9 +134,17 @@ def searched(
 
 
 def varied(
-    name: str, asks: str, rows: Mapping[str, Mapping[str, Any]], against: str, within: Mapping[str, float],
-    *, learners: int = 4, steps: int = T, seeds: int = 8, **more: Any,
-) -> Suite:  # fmt: skip
+    name: str,
+    asks: str,
+    rows: Mapping[str, Mapping[str, Any]],
+    against: str,
+    within: Mapping[str, float],
+    *,
+    learners: int = 4,
+    steps: int = T,
+    seeds: int = 8,
+    **more: Any,
+) -> Suite:
     """Suite of decoupled runs that differ in the fields of `rows`, each compared with the row `against`."""
     base = Cell(name="", method="decoupled", learners=learners, steps=steps, task=SMALL)
     made = (replace(base, name=row, **fields) for row, fields in rows.items())
@@ -146,8 +152,13 @@ def varied(
     cells = tuple(replace(cell, task=replace(cell.task, inner_lr=rates[cell.learners])) for cell in made)
     reference = next(cell for cell in cells if cell.name == against)
     contrasts = tuple(
-        Contrast(cell=cell.name, against=against, within=within.get(cell.name),
-                 equal="merged" if cell.equal_tokens else "trained")
-        for cell in cells if cell is not reference
-    )  # fmt: skip
+        Contrast(
+            cell=cell.name,
+            against=against,
+            within=within.get(cell.name),
+            equal="merged" if cell.equal_tokens else "trained",
+        )
+        for cell in cells
+        if cell is not reference
+    )
     return Suite(name=name, asks=asks, cells=cells, contrasts=contrasts, seeds=seeds, **more)

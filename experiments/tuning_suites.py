@@ -15,33 +15,52 @@ from .suite_types import MEAN, PUBLISHED, SMALL, Contrast, H, Suite, T, methods,
 BUDGETS = (600, 1700, 4800)
 LONG_LR: Mapping[int, Mapping[str, Mapping[int, float]]] = {
     600: {
-        "data-parallel": {2: 12e-3, 4: 24e-3, 8: 24e-3}, "lone, its share": {1: 12e-3},
+        "data-parallel": {2: 12e-3, 4: 24e-3, 8: 24e-3},
+        "lone, its share": {1: 12e-3},
         "Decoupled": {2: 12e-3, 4: 24e-3, 8: 24e-3},
     },
     1700: {
-        "data-parallel": {2: 12e-3, 4: 24e-3, 8: 48e-3}, "lone, its share": {1: 6e-3},
+        "data-parallel": {2: 12e-3, 4: 24e-3, 8: 48e-3},
+        "lone, its share": {1: 6e-3},
         "Decoupled": {2: 12e-3, 4: 6e-3, 8: 12e-3},
     },
     4800: {
-        "data-parallel": {2: 12e-3, 4: 6e-3, 8: 12e-3}, "lone, its share": {1: 6e-3},
+        "data-parallel": {2: 12e-3, 4: 6e-3, 8: 12e-3},
+        "lone, its share": {1: 6e-3},
         "Decoupled": {2: 12e-3, 4: 6e-3, 8: 3e-3},
     },
-}  # fmt: skip
+}
 """Steps -> inner learning rates as in INNER_LR, for longer runs, from suite `inner-lr-long`."""
 RATES = (12e-3, 24e-3, 48e-3)
 """Learning rates tried with every method, before the neighbours of the best one."""
 ELSEWHERE_LR: Mapping[str, float] = {
-    "H=1, synchronous": 24e-3, "H=6": 24e-3, "H=12": 24e-3, "H=48": 24e-3, "H=96": 12e-3,
-    "lr 1, momentum 0, M=4, H=6": 24e-3, "lr 1, momentum 0, M=4, H=12": 24e-3, "lr 1, momentum 0, M=4, H=48": 24e-3,
-    "lr 0.7, momentum 0.3, M=4, H=6": 24e-3, "lr 0.7, momentum 0.9, M=4, H=6": 3e-3,
-    "lr 0.7, momentum 0.3, M=4, H=12": 24e-3, "lr 0.7, momentum 0.9, M=4, H=12": 12e-3,
-    "lr 0.7, momentum 0.3, M=4, H=48": 24e-3, "lr 0.7, momentum 0.9, M=4, H=48": 12e-3,
-    "outer lr 1 falling to 0.5": 24e-3, "outer lr 1.5 falling to 1": 24e-3, "momentum 0.5": 12e-3,
-    "momentum 0.5, rising over half of the run": 12e-3, "momentum 0.9, rising over the whole run": 6e-3,
-    "DiLoCo, H growing from 8 to 40": 24e-3, "batch four times as large, as many tokens": 48e-3,
-    "data-parallel, warm": 48e-3, "DiLoCo, warm": 24e-3, "Decoupled, warm": 24e-3, "lone, its share, warm": 12e-3,
+    "H=1, synchronous": 24e-3,
+    "H=6": 24e-3,
+    "H=12": 24e-3,
+    "H=48": 24e-3,
+    "H=96": 12e-3,
+    "lr 1, momentum 0, M=4, H=6": 24e-3,
+    "lr 1, momentum 0, M=4, H=12": 24e-3,
+    "lr 1, momentum 0, M=4, H=48": 24e-3,
+    "lr 0.7, momentum 0.3, M=4, H=6": 24e-3,
+    "lr 0.7, momentum 0.9, M=4, H=6": 3e-3,
+    "lr 0.7, momentum 0.3, M=4, H=12": 24e-3,
+    "lr 0.7, momentum 0.9, M=4, H=12": 12e-3,
+    "lr 0.7, momentum 0.3, M=4, H=48": 24e-3,
+    "lr 0.7, momentum 0.9, M=4, H=48": 12e-3,
+    "outer lr 1 falling to 0.5": 24e-3,
+    "outer lr 1.5 falling to 1": 24e-3,
+    "momentum 0.5": 12e-3,
+    "momentum 0.5, rising over half of the run": 12e-3,
+    "momentum 0.9, rising over the whole run": 6e-3,
+    "DiLoCo, H growing from 8 to 40": 24e-3,
+    "batch four times as large, as many tokens": 48e-3,
+    "data-parallel, warm": 48e-3,
+    "DiLoCo, warm": 24e-3,
+    "Decoupled, warm": 24e-3,
+    "lone, its share, warm": 12e-3,
     "Decoupled, lr 0.7, momentum 0.9, warm": 12e-3,
-}  # fmt: skip
+}
 """Row of the suites gap, cadence, outer-elsewhere and warm -> its best inner learning rate, if it may differ from
 INNER_LR, from suite `inner-lr-elsewhere`."""
 OUTER_CHOICES = ((1.0, 0.0), (0.7, 0.3), (0.7, 0.9))
@@ -84,10 +103,13 @@ def batch(name: str) -> Suite:
     for batch in (2, 4, 8, 16, 32, 64):
         alone = methods(replace(SMALL, batch_sequences=batch), 4, T * 32 // batch)["lone, its share"]
         rows = [
-            replace(alone, name=f"{batch * SMALL.sequence_length} tokens, lr {rate:g}",
-                    task=replace(alone.task, inner_lr=rate))
+            replace(
+                alone,
+                name=f"{batch * SMALL.sequence_length} tokens, lr {rate:g}",
+                task=replace(alone.task, inner_lr=rate),
+            )
             for rate in sorted({6e-3, *RATES, *beyond.get(batch, ())})
-        ]  # fmt: skip
+        ]
         cells += rows
         groups.append(tuple(row.name for row in rows))
     asks = "From which batch on does a learner lose by a larger one at equal tokens (the critical batch)?"
@@ -110,8 +132,9 @@ def outer_elsewhere(name: str) -> Suite:
         tag = f", M={learners}, H={every}"
         for lr, mu in OUTER_CHOICES:
             rows[f"lr {lr:g}, momentum {mu:g}{tag}"] = {
-                "learners": learners, "settings": {"outer_lr": lr, "outer_momentum": mu, "sync_every": every}
-            }  # fmt: skip
+                "learners": learners,
+                "settings": {"outer_lr": lr, "outer_momentum": mu, "sync_every": every},
+            }
         first, *others = (f"lr {lr:g}, momentum {mu:g}{tag}" for lr, mu in OUTER_CHOICES)
         contrasts += [Contrast(cell=other, against=first) for other in others]
     made = varied(name, "Do the best outer steps stay the best at other M and H?", rows, contrasts[0].against, {})
@@ -127,15 +150,22 @@ def momentum(name: str) -> Suite:
         for factor in (0.5, 1.0):
             rate = factor * ours.task.inner_lr
             row = replace(
-                ours, name=f"lr 0.7, momentum 0.9, inner lr {rate:g}, {steps} steps",
-                settings={**ours.settings, **PUBLISHED}, task=replace(ours.task, inner_lr=rate),
-            )  # fmt: skip
+                ours,
+                name=f"lr 0.7, momentum 0.9, inner lr {rate:g}, {steps} steps",
+                settings={**ours.settings, **PUBLISHED},
+                task=replace(ours.task, inner_lr=rate),
+            )
             cells.append(row)
             contrasts.append(Contrast(cell=row.name, against=ours.name, line=f"inner lr {rate:g}", at=steps))
     return Suite(
-        name=name, asks="Does the lineage's outer momentum pay in longer runs, M = 2?", cells=tuple(cells),
-        contrasts=tuple(contrasts), seeds=3, part="A", along="steps of each learner",
-    )  # fmt: skip
+        name=name,
+        asks="Does the lineage's outer momentum pay in longer runs, M = 2?",
+        cells=tuple(cells),
+        contrasts=tuple(contrasts),
+        seeds=3,
+        part="A",
+        along="steps of each learner",
+    )
 
 
 def cadence(name: str) -> Suite:
@@ -149,8 +179,9 @@ def cadence(name: str) -> Suite:
 def adoption(name: str) -> Suite:
     rows: dict[str, dict[str, Any]] = {
         f"{how}, M={m}": {"settings": {"adopt": how}, "learners": m}
-        for m in (2, 4, 8) for how in ("overwrite", "rebase", "mix")
-    }  # fmt: skip
+        for m in (2, 4, 8)
+        for how in ("overwrite", "rebase", "mix")
+    }
     tag = ", one at half speed, no grace"
     apart = {"cluster": {"slowest": 2.0, "stragglers": 1}}
     rows |= {
@@ -168,9 +199,7 @@ def adoption(name: str) -> Suite:
 def gap(name: str) -> Suite:
     """Candidates for closing the gap to data-parallel."""
     made = methods(SMALL, 4, T)
-    ours, parallel, alone, diloco = (
-        made[kind] for kind in ("Decoupled", "data-parallel", "lone, its share", "DiLoCo")
-    )  # fmt: skip
+    ours, parallel, alone, diloco = (made[kind] for kind in ("Decoupled", "data-parallel", "lone, its share", "DiLoCo"))
 
     def other(what: str, settings: Mapping[str, Any], **variant: Any) -> Cell:
         return replace(ours, name=what, settings={**ours.settings, **settings}, variant=Ablation(**variant))
@@ -184,21 +213,31 @@ def gap(name: str) -> Suite:
         other("rebase", {"adopt": "rebase"}),
         other("H=12", {"sync_every": 12}),
         replace(diloco, name="DiLoCo, H=24"),
-        replace(diloco, name="DiLoCo, H growing from 8 to 40", settings={**diloco.settings, "sync_every": 8},
-                variant=replace(MEAN, sync_every_end=40)),
-    ]  # fmt: skip
+        replace(
+            diloco,
+            name="DiLoCo, H growing from 8 to 40",
+            settings={**diloco.settings, "sync_every": 8},
+            variant=replace(MEAN, sync_every_end=40),
+        ),
+    ]
     larger = replace(
-        ours, name="batch four times as large, as many tokens", steps=T // 4,
+        ours,
+        name="batch four times as large, as many tokens",
+        steps=T // 4,
         settings={**ours.settings, "sync_every": H // 4},
         task=replace(ours.task, batch_sequences=4 * SMALL.batch_sequences),
-    )  # fmt: skip
+    )
     cells = [parallel, alone, ours, *tried, larger]
     contrasts = [
         Contrast(cell=cell.name, against=parallel.name, alone=alone.name) for cell in (ours, *tried, larger)
     ] + [Contrast(cell=cell.name, against=ours.name) for cell in tried]
     return tuned(
         Suite(
-            name=name, asks="What closes the gap to data-parallel, M = 4?", cells=tuple(cells),
-            contrasts=tuple(contrasts), seeds=3, part="A",
+            name=name,
+            asks="What closes the gap to data-parallel, M = 4?",
+            cells=tuple(cells),
+            contrasts=tuple(contrasts),
+            seeds=3,
+            part="A",
         )
-    )  # fmt: skip
+    )

@@ -24,12 +24,25 @@ class LearnerJournal:
     def __init__(self, folder: Path | None, me: Identity, joined: Joined) -> None:
         """The journal of a session that begins with `joined`. Raises SettingError if it cannot be written."""
         self._progress: float | None = None
-        self._writer = None if folder is None else JournalWriter(
-            folder, f"{me.name}-{me.incarnation}", of="learner", run=me.run, learner=me.name,
-            incarnation=me.incarnation, epoch=joined.epoch, t=joined.t,
-            versions=[public.version for public in joined.public], fingerprint=me.layout.fingerprint,
-            data_hash=me.data_hash, threads=torch.get_num_threads(), torch=torch.__version__,
-        )  # fmt: skip
+        self._writer = (
+            None
+            if folder is None
+            else JournalWriter(
+                folder,
+                f"{me.name}-{me.incarnation}",
+                of="learner",
+                run=me.run,
+                learner=me.name,
+                incarnation=me.incarnation,
+                epoch=joined.epoch,
+                t=joined.t,
+                versions=[public.version for public in joined.public],
+                fingerprint=me.layout.fingerprint,
+                data_hash=me.data_hash,
+                threads=torch.get_num_threads(),
+                torch=torch.__version__,
+            )
+        )
 
     def note_progress(self, progress: Progress) -> Progress:
         """The loop reads the run's progress; its learning rate may depend on that."""

@@ -61,9 +61,13 @@ class Observer:
         join_timeout_seconds: float = 60.0,
     ) -> None:
         self._link, joined = connect(
-            inventory(model, buffers=buffers), address, run=run, name=name, key=key,
+            inventory(model, buffers=buffers),
+            address,
+            run=run,
+            name=name,
+            key=key,
             join_timeout_seconds=join_timeout_seconds,
-        )  # fmt: skip
+        )
         self._mailbox = self._link.mailbox
         self.plan: Plan = joined.plan
         self.settings: RunSettings = joined.settings

@@ -129,11 +129,19 @@ def join(
     except DilocoError as error:
         raise error if mesh is None else mesh.refuse(error) from None
     link, joined = (connect if mesh is None else mesh.connect)(
-        entries, address, run=run, name=name, key=key, initial_model=lambda plan: LocalModel(model, plan, masters),
-        data_hash=data_hash, public_device=public_device, join_timeout_seconds=join_timeout_seconds,
+        entries,
+        address,
+        run=run,
+        name=name,
+        key=key,
+        initial_model=lambda plan: LocalModel(model, plan, masters),
+        data_hash=data_hash,
+        public_device=public_device,
+        join_timeout_seconds=join_timeout_seconds,
         orphan_timeout_seconds=orphan_timeout_seconds,
-        directory=None if directory is None else Path(directory), tape=None if tape is None else Path(tape),
-    )  # fmt: skip
+        directory=None if directory is None else Path(directory),
+        tape=None if tape is None else Path(tape),
+    )
     try:
         session = Session(link, joined, LocalModel(model, joined.plan, masters, link.me.public_device), optimizer)
     except BaseException as error:

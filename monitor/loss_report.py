@@ -91,10 +91,18 @@ def _draw_marks(axes: Axes, baselines: dict[str, float], last_step: int) -> None
     for name, nats in baselines.items():
         axes.axhline(nats, color=MARK, linewidth=1, linestyle=(0, (4, 3)))
         axes.annotate(
-            f"{_printable_in_font(name)[:20]} {nats:.2f}", (last_step, nats), xytext=(0, 3), textcoords="offset points",
-            ha="right", va="bottom", fontsize=9, color="#5a5a5a", zorder=5, parse_math=False,
+            f"{_printable_in_font(name)[:20]} {nats:.2f}",
+            (last_step, nats),
+            xytext=(0, 3),
+            textcoords="offset points",
+            ha="right",
+            va="bottom",
+            fontsize=9,
+            color="#5a5a5a",
+            zorder=5,
+            parse_math=False,
             bbox={"facecolor": "white", "edgecolor": "none", "alpha": 0.8, "pad": 0.5},
-        )  # fmt: skip
+        )
 
 
 def _printable_in_font(text: str) -> str:
@@ -112,6 +120,13 @@ def _draw_curve(axes: Axes, evaluations: Rows) -> None:
     axes.scatter(steps, losses, s=[48 if e["size"] == "full" else 14 for e in evaluations], color=LINE, zorder=4)
     last = evaluations[-1]
     axes.annotate(
-        f"{last['val_loss']:.2f}", (last["t"], last["val_loss"]), xytext=(0, -9), textcoords="offset points",
-        ha="right", va="top", fontsize=12, fontweight="bold", color=LINE,
-    )  # fmt: skip
+        f"{last['val_loss']:.2f}",
+        (last["t"], last["val_loss"]),
+        xytext=(0, -9),
+        textcoords="offset points",
+        ha="right",
+        va="top",
+        fontsize=12,
+        fontweight="bold",
+        color=LINE,
+    )

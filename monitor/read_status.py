@@ -16,9 +16,21 @@ from ..common.registry.registry import list_runs, read_status
 from ..common.run.folder import REPORTED_PART, RunFolder, all_runs, find_run, saved_at
 from ..common.run.metrics import LearnerFigures, RunFigures
 
-SYNCER_FIGURES = ("run", "cycles", "merges", "tokens_reported", "tokens_merged", "tokens_pending", "tokens_lost",
-                  "uptime", "merge_participation", "useful_share", "bytes_f32_allreduce", "model_hash",
-                  "seconds")  # fmt: skip
+SYNCER_FIGURES = (
+    "run",
+    "cycles",
+    "merges",
+    "tokens_reported",
+    "tokens_merged",
+    "tokens_pending",
+    "tokens_lost",
+    "uptime",
+    "merge_participation",
+    "useful_share",
+    "bytes_f32_allreduce",
+    "model_hash",
+    "seconds",
+)
 """Figures that `--json` has as the syncer made them."""
 TRAINING = ("running", "draining", "stopping", "finished")
 """States in which Redis has the run's step and tokens."""
@@ -92,20 +104,33 @@ class RunStatus:
         requested = self.requested or [row.name for row in learners]
         worked = _sum((row for row in learners if row.name in requested), "inner_seconds")
         return {name: getattr(figures, name) for name in SYNCER_FIGURES} | {
-            "steps": figures.step, "learners": [row.work() | {"stall_share": _stall_share([row])} for row in learners],
-            "val_loss_first": first, "val_loss_last": last, "faults": self.faults,
-            "goodput": _share(worked, len(requested) * (figures.seconds or 0)), "stall_share": _stall_share(learners),
-            "bytes_up": figures.bytes_up if learners else None, "bytes_down": figures.bytes_down if learners else None,
-        }  # fmt: skip
+            "steps": figures.step,
+            "learners": [row.work() | {"stall_share": _stall_share([row])} for row in learners],
+            "val_loss_first": first,
+            "val_loss_last": last,
+            "faults": self.faults,
+            "goodput": _share(worked, len(requested) * (figures.seconds or 0)),
+            "stall_share": _stall_share(learners),
+            "bytes_up": figures.bytes_up if learners else None,
+            "bytes_down": figures.bytes_down if learners else None,
+        }
 
     def to_json(self) -> dict[str, Any]:
         """The output of `diloco status --json`: the keys of `diloco up --json`, the state, and process ids."""
         figures, trouble = self.figures, {"trouble": self.trouble} if self.trouble else {}
-        return self.results() | trouble | {
-            "state": figures.state, "steps_total": figures.steps_total, "processes": dict(self.processes),
-            "saved_at": figures.saved_at, "save_error": figures.save_error or "",
-            "blocked": self.blocked, "rejected": self.rejected,
-        }  # fmt: skip
+        return (
+            self.results()
+            | trouble
+            | {
+                "state": figures.state,
+                "steps_total": figures.steps_total,
+                "processes": dict(self.processes),
+                "saved_at": figures.saved_at,
+                "save_error": figures.save_error or "",
+                "blocked": self.blocked,
+                "rejected": self.rejected,
+            }
+        )
 
 
 def validation(evaluations: Sequence[Mapping[str, Any]]) -> tuple[float | None, float | None]:
@@ -153,15 +178,20 @@ class RunSource:
     def _from_redis(self, stored: Mapping[str, Any], local: Mapping[str, Any]) -> RunStatus:
         notes = stored["notes"]
         figures = RunFigures.read({"state": "starting", "step": 0, "steps_total": 0, **stored["run"], "run": self._run})
-        learners = [LearnerFigures.read({**row, "name": name, "local_steps": row.get("local_step")})
-                    for name, row in sorted(stored["learners"].items())]  # fmt: skip
+        learners = [
+            LearnerFigures.read({**row, "name": name, "local_steps": row.get("local_step")})
+            for name, row in sorted(stored["learners"].items())
+        ]
         pids = {row.name: row.pid for row in learners if row.host == socket.gethostname()} | local.get("processes", {})
         tokens_per_second, seconds_left = self._pace(figures)
         return RunStatus(
-            figures=figures, learners=learners, tokens_per_second=tokens_per_second, seconds_left=seconds_left,
+            figures=figures,
+            learners=learners,
+            tokens_per_second=tokens_per_second,
+            seconds_left=seconds_left,
             trouble="; ".join([*notes[:NOTES], *([f"and {len(notes) - NOTES} more"] if len(notes) > NOTES else [])]),
             **{**local, "processes": {name: pid for name, pid in pids.items() if _exists(pid)}},
-        )  # fmt: skip
+        )
 
     def _pace(self, figures: RunFigures) -> tuple[float | None, float | None]:
         """(tokens per second, seconds left) at the pace of RATE_SECONDS, or of the whole run at the first reading."""
@@ -197,9 +227,12 @@ def _ended(folder: RunFolder) -> RunStatus:
         return status
     saved_step = folder.saved_step()
     figures = RunFigures(
-        run=status.figures.run, state="running" if served else "stopped", step=saved_step or 0,
-        steps_total=folder.setup().settings.steps, saved_at=saved_at(folder.path / "global"),
-    )  # fmt: skip
+        run=status.figures.run,
+        state="running" if served else "stopped",
+        step=saved_step or 0,
+        steps_total=folder.setup().settings.steps,
+        saved_at=saved_at(folder.path / "global"),
+    )
     ended = NOT_BEGUN if saved_step is None else NO_SUMMARY
     trouble = NO_REDIS if served else ended.format(folder.how_to_continue)
     return replace(status, figures=figures, learners=(), trouble=trouble)
@@ -209,9 +242,11 @@ def _read_files(folder: RunFolder) -> dict[str, Any]:
     """What only the folder knows of a run."""
     run_map = folder.run_map()
     return {
-        "evaluations": folder.evaluations(), "requested": run_map.get("learners_asked", []),
-        "faults": run_map.get("faults", 0), "processes": run_map.get("processes", {}) if folder.is_up() else {},
-    }  # fmt: skip
+        "evaluations": folder.evaluations(),
+        "requested": run_map.get("learners_asked", []),
+        "faults": run_map.get("faults", 0),
+        "processes": run_map.get("processes", {}) if folder.is_up() else {},
+    }
 
 
 def find_source(run: str, redis: str | None) -> RunSource:

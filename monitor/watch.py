@@ -113,15 +113,23 @@ def dashboard(status: RunStatus) -> RenderableType:
         return styled(f"{figures.run} is starting")
     bar = Table.grid(padding=(0, 1))
     bar.add_row(
-        styled(figures.run, "bold"), ProgressBar(total=figures.steps_total, completed=figures.step or 0, width=20),
-        f"step {figures.step}/{figures.steps_total}", styled(figures.state, "cyan"),
+        styled(figures.run, "bold"),
+        ProgressBar(total=figures.steps_total, completed=figures.step or 0, width=20),
+        f"step {figures.step}/{figures.steps_total}",
+        styled(figures.state, "cyan"),
         "" if figures.state in OVER else f"{duration(status.seconds_left)} left",
-    )  # fmt: skip
+    )
     row = Text.assemble(
-        "validation loss ", (_number(status.val_loss, ".3f"), "bold green"), " nats/byte",
-        "   tokens/s ", (_number(status.tokens_per_second, ",.0f"), "bold"),
-        "   merges ", (_number(figures.merges, ","), "bold"), "   faults ", (str(status.faults), "bold"),
-    )  # fmt: skip
+        "validation loss ",
+        (_number(status.val_loss, ".3f"), "bold green"),
+        " nats/byte",
+        "   tokens/s ",
+        (_number(status.tokens_per_second, ",.0f"), "bold"),
+        "   merges ",
+        (_number(figures.merges, ","), "bold"),
+        "   faults ",
+        (str(status.faults), "bold"),
+    )
     warnings = [styled(text, "yellow") for text in _warnings(status)]
     return Group(bar, row, *warnings, *([_learners(status)] if status.learners else []))
 
@@ -152,10 +160,15 @@ def _learners(status: RunStatus) -> Table:
     for row in status.learners:
         state, step, loss = row.state or "", row.step_seconds, row.loss
         rows.add_row(
-            row.name, styled(state, STATES.get(state, "")), _number(row.local_steps or 0, ","),
-            _number(1000 * step if step else None, ".0f"), _number(loss, ".3f" if abs(loss or 0) < 1e6 else ".3g"),
-            _number(row.tokens_merged or 0, ","), size(row.bytes_up), size(row.bytes_down),
-        )  # fmt: skip
+            row.name,
+            styled(state, STATES.get(state, "")),
+            _number(row.local_steps or 0, ","),
+            _number(1000 * step if step else None, ".0f"),
+            _number(loss, ".3f" if abs(loss or 0) < 1e6 else ".3g"),
+            _number(row.tokens_merged or 0, ","),
+            size(row.bytes_up),
+            size(row.bytes_down),
+        )
     if len(status.learners) > 1:
         figures = status.figures
         merged, up, down = _number(figures.tokens_merged, ","), size(figures.bytes_up), size(figures.bytes_down)

@@ -101,8 +101,16 @@ def traffic(settings: RunSettings, lengths: Sequence[int], learners: int, task: 
     incarnations = [(name, 2**52) for name in names]
     header: dict[str, Any] = {"run": settings.run, "sequence": counter, "epoch": 1}
     chunked: dict[str, Any] = {"fragment": P - 1, "crc": 2**31, "payload": b""}
-    call = Call(**header, slot=counter, t=counter, fragment=P - 1, version=counter, attempt=1,
-                contributors=tuple(incarnations), received=tuple(names))  # fmt: skip
+    call = Call(
+        **header,
+        slot=counter,
+        t=counter,
+        fragment=P - 1,
+        version=counter,
+        attempt=1,
+        contributors=tuple(incarnations),
+        received=tuple(names),
+    )
     digest = "0" * 64
 
     def message_bytes(message: Message) -> int:
@@ -115,35 +123,71 @@ def traffic(settings: RunSettings, lengths: Sequence[int], learners: int, task: 
 
     up = [
         chunks(
-            Delta, codec_up.most_bytes(length), name=names[0], incarnation=2**52, slot=counter, attempt=1,
-            base_version=counter, tokens_from=2**30, tokens_to=2**30, steps_from=counter, steps_to=counter,
+            Delta,
+            codec_up.most_bytes(length),
+            name=names[0],
+            incarnation=2**52,
+            slot=counter,
+            attempt=1,
+            base_version=counter,
+            tokens_from=2**30,
+            tokens_to=2**30,
+            steps_from=counter,
+            steps_to=counter,
             codec=codec_up.name,
         )
         for length in lengths
-    ]  # fmt: skip
+    ]
     down = [
         chunks(
-            Update, codec_down.most_bytes(length), slot=counter, t=counter, version=counter,
-            base_version=counter, contributors=tuple((name, 2**52, counter, 2**30) for name in names),
-            codec=codec_down.name, digest=digest,
+            Update,
+            codec_down.most_bytes(length),
+            slot=counter,
+            t=counter,
+            version=counter,
+            base_version=counter,
+            contributors=tuple((name, 2**52, counter, 2**30) for name in names),
+            codec=codec_down.name,
+            digest=digest,
         )
         for length in lengths
-    ]  # fmt: skip
+    ]
     keyframes = sum(
         chunks(Keyframe, 4 * length, t=counter, version=counter, digest=digest, version_digest=digest)
         for length in lengths
     )
     alive = Alive(
-        **header, name=names[0], incarnation=2**52, local_steps=counter, tokens=2**30, step_seconds=0.1,
-        last_step_age_seconds=0.1, inner_seconds=1e3, session_seconds=1.0, since_first_step_seconds=1e3, loss=2.0,
-        versions=(counter,) * P, digests=("0" * 16,) * P, digest_versions=(counter,) * P, bytes_up=2**30,
+        **header,
+        name=names[0],
+        incarnation=2**52,
+        local_steps=counter,
+        tokens=2**30,
+        step_seconds=0.1,
+        last_step_age_seconds=0.1,
+        inner_seconds=1e3,
+        session_seconds=1.0,
+        since_first_step_seconds=1e3,
+        loss=2.0,
+        versions=(counter,) * P,
+        digests=("0" * 16,) * P,
+        digest_versions=(counter,) * P,
+        bytes_up=2**30,
         bytes_down=2**30,
-    )  # fmt: skip
+    )
     beat = Beat(
-        **header, state="running", t=counter, steps=counter, step_seconds=0.1, versions=(counter,) * P, calls=(call,),
-        settings=settings.to_map(), task=task.to_map() if task else {}, fingerprint=digest, data_hash=digest,
+        **header,
+        state="running",
+        t=counter,
+        steps=counter,
+        step_seconds=0.1,
+        versions=(counter,) * P,
+        calls=(call,),
+        settings=settings.to_map(),
+        task=task.to_map() if task else {},
+        fingerprint=digest,
+        data_hash=digest,
         syncer=2**52,
-    )  # fmt: skip
+    )
     return Traffic(
         up_a_round=sum(up) / P,
         down_a_round=sum(down) / P + message_bytes(call),
@@ -191,8 +235,17 @@ def table_13() -> list[dict[str, Any]]:
             method: Method = "data-parallel" if what == "data-parallel" else "decoupled"
             bits = 16 if what == "data-parallel" else bits_of(what)
             ours = published(link, method, bits)
-            cells.append({"step_seconds": seconds, "sites": sites, "method": method, "bits": bits,
-                          "utilization": utilization, "gbit": ours, "paper_gbit": paper})  # fmt: skip
+            cells.append(
+                {
+                    "step_seconds": seconds,
+                    "sites": sites,
+                    "method": method,
+                    "bits": bits,
+                    "utilization": utilization,
+                    "gbit": ours,
+                    "paper_gbit": paper,
+                }
+            )
     return cells
 
 

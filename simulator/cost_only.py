@@ -32,12 +32,22 @@ class CountingCore(VirtualCore):
         since, until, call = capture.since, capture.until, capture.call
         return [
             Delta(
-                run=self.me.run, name=self.me.name, incarnation=self.me.incarnation, epoch=call.epoch, slot=call.slot,
-                attempt=call.attempt, fragment=fragment.index, base_version=capture.base_version,
-                tokens_from=since.tokens, tokens_to=until.tokens, steps_from=since.steps, steps_to=until.steps,
-                codec=codec, **NO_VALUES,
+                run=self.me.run,
+                name=self.me.name,
+                incarnation=self.me.incarnation,
+                epoch=call.epoch,
+                slot=call.slot,
+                attempt=call.attempt,
+                fragment=fragment.index,
+                base_version=capture.base_version,
+                tokens_from=since.tokens,
+                tokens_to=until.tokens,
+                steps_from=since.steps,
+                steps_to=until.steps,
+                codec=codec,
+                **NO_VALUES,
             )
-        ]  # fmt: skip
+        ]
 
 
 class CountingCopy(SharedCopy):
@@ -62,10 +72,16 @@ class CountingStore(FragmentStore):
         model, fragment = self.model, closed.call.fragment
         version, public = model.versions[fragment], model.public[fragment]
         return MergeResult(
-            fragment=fragment, version=version + 1, base_version=version, payload=memoryview(b""),
-            digest=model.version_digest(fragment), delta_norm=0.0, public=public, residual=model.residual[fragment],
+            fragment=fragment,
+            version=version + 1,
+            base_version=version,
+            payload=memoryview(b""),
+            digest=model.version_digest(fragment),
+            delta_norm=0.0,
+            public=public,
+            residual=model.residual[fragment],
             optimizer_state=model.optimizer_state[fragment],
-        )  # fmt: skip
+        )
 
 
 class CountingTrainee:

@@ -121,11 +121,15 @@ def table_1(model: FailureModel, *, steps: int, seed: int) -> list[dict[str, Any
             ours = simulate(system, learners, chips, model, steps=steps, seed=seed)
             cells.append(
                 {
-                    "system": system, "learners": learners, "chips": chips,
-                    "goodput": round(ours.goodput, 4), "uptime": round(ours.uptime, 4),
-                    "paper_goodput": goodput / 100, "paper_uptime": uptime / 100,
+                    "system": system,
+                    "learners": learners,
+                    "chips": chips,
+                    "goodput": round(ours.goodput, 4),
+                    "uptime": round(ours.uptime, 4),
+                    "paper_goodput": goodput / 100,
+                    "paper_uptime": uptime / 100,
                 }
-            )  # fmt: skip
+            )
     return cells
 
 

@@ -60,9 +60,12 @@ class TaskTrainee:
         self._left_over -= rows
         batch = tuple(tensor[:rows] for tensor in batch)
         loss = self.task.inner_step(
-            self.model, self.optimizer, batch,
-            fraction=self.session.progress.fraction, local_step=self.session.local_steps,
-        )  # fmt: skip
+            self.model,
+            self.optimizer,
+            batch,
+            fraction=self.session.progress.fraction,
+            local_step=self.session.local_steps,
+        )
         self._step = self.task.tokens(batch), loss
 
     def end_step(self) -> bool:
@@ -131,9 +134,12 @@ class Population:
             self._schedule(name, incarnations)
             settings = self._network.store.model.settings
             me = Identity(
-                run=settings.run, name=name, incarnation=incarnation_of(settings.seed, name, number),
-                layout=self._network.store.model.plan.layout, data_hash=self._network.syncer.config.data_hash,
-            )  # fmt: skip
+                run=settings.run,
+                name=name,
+                incarnation=incarnation_of(settings.seed, name, number),
+                layout=self._network.store.model.plan.layout,
+                data_hash=self._network.syncer.config.data_hash,
+            )
             link = VirtualLink(self._network, self._config_of(name), me)
             link.on_joined = partial(self._live, first, life)
             self._present[link] = None

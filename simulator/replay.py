@@ -55,9 +55,11 @@ class Verdict:
 
 
 def replay(
-    tape: RunJournal, data: Path | None, on_progress: Callable[[int], None] = lambda _: None,
+    tape: RunJournal,
+    data: Path | None,
+    on_progress: Callable[[int], None] = lambda _: None,
     model_files: HuggingFaceFiles = NO_FILES,
-) -> Verdict:  # fmt: skip
+) -> Verdict:
     """Repeat every decision and all training. TapeError, with the line, at the first difference."""
     try:
         return _Replay(tape, data, on_progress, model_files).run()
@@ -243,9 +245,11 @@ class _ReplayedLearner:
             context.plan, context.settings, context.task.settings, context.epoch, file["t"], whole, context.static
         )
         me = Identity(
-            run=context.settings.run, name=str(file["learner"]), incarnation=int(file["incarnation"]),
+            run=context.settings.run,
+            name=str(file["learner"]),
+            incarnation=int(file["incarnation"]),
             layout=context.plan.layout,
-        )  # fmt: skip
+        )
         self._mailbox = _TapedMailbox()
         first = file.rows[0].get("adopted", ()) if file.rows and file.rows[0].get("steps") == 0 else ()
         self._mailbox.deliver([Arrival(p, context.epoch, self._version(2, p, v)) for p, _, v, _ in first])

@@ -20,10 +20,13 @@ NAMES: Mapping[System, str] = {
 
 def outcomes(plan: GoodputPlan, found: Mapping[System, GoodputOutcome], hours: float, outages: int | None) -> str:
     rows = [
-        [NAMES[system] + (f", {plan.learners} learners" if system == "decoupled" else ""),
-         f"{outcome.goodput:.1%}", f"{outcome.uptime:.1%}"]
+        [
+            NAMES[system] + (f", {plan.learners} learners" if system == "decoupled" else ""),
+            f"{outcome.goodput:.1%}",
+            f"{outcome.uptime:.1%}",
+        ]
         for system, outcome in found.items()
-    ]  # fmt: skip
+    ]
     of_sites = "" if outages is None else f", {outages} outages of sites (if few, raise --simulated-steps)"
     return f"{plan.chips:,} chips, {hours:,.1f} hours{of_sites}\n" + _table(["system", "goodput", "uptime"], rows)
 
@@ -53,10 +56,16 @@ def sensitivity(rows: Sequence[Mapping[str, Any]]) -> str:
 
 def table_13(cells: Sequence[Mapping[str, Any]]) -> str:
     lines = [
-        [f"{c['step_seconds']} s, {c['sites']} sites", c["method"], f"{c['bits']} bits", f"{c['utilization']:.0%}",
-         f"{c['gbit']:.3g}", f"{c['paper_gbit']:g}"]
+        [
+            f"{c['step_seconds']} s, {c['sites']} sites",
+            c["method"],
+            f"{c['bits']} bits",
+            f"{c['utilization']:.0%}",
+            f"{c['gbit']:.3g}",
+            f"{c['paper_gbit']:g}",
+        ]
         for c in cells
-    ]  # fmt: skip
+    ]
     return _table(["setting", "method", "sent as", "computing", "Gbit/s", "paper"], lines)
 
 

@@ -115,9 +115,11 @@ class VirtualRun:
             on_beat=self._check,
         )
         self._population = Population(
-            network, self.members, self.trainee_of,
+            network,
+            self.members,
+            self.trainee_of,
             lambda name: LearnerConfig(broker="tcp://virtual:1", name=name, run=settings.run, tape=self.tape),
-        )  # fmt: skip
+        )
         self._outcome: RunOutcome | None = None
 
         def finish() -> None:
@@ -127,9 +129,14 @@ class VirtualRun:
             figures = run_figures(rounds, coordinator.metrics, "finished", network.now)
             goodput, worked = self._population.goodput(), self._population.worked_seconds
             self._outcome = RunOutcome(
-                figures, learner_rows(rounds), network.syncer.end_of_run.model_hash, network.now, round(goodput, 4),
-                worked, time.perf_counter() - began,
-            )  # fmt: skip
+                figures,
+                learner_rows(rounds),
+                network.syncer.end_of_run.model_hash,
+                network.now,
+                round(goodput, 4),
+                worked,
+                time.perf_counter() - began,
+            )
 
         network.at_finish = finish
         try:
@@ -279,9 +286,19 @@ def _syncer_tape(model: GlobalModel, tape: Path | None, **about: Any) -> Journal
 
 def _figures(outcome: RunOutcome) -> dict[str, Any]:
     names = (
-        "run", "steps_total", "cycles", "merges", "tokens_reported", "tokens_merged", "tokens_lost", "useful_share",
-        "uptime", "merge_participation", "bytes_up", "bytes_down",
-    )  # fmt: skip
+        "run",
+        "steps_total",
+        "cycles",
+        "merges",
+        "tokens_reported",
+        "tokens_merged",
+        "tokens_lost",
+        "useful_share",
+        "uptime",
+        "merge_participation",
+        "bytes_up",
+        "bytes_down",
+    )
     share = outcome.worked_seconds / outcome.real_seconds if outcome.real_seconds else 0.0
     return {name: getattr(outcome.figures, name) for name in names} | {
         "learners": [learner.work() for learner in outcome.learners],

@@ -24,15 +24,23 @@ def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, tel
     origin = model.static_origin
     names = origin.names if origin else ()
     state = "finished" if core.phase is Phase.FINISHED else "stopped"
-    summary = run_figures(rounds, coordinator.metrics, state, now).lasting() | {
-        "steps": core.settings.steps, "t": rounds.t, "model_hash": model.model_hash(),
-        "learners": [learner.lasting() for learner in learner_rows(rounds)],
-        "rejected": telemetry.rejection_counts(), "messages_dropped": transport.dropped,
-        "unconfirmed": core.end_of_run.unconfirmed,
-        "buffers_from": origin.learner if origin else None,  # None: version 0's
-        "buffers": len(names), "buffers_first": names[:3], "buffers_failed": core.end_of_run.buffers.failed,
-        **transport.traffic(),
-    }  # fmt: skip
+    summary = (
+        run_figures(rounds, coordinator.metrics, state, now).lasting()
+        | {
+            "steps": core.settings.steps,
+            "t": rounds.t,
+            "model_hash": model.model_hash(),
+            "learners": [learner.lasting() for learner in learner_rows(rounds)],
+            "rejected": telemetry.rejection_counts(),
+            "messages_dropped": transport.dropped,
+            "unconfirmed": core.end_of_run.unconfirmed,
+            "buffers_from": origin.learner if origin else None,  # None: version 0's
+            "buffers": len(names),
+            "buffers_first": names[:3],
+            "buffers_failed": core.end_of_run.buffers.failed,
+            **transport.traffic(),
+        }
+    )
     write_text(folder / "summary.json", json.dumps(summary, indent=1) + "\n")
 
 
@@ -64,7 +72,7 @@ def warn_buffers(core: SyncerCore, telemetry: Telemetry) -> None:
             "buffers_of_version_0",
             sentence=f"model.safetensors has the buffers of version 0, because {reason}; their values from training "
             f"are only in the learners (first of {len(live)}: {', '.join(live[:1]) or 'frozen parameters'})",
-        )  # fmt: skip
+        )
 
 
 def _without_buffers(buffers: FinalBuffers) -> str:

@@ -126,9 +126,14 @@ class Syncer:
             threading.Thread(target=load_kernels, args=(plan.parameters,), daemon=True).start()
         sizes = [fragment.parameters for fragment in plan.fragments]
         tape = open_tape(
-            self.config.tape, model.settings, sizes, epoch=epoch,
-            plan_digest=plan.digest, task=task.to_map() if task else None, data_hash=self.config.data_hash,
-        )  # fmt: skip
+            self.config.tape,
+            model.settings,
+            sizes,
+            epoch=epoch,
+            plan_digest=plan.digest,
+            task=task.to_map() if task else None,
+            data_hash=self.config.data_hash,
+        )
         coordinator = Coordinator(
             model.settings, sizes, epoch, tape, versions=model.versions, resumed=resumed, now=self.clock.now()
         )

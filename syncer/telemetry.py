@@ -62,42 +62,72 @@ class Telemetry:
         fragment = model.plan.fragments[closed.call.fragment]
         names, tokens = [a.who[0] for a in closed.answers], sum(a.tokens for a in closed.answers)
         self.event(
-            "merged", fragment=fragment.index, version=merged.version, slot=closed.call.slot, step=t,
-            contributors=len(names), learners=",".join(names[:16]), attempt=closed.call.attempt, tokens=tokens,
+            "merged",
+            fragment=fragment.index,
+            version=merged.version,
+            slot=closed.call.slot,
+            step=t,
+            contributors=len(names),
+            learners=",".join(names[:16]),
+            attempt=closed.call.attempt,
+            tokens=tokens,
             seconds=round(seconds, 6),
-        )  # fmt: skip
+        )
         self.registry.publish_fragment(
-            fragment.index, version=merged.version, step=t, contributors=len(names), tokens=tokens,
-            delta_norm=merged.delta_norm, bytes=len(merged.payload), merged_at=round(time.time(), 3),
+            fragment.index,
+            version=merged.version,
+            step=t,
+            contributors=len(names),
+            tokens=tokens,
+            delta_norm=merged.delta_norm,
+            bytes=len(merged.payload),
+            merged_at=round(time.time(), 3),
             parameters=fragment.parameters,
-        )  # fmt: skip
+        )
 
     def publish_fragments(self, model: GlobalModel, t: int) -> None:
         """All fragments, after a start or a resume."""
         for f in model.plan.fragments:
             self.registry.publish_fragment(
-                f.index, version=model.versions[f.index], step=t, contributors=0, tokens=0, delta_norm=0.0,
-                bytes=0, merged_at=0, parameters=f.parameters,
-            )  # fmt: skip
+                f.index,
+                version=model.versions[f.index],
+                step=t,
+                contributors=0,
+                tokens=0,
+                delta_norm=0.0,
+                bytes=0,
+                merged_at=0,
+                parameters=f.parameters,
+            )
 
     def publish_status(self, core: SyncerCore, writer: CheckpointWriter, now: float, state: str | None = None) -> None:
         """Write the run and its learners to Redis; `state` replaces the run's phase."""
         coordinator, stall, state = core.coordinator, core.stall_monitor, state or core.phase.value
         more: dict[str, Any] = {
-            "blocked": stall.text, "blocked_seconds": round(stall.seconds) if stall.text else None,
+            "blocked": stall.text,
+            "blocked_seconds": round(stall.seconds) if stall.text else None,
             "started_at": self._began_at,
-        }  # fmt: skip
+        }
         if coordinator is None:
             settings = core.settings
             self.registry.publish_run(
-                run=settings.run, state=state, epoch=core.epoch, step=0, steps_total=settings.steps,
-                quorum=settings.quorum, learners_live=0, **more,
-            )  # fmt: skip
+                run=settings.run,
+                state=state,
+                epoch=core.epoch,
+                step=0,
+                steps_total=settings.steps,
+                quorum=settings.quorum,
+                learners_live=0,
+                **more,
+            )
             return
         figures = replace(
-            run_figures(coordinator.rounds, coordinator.metrics, state, now), model_hash=core.end_of_run.model_hash,
-            saved_at=writer.saved_at and round(writer.saved_at, 3), save_error=writer.last_error, **more,
-        )  # fmt: skip
+            run_figures(coordinator.rounds, coordinator.metrics, state, now),
+            model_hash=core.end_of_run.model_hash,
+            saved_at=writer.saved_at and round(writer.saved_at, 3),
+            save_error=writer.last_error,
+            **more,
+        )
         self.registry.publish_run(**vars(figures))
         for member in coordinator.members.by_name.values():
             reason = "" if member.state == "left" else core.rejections.repeated(member.who)

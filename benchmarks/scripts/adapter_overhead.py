@@ -102,9 +102,14 @@ def rows() -> Any:
 def with_trainer(address: str, steps: int) -> Blocks:
     callback = InTrainer(address, steps)
     arguments = transformers.TrainingArguments(
-        output_dir=tempfile.gettempdir(), max_steps=FOR_EVER, per_device_train_batch_size=1, save_strategy="no",
-        report_to="none", use_cpu=True, disable_tqdm=True,
-    )  # fmt: skip
+        output_dir=tempfile.gettempdir(),
+        max_steps=FOR_EVER,
+        per_device_train_batch_size=1,
+        save_strategy="no",
+        report_to="none",
+        use_cpu=True,
+        disable_tqdm=True,
+    )
     transformers.Trainer(model(), arguments, train_dataset=rows(), callbacks=[callback]).train()
     return callback.blocks
 
@@ -112,9 +117,14 @@ def with_trainer(address: str, steps: int) -> Blocks:
 def with_lightning(address: str, steps: int) -> Blocks:
     callback = InLightning(address, steps)
     Trainer(
-        max_steps=FOR_EVER, accelerator="cpu", devices=1, logger=False, enable_checkpointing=False,
-        enable_progress_bar=False, callbacks=[callback],
-    ).fit(Module(), torch.utils.data.DataLoader(rows()))  # fmt: skip
+        max_steps=FOR_EVER,
+        accelerator="cpu",
+        devices=1,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        callbacks=[callback],
+    ).fit(Module(), torch.utils.data.DataLoader(rows()))
     return callback.blocks
 
 
@@ -129,9 +139,14 @@ def main() -> None:
             _, port = children.start_broker()
             address = f"tcp://127.0.0.1:{port}"
             children.start_diloco(
-                "syncer", "syncer", "--broker", address, "--own-model", "--dir", children.folder / "run",
-                "--steps", FOR_EVER, "--checkpoint-every", 0,
-            )  # fmt: skip
+                "syncer",
+                "syncer",
+                *("--broker", address),
+                "--own-model",
+                *("--dir", children.folder / "run"),
+                *("--steps", FOR_EVER),
+                *("--checkpoint-every", 0),
+            )
             train(address, given.steps).report(library)
 
 

@@ -38,15 +38,25 @@ FIGURES = ("goodput", "merge_participation", "uptime", "useful_share")
 def real_run(place: Path, learners: int, steps: int, mean_life_seconds: float, seed: int) -> dict[str, Any]:
     """One real run with its kills; returns its figures."""
     command = [
-        sys.executable, "-P", "-m", "decoupled_diloco.cli", "up", "--run", "it", "--tape", "--json", "--no-evaluator",
-        "--learners", str(learners), "--threads", "1", "--steps", str(steps),
-    ]  # fmt: skip
+        sys.executable,
+        "-P",
+        *("-m", "decoupled_diloco.cli"),
+        "up",
+        *("--run", "it"),
+        "--tape",
+        "--json",
+        "--no-evaluator",
+        *("--learners", str(learners)),
+        *("--threads", "1"),
+        *("--steps", str(steps)),
+    ]
     out = place / "out.txt"
     with (place / "err.txt").open("w") as err, out.open("w") as said:
         up = subprocess.Popen(command, cwd=place, stdout=said, stderr=err)
     folder, draw = RunFolder(place / "runs" / "it"), random.Random(seed)
-    dies_at = {f"learner-{n}": time.monotonic() + 10 + draw.expovariate(1 / mean_life_seconds)
-               for n in range(1, learners + 1)}  # fmt: skip
+    dies_at = {
+        f"learner-{n}": time.monotonic() + 10 + draw.expovariate(1 / mean_life_seconds) for n in range(1, learners + 1)
+    }
     while up.poll() is None:
         time.sleep(0.1)
         processes = folder.run_map().get("processes", {})
@@ -83,8 +93,11 @@ def main() -> None:
             real = real_run(place, given.learners, given.steps, given.mean_life, seed)
             virtual = virtual_run(place)
         ours = {**vars(virtual.figures), "goodput": virtual.goodput}
-        row: dict[str, Any] = {"seed": seed, "faults": real["faults"], "seconds": [real["seconds"],
-                               round(virtual.virtual_seconds, 1)]}  # fmt: skip
+        row: dict[str, Any] = {
+            "seed": seed,
+            "faults": real["faults"],
+            "seconds": [real["seconds"], round(virtual.virtual_seconds, 1)],
+        }
         for name in FIGURES:
             row[name] = [real[name], ours[name]]
             difference = 100 * abs(real[name] - ours[name]) if real[name] is not None else math.nan

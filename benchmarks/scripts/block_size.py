@@ -57,9 +57,12 @@ def main() -> None:
         rows = [row for row in found if row[0] == size]
         against = mean(a / usual[seed] - 1 for _, seed, a, _, _ in rows)
         table.add_row(
-            str(size), f"{mean(r[2] for r in rows):.4f}", f"{mean(r[3] for r in rows):.4f}", f"{against:+.2%}",
+            str(size),
+            f"{mean(r[2] for r in rows):.4f}",
+            f"{mean(r[3] for r in rows):.4f}",
+            f"{against:+.2%}",
             f"{rows[0][4]:.4f}",
-        )  # fmt: skip
+        )
     Console().print(table)
     if given.out:
         from decoupled_diloco.experiments.methods import NETWORK_REVISION

@@ -32,8 +32,12 @@ def compose(*words: str, cwd: Path = ROOT, **variables: str) -> str:
     environment = os.environ | {"DILOCO_PORTS": PORTS} | variables
     done = subprocess.run(
         ["docker", "compose", "-p", PROJECT, "-f", "compose/compose.yaml", *words],
-        cwd=cwd, env=environment, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        cwd=cwd,
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     if done.returncode:
         raise RuntimeError(f"docker compose {' '.join(words)}: {done.stderr[-500:]}")
     return done.stdout

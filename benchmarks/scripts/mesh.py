@@ -91,9 +91,17 @@ def measure(given: argparse.Namespace, way: str) -> list[tuple[float, float, flo
         _, port = run.start_broker()
         address = f"tcp://127.0.0.1:{port}"
         run.start_diloco(
-            "syncer", "syncer", "--broker", address, "--own-model", "--run", "bench", "--dir", run.folder / "run",
-            "--steps", 10**9, "--checkpoint-every", 0, "--fragments", FRAGMENTS, "--sync-every", SYNC_EVERY,
-        )  # fmt: skip
+            "syncer",
+            "syncer",
+            *("--broker", address),
+            "--own-model",
+            *("--run", "bench"),
+            *("--dir", run.folder / "run"),
+            *("--steps", 10**9),
+            *("--checkpoint-every", 0),
+            *("--fragments", FRAGMENTS),
+            *("--sync-every", SYNC_EVERY),
+        )
         for rank in range(size):
             os.environ["RANK"] = str(rank)
             options = json.dumps(vars(given) | {"way": way, "address": address})

@@ -70,12 +70,23 @@ def learner(rank: int, given: argparse.Namespace, lighthouse: str, barrier: Barr
     train()
     alone = [cycle(CYCLE_STEPS) for _ in range(given.rounds)]
     manager = Manager(
-        pg=ProcessGroupGloo(timeout=patience), min_replica_size=given.learners, use_async_quorum=False,
+        pg=ProcessGroupGloo(timeout=patience),
+        min_replica_size=given.learners,
+        use_async_quorum=False,
         load_state_dict=lambda state: model.load_state_dict(state["model"]),
-        state_dict=lambda: {"model": model.state_dict()}, replica_id=f"learner-{rank}", store_addr="127.0.0.1",
-        store_port=port, rank=0, world_size=1, lighthouse_addr=lighthouse, hostname="127.0.0.1", init_sync=False,
-        timeout=patience, quorum_timeout=patience, connect_timeout=patience,
-    )  # fmt: skip
+        state_dict=lambda: {"model": model.state_dict()},
+        replica_id=f"learner-{rank}",
+        store_addr="127.0.0.1",
+        store_port=port,
+        rank=0,
+        world_size=1,
+        lighthouse_addr=lighthouse,
+        hostname="127.0.0.1",
+        init_sync=False,
+        timeout=patience,
+        quorum_timeout=patience,
+        connect_timeout=patience,
+    )
     steps = 2 if given.loop == "sync" else CYCLE_STEPS
     with DiLoCo(manager, parts, inner, outer, sync_every=steps, fragment_sync_delay=0 if fragments == 1 else 3):
         together = [cycle(steps) for _ in range(given.rounds + 1)][1:]  # the first one connects the learners

@@ -94,9 +94,16 @@ def unpack(frame: bytes | memoryview, what: str) -> Any:
         scan.feed(frame)
         scan.skip()  # allocates nothing: a declared length beyond the frame's end fails here, before memory is taken
         return msgpack.unpackb(
-            frame, raw=False, strict_map_key=True, object_pairs_hook=unique, max_ext_len=0,
-            max_str_len=size, max_bin_len=0, max_array_len=min(size, MAX_FRAGMENTS), max_map_len=min(size, 256),
-        )  # fmt: skip
+            frame,
+            raw=False,
+            strict_map_key=True,
+            object_pairs_hook=unique,
+            max_ext_len=0,
+            max_str_len=size,
+            max_bin_len=0,
+            max_array_len=min(size, MAX_FRAGMENTS),
+            max_map_len=min(size, 256),
+        )
     except (ValueError, TypeError, msgpack.UnpackException, UnicodeDecodeError, RecursionError) as wrong:
         raise Malformed(what, f"{type(wrong).__name__}: {wrong}"[:200]) from wrong
 
@@ -171,8 +178,15 @@ def unpack_layout(payload: bytes | memoryview) -> Layout:
 def _layout_rows(payload: bytes | memoryview) -> Iterator[object]:
     """Yields each row as soon as it is inflated, so that the caller can stop at an invalid one."""
     inflate, rest, rows = zlib.decompressobj(), bytes(payload), 0
-    scan = msgpack.Unpacker(raw=False, strict_map_key=True, max_ext_len=0, max_bin_len=0, max_map_len=0,
-                            max_str_len=LAYOUT_ROW_BYTES, max_array_len=MAX_NAMES)  # fmt: skip
+    scan = msgpack.Unpacker(
+        raw=False,
+        strict_map_key=True,
+        max_ext_len=0,
+        max_bin_len=0,
+        max_map_len=0,
+        max_str_len=LAYOUT_ROW_BYTES,
+        max_array_len=MAX_NAMES,
+    )
     row_began = fed = 0
     while not inflate.eof:
         part = inflate.decompress(rest, LAYOUT_STEP_BYTES)

@@ -270,9 +270,14 @@ class SubscribeSocket(BrokerConnection):
     """Receives subscribed messages from one plane of the broker, checks them, and counts gaps in their sequence."""
 
     def __init__(
-        self, context: Context, endpoint: str, *, hwm_messages: int, key: Key | None = None,
+        self,
+        context: Context,
+        endpoint: str,
+        *,
+        hwm_messages: int,
+        key: Key | None = None,
         on_malformed: Callable[[bytes, Malformed], Any] = lambda *_: None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         socket = context.socket(zmq.SUB)
         configure(socket, hwm_messages=hwm_messages)
         socket.setsockopt(zmq.LINGER, 0)  # it sends subscriptions only, useless after it is closed

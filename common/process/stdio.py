@@ -136,9 +136,11 @@ def _text_stream(output: Output, before: TextIO | None) -> TextIO:
         with contextlib.suppress(OSError):
             before.flush()
     return _EscapedText(
-        io.BufferedWriter(output), encoding=getattr(before, "encoding", None) or "utf-8", errors="backslashreplace",
+        io.BufferedWriter(output),
+        encoding=getattr(before, "encoding", None) or "utf-8",
+        errors="backslashreplace",
         line_buffering=output.name == "stderr" or output.isatty(),
-    )  # fmt: skip
+    )
 
 
 def _output_of(stream: object) -> Output | None:

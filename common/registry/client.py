@@ -33,9 +33,12 @@ SAVE_SECONDS = 30.0
 FAILURES = (redis.RedisError, OSError, ValueError)
 """All errors that a call may raise because of Redis (ValueError: for a host name of 300 characters)."""
 CLUSTER = (
-    redis.exceptions.AskError, redis.exceptions.ClusterCrossSlotError, redis.exceptions.ClusterDownError,
-    redis.exceptions.MovedError, redis.exceptions.TryAgainError,
-)  # fmt: skip
+    redis.exceptions.AskError,
+    redis.exceptions.ClusterCrossSlotError,
+    redis.exceptions.ClusterDownError,
+    redis.exceptions.MovedError,
+    redis.exceptions.TryAgainError,
+)
 """Errors that only a cluster returns."""
 _FILES = ("ssl_ca_certs", "ssl_ca_path", "ssl_certfile", "ssl_keyfile")
 _ALLOWED = ("db", "password_file", "ssl_cert_reqs", "ssl_check_hostname", *_FILES)
@@ -73,10 +76,15 @@ def connect(url: str, answer_seconds: float = TIMEOUT_SECONDS) -> Any:
         if name in options and not Path(options[name]).exists():
             raise SettingError(f"{name} of {redact_url(url)} names {options[name]}, which does not exist")
     return redis.Redis.from_url(
-        f"{url.partition('?')[0]}?{urlencode(options)}", **password, protocol=2,
-        socket_timeout=answer_seconds, socket_connect_timeout=TIMEOUT_SECONDS, retry=Retry(NoBackoff(), 0),
-        decode_responses=True, encoding_errors="replace",
-    )  # fmt: skip
+        f"{url.partition('?')[0]}?{urlencode(options)}",
+        **password,
+        protocol=2,
+        socket_timeout=answer_seconds,
+        socket_connect_timeout=TIMEOUT_SECONDS,
+        retry=Retry(NoBackoff(), 0),
+        decode_responses=True,
+        encoding_errors="replace",
+    )
 
 
 @contextmanager

@@ -152,9 +152,13 @@ def read_status(url: str, run: str, events: int = 50) -> dict[str, Any]:
     with connected(url) as client:
         view = _RedisView(client)
         run_row, epoch, members, stream = view.read(
-            [("hgetall", keys.run), ("get", keys.epoch), ("zrange", keys.learners, 0, -1, False, True),
-             ("xrevrange", keys.events, "+", "-", events)]
-        )  # fmt: skip
+            [
+                ("hgetall", keys.run),
+                ("get", keys.epoch),
+                ("zrange", keys.learners, 0, -1, False, True),
+                ("xrevrange", keys.events, "+", "-", events),
+            ]
+        )
         seen = {name: score for name, score in members or () if view.is_name(keys, name)}
         learners = view.read([("hgetall", keys.learner(name)) for name in seen])
         fragments = view.fragments(keys)

@@ -47,9 +47,13 @@ class RegistryWriter(threading.Thread):
     """Writer thread. `snapshot` returns what to write, and `report` adds an event to it."""
 
     def __init__(
-        self, url: str, keys: RedisKeys, snapshot: Callable[[], Snapshot], report: Callable[..., None],
+        self,
+        url: str,
+        keys: RedisKeys,
+        snapshot: Callable[[], Snapshot],
+        report: Callable[..., None],
         log: FilteringBoundLogger,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(name="registry", daemon=True)
         self.connected = False
         """The last write arrived."""

@@ -80,8 +80,10 @@ def check_range(fragment: Fragment, vector: Tensor) -> None:
     if all(span.tensor.dtype == "float32" for span in fragment.spans):
         ranges = [(vector, torch.float32)]
     else:
-        ranges = [(vector[span.offset // block : -(-span.stop // block)], DTYPE_OF[span.tensor.dtype])
-                  for span in fragment.spans]  # fmt: skip
+        ranges = [
+            (vector[span.offset // block : -(-span.stop // block)], DTYPE_OF[span.tensor.dtype])
+            for span in fragment.spans
+        ]
     for values, dtype in ranges:
         low, high = torch.aminmax(values)  # both are NaN if any value is; much faster than isfinite().all()
         if not (low.to(dtype) > -torch.inf and high.to(dtype) < torch.inf):

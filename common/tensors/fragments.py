@@ -23,8 +23,18 @@ ALIGN = 128
 SMALL_TENSOR = 32
 """Tensors with fewer elements are merged by the weighted mean: a direction in so few dimensions means little."""
 
-DTYPES = {"float32": 4, "bfloat16": 2, "float16": 2, "float64": 8, "int64": 8, "int32": 4, "int16": 2, "int8": 1,
-          "uint8": 1, "bool": 1}  # fmt: skip
+DTYPES = {
+    "float32": 4,
+    "bfloat16": 2,
+    "float16": 2,
+    "float64": 8,
+    "int64": 8,
+    "int32": 4,
+    "int16": 2,
+    "int8": 1,
+    "uint8": 1,
+    "bool": 1,
+}
 """Bytes per element of each dtype permitted in a layout."""
 
 TRAINABLE_DTYPES = ("float32", "bfloat16", "float16")

@@ -26,8 +26,19 @@ _SETTLED_SECONDS = 60.0
 _START_SECONDS = 15.0
 """A child that exits by itself sooner counts as a false start."""
 _POLL_SECONDS = 0.02
-_CRASHES = frozenset({signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGSYS,
-                     signal.SIGTRAP, signal.SIGXCPU, signal.SIGXFSZ})  # fmt: skip
+_CRASHES = frozenset(
+    {
+        signal.SIGABRT,
+        signal.SIGBUS,
+        signal.SIGFPE,
+        signal.SIGILL,
+        signal.SIGSEGV,
+        signal.SIGSYS,
+        signal.SIGTRAP,
+        signal.SIGXCPU,
+        signal.SIGXFSZ,
+    }
+)
 """Signals caused by the program itself; others are sent by other processes."""
 Launch = Callable[[], subprocess.Popen[bytes]]
 

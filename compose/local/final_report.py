@@ -28,8 +28,17 @@ _RESULT_FILES = ("model.safetensors", "loss.png", "metrics.csv", "summary.json",
 _PICKLED = (".pt", ".pth", ".bin", ".ckpt")
 """Endings of files that `torch.load` reads."""
 _SAMPLE_BYTES = 200
-_SHOWN_FIGURES = ("steps", "cycles", "merges", "faults", "uptime", "merge_participation", "goodput", "useful_share",
-                  "stall_share")  # fmt: skip
+_SHOWN_FIGURES = (
+    "steps",
+    "cycles",
+    "merges",
+    "faults",
+    "uptime",
+    "merge_participation",
+    "goodput",
+    "useful_share",
+    "stall_share",
+)
 _SUMMARY_SECONDS = 60.0
 """Maximum time for which the syncer's summary is awaited after the end of the run."""
 _POLL_SECONDS = 0.2

@@ -114,9 +114,14 @@ class Supervisor:
         """
         pids = self.processes.running()
         rows = {
-            "run": self.prepared.setup.settings.run, "pid": os.getpid(), "broker": self.broker,
-            "redis": redact_url(self.redis), "learners_asked": self.learners, "faults": self.faults, "processes": pids,
-        }  # fmt: skip
+            "run": self.prepared.setup.settings.run,
+            "pid": os.getpid(),
+            "broker": self.broker,
+            "redis": redact_url(self.redis),
+            "learners_asked": self.learners,
+            "faults": self.faults,
+            "processes": pids,
+        }
         try:
             self.folder.write_run_map(rows)
             self._published_pids = pids

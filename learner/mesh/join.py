@@ -56,16 +56,26 @@ class Mesh:
         return error
 
     def connect(
-        self, entries: Sequence[Entry], address: str, *, run: str, name: str | None, key: Path | str | None,
-        initial_model: LocalModelOf, data_hash: str, public_device: torch.device | str, **more: Any,
-    ) -> tuple[SessionLink, Joined]:  # fmt: skip
+        self,
+        entries: Sequence[Entry],
+        address: str,
+        *,
+        run: str,
+        name: str | None,
+        key: Path | str | None,
+        initial_model: LocalModelOf,
+        data_hash: str,
+        public_device: torch.device | str,
+        **more: Any,
+    ) -> tuple[SessionLink, Joined]:
         """Join with the shards in `entries`; arguments and errors as of `connect` for one process. The plan in the
         result is that of this process's shards.
         """
         try:
             if str(public_device) != "cpu":
-                raise SettingError("a learner of several processes holds its public model in host memory; leave out "
-                                   "public_device")  # fmt: skip
+                raise SettingError(
+                    "a learner of several processes holds its public model in host memory; leave out public_device"
+                )
             # Made here, so that all hear of a wrong option before rank 0 joins.
             config = LearnerConfig(broker=address, run=run, name=name or "learner", **(more | {"tape": None}))
             layout, shards = layout_to_send(entries), shards_of(entries)
@@ -124,11 +134,16 @@ class Mesh:
             sentence = "rank 0 of this learner was interrupted while it joined"
             self._tell({"error": packed(error if isinstance(error, DilocoError) else DilocoError(sentence))})
             raise
-        self._tell({
-            "me": [link.me.run, link.me.name, link.me.incarnation], "epoch": joined.epoch, "t": joined.t,
-            "settings": joined.settings.to_map(), "task": joined.task and joined.task.to_map(),
-            "public": [[public.version, public.digest] for public in joined.public],
-        })  # fmt: skip
+        self._tell(
+            {
+                "me": [link.me.run, link.me.name, link.me.incarnation],
+                "epoch": joined.epoch,
+                "t": joined.t,
+                "settings": joined.settings.to_map(),
+                "task": joined.task and joined.task.to_map(),
+                "public": [[public.version, public.digest] for public in joined.public],
+            }
+        )
         cast("RankZeroLink", link).all_joined = True
         return link, replace(joined, plan=local_plan(joined.plan, shards[0]))
 
@@ -144,10 +159,14 @@ class Mesh:
             raise unpacked(answer["error"])
         run, name, incarnation = answer["me"]
         joined = Joined(
-            plan=local_plan(keeper.plan, shards), settings=RunSettings.from_map(answer["settings"]),
-            task=answer["task"] and TaskSettings.from_map(answer["task"]), epoch=answer["epoch"], t=answer["t"],
-            public=mailbox.begin(answer["public"]), static=keeper.take_static(),
-        )  # fmt: skip
+            plan=local_plan(keeper.plan, shards),
+            settings=RunSettings.from_map(answer["settings"]),
+            task=answer["task"] and TaskSettings.from_map(answer["task"]),
+            epoch=answer["epoch"],
+            t=answer["t"],
+            public=mailbox.begin(answer["public"]),
+            static=keeper.take_static(),
+        )
         me = replace(me, run=run, name=name, incarnation=incarnation)
         return OtherRankLink(replace(config, run=run, name=name), me, mailbox, keeper, self._training[0]), joined
 

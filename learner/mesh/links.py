@@ -35,9 +35,13 @@ class RankZeroLink(Link):
     """Until then the others wait for this process's answer, also if it leaves."""
 
     def __init__(
-        self, training: Sequence[Stream], others: OtherShards, config: LearnerConfig, me: Identity,
+        self,
+        training: Sequence[Stream],
+        others: OtherShards,
+        config: LearnerConfig,
+        me: Identity,
         initial_model: InitialModelOf | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """training: to the training threads of the other processes."""
         self._training, self._others = training, others
         super().__init__(config, me, initial_model)
@@ -67,9 +71,13 @@ class MeshCore(LearnerCore):
     mailbox: RankZeroMailbox
 
     def __init__(
-        self, config: LearnerConfig, me: Identity, mailbox: RankZeroMailbox, initial_model: InitialModelOf | None,
+        self,
+        config: LearnerConfig,
+        me: Identity,
+        mailbox: RankZeroMailbox,
+        initial_model: InitialModelOf | None,
         others: OtherShards,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(config, me, mailbox, initial_model)
         self.others = others
         self._silence = Silence()

@@ -258,9 +258,14 @@ class OtherRankMailbox(MeshMailbox):
         )
         final, failure = decision.get("final"), decision.get("failure")
         return Boundary(
-            arrivals, self._open_calls, decision.get("reset", False), decision["nonfinite"],
-            final and self._fragments(final), failure and unpacked(failure), decision["tokens"],
-        )  # fmt: skip
+            arrivals,
+            self._open_calls,
+            decision.get("reset", False),
+            decision["nonfinite"],
+            final and self._fragments(final),
+            failure and unpacked(failure),
+            decision["tokens"],
+        )
 
     def _fragments(self, public: Sequence[tuple[int, str]]) -> tuple[PublicFragment, ...]:
         return tuple(

@@ -77,10 +77,11 @@ def rendezvous(timeout_seconds: float) -> list[list[Stream]]:
 # --- rank 0 ----------------------------------------------------------------------------------------------------------
 def _listen(size: int) -> tuple[socket.socket, Address]:
     """A socket that listens for the other processes, and its address: only on this host, if all of them run here."""
-    is_one_host = (
-        os.environ.get("LOCAL_WORLD_SIZE") == str(size)
-        or os.environ.get("MASTER_ADDR") in ("localhost", "127.0.0.1", "::1")
-    )  # fmt: skip
+    is_one_host = os.environ.get("LOCAL_WORLD_SIZE") == str(size) or os.environ.get("MASTER_ADDR") in (
+        "localhost",
+        "127.0.0.1",
+        "::1",
+    )
     if is_one_host and sys.platform == "linux":
         server = socket.socket(socket.AF_UNIX)  # a message takes half as long as by TCP
         server.bind("")  # Linux chooses a name, which is no file

@@ -68,9 +68,14 @@ class ShardKeeper:
     # --- the thread --------------------------------------------------------------------------------------------------
     def _run(self) -> None:
         answers: dict[str, Callable[..., None]] = {
-            "begin": self._begin, "initial": self._initial, "initial_static": self._initial_static,
-            "held": self._give_held, "captured": self._captured, "hold": self._hold, "hold_static": self._hold_static,
-        }  # fmt: skip
+            "begin": self._begin,
+            "initial": self._initial,
+            "initial_static": self._initial_static,
+            "held": self._give_held,
+            "captured": self._captured,
+            "hold": self._hold,
+            "hold_static": self._hold_static,
+        }
         try:
             one_thread_for_torch()
             give_way_to_training()

@@ -114,9 +114,11 @@ class Stream:
 
 
 _TCP_OPTIONS = {
-    "TCP_KEEPIDLE": SILENT_SECONDS // 4, "TCP_KEEPINTVL": SILENT_SECONDS // 4, "TCP_KEEPCNT": 3,
+    "TCP_KEEPIDLE": SILENT_SECONDS // 4,
+    "TCP_KEEPINTVL": SILENT_SECONDS // 4,
+    "TCP_KEEPCNT": 3,
     "TCP_USER_TIMEOUT": 1000 * SILENT_SECONDS,
-}  # fmt: skip
+}
 """The first three for a side that only receives, the last one for data that is never confirmed."""
 _open: WeakSet[Stream] = WeakSet()
 

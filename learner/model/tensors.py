@@ -59,9 +59,13 @@ class Entry:
 
     def spec(self) -> TensorSpec:
         return TensorSpec(
-            name=self.name, shape=tuple(self.tensor.shape), dtype=str(self.source.dtype).removeprefix("torch."),
-            kind=self.kind, merge=self.merge if self.kind in MERGED_KINDS else "rda", tied=tuple(self.names[1:]),
-        )  # fmt: skip
+            name=self.name,
+            shape=tuple(self.tensor.shape),
+            dtype=str(self.source.dtype).removeprefix("torch."),
+            kind=self.kind,
+            merge=self.merge if self.kind in MERGED_KINDS else "rda",
+            tied=tuple(self.names[1:]),
+        )
 
 
 def entries_of(model: nn.Module) -> list[Entry]:

@@ -55,9 +55,14 @@ def connect(
     if not config.run:
         config = replace(config, run=discover(address, "", config.join_timeout_seconds).run)
     me = identify(
-        config.run, config.name, entries, layout,
-        data_hash=data_hash, observer=initial_model is None, public_device=public_device,
-    )  # fmt: skip
+        config.run,
+        config.name,
+        entries,
+        layout,
+        data_hash=data_hash,
+        observer=initial_model is None,
+        public_device=public_device,
+    )
     link = make_link(config, me, initial_model)
     return link, await_joined(link)
 
@@ -73,15 +78,25 @@ def await_joined(link: Link) -> Joined:
             joined = mailbox.wait_joined(LOOK_UP_SECONDS)
             now = time.monotonic()
             if joined is not None:
-                log.info("joined", run=config.run, learner=config.name, fragments=joined.plan.P, t=joined.t,
-                         seconds=round(now - start, 3))  # fmt: skip
+                log.info(
+                    "joined",
+                    run=config.run,
+                    learner=config.name,
+                    fragments=joined.plan.P,
+                    t=joined.t,
+                    seconds=round(now - start, 3),
+                )
                 return joined
             if now - max(start, mailbox.progress_at) > config.join_timeout_seconds:
                 raise _lost(config, mailbox)
             if now - logged_at >= SAY_SECONDS:
                 logged_at = now
-                log.info("waiting", waits_for=mailbox.refusal or mailbox.waits_for, address=config.broker,
-                         seconds=round(now - start))  # fmt: skip
+                log.info(
+                    "waiting",
+                    waits_for=mailbox.refusal or mailbox.waits_for,
+                    address=config.broker,
+                    seconds=round(now - start),
+                )
     except BaseException:
         link.leave("left", HURRY_SECONDS)
         raise

@@ -80,8 +80,12 @@ def _listen(
         problem = refusal_of([downlink], address, key) or unresolved_of([downlink])
         if not beats and now - logged_at >= SAY_SECONDS:
             logged_at = now
-            log.info("waiting", waits_for=problem or f"a {missing}{other_version(rejected)}", address=address,
-                     seconds=round(now - start))  # fmt: skip
+            log.info(
+                "waiting",
+                waits_for=problem or f"a {missing}{other_version(rejected)}",
+                address=address,
+                seconds=round(now - start),
+            )
     if not beats:
         if problem:
             error = Refused if refusal_of([downlink], address, key) else PeerLost

@@ -222,9 +222,12 @@ class Link:
 
     def _subscriber(self, context: Context, endpoint: str, most_messages: int, *topics: bytes) -> SubscribeSocket:
         socket = SubscribeSocket(
-            context, endpoint, hwm_messages=most_messages, key=self._key,
+            context,
+            endpoint,
+            hwm_messages=most_messages,
+            key=self._key,
             on_malformed=lambda _, error: self.core.reject(error),
-        )  # fmt: skip
+        )
         for topic in topics:
             socket.subscribe(topic)
         return socket

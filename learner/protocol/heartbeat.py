@@ -92,14 +92,23 @@ class Reports:
         fragments = model.fragments()
         held = fragments if len(fragments) == model.plan.P else []
         return Alive(
-            **self._me.sender, epoch=_count(epoch), local_steps=_count(counts.steps), tokens=_count(counts.tokens),
-            step_seconds=_seconds(times.step_seconds), last_step_age_seconds=_seconds(now - times.last_step_at),
-            inner_seconds=_seconds(times.inner_seconds), session_seconds=_seconds(times.session_seconds),
-            since_first_step_seconds=_seconds(now - times.started_at), loss=_loss(loss), versions=versions,
+            **self._me.sender,
+            epoch=_count(epoch),
+            local_steps=_count(counts.steps),
+            tokens=_count(counts.tokens),
+            step_seconds=_seconds(times.step_seconds),
+            last_step_age_seconds=_seconds(now - times.last_step_at),
+            inner_seconds=_seconds(times.inner_seconds),
+            session_seconds=_seconds(times.session_seconds),
+            since_first_step_seconds=_seconds(now - times.started_at),
+            loss=_loss(loss),
+            versions=versions,
             digests=tuple(public.digest[:16] for public in held),
             digest_versions=tuple(public.version for public in held),
-            bytes_up=_count(traffic.bytes_up), bytes_down=_count(traffic.bytes_down), gaps=_count(traffic.gaps),
-        )  # fmt: skip
+            bytes_up=_count(traffic.bytes_up),
+            bytes_down=_count(traffic.bytes_down),
+            gaps=_count(traffic.gaps),
+        )
 
 
 class Departure:
@@ -188,9 +197,13 @@ def goodbye(
     """Goodbye with the last counters. A reason unknown to the protocol is sent as `stopped`."""
     counts = status.counts if status is not None else Counts()
     return Goodbye(
-        **me.sender, reason=reason if reason in GOODBYE_REASONS else "stopped", model_hash=model_hash,
-        local_steps=_count(counts.steps), tokens=_count(counts.tokens), buffers=buffers,
-    )  # fmt: skip
+        **me.sender,
+        reason=reason if reason in GOODBYE_REASONS else "stopped",
+        model_hash=model_hash,
+        local_steps=_count(counts.steps),
+        tokens=_count(counts.tokens),
+        buffers=buffers,
+    )
 
 
 def _count(value: int) -> int:

@@ -49,12 +49,21 @@ def encode_answer(me: Identity, fragment: Fragment, codec: str, capture: Capture
     payload = CODECS[codec].encode_delta(cast_through(fragment, capture.public), theta)
     return [
         Delta(
-            **me.sender, epoch=call.epoch, slot=call.slot, attempt=call.attempt, fragment=call.fragment,
-            base_version=capture.base_version, tokens_from=capture.since.tokens, tokens_to=capture.until.tokens,
-            steps_from=capture.since.steps, steps_to=capture.until.steps, codec=codec, **part,
+            **me.sender,
+            epoch=call.epoch,
+            slot=call.slot,
+            attempt=call.attempt,
+            fragment=call.fragment,
+            base_version=capture.base_version,
+            tokens_from=capture.since.tokens,
+            tokens_to=capture.until.tokens,
+            steps_from=capture.since.steps,
+            steps_to=capture.until.steps,
+            codec=codec,
+            **part,
         )
         for part in split(payload.cpu().numpy().data)
-    ]  # fmt: skip
+    ]
 
 
 class Outbox:

@@ -75,8 +75,9 @@ class SyncerContact:
         """Log that no beat arrives, or that the broker accepts no message: early, then at growing intervals."""
         silent = self.silent_seconds(now)
         if self._no_beat.report_due(silent):
-            log.warning("syncer_silent", learner=self._me.name, seconds=round(silent, 1),
-                        sentence=self._silence(silent))  # fmt: skip
+            log.warning(
+                "syncer_silent", learner=self._me.name, seconds=round(silent, 1), sentence=self._silence(silent)
+            )
         elif silent < FIRST_SECONDS and self._not_accepted.report_due(now - self._proven_at):
             seconds = now - self._proven_at
             why = self._mailbox.refusal or "is one of its ports blocked?"

@@ -50,9 +50,16 @@ class Identity:
     def hello(self) -> Hello:
         """Sent once both uplinks are proven."""
         return Hello(
-            **self.sender, role=self.role, fingerprint=self.layout.fingerprint, data_hash=self.data_hash,
-            device=self.device, host=self.host, pid=self.pid, bulk_proven=True, payload=pack_layout(self.layout),
-        )  # fmt: skip
+            **self.sender,
+            role=self.role,
+            fingerprint=self.layout.fingerprint,
+            data_hash=self.data_hash,
+            device=self.device,
+            host=self.host,
+            pid=self.pid,
+            bulk_proven=True,
+            payload=pack_layout(self.layout),
+        )
 
 
 def layout_to_send(entries: Sequence[Entry]) -> Layout:
@@ -88,10 +95,17 @@ def identify(
     public_device = _public_device(entries, public_device)
     device_name = torch.cuda.get_device_name(device) if device.type == "cuda" else str(device)
     me = Identity(
-        run=run, name=name, incarnation=random.SystemRandom().randrange(1, MAX_COUNT), layout=layout,
-        role="observer" if observer else "learner", data_hash=data_hash, device=_plain(device_name, 64),
-        host=_plain(socket.gethostname(), 255), pid=os.getpid(), public_device=public_device,
-    )  # fmt: skip
+        run=run,
+        name=name,
+        incarnation=random.SystemRandom().randrange(1, MAX_COUNT),
+        layout=layout,
+        role="observer" if observer else "learner",
+        data_hash=data_hash,
+        device=_plain(device_name, 64),
+        host=_plain(socket.gethostname(), 255),
+        pid=os.getpid(),
+        public_device=public_device,
+    )
     try:
         decode(encode(me.hello))
     except (Malformed, ValueError, TypeError) as wrong:

@@ -41,9 +41,12 @@ POLL_SECONDS = 0.2
 
 
 def main(
-    config: LearnerConfig, data: Path | None, eval_every_seconds: float, model_files: HuggingFaceFiles = NO_FILES,
+    config: LearnerConfig,
+    data: Path | None,
+    eval_every_seconds: float,
+    model_files: HuggingFaceFiles = NO_FILES,
     on_finished: Callable[[], None] = lambda: None,
-) -> int:  # fmt: skip
+) -> int:
     """Evaluate the run at `config.broker` until it is over or a stop signal arrives; returns the exit code.
     `on_finished` is called after the last evaluation of a finished run.
 
@@ -62,9 +65,13 @@ def main(
         evaluator = Evaluator(config.directory or Path(), task, model, seed)
         evaluator.write_data_facts()
         with Observer(
-            config.broker, model, run=beat.run, name=config.name, key=config.key,
+            config.broker,
+            model,
+            run=beat.run,
+            name=config.name,
+            key=config.key,
             join_timeout_seconds=config.join_timeout_seconds,
-        ) as observer:  # fmt: skip
+        ) as observer:
             follow(observer, evaluator, eval_every_seconds)
         on_finished()
     except OSError as error:
@@ -132,9 +139,13 @@ class Evaluator:
         before = time.process_time()
         loss = self._task.evaluate(self._model, part, size, self._seed)
         row = {
-            "seconds": round(self._clock() - self._start, 3), "t": t, "part": part, "size": size,
-            "val_loss": round(loss, 6), "cpu_seconds": round(time.process_time() - before, 3),
-        }  # fmt: skip
+            "seconds": round(self._clock() - self._start, 3),
+            "t": t,
+            "part": part,
+            "size": size,
+            "val_loss": round(loss, 6),
+            "cpu_seconds": round(time.process_time() - before, 3),
+        }
         with self._path.open("ab", buffering=0) as file:
             file.write(json.dumps(row).encode() + b"\n")
         del row["part"]  # the log uses this word for the part of the process that writes

@@ -194,9 +194,13 @@ class HuggingFaceTask(TextTask):
                 seen = torch.tensor([tokens[-max(1, window // 2) :]], device="cpu", dtype=torch.int64)
                 room = min(max(1, window - seen.shape[1]), length - (len(tokens) - given))
                 made = generate(
-                    seen, attention_mask=torch.ones_like(seen), max_new_tokens=room, do_sample=True,
-                    temperature=TEMPERATURE, pad_token_id=0,
-                )  # fmt: skip
+                    seen,
+                    attention_mask=torch.ones_like(seen),
+                    max_new_tokens=room,
+                    do_sample=True,
+                    temperature=TEMPERATURE,
+                    pad_token_id=0,
+                )
                 tokens += made[0, seen.shape[1] :].tolist()
                 written = self.tokenizer.decode(tokens, skip_special_tokens=False)[len(start) :].encode()
         return prompt + written[:length].decode("utf-8", "ignore")

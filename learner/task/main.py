@@ -29,9 +29,14 @@ LOG_SECONDS = 10.0
 
 
 def main(
-    config: LearnerConfig, *, task: str = "", data: Path | None = None, model_files: HuggingFaceFiles = NO_FILES,
-    device: str = "cpu", threads: int = 1,
-) -> int:  # fmt: skip
+    config: LearnerConfig,
+    *,
+    task: str = "",
+    data: Path | None = None,
+    model_files: HuggingFaceFiles = NO_FILES,
+    device: str = "cpu",
+    threads: int = 1,
+) -> int:
     """Train until the run is over or a stop signal arrives; returns the exit code. Raises a DilocoError with its own
     code.
 
@@ -54,10 +59,18 @@ def main(
         model = work.model(RunSettings.from_map(beat.settings).seed).to(torch_device)
         optimizer = work.optimizer(model)
         session = join(
-            config.broker, model, optimizer, name=config.name, run=beat.run, data_hash=work.data.sha256, key=config.key,
-            join_timeout_seconds=config.join_timeout_seconds, orphan_timeout_seconds=config.orphan_timeout_seconds,
-            directory=config.directory, tape=config.tape,
-        )  # fmt: skip
+            config.broker,
+            model,
+            optimizer,
+            name=config.name,
+            run=beat.run,
+            data_hash=work.data.sha256,
+            key=config.key,
+            join_timeout_seconds=config.join_timeout_seconds,
+            orphan_timeout_seconds=config.orphan_timeout_seconds,
+            directory=config.directory,
+            tape=config.tape,
+        )
         stop_flag.interrupts = False
     except KeyboardInterrupt:
         log.info("left_before_joining", learner=config.name)

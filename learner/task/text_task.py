@@ -143,9 +143,13 @@ def load_corpus(path: Path | None, sequence_length: int, token_bytes: int = 1) -
             "--data more text, or take shorter sequences"
         )
     return Corpus(
-        source=source, tokens=sum(map(len, (train, a, b) if holds_out else (train,))), sha256=_sha256(train, a, b),
-        holds_out=holds_out, train=train, held_out={"A": a, "B": b},
-    )  # fmt: skip
+        source=source,
+        tokens=sum(map(len, (train, a, b) if holds_out else (train,))),
+        sha256=_sha256(train, a, b),
+        holds_out=holds_out,
+        train=train,
+        held_out={"A": a, "B": b},
+    )
 
 
 def _sha256(*parts: Bytes) -> str:

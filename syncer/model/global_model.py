@@ -120,9 +120,13 @@ class GlobalModel:
         """
         check_model(plan, vectors, static)
         snapshot = Snapshot(
-            run=settings.run, plan_digest=plan.digest, versions=(0,) * plan.P, public=tuple(vectors),
-            residual=tuple(torch.zeros_like(vector) for vector in vectors), optimizer_state=({},) * plan.P,
-        )  # fmt: skip
+            run=settings.run,
+            plan_digest=plan.digest,
+            versions=(0,) * plan.P,
+            public=tuple(vectors),
+            residual=tuple(torch.zeros_like(vector) for vector in vectors),
+            optimizer_state=({},) * plan.P,
+        )
         return cls(plan, settings, snapshot, bytes(static))
 
     def anchor(self, fragment: int, base_version: int) -> Tensor | None:
@@ -175,10 +179,16 @@ class GlobalModel:
             raise MergeFailed(f"merging fragment {fragment} failed ({error}); merge new answers") from error
         identity = version_digest(version + 1, self.version_digest(fragment), step.payload, step.public)
         return MergeResult(
-            fragment=fragment, version=version + 1, base_version=version, payload=readable(step.payload),
-            digest=identity, delta_norm=delta_norm, public=step.public, residual=step.residual,
+            fragment=fragment,
+            version=version + 1,
+            base_version=version,
+            payload=readable(step.payload),
+            digest=identity,
+            delta_norm=delta_norm,
+            public=step.public,
+            residual=step.residual,
             optimizer_state=step.state,
-        )  # fmt: skip
+        )
 
     def commit(self, merged: MergeResult) -> None:
         """Make a merge's result the fragment's current version. ValueError if that has changed since the merge."""
@@ -237,9 +247,13 @@ class GlobalModel:
     def snapshot(self) -> Snapshot:
         """The current state. Copies nothing: merges replace tensors, they do not modify them."""
         return Snapshot(
-            run=self.settings.run, plan_digest=self.plan.digest, versions=tuple(self.versions),
-            public=tuple(self.public), residual=tuple(self.residual), optimizer_state=tuple(self.optimizer_state),
-        )  # fmt: skip
+            run=self.settings.run,
+            plan_digest=self.plan.digest,
+            versions=tuple(self.versions),
+            public=tuple(self.public),
+            residual=tuple(self.residual),
+            optimizer_state=tuple(self.optimizer_state),
+        )
 
     def _current_anchors(self) -> list[dict[int, Tensor]]:
         """For each fragment: version -> public vector, if codec_up needs them."""

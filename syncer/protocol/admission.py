@@ -135,11 +135,17 @@ class Admission:
         plan = self.plan or (self.seeding.plan if self.seeding else None)
         self._actions.send(
             Welcome(
-                run=self._config.settings.run, name=who[0], incarnation=who[1], epoch=self._epoch,
-                verdict=reply.verdict, reason=printable(reply.reason)[:1000], fragments=plan.P if plan else 0,
-                plan_digest=plan.digest if plan else "", missing=reply.missing,
+                run=self._config.settings.run,
+                name=who[0],
+                incarnation=who[1],
+                epoch=self._epoch,
+                verdict=reply.verdict,
+                reason=printable(reply.reason)[:1000],
+                fragments=plan.P if plan else 0,
+                plan_digest=plan.digest if plan else "",
+                missing=reply.missing,
             )
-        )  # fmt: skip
+        )
 
     def answer_stranger(self, alive: Alive, members: Membership) -> None:
         """A learner that was silent for too long is no longer a member; without an answer it would train in vain."""

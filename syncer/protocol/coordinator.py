@@ -91,9 +91,12 @@ class Coordinator:
         self.handle(Commit(closed.call.slot, seconds, digest))
         self.metrics.record_step(t, live)
         self.metrics.record_merge(
-            now, contributors=len(closed.answers), live=able,
-            typical_seconds=self.members.typical_step_seconds(), seconds=seconds,
-        )  # fmt: skip
+            now,
+            contributors=len(closed.answers),
+            live=able,
+            typical_seconds=self.members.typical_step_seconds(),
+            seconds=seconds,
+        )
         return t
 
     def bookkeeping(self) -> Row:

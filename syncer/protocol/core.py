@@ -75,10 +75,14 @@ class SyncerCore:
         self.ended = False
         """End was requested: nothing more will happen."""
         self._about: dict[str, Any] = {
-            "run": config.settings.run, "epoch": epoch, "steps": config.settings.steps,
-            "settings": config.settings.to_map(), "task": config.task.to_map() if config.task else {},
-            "data_hash": config.data_hash, "syncer": number,
-        }  # fmt: skip
+            "run": config.settings.run,
+            "epoch": epoch,
+            "steps": config.settings.steps,
+            "settings": config.settings.to_map(),
+            "task": config.task.to_map() if config.task else {},
+            "data_hash": config.data_hash,
+            "syncer": number,
+        }
         """What all beats of this syncer have in common."""
         self._number, self._beat_seconds = number, beat_seconds
         self._echo_at = self._beat_at = real
@@ -368,14 +372,20 @@ class SyncerCore:
         model: dict[str, Any] = {"t": 0, "step_seconds": 0.0}
         if coordinator is not None:
             model = {
-                "t": coordinator.rounds.step(now), "step_seconds": coordinator.members.typical_step_seconds(),
-                "versions": tuple(self.store.model.versions), "fingerprint": self.store.model.plan.layout.fingerprint,
+                "t": coordinator.rounds.step(now),
+                "step_seconds": coordinator.members.typical_step_seconds(),
+                "versions": tuple(self.store.model.versions),
+                "fingerprint": self.store.model.plan.layout.fingerprint,
                 "calls": coordinator.rounds.wire_calls(),
-            }  # fmt: skip
+            }
         beat = Beat(
-            state=self.phase.value, model_hash=self.end_of_run.model_hash, buffer_source=buffers.source,
-            buffers_held=buffers.held, **self._about, **model,
-        )  # fmt: skip
+            state=self.phase.value,
+            model_hash=self.end_of_run.model_hash,
+            buffer_source=buffers.source,
+            buffers_held=buffers.held,
+            **self._about,
+            **model,
+        )
         return replace(beat, calls=()) if self.ended else beat
 
     def _publish_beat(self, now: float, real: float) -> None:

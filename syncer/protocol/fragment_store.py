@@ -62,11 +62,20 @@ class FragmentStore:
         codec = self.model.plan.fragments[fragment].codec(settings.codec_down)
         updates = [
             Update(
-                run=settings.run, epoch=self._epoch, slot=closed.call.slot, t=t, fragment=fragment,
-                version=result.version, base_version=result.base_version, contributors=closed.contributors,
-                codec=codec, digest=result.digest, **part,
-            ) for part in split(result.payload)
-        ]  # fmt: skip
+                run=settings.run,
+                epoch=self._epoch,
+                slot=closed.call.slot,
+                t=t,
+                fragment=fragment,
+                version=result.version,
+                base_version=result.base_version,
+                contributors=closed.contributors,
+                codec=codec,
+                digest=result.digest,
+                **part,
+            )
+            for part in split(result.payload)
+        ]
         self.retransmissions.updates[fragment] = updates[0], result.payload
         return updates
 

@@ -42,9 +42,15 @@ class Retransmissions:
                 content = self.model.keyframe(fragment)
                 for part in split(content.payload, sorted(chunks)):
                     yield Keyframe(
-                        run=self.model.settings.run, epoch=self.epoch, t=t, fragment=fragment, version=content.version,
-                        digest=content.digest, version_digest=content.version_digest, **part,
-                    )  # fmt: skip
+                        run=self.model.settings.run,
+                        epoch=self.epoch,
+                        t=t,
+                        fragment=fragment,
+                        version=content.version,
+                        digest=content.digest,
+                        version_digest=content.version_digest,
+                        **part,
+                    )
             elif fragment in self.updates:
                 update, payload = self.updates[fragment]
                 yield from (replace(update, **part) for part in split(payload, sorted(chunks)))

@@ -94,8 +94,17 @@ class RunMetrics:
         return 0.0 if self.first_step_at is None else max(0.0, now - self.first_step_at)
 
 
-_SUMS = ("merges", "contributions", "participation_sum", "late_seconds", "longest_gap_seconds", "merge_seconds",
-         "bytes_f32_allreduce", "first_merge_seconds", "last_merge_seconds")  # fmt: skip
+_SUMS = (
+    "merges",
+    "contributions",
+    "participation_sum",
+    "late_seconds",
+    "longest_gap_seconds",
+    "merge_seconds",
+    "bytes_f32_allreduce",
+    "first_merge_seconds",
+    "last_merge_seconds",
+)
 
 
 def learner_rows(rounds: Rounds) -> list[LearnerFigures]:
@@ -110,11 +119,18 @@ def learner_rows(rounds: Rounds) -> list[LearnerFigures]:
 def learner_figures(rounds: Rounds, member: Member) -> LearnerFigures:
     """Tokens and counters are sums over all incarnations of the member's name."""
     return LearnerFigures(
-        name=member.name, incarnation=member.incarnation, state=member.state, rejected=member.rejected,
-        host=member.host, device=member.device, pid=member.pid, step_seconds=round(member.step_seconds, 6),
+        name=member.name,
+        incarnation=member.incarnation,
+        state=member.state,
+        rejected=member.rejected,
+        host=member.host,
+        device=member.device,
+        pid=member.pid,
+        step_seconds=round(member.step_seconds, 6),
         loss=member.alive.loss if member.alive else None,
-        **rounds.ledger.account(member.name).figures(), **rounds.members.counters.of(member.name),
-    )  # fmt: skip
+        **rounds.ledger.account(member.name).figures(),
+        **rounds.members.counters.of(member.name),
+    )
 
 
 def run_figures(rounds: Rounds, metrics: RunMetrics, state: str, now: float) -> RunFigures:
@@ -122,10 +138,20 @@ def run_figures(rounds: Rounds, metrics: RunMetrics, state: str, now: float) -> 
     total, settings, members, able = rounds.ledger.total(), rounds.settings, rounds.members, rounds.may_answer()
     counters = members.counters.total()
     return RunFigures(
-        run=settings.run, state=state, epoch=rounds.epoch, step=rounds.step(now), steps_total=settings.steps,
-        cycles=rounds.slot // rounds.schedule.P, quorum=settings.quorum,
+        run=settings.run,
+        state=state,
+        epoch=rounds.epoch,
+        step=rounds.step(now),
+        steps_total=settings.steps,
+        cycles=rounds.slot // rounds.schedule.P,
+        quorum=settings.quorum,
         quorum_state=f"{able} of {settings.quorum}" if able < settings.quorum else "met",
-        learners_live=len(members.live()), typical_step_seconds=round(members.typical_step_seconds(), 6),
-        calls_open=len(rounds.calls), useful_share=round(total.merged / total.reported, 4) if total.reported else 0.0,
-        bytes_up=counters["bytes_up"], bytes_down=counters["bytes_down"], **total.figures(), **metrics.to_summary(),
-    )  # fmt: skip
+        learners_live=len(members.live()),
+        typical_step_seconds=round(members.typical_step_seconds(), 6),
+        calls_open=len(rounds.calls),
+        useful_share=round(total.merged / total.reported, 4) if total.reported else 0.0,
+        bytes_up=counters["bytes_up"],
+        bytes_down=counters["bytes_down"],
+        **total.figures(),
+        **metrics.to_summary(),
+    )

@@ -19,9 +19,18 @@ from .rounds import Rounds
 from .types import COVERED, Action, Called, ClosedRound, Contribution, Drained, Lost, Unmet
 
 REPORTED = (
-    "epoch", "local_steps", "tokens", "step_seconds", "last_step_age_seconds", "inner_seconds", "session_seconds",
-    "since_first_step_seconds", "bytes_up", "bytes_down", "gaps",
-)  # fmt: skip
+    "epoch",
+    "local_steps",
+    "tokens",
+    "step_seconds",
+    "last_step_age_seconds",
+    "inner_seconds",
+    "session_seconds",
+    "since_first_step_seconds",
+    "bytes_up",
+    "bytes_down",
+    "gaps",
+)
 """Fields of an Alive that the rounds read."""
 
 
@@ -232,10 +241,15 @@ def open_tape(
     if folder is None:
         return None
     return JournalWriter(
-        folder, f"syncer-{epoch}", of="syncer", run=settings.run, epoch=epoch, settings=settings.to_map(),
+        folder,
+        f"syncer-{epoch}",
+        of="syncer",
+        run=settings.run,
+        epoch=epoch,
+        settings=settings.to_map(),
         parameters=list(parameters),
         **{"task": None, "data_hash": "", "plan_digest": "", **head},
-    )  # fmt: skip
+    )
 
 
 class ReplayedRounds:

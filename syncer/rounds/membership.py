@@ -18,8 +18,15 @@ from ...common.config import BEAT_SECONDS, SILENT_BEATS
 from ...common.net.messages import MAX_COUNT, Alive, Delta, Who
 from .ledger import FORGOTTEN
 
-SUMMED = ("local_steps", "inner_seconds", "session_seconds", "since_first_step_seconds", "bytes_up", "bytes_down",
-          "gaps")  # fmt: skip
+SUMMED = (
+    "local_steps",
+    "inner_seconds",
+    "session_seconds",
+    "since_first_step_seconds",
+    "bytes_up",
+    "bytes_down",
+    "gaps",
+)
 """Counters of an Alive, cumulative since its sender's start."""
 Sums = dict[str, Any]
 

@@ -225,10 +225,16 @@ class Rounds:
 
     def wire_call(self, call: OpenCall) -> Call:
         return Call(
-            run=self.settings.run, epoch=self.epoch, slot=call.slot, t=call.t, fragment=call.fragment,
-            version=call.version, attempt=call.attempt, contributors=self.contributors[call.fragment],
+            run=self.settings.run,
+            epoch=self.epoch,
+            slot=call.slot,
+            t=call.t,
+            fragment=call.fragment,
+            version=call.version,
+            attempt=call.attempt,
+            contributors=self.contributors[call.fragment],
             received=tuple(sorted({name for name, _ in call.answers})),
-        )  # fmt: skip
+        )
 
     # --- decisions ---------------------------------------------------------------------------------------------------
     def _settle(self, call: OpenCall, now: float) -> Iterator[Action]:
@@ -255,10 +261,18 @@ class Rounds:
         limit = self.settings.grace_seconds
         if call.attempt == 1 and not call.drains:
             self.xi_quorum.take(now - call.opened_at)
-        grace = limit if call.drains else grace_seconds(
-            tau=self.tau, step=self.members.slowest_step_seconds(within=GRACE_SPREAD), quorum=self.xi_quorum.value,
-            sync=self.xi_sync.value, gamma=self.settings.gamma, limit=limit,
-        )  # fmt: skip
+        grace = (
+            limit
+            if call.drains
+            else grace_seconds(
+                tau=self.tau,
+                step=self.members.slowest_step_seconds(within=GRACE_SPREAD),
+                quorum=self.xi_quorum.value,
+                sync=self.xi_sync.value,
+                gamma=self.settings.gamma,
+                limit=limit,
+            )
+        )
         call.closes_at = now + grace
 
     def _attempt_again(self, call: OpenCall, now: float, patience: float) -> Called:
@@ -342,9 +356,12 @@ class Rounds:
     def to_json(self) -> dict[str, Any]:
         """State for a resumed run. Open calls are not kept; their slots are called again."""
         return {
-            "slot": min([self.slot, *(c.slot for c in self.calls.values())]), "t": self.t,
-            "versions": list(self.versions), "ledger": self.ledger.to_json(), "lives": self.members.counters.to_json(),
-        }  # fmt: skip
+            "slot": min([self.slot, *(c.slot for c in self.calls.values())]),
+            "t": self.t,
+            "versions": list(self.versions),
+            "ledger": self.ledger.to_json(),
+            "lives": self.members.counters.to_json(),
+        }
 
     def load_json(self, rows: dict[str, Any]) -> None:
         self.slot, self.t = rows["slot"], min(rows["t"], self.settings.steps)

@@ -182,9 +182,11 @@ class Checkpoints(_OwnedDirectory):
             for name, tensor in dict(public=public, residual=residual, **state).items()
         }
         state = {
-            "run": snapshot.run, "plan_digest": snapshot.plan_digest, "versions": list(snapshot.versions),
+            "run": snapshot.run,
+            "plan_digest": snapshot.plan_digest,
+            "versions": list(snapshot.versions),
             "bookkeeping": dict(bookkeeping),
-        }  # fmt: skip
+        }
         size = atomic_folder.write_folder(self._path(CHECKPOINT, number), tensors, state)
         for old in self._numbers(CHECKPOINT)[:-KEPT]:
             atomic_folder.remove_folder(self._path(CHECKPOINT, old))
@@ -220,10 +222,13 @@ class Checkpoints(_OwnedDirectory):
                 kind, _, p = name.rpartition(".")
                 fragments[int(p)][kind] = tensor
             snapshot = Snapshot(
-                run=state["run"], plan_digest=state["plan_digest"], versions=tuple(state["versions"]),
+                run=state["run"],
+                plan_digest=state["plan_digest"],
+                versions=tuple(state["versions"]),
                 public=tuple(tensors.pop("public") for tensors in fragments),
-                residual=tuple(tensors.pop("residual") for tensors in fragments), optimizer_state=tuple(fragments),
-            )  # fmt: skip
+                residual=tuple(tensors.pop("residual") for tensors in fragments),
+                optimizer_state=tuple(fragments),
+            )
             bookkeeping = state["bookkeeping"]
         except (KeyError, IndexError, TypeError) as error:
             raise Malformed("damaged", f"{path} lacks {error}") from error

@@ -14,8 +14,18 @@ from torch import Tensor
 
 from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of
 
-NAME_OF = {"float64": "F64", "float32": "F32", "float16": "F16", "bfloat16": "BF16", "int64": "I64", "int32": "I32",
-           "int16": "I16", "int8": "I8", "uint8": "U8", "bool": "BOOL"}  # fmt: skip
+NAME_OF = {
+    "float64": "F64",
+    "float32": "F32",
+    "float16": "F16",
+    "bfloat16": "BF16",
+    "int64": "I64",
+    "int32": "I32",
+    "int16": "I16",
+    "int8": "I8",
+    "uint8": "U8",
+    "bool": "BOOL",
+}
 """The format's name of each dtype."""
 PART_BYTES = 2**20
 """Written at once, so that it is hashed and copied in the cache."""

@@ -85,13 +85,15 @@ def test_no_secret_is_told_to_anybody(project: Project) -> None:
     project.wait_for_merges()
     places = {
         "the containers' settings": json.dumps(project.containers()),
-        "their processes": "".join(run("docker", "top", row["Id"]) for row in project.containers()
-                                   if row["State"]["Running"]),
+        "their processes": "".join(
+            run("docker", "top", row["Id"]) for row in project.containers() if row["State"]["Running"]
+        ),
         "their logs": project.compose("logs", "--no-color").stdout,
         "the images": "".join(run("docker", "history", "--no-trunc", f"{project.name}-{name}") for name in BUILT),
-        "the results": project.compose("exec", "-T", "syncer", "sh", "-c",
-                                       "cat /results/run/*.json* /results/run/logs/*").stdout,
-    }  # fmt: skip
+        "the results": project.compose(
+            "exec", "-T", "syncer", "sh", "-c", "cat /results/run/*.json* /results/run/logs/*"
+        ).stdout,
+    }
     for what, text in places.items():
         assert len(text) > 200, what
         for secret in hidden:

@@ -37,9 +37,14 @@ class Terminal:
             command = command.replace(before, str(after))
         command = command.replace(":5550", f":{self._port}")
         return subprocess.Popen(
-            ["script", "-qefc", command, "/dev/null"], cwd=ROOT, env=self.environment, stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-        )  # fmt: skip
+            ["script", "-qefc", command, "/dev/null"],
+            cwd=ROOT,
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
 
     def run(self, command: str) -> str:
         """What it says; AssertionError if it fails."""

@@ -54,10 +54,17 @@ class BeforeSteps(transformers.TrainerCallback):  # type: ignore[misc]
 
 def trainer(folder: Path, *callbacks: Any, dataset: Any = None, model: Any = None, **more: Any) -> Any:
     rows: dict[str, Any] = {
-        "max_steps": 100, "per_device_train_batch_size": ROWS, "gradient_accumulation_steps": ACCUMULATED,
-        "learning_rate": RATE, "lr_scheduler_type": "constant", "save_strategy": "no", "report_to": "none",
-        "use_cpu": True, "disable_tqdm": True, "logging_steps": 1,
-    }  # fmt: skip
+        "max_steps": 100,
+        "per_device_train_batch_size": ROWS,
+        "gradient_accumulation_steps": ACCUMULATED,
+        "learning_rate": RATE,
+        "lr_scheduler_type": "constant",
+        "save_strategy": "no",
+        "report_to": "none",
+        "use_cpu": True,
+        "disable_tqdm": True,
+        "logging_steps": 1,
+    }
     args = transformers.TrainingArguments(output_dir=str(folder), **(rows | more))
     return transformers.Trainer(
         model or gpt2(),

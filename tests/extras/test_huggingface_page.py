@@ -33,9 +33,7 @@ COMMANDS = {
     for line in re.findall(r"^    (diloco .*?)(?: &)?$", PAGE, re.MULTILINE)
     if (words := shlex.split(line))
 }
-SMALL = {
-    "DILOCO_STEPS": "30", "DILOCO_LEARNERS": "1", "DILOCO_SEQUENCE_LENGTH": "16", "DILOCO_BATCH_SEQUENCES": "2",
-}  # fmt: skip
+SMALL = {"DILOCO_STEPS": "30", "DILOCO_LEARNERS": "1", "DILOCO_SEQUENCE_LENGTH": "16", "DILOCO_BATCH_SEQUENCES": "2"}
 
 
 CONFIGS: dict[str, Any] = {
@@ -43,10 +41,17 @@ CONFIGS: dict[str, Any] = {
         vocab_size=256, n_positions=32, n_embd=32, n_layer=1, n_head=1, bos_token_id=None, eos_token_id=None
     ),
     "llama": transformers.LlamaConfig(
-        vocab_size=256, hidden_size=32, intermediate_size=64, num_hidden_layers=1, num_attention_heads=2,
-        max_position_embeddings=32, tie_word_embeddings=True, bos_token_id=None, eos_token_id=None,
+        vocab_size=256,
+        hidden_size=32,
+        intermediate_size=64,
+        num_hidden_layers=1,
+        num_attention_heads=2,
+        max_position_embeddings=32,
+        tie_word_embeddings=True,
+        bos_token_id=None,
+        eos_token_id=None,
     ),
-}  # fmt: skip
+}
 
 
 @pytest.fixture(params=["gpt2"])
@@ -73,9 +78,12 @@ def stack() -> Iterator[ExitStack]:
 
 def started(stack: ExitStack, *command: str, **more: str) -> subprocess.Popen[str]:
     process = subprocess.Popen(
-        [sys.executable, "-P", "-m", "decoupled_diloco.cli", *command], env=os.environ | SMALL | more,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-    )  # fmt: skip
+        [sys.executable, "-P", "-m", "decoupled_diloco.cli", *command],
+        env=os.environ | SMALL | more,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
     stack.enter_context(process)
     stack.callback(process.kill)  # first
     return process

@@ -37,14 +37,25 @@ CONFIGS: dict[str, Any] = {
         vocab_size=SIZE, n_positions=64, n_embd=32, n_layer=2, n_head=2, bos_token_id=None, eos_token_id=None
     ),
     "llama": transformers.LlamaConfig(
-        vocab_size=SIZE, hidden_size=32, intermediate_size=64, num_hidden_layers=2, num_attention_heads=2,
-        max_position_embeddings=64, dtype="bfloat16",
+        vocab_size=SIZE,
+        hidden_size=32,
+        intermediate_size=64,
+        num_hidden_layers=2,
+        num_attention_heads=2,
+        max_position_embeddings=64,
+        dtype="bfloat16",
     ),
     "mixtral": transformers.MixtralConfig(
-        vocab_size=SIZE, hidden_size=32, intermediate_size=64, num_hidden_layers=1, num_attention_heads=2,
-        num_key_value_heads=1, num_local_experts=2, max_position_embeddings=64,
+        vocab_size=SIZE,
+        hidden_size=32,
+        intermediate_size=64,
+        num_hidden_layers=1,
+        num_attention_heads=2,
+        num_key_value_heads=1,
+        num_local_experts=2,
+        max_position_embeddings=64,
     ),
-}  # fmt: skip
+}
 TEXT = "".join(path.read_text("utf-8") for path in sorted(Path(os.__file__).parent.glob("a*.py")))
 
 
@@ -79,9 +90,14 @@ def test_a_run_trains_a_model_and_its_tape_is_replayed(folder: Path, tmp_path: P
     """GPT-2 has dropout."""
     it, settings = task(folder, name, inner_lr=1e-2), RunSettings(steps=24, sync_every=4, fragments=4)
     result = run(
-        ClusterPlan(learners=2), settings, it.settings, FailureModel(),
-        data=it.path, model_files=it.model_files, tape=tmp_path,
-    )  # fmt: skip
+        ClusterPlan(learners=2),
+        settings,
+        it.settings,
+        FailureModel(),
+        data=it.path,
+        model_files=it.model_files,
+        tape=tmp_path,
+    )
     assert result["val_loss_last"] < result["val_loss_first"] - 0.2
     verdict = replay(read_journal(tmp_path), it.path, model_files=it.model_files)
     assert verdict.model_hash == result["model_hash"]

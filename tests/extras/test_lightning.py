@@ -73,9 +73,15 @@ class BeforeSteps(Callback):  # type: ignore[misc]
 
 def trainer(folder: Path, *callbacks: Any, **more: Any) -> Any:
     rows: dict[str, Any] = {
-        "max_steps": 100, "accelerator": "cpu", "devices": 1, "logger": False, "enable_checkpointing": False,
-        "enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0,
-    }  # fmt: skip
+        "max_steps": 100,
+        "accelerator": "cpu",
+        "devices": 1,
+        "logger": False,
+        "enable_checkpointing": False,
+        "enable_progress_bar": False,
+        "enable_model_summary": False,
+        "num_sanity_val_steps": 0,
+    }
     return Trainer(default_root_dir=folder, callbacks=[*callbacks], **(rows | more))
 
 

@@ -23,9 +23,7 @@ from torch import nn
 from transport import free_ports
 from waiting import wait_for
 
-pytestmark = [
-    pytest.mark.extras, pytest.mark.filterwarnings("default"), pytest.mark.parametrize("library", LIBRARIES)
-]  # fmt: skip
+pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default"), pytest.mark.parametrize("library", LIBRARIES)]
 
 
 @pytest.fixture
@@ -99,9 +97,11 @@ def test_a_wrong_key_is_one_sentence(tmp_path: Path, library: str) -> None:
     try:
         with pytest.raises(DilocoError, match=r"^[^\n]* key [^\n]*$"):
             LIBRARIES[library](
-                f"tcp://127.0.0.1:{broker.config.port}", Model(), key=tmp_path / "mine" / "me.key",
+                f"tcp://127.0.0.1:{broker.config.port}",
+                Model(),
+                key=tmp_path / "mine" / "me.key",
                 join_timeout_seconds=2,
-            )  # fmt: skip
+            )
     finally:
         broker.stop()
     assert left_nothing()

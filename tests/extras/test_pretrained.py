@@ -9,9 +9,7 @@ from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
 
-pytestmark = [
-    pytest.mark.extras, pytest.mark.filterwarnings("default"), pytest.mark.usefixtures("both_paths")
-]  # fmt: skip
+pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default"), pytest.mark.usefixtures("both_paths")]
 
 
 def test_a_pretrained_model_is_captured_and_adopted() -> None:

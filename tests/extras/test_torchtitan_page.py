@@ -25,9 +25,13 @@ def test_a_model_of_torchtitan_is_trained_by_a_mesh(tmp_path: Path) -> None:
         with subprocess.Popen([sys.executable, *syncer], cwd=tmp_path) as running:
             try:
                 learner = subprocess.run(
-                    [sys.executable, *torchrun], cwd=tmp_path, capture_output=True, text=True, check=False,
+                    [sys.executable, *torchrun],
+                    cwd=tmp_path,
+                    capture_output=True,
+                    text=True,
+                    check=False,
                     env=os.environ | {"OMP_NUM_THREADS": "1", "DILOCO_BROKER": address},
-                )  # fmt: skip
+                )
             finally:
                 running.terminate()
     assert learner.returncode == 0, learner.stderr

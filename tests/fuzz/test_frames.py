@@ -91,9 +91,12 @@ def for_seconds(seconds: float, live: Live, strategy: st.SearchStrategy[Any], se
 
         @hypothesis.seed(number)
         @hypothesis.settings(
-            max_examples=BATCH, database=None, deadline=None, phases=[Phase.generate],
+            max_examples=BATCH,
+            database=None,
+            deadline=None,
+            phases=[Phase.generate],
             suppress_health_check=list(HealthCheck),
-        )  # fmt: skip
+        )
         @given(strategy)
         def batch(example: Any) -> None:
             nonlocal sent
@@ -112,18 +115,24 @@ def for_seconds(seconds: float, live: Live, strategy: st.SearchStrategy[Any], se
 
 # --- frames ----------------------------------------------------------------------------------------------------------
 SCALARS = st.one_of(
-    st.none(), st.booleans(), st.integers(-(2**63), 2**64 - 1), st.floats(), st.text(max_size=50),
-    st.binary(max_size=50), st.sampled_from(["a", "b", "mallory", RUN, "f32", "int4", "finished", "reset", ""]),
+    st.none(),
+    st.booleans(),
+    st.integers(-(2**63), 2**64 - 1),
+    st.floats(),
+    st.text(max_size=50),
+    st.binary(max_size=50),
+    st.sampled_from(["a", "b", "mallory", RUN, "f32", "int4", "finished", "reset", ""]),
     st.sampled_from([0, 1, 2**53, 2**53 + 1, -1, 10**6, 99_999, 1e15, 1e300, -0.0]),
     st.builds(lambda n: "x" * n, st.integers(60, 5000)),
-)  # fmt: skip
+)
 VALUES = st.recursive(
     SCALARS,
     lambda inner: st.one_of(st.lists(inner, max_size=8), st.dictionaries(st.text(max_size=10), inner, max_size=5)),
     max_leaves=20,
 )
-DEEP = st.builds(lambda open_, depth: open_ * depth + b"\xc0", st.sampled_from([b"\x91", b"\x81\xa1a"]),
-                 st.integers(5, 60_000))  # fmt: skip
+DEEP = st.builds(
+    lambda open_, depth: open_ * depth + b"\xc0", st.sampled_from([b"\x91", b"\x81\xa1a"]), st.integers(5, 60_000)
+)
 HUGE = st.builds(
     lambda code, count, rest: code + count + rest,
     st.sampled_from([b"\xdd", b"\xdf", b"\xdb", b"\xc6", b"\xc9"]),
@@ -133,9 +142,10 @@ HUGE = st.builds(
 LONG = st.builds(lambda n: msgpack.packb([0] * n), st.integers(1000, 200_000))
 HEADERS = st.one_of(st.binary(max_size=300), DEEP, HUGE, LONG, st.builds(msgpack.packb, VALUES))
 PAYLOADS = st.one_of(
-    st.binary(max_size=2000), st.builds(bytes, st.integers(0, 2**20 + 100)),
+    st.binary(max_size=2000),
+    st.builds(bytes, st.integers(0, 2**20 + 100)),
     st.binary(min_size=64, max_size=64),  # as long as the one in its place, and another
-)  # fmt: skip
+)
 
 
 def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str, Message]:
@@ -146,8 +156,16 @@ def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str
     call = calls[-1] if calls else Call(run=RUN, epoch=epoch, slot=1, t=1, fragment=0, version=1, attempt=1)
     who: dict[str, Any] = {"run": RUN, "name": name, "incarnation": incarnation}
     part = split(b"\0" * 64)[0]
-    update: dict[str, Any] = {"run": RUN, "epoch": epoch, "slot": call.slot, "t": call.t, "version": call.version + 1,
-                              "fragment": call.fragment, "codec": "int4", "digest": "ab" * 32}  # fmt: skip
+    update: dict[str, Any] = {
+        "run": RUN,
+        "epoch": epoch,
+        "slot": call.slot,
+        "t": call.t,
+        "version": call.version + 1,
+        "fragment": call.fragment,
+        "codec": "int4",
+        "digest": "ab" * 32,
+    }
     alive: dict[str, Any] = dict.fromkeys(
         ("step_seconds", "last_step_age_seconds", "inner_seconds", "session_seconds", "since_first_step_seconds"), 0.5
     )
@@ -159,37 +177,82 @@ def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str
         Alive(**who, epoch=epoch, local_steps=10, tokens=1280, **alive),
         Goodbye(**who, reason="left", local_steps=10, tokens=1280),
         Fetch(**who, epoch=epoch, what="keyframe", fragment=call.fragment, version=call.version, chunks=(0,)),
-        Delta(**who, epoch=epoch, slot=call.slot, attempt=call.attempt, base_version=call.version, tokens_from=0,
-              tokens_to=128, steps_from=0, steps_to=1, codec="int4", fragment=call.fragment, **part),
+        Delta(
+            **who,
+            epoch=epoch,
+            slot=call.slot,
+            attempt=call.attempt,
+            base_version=call.version,
+            tokens_from=0,
+            tokens_to=128,
+            steps_from=0,
+            steps_to=1,
+            codec="int4",
+            fragment=call.fragment,
+            **part,
+        ),
         Update(**update, base_version=call.version, **part),
-        Keyframe(run=RUN, epoch=epoch, t=call.t, version=call.version, digest="ab" * 32, version_digest="ab" * 32,
-                 fragment=call.fragment, **part),
+        Keyframe(
+            run=RUN,
+            epoch=epoch,
+            t=call.t,
+            version=call.version,
+            digest="ab" * 32,
+            version_digest="ab" * 32,
+            fragment=call.fragment,
+            **part,
+        ),
         Seed(**who, epoch=epoch, digest="ab" * 32, fragment=call.fragment, **part),
         Ping(run=RUN, name=name, nonce=1),
-    ]  # fmt: skip
+    ]
     return {message.KIND: replace(message, sequence=0) for message in made}
 
 
 @st.composite
 def changes(draw: st.DrawFn) -> tuple[str, Any]:
     """What to do to a valid message; it is done to one of each kind, since inventing is slower than sending."""
-    what = draw(st.sampled_from(
-        ["field", "field", "field", "fields", "more", "less", "header", "cut", "flip", "topic", "payload", "frames",
-         "valid"]
-    ))  # fmt: skip
+    what = draw(
+        st.sampled_from(
+            [
+                "field",
+                "field",
+                "field",
+                "fields",
+                "more",
+                "less",
+                "header",
+                "cut",
+                "flip",
+                "topic",
+                "payload",
+                "frames",
+                "valid",
+            ]
+        )
+    )
     field = st.integers(0, 30)
     made: dict[str, st.SearchStrategy[Any]] = {
-        "field": st.tuples(field, VALUES), "fields": st.lists(st.tuples(field, VALUES), min_size=2, max_size=6),
-        "more": st.tuples(st.text(max_size=20), VALUES), "less": field, "header": HEADERS, "cut": st.integers(0, 400),
+        "field": st.tuples(field, VALUES),
+        "fields": st.lists(st.tuples(field, VALUES), min_size=2, max_size=6),
+        "more": st.tuples(st.text(max_size=20), VALUES),
+        "less": field,
+        "header": HEADERS,
+        "cut": st.integers(0, 400),
         "flip": st.lists(st.tuples(st.integers(0, 400), st.integers(1, 255)), min_size=1, max_size=5),
         "topic": st.one_of(
             st.binary(max_size=260),
-            st.builds(lambda *parts: "/".join(parts).encode(), st.sampled_from([RUN, "other", "_", ""]),
-                      st.sampled_from([*MESSAGES, "x"]), st.sampled_from(["a", "b", "mallory", "1", "99999999", ""]),
-                      st.sampled_from(["", "a/", "mallory/", "mallory-2/"])),
+            st.builds(
+                lambda *parts: "/".join(parts).encode(),
+                st.sampled_from([RUN, "other", "_", ""]),
+                st.sampled_from([*MESSAGES, "x"]),
+                st.sampled_from(["a", "b", "mallory", "1", "99999999", ""]),
+                st.sampled_from(["", "a/", "mallory/", "mallory-2/"]),
+            ),
         ),
-        "payload": PAYLOADS, "frames": st.lists(st.binary(max_size=100), max_size=6), "valid": st.none(),
-    }  # fmt: skip
+        "payload": PAYLOADS,
+        "frames": st.lists(st.binary(max_size=100), max_size=6),
+        "valid": st.none(),
+    }
     return what, draw(made[what])
 
 
@@ -281,11 +344,24 @@ def test_a_stranger_s_bytes_at_the_ports_do_no_harm(live: Live) -> None:
     greeting = b"\xff" + b"\0" * 8 + b"\x7f\x03\x01"
     curve, null = (name.ljust(20, b"\0") + b"\0" * 32 for name in (b"CURVE", b"NULL"))
     hello = b"\x04\xc8\x05HELLO\x01\x00" + b"\0" * 72
-    begins = st.sampled_from([b"", greeting, greeting + curve, greeting + null, greeting + curve + hello,
-                              b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x02\x00"])  # fmt: skip
-    rests = st.one_of(st.binary(max_size=400), st.builds(bytes, st.integers(1000, 100_000)),
-                      st.builds(lambda code, size: code + b"\xff" * size, st.sampled_from([b"\x02", b"\x03", b"\x06"]),
-                                st.integers(8, 64)))  # fmt: skip
+    begins = st.sampled_from(
+        [
+            b"",
+            greeting,
+            greeting + curve,
+            greeting + null,
+            greeting + curve + hello,
+            b"GET / HTTP/1.1\r\n\r\n",
+            b"\x16\x03\x01\x02\x00",
+        ]
+    )
+    rests = st.one_of(
+        st.binary(max_size=400),
+        st.builds(bytes, st.integers(1000, 100_000)),
+        st.builds(
+            lambda code, size: code + b"\xff" * size, st.sampled_from([b"\x02", b"\x03", b"\x06"]), st.integers(8, 64)
+        ),
+    )
     address = live.run.address
 
     def send(example: tuple[bytes, bytes, int]) -> None:

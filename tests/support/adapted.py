@@ -60,10 +60,17 @@ def with_huggingface(
     address: str, model: nn.Module, *, optimizer: Any = None, data: Any = None, compiles: bool = False, **options: Any
 ) -> None:
     arguments = transformers.TrainingArguments(
-        output_dir=str(Path.cwd()), max_steps=MOST_STEPS, learning_rate=RATE, per_device_train_batch_size=BATCH,
-        save_strategy="no", report_to="none", use_cpu=True, disable_tqdm=True, torch_compile=compiles,
+        output_dir=str(Path.cwd()),
+        max_steps=MOST_STEPS,
+        learning_rate=RATE,
+        per_device_train_batch_size=BATCH,
+        save_strategy="no",
+        report_to="none",
+        use_cpu=True,
+        disable_tqdm=True,
+        torch_compile=compiles,
         torch_compile_backend="eager" if compiles else None,
-    )  # fmt: skip
+    )
     callbacks: Any = [huggingface.DilocoCallback(address, **options)]
     transformers.Trainer(
         model, arguments, train_dataset=data or rows(0), callbacks=callbacks, optimizers=(optimizer, None)
@@ -90,10 +97,15 @@ def with_lightning(
     compiled: Any = torch.compile(model, backend="eager") if compiles else model
     module = Module(compiled, optimizer)
     Trainer(
-        max_steps=MOST_STEPS, accelerator="cpu", devices=1, logger=False, enable_checkpointing=False,
-        enable_progress_bar=False, enable_model_summary=False,
+        max_steps=MOST_STEPS,
+        accelerator="cpu",
+        devices=1,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
         callbacks=[lightning.DilocoCallback(address, **options)],
-    ).fit(module, batches(data))  # fmt: skip
+    ).fit(module, batches(data))
 
 
 def with_accelerate(
@@ -117,8 +129,10 @@ def batches(data: Any) -> Any:
 
 
 LIBRARIES: dict[str, Callable[..., None]] = {
-    "huggingface": with_huggingface, "lightning": with_lightning, "accelerate": with_accelerate
-}  # fmt: skip
+    "huggingface": with_huggingface,
+    "lightning": with_lightning,
+    "accelerate": with_accelerate,
+}
 
 
 def loss(model: Model) -> float:

@@ -25,5 +25,16 @@ PAIR = Suite(
 
 def row(cell: Cell, seed: int, loss: float) -> dict[str, Any]:
     network = {"network": NETWORK_REVISION} if cell.method == "decoupled" else {}
-    return {"cell": cell.identity, "name": cell.name, "seed": seed, "val_a": loss, "val_b": loss, "tokens": 1,
-            "tokens_merged": 1, "text": "text", "seconds": 1.0, "core_seconds": 1.0, **network}  # fmt: skip
+    return {
+        "cell": cell.identity,
+        "name": cell.name,
+        "seed": seed,
+        "val_a": loss,
+        "val_b": loss,
+        "tokens": 1,
+        "tokens_merged": 1,
+        "text": "text",
+        "seconds": 1.0,
+        "core_seconds": 1.0,
+        **network,
+    }

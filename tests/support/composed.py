@@ -16,9 +16,13 @@ from waiting import wait_for
 ROOT = Path(__file__).parents[2]
 FILE = "compose/compose.yaml"
 SMALL = {
-    "DILOCO_LAYERS": "1", "DILOCO_WIDTH": "32", "DILOCO_SEQUENCE_LENGTH": "32", "DILOCO_BATCH_SEQUENCES": "4",
-    "DILOCO_SYNC_EVERY": "12", "DILOCO_FRAGMENTS": "6",
-}  # fmt: skip
+    "DILOCO_LAYERS": "1",
+    "DILOCO_WIDTH": "32",
+    "DILOCO_SEQUENCE_LENGTH": "32",
+    "DILOCO_BATCH_SEQUENCES": "4",
+    "DILOCO_SYNC_EVERY": "12",
+    "DILOCO_FRAGMENTS": "6",
+}
 FRAGMENTS = 6
 FOR_EVER = "10000000"
 BUILT = ("keys", "broker", "syncer", "learner", "evaluator")
@@ -93,9 +97,14 @@ class Project:
     def compose(self, *words: str, check: bool = True, seconds: float = 300) -> subprocess.CompletedProcess[str]:
         """One command of compose, waited for."""
         done = subprocess.run(
-            self.command(*words), cwd=ROOT, env=self.environment, capture_output=True, text=True,
-            timeout=seconds, check=False,
-        )  # fmt: skip
+            self.command(*words),
+            cwd=ROOT,
+            env=self.environment,
+            capture_output=True,
+            text=True,
+            timeout=seconds,
+            check=False,
+        )
         assert not check or done.returncode == 0, f"{words}: {done.stdout[-3000:]}{done.stderr[-3000:]}"
         return done
 
@@ -163,9 +172,12 @@ class Project:
     def result(self, name: str, run_name: str = "run") -> bytes:
         """A file of the results; they stay readable when all has ended."""
         done = subprocess.run(
-            self.command("cp", f"syncer:/results/{run_name}/{name}", "-"), cwd=ROOT, env=self.environment,
-            capture_output=True, check=True,
-        )  # fmt: skip
+            self.command("cp", f"syncer:/results/{run_name}/{name}", "-"),
+            cwd=ROOT,
+            env=self.environment,
+            capture_output=True,
+            check=True,
+        )
         return _only_member(done.stdout)
 
 

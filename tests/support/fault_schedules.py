@@ -96,11 +96,17 @@ def any_schedule(random: Random) -> Schedule:
     quorum = random.randint(1, len(names))
     codecs = ["int4", "f32", "int8", "bf16"]
     settings = RunSettings(
-        seed=random.randint(0, 2**16), steps=random.randint(1, 40), sync_every=random.randint(P, 8), fragments=P,
-        quorum=quorum, overlap=random.randint(1, max(1, P - 1)), grace_seconds=random.choice([10.0, 0.0, 1.0]),
+        seed=random.randint(0, 2**16),
+        steps=random.randint(1, 40),
+        sync_every=random.randint(P, 8),
+        fragments=P,
+        quorum=quorum,
+        overlap=random.randint(1, max(1, P - 1)),
+        grace_seconds=random.choice([10.0, 0.0, 1.0]),
         adopt=random.choice(["overwrite", "rebase", "mix"]),
-        codec_up=random.choice(codecs), codec_down=random.choice(codecs),
-    )  # fmt: skip
+        codec_up=random.choice(codecs),
+        codec_down=random.choice(codecs),
+    )
     return Schedule(
         settings=settings,
         step_seconds={name: random.choice([1.0, 0.3, 0.7, 1.6, 4.0]) for name in names},
@@ -113,12 +119,13 @@ def any_schedule(random: Random) -> Schedule:
 def _any_lives(random: Random, *, stays: bool) -> tuple[Life, ...]:
     lives = [
         Life(
-            absent_seconds=random.choice(DURATIONS), seconds=random.choice([0.3, 2.0, 7.0, 30.0]),
+            absent_seconds=random.choice(DURATIONS),
+            seconds=random.choice([0.3, 2.0, 7.0, 30.0]),
             goodbye=random.choice(["", "left", "stopped", "failed"]),
             pause_seconds=random.choice([0.0, 0.0, 5.0, 20.0]),
         )
         for _ in range(random.choice([0, 0, 1, 2]))
-    ]  # fmt: skip
+    ]
     if stays or not lives or random.choice([True, False]):
         lives.append(Life(absent_seconds=random.choice(DURATIONS)))
     return tuple(lives)
@@ -126,10 +133,14 @@ def _any_lives(random: Random, *, stays: bool) -> tuple[Life, ...]:
 
 def _any_trouble(random: Random, names: str) -> Trouble:
     return Trouble(
-        begins=random.choice([0.0, 1.0, 3.0, 8.0, 15.0, 30.0]), seconds=random.choice(DURATIONS),
-        learner=random.choice(["", *names]), kinds=random.choice(KINDS), loss=random.choice([0.0, 0.2, 0.7, 1.0]),
-        repeats=random.choice([0.0, 0.3]), delay_seconds=random.choice([0.0, 0.5, 2.5]),
-    )  # fmt: skip
+        begins=random.choice([0.0, 1.0, 3.0, 8.0, 15.0, 30.0]),
+        seconds=random.choice(DURATIONS),
+        learner=random.choice(["", *names]),
+        kinds=random.choice(KINDS),
+        loss=random.choice([0.0, 0.2, 0.7, 1.0]),
+        repeats=random.choice([0.0, 0.3]),
+        delay_seconds=random.choice([0.0, 0.5, 2.5]),
+    )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -33,11 +33,17 @@ class Source:
         content = self.public.numpy().data.cast("B")
         return [
             Keyframe(
-                run="r", epoch=epoch, t=0, fragment=self.fragment, digest=digest(content), version_digest=self.digest,
-                version=self.version if version is None else version, **part,
+                run="r",
+                epoch=epoch,
+                t=0,
+                fragment=self.fragment,
+                digest=digest(content),
+                version_digest=self.digest,
+                version=self.version if version is None else version,
+                **part,
             )
             for part in split(content)
-        ]  # fmt: skip
+        ]
 
     def update(self) -> list[Update]:
         payload, self.public = CODECS[self.codec].encode_step(self.public, self.public + torch.randn(len(self.public)))
@@ -45,12 +51,20 @@ class Source:
         self.digest = version_digest(self.version, self.digest, payload, self.public)
         return [
             Update(
-                run="r", epoch=1, slot=0, t=0, fragment=self.fragment, version=self.version,
-                base_version=self.version - 1, codec=self.codec, digest=self.digest,
-                contributors=(("a", 1, 2, 3),), **part,
+                run="r",
+                epoch=1,
+                slot=0,
+                t=0,
+                fragment=self.fragment,
+                version=self.version,
+                base_version=self.version - 1,
+                codec=self.codec,
+                digest=self.digest,
+                contributors=(("a", 1, 2, 3),),
+                **part,
             )
             for part in split(payload.numpy().data)
-        ]  # fmt: skip
+        ]
 
 
 def follower_of(plan: Plan, codec: str = "f32") -> GlobalModelCopy:

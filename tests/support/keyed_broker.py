@@ -26,9 +26,11 @@ PLANE = {CONTROL: "control", BULK: "bulk"}
 
 
 FAILURES = (
-    zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     | zmq.EVENT_DISCONNECTED
-)  # fmt: skip
+)
 
 
 NUMBERS = itertools.count(1)
@@ -166,9 +168,16 @@ def hello(name: str, role: str = "learner", run: str = "run") -> Hello:
 
 def alive(name: str) -> Alive:
     return Alive(
-        name=name, local_steps=1, tokens=1, step_seconds=1, last_step_age_seconds=1, inner_seconds=1, session_seconds=1,
-        since_first_step_seconds=1, **ABOUT,
-    )  # fmt: skip
+        name=name,
+        local_steps=1,
+        tokens=1,
+        step_seconds=1,
+        last_step_age_seconds=1,
+        inner_seconds=1,
+        session_seconds=1,
+        since_first_step_seconds=1,
+        **ABOUT,
+    )
 
 
 def everything(keyed: KeyedBroker, plane: int) -> list[Socket]:

@@ -39,9 +39,14 @@ def with_trainer(folder: str, address: str, rounds: Rounds | None) -> dict[str, 
 
     config = transformers.GPT2Config(vocab_size=32, n_positions=LENGTH, n_embd=16, n_layer=1, n_head=2)
     arguments = transformers.TrainingArguments(
-        output_dir=folder, max_steps=100, per_device_train_batch_size=ROWS, save_strategy="no", report_to="none",
-        use_cpu=True, disable_tqdm=True,
-    )  # fmt: skip
+        output_dir=folder,
+        max_steps=100,
+        per_device_train_batch_size=ROWS,
+        save_strategy="no",
+        report_to="none",
+        use_cpu=True,
+        disable_tqdm=True,
+    )
     rows = [{"input_ids": row, "labels": row} for row in TOKENS]
     trainer = transformers.Trainer(
         transformers.GPT2LMHeadModel(config), arguments, train_dataset=rows, callbacks=[joined, BeforeSteps()]
@@ -82,9 +87,17 @@ def with_lightning(folder: str, address: str, rounds: Rounds | None) -> dict[str
                 rounds.before(joined.session)
 
     trainer = lightning.pytorch.Trainer(
-        max_steps=100, accelerator="cpu", devices=2, strategy="ddp", callbacks=[joined, BeforeSteps()], logger=False,
-        enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False, default_root_dir=folder,
-    )  # fmt: skip
+        max_steps=100,
+        accelerator="cpu",
+        devices=2,
+        strategy="ddp",
+        callbacks=[joined, BeforeSteps()],
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        default_root_dir=folder,
+    )
     module = Module()
     trainer.fit(module, torch.utils.data.DataLoader(TOKENS, batch_size=ROWS))  # type: ignore[arg-type]
     return result(sessions[-1], module)

@@ -70,8 +70,12 @@ class Probe:
         """Random bytes to each of the four ports, after no greeting, half a greeting, and a whole one."""
         noise = random.Random(seed)
         greeting = b"\xff" + b"\0" * 8 + b"\x7f\x03\x00NULL" + b"\0" * 48
-        for endpoint in (self.address.control_in, self.address.control_out, self.address.bulk_in,
-                         self.address.bulk_out):  # fmt: skip
+        for endpoint in (
+            self.address.control_in,
+            self.address.control_out,
+            self.address.bulk_in,
+            self.address.bulk_out,
+        ):
             port = int(endpoint.rpartition(":")[2])
             for begin in (b"", greeting[:20], greeting):
                 with (
@@ -121,21 +125,43 @@ def malformed(run: str, genuine: Delta, trap: Path) -> Iterator[Frames]:
         header + b"\0",
         header[:-1],
         header[:1] + msgpack.packb("run") + msgpack.packb(run) + header[1:],
-        b"\xde" + struct.pack(">H", len(rows) + 2) + header[3 if header[:1] == b"\xde" else 1 :]
+        b"\xde"
+        + struct.pack(">H", len(rows) + 2)
+        + header[3 if header[:1] == b"\xde" else 1 :]
         + (msgpack.packb("slot") + msgpack.packb(1)) * 2,
         msgpack.packb(7),
         msgpack.packb(msgpack.ExtType(1, b"x" * 10)),
         msgpack.packb({**rows, "slot": msgpack.Timestamp(1, 2)}),
         pickle.dumps(_Pickled(trap)),
-    ):  # fmt: skip
+    ):
         yield [topic, bad, payload]
     odd: list[dict[str, Any]] = [
-        {"name": b"\xff\xfe"}, {"name": "a\nb"}, {"name": "a:b"}, {"name": "*"}, {"name": "../x"}, {"name": "x" * 41},
-        {"fragment": -1}, {"fragment": 2**53}, {"size": 10**12}, {"size": -1}, {"chunks": 2**22, "size": 2**42},
-        {"chunk": 5}, {"crc": 1}, {"codec": "pickle"}, {"codec": "f32\n"}, {"tokens_to": 2**64 - 1}, {"steps_to": 1.5},
-        {"slot": None}, {"attempt": 0}, {"epoch": True}, {"protocol": 2}, {"run": "other"}, {"more": 1},
-        {"incarnation": [1] * 10_000}, {"tokens_from": {"a": {"b": {"c": {}}}}},
-    ]  # fmt: skip
+        {"name": b"\xff\xfe"},
+        {"name": "a\nb"},
+        {"name": "a:b"},
+        {"name": "*"},
+        {"name": "../x"},
+        {"name": "x" * 41},
+        {"fragment": -1},
+        {"fragment": 2**53},
+        {"size": 10**12},
+        {"size": -1},
+        {"chunks": 2**22, "size": 2**42},
+        {"chunk": 5},
+        {"crc": 1},
+        {"codec": "pickle"},
+        {"codec": "f32\n"},
+        {"tokens_to": 2**64 - 1},
+        {"steps_to": 1.5},
+        {"slot": None},
+        {"attempt": 0},
+        {"epoch": True},
+        {"protocol": 2},
+        {"run": "other"},
+        {"more": 1},
+        {"incarnation": [1] * 10_000},
+        {"tokens_from": {"a": {"b": {"c": {}}}}},
+    ]
     for changes in odd:
         yield [topic, msgpack.packb({**rows, **changes}, use_bin_type=False), payload]
     for name in (

@@ -37,17 +37,32 @@ class Worker:
 
     def alive(self, age: float = 0.0) -> Alive:
         return Alive(
-            run="run", name=self.name, incarnation=self.incarnation, epoch=1, local_steps=self.steps,
-            tokens=self.steps * TOKENS, step_seconds=self.step_seconds, last_step_age_seconds=age, inner_seconds=0.0,
-            session_seconds=0.0, since_first_step_seconds=0.0,
-        )  # fmt: skip
+            run="run",
+            name=self.name,
+            incarnation=self.incarnation,
+            epoch=1,
+            local_steps=self.steps,
+            tokens=self.steps * TOKENS,
+            step_seconds=self.step_seconds,
+            last_step_age_seconds=age,
+            inner_seconds=0.0,
+            session_seconds=0.0,
+            since_first_step_seconds=0.0,
+        )
 
     def answer(self, slot: int, attempt: int, fragment: int) -> Contribution:
         begin = self.since[fragment]
         return Contribution(
-            who=self.who, fragment=fragment, slot=slot, attempt=attempt, base_version=self.versions[fragment],
-            tokens_from=begin * TOKENS, tokens_to=self.steps * TOKENS, steps_from=begin, steps_to=self.steps,
-        )  # fmt: skip
+            who=self.who,
+            fragment=fragment,
+            slot=slot,
+            attempt=attempt,
+            base_version=self.versions[fragment],
+            tokens_from=begin * TOKENS,
+            tokens_to=self.steps * TOKENS,
+            steps_from=begin,
+            steps_to=self.steps,
+        )
 
     def adopt(self, fragment: int, version: int) -> None:
         self.versions[fragment], self.since[fragment] = version, self.steps

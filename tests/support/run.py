@@ -58,10 +58,13 @@ class Process:
         self.out, self.err = place / f"out-{number}.txt", place / f"err-{number}.txt"
         with self.out.open("wb") as out, self.err.open("wb") as err:
             self.child = subprocess.Popen(
-                [*around, *DILOCO, *arguments], cwd=place, stdout=out, start_new_session=True,
+                [*around, *DILOCO, *arguments],
+                cwd=place,
+                stdout=out,
+                start_new_session=True,
                 stderr=subprocess.PIPE if display_is_closed else err,
                 env={name: value for name, value in changed.items() if value is not None},
-            )  # fmt: skip
+            )
         if display_is_closed:
             assert self.child.stderr is not None
             self.child.stderr.readline()
@@ -138,9 +141,17 @@ class Run(Process):
         watch = [] if resumes else ["--evaluator" if evaluator else "--no-evaluator"]
         local = [] if resumes else ["--threads", "1", "--data", TEXT]
         super().__init__(
-            place, "up", *begun, "--json", *watch, *local, "--broker-port", str(free_ports()), *arguments,
-            environment=environment, display_is_closed=display_is_closed,
-        )  # fmt: skip
+            place,
+            "up",
+            *begun,
+            "--json",
+            *watch,
+            *local,
+            *("--broker-port", str(free_ports())),
+            *arguments,
+            environment=environment,
+            display_is_closed=display_is_closed,
+        )
 
     # --- state -------------------------------------------------------------------------------------------------------
     @property

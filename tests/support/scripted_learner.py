@@ -106,9 +106,14 @@ class ScriptedLearner:
     def hello_once(self, layout: Layout | None = None, **more: Any) -> None:
         layout = layout or self.run.layout
         fields: dict[str, Any] = {
-            "run": self.run.settings.run, "name": self.name, "incarnation": self.incarnation, "role": "learner",
-            "fingerprint": layout.fingerprint, "bulk_proven": True, "payload": pack_layout(layout),
-        }  # fmt: skip
+            "run": self.run.settings.run,
+            "name": self.name,
+            "incarnation": self.incarnation,
+            "role": "learner",
+            "fingerprint": layout.fingerprint,
+            "bulk_proven": True,
+            "payload": pack_layout(layout),
+        }
         self.control.send(Hello(**(fields | more)))
 
     def hello(self, layout: Layout | None = None, **more: Any) -> Welcome:
@@ -135,9 +140,16 @@ class ScriptedLearner:
         for p, payload in parts:
             for part in split(payload):
                 self.bulk.send(
-                    Seed(run=self.run.settings.run, name=self.name, incarnation=self.incarnation, fragment=p,
-                         epoch=self.epoch, digest=digest(payload), **(part | more))
-                )  # fmt: skip
+                    Seed(
+                        run=self.run.settings.run,
+                        name=self.name,
+                        incarnation=self.incarnation,
+                        fragment=p,
+                        epoch=self.epoch,
+                        digest=digest(payload),
+                        **(part | more),
+                    )
+                )
 
     def join(self) -> None:
         """Until welcome, sending version 0 if chosen; then report one timed step."""
@@ -153,11 +165,18 @@ class ScriptedLearner:
 
     def alive(self, **more: Any) -> None:
         fields: dict[str, Any] = {
-            "run": self.run.settings.run, "name": self.name, "incarnation": self.incarnation, "epoch": self.epoch,
-            "local_steps": self.steps, "tokens": self.steps * TOKENS, "step_seconds": STEP_SECONDS,
-            "last_step_age_seconds": 0.0, "inner_seconds": 0.0, "session_seconds": 0.0,
+            "run": self.run.settings.run,
+            "name": self.name,
+            "incarnation": self.incarnation,
+            "epoch": self.epoch,
+            "local_steps": self.steps,
+            "tokens": self.steps * TOKENS,
+            "step_seconds": STEP_SECONDS,
+            "last_step_age_seconds": 0.0,
+            "inner_seconds": 0.0,
+            "session_seconds": 0.0,
             "since_first_step_seconds": 0.0,
-        }  # fmt: skip
+        }
         self.control.send(Alive(**(fields | more)))
 
     def step(self, steps: int = 1) -> None:
@@ -195,11 +214,20 @@ class ScriptedLearner:
         anchor = filled(plan, p, 1.0)
         payload = bytes(CODECS[codec].encode_delta(anchor, filled(plan, p, 1.0 - value)).numpy().data)
         fields: dict[str, Any] = {
-            "run": self.run.settings.run, "name": self.name, "incarnation": self.incarnation, "epoch": call.epoch,
-            "slot": call.slot, "attempt": call.attempt, "fragment": p, "base_version": self.versions[p],
-            "tokens_from": self.since[p] * TOKENS, "tokens_to": self.steps * TOKENS, "steps_from": self.since[p],
-            "steps_to": self.steps, "codec": codec,
-        }  # fmt: skip
+            "run": self.run.settings.run,
+            "name": self.name,
+            "incarnation": self.incarnation,
+            "epoch": call.epoch,
+            "slot": call.slot,
+            "attempt": call.attempt,
+            "fragment": p,
+            "base_version": self.versions[p],
+            "tokens_from": self.since[p] * TOKENS,
+            "tokens_to": self.steps * TOKENS,
+            "steps_from": self.since[p],
+            "steps_to": self.steps,
+            "codec": codec,
+        }
         own = split(more["payload"] if "payload" in more and "crc" not in more else payload)[0]
         return Delta(**(fields | own | more))
 
@@ -244,9 +272,17 @@ class ScriptedLearner:
 
         def fetched() -> M | None:
             self.control.send(
-                Fetch(run=self.run.settings.run, name=self.name, incarnation=self.incarnation, epoch=self.epoch,
-                      what=what, fragment=fragment, version=version, chunks=(0,))
-            )  # fmt: skip
+                Fetch(
+                    run=self.run.settings.run,
+                    name=self.name,
+                    incarnation=self.incarnation,
+                    epoch=self.epoch,
+                    what=what,
+                    fragment=fragment,
+                    version=version,
+                    chunks=(0,),
+                )
+            )
             self.listen()
             return next((m for m in self.heard if isinstance(m, kind) and m.fragment == fragment), None)  # type: ignore[attr-defined]
 
@@ -260,9 +296,17 @@ class ScriptedLearner:
 
     def goodbye(self, reason: str = "left", model_hash: str = "", **more: Any) -> None:
         self.control.send(
-            Goodbye(run=self.run.settings.run, name=self.name, incarnation=self.incarnation, reason=reason,
-                    local_steps=self.steps, tokens=self.steps * TOKENS, model_hash=model_hash, **more)
-        )  # fmt: skip
+            Goodbye(
+                run=self.run.settings.run,
+                name=self.name,
+                incarnation=self.incarnation,
+                reason=reason,
+                local_steps=self.steps,
+                tokens=self.steps * TOKENS,
+                model_hash=model_hash,
+                **more,
+            )
+        )
 
     def close(self) -> None:
         for up in (self.control, self.bulk):

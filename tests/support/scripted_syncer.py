@@ -105,9 +105,15 @@ class ScriptedSyncer:
     def call(self, fragment: int, slot: int, attempt: int = 1, **more: Any) -> Call:
         with self._lock:
             self.calls[slot] = call = Call(
-                run=self.run, epoch=self.epoch, slot=slot, t=self.t, fragment=fragment,
-                version=more.pop("version", self.versions[fragment]), attempt=attempt, **more,
-            )  # fmt: skip
+                run=self.run,
+                epoch=self.epoch,
+                slot=slot,
+                t=self.t,
+                fragment=fragment,
+                version=more.pop("version", self.versions[fragment]),
+                attempt=attempt,
+                **more,
+            )
             self.say(call)
             return call
 
@@ -130,12 +136,20 @@ class ScriptedSyncer:
             self.digests[fragment] = version_digest(version + 1, before, payload, new)
             self.last[fragment] = [
                 Update(
-                    run=self.run, epoch=self.epoch, slot=slot, t=self.t, fragment=fragment, version=version + 1,
-                    base_version=version, contributors=tuple(contributors), codec=self.settings.codec_down,
-                    digest=self.digests[fragment], **part,
+                    run=self.run,
+                    epoch=self.epoch,
+                    slot=slot,
+                    t=self.t,
+                    fragment=fragment,
+                    version=version + 1,
+                    base_version=version,
+                    contributors=tuple(contributors),
+                    codec=self.settings.codec_down,
+                    digest=self.digests[fragment],
+                    **part,
                 )
                 for part in split(payload.numpy().data)
-            ]  # fmt: skip
+            ]
             for update in self.last[fragment]:
                 self.say(update)
             return new
@@ -212,10 +226,19 @@ class ScriptedSyncer:
 
     def _beat(self) -> Beat:
         return Beat(
-            run=self.run, epoch=self.epoch, state=self.state, t=self.t, steps=self.settings.steps, step_seconds=0.0,
-            versions=tuple(self.versions), calls=tuple(self.calls.values()), settings=self.settings.to_map(),
-            model_hash=self.model_hash, syncer=1, **self.beat_more,
-        )  # fmt: skip
+            run=self.run,
+            epoch=self.epoch,
+            state=self.state,
+            t=self.t,
+            steps=self.settings.steps,
+            step_seconds=0.0,
+            versions=tuple(self.versions),
+            calls=tuple(self.calls.values()),
+            settings=self.settings.to_map(),
+            model_hash=self.model_hash,
+            syncer=1,
+            **self.beat_more,
+        )
 
     def _run(self) -> None:
         context: zmq.Context[Any] = zmq.Context()
@@ -285,8 +308,14 @@ class ScriptedSyncer:
             version, identity = self.versions[fetch.fragment], self._version_digest(fetch.fragment)
         return [
             Keyframe(
-                run=self.run, epoch=self.epoch, t=self.t, fragment=fetch.fragment, version=version,
-                digest=digest(content), version_digest=identity, **part,
+                run=self.run,
+                epoch=self.epoch,
+                t=self.t,
+                fragment=fetch.fragment,
+                version=version,
+                digest=digest(content),
+                version_digest=identity,
+                **part,
             )
             for part in split(content, fetch.chunks)
-        ]  # fmt: skip
+        ]

@@ -30,9 +30,16 @@ from waiting import wait_for
 
 def settings(**changes: Any) -> RunSettings:
     defaults: dict[str, Any] = {
-        "steps": 10_000, "sync_every": 3, "fragments": 3, "overlap": 2, "quorum": 1, "grace_seconds": 0.3,
-        "checkpoint_every": 1, "codec_up": "int4", "codec_down": "int4",
-    }  # fmt: skip
+        "steps": 10_000,
+        "sync_every": 3,
+        "fragments": 3,
+        "overlap": 2,
+        "quorum": 1,
+        "grace_seconds": 0.3,
+        "checkpoint_every": 1,
+        "codec_up": "int4",
+        "codec_down": "int4",
+    }
     return RunSettings(**(defaults | changes))
 
 
@@ -79,9 +86,15 @@ class SyncerRun:
 
     def start(self, **more: Any) -> None:
         fields: dict[str, Any] = {
-            "settings": self.settings, "task": None, "broker": self.address, "directory": self.directory / "global",
-            "redis": self.redis, "drain_seconds": 5.0, "listen_seconds": 0.2, "stop_seconds": 0.1,
-        }  # fmt: skip
+            "settings": self.settings,
+            "task": None,
+            "broker": self.address,
+            "directory": self.directory / "global",
+            "redis": self.redis,
+            "drain_seconds": 5.0,
+            "listen_seconds": 0.2,
+            "stop_seconds": 0.1,
+        }
         config = SyncerConfig(**(fields | more))
         log = get_logger("syncer")
         teller = Telemetry(Registry(self.redis, self.settings.run, log), log, self.settings.run)

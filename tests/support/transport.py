@@ -152,18 +152,39 @@ def meet(up: PublishSocket, down: SubscribeSocket, message: Message) -> None:
 
 def update(slot: int = 0, payload: bytes | memoryview = b"payload", **changed: Any) -> Update:
     rows: dict[str, Any] = {
-        "run": "run", "epoch": 1, "slot": slot, "t": slot, "fragment": 3, "version": 1, "base_version": 0,
-        "codec": "int4", "digest": "", **split(payload)[0], **changed,
-    }  # fmt: skip
+        "run": "run",
+        "epoch": 1,
+        "slot": slot,
+        "t": slot,
+        "fragment": 3,
+        "version": 1,
+        "base_version": 0,
+        "codec": "int4",
+        "digest": "",
+        **split(payload)[0],
+        **changed,
+    }
     return Update(**rows)
 
 
 def delta(payload: bytes = b"12345678", **changed: Any) -> Delta:
     rows: dict[str, Any] = {
-        "run": "run", "name": "node1", "incarnation": 7, "epoch": 1, "slot": 4, "attempt": 1, "base_version": 2,
-        "fragment": 3, "tokens_from": 0, "tokens_to": 10, "steps_from": 0, "steps_to": 1, "codec": "int4",
-        **split(payload)[0], **changed,
-    }  # fmt: skip
+        "run": "run",
+        "name": "node1",
+        "incarnation": 7,
+        "epoch": 1,
+        "slot": 4,
+        "attempt": 1,
+        "base_version": 2,
+        "fragment": 3,
+        "tokens_from": 0,
+        "tokens_to": 10,
+        "steps_from": 0,
+        "steps_to": 1,
+        "codec": "int4",
+        **split(payload)[0],
+        **changed,
+    }
     return Delta(**rows)
 
 

@@ -54,8 +54,15 @@ def test_an_interrupt_while_a_cell_is_queued_keeps_that_cell(tmp_path: Path, mon
     monkeypatch.setattr(runner, "ProcessPoolExecutor", Interrupted)
     cells = tuple(replace(THEIRS, name=name, method="lone", learners=1, steps=2) for name in ("first", "second"))
     with pytest.raises(KeyboardInterrupt):
-        run(replace(PAIR, cells=cells, contrasts=()), tmp_path, data=None, seeds=1, jobs=1, minutes=math.inf,
-            report=lambda _: None)  # fmt: skip
+        run(
+            replace(PAIR, cells=cells, contrasts=()),
+            tmp_path,
+            data=None,
+            seeds=1,
+            jobs=1,
+            minutes=math.inf,
+            report=lambda _: None,
+        )
     assert [json.loads(line)["name"] for line in (tmp_path / "pair.jsonl").read_text().splitlines()] == ["first"]
 
 

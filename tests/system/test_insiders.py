@@ -124,9 +124,20 @@ def test_an_insider_that_repeats_its_own_answer_is_counted_once(run: KeyedRun, m
         if call is not None and int4_bytes(call.fragment):
             tell()
             part = split(bytes(int4_bytes(call.fragment)))[0]  # no step at all: every scale is zero
-            answer = Delta(**who, epoch=call.epoch, slot=call.slot, attempt=call.attempt, base_version=call.version,
-                           tokens_from=0, tokens_to=512, steps_from=0, steps_to=4, codec="int4",
-                           fragment=call.fragment, **part)  # fmt: skip
+            answer = Delta(
+                **who,
+                epoch=call.epoch,
+                slot=call.slot,
+                attempt=call.attempt,
+                base_version=call.version,
+                tokens_from=0,
+                tokens_to=512,
+                steps_from=0,
+                steps_to=4,
+                codec="int4",
+                fragment=call.fragment,
+                **part,
+            )
             sent.append([bytes(frame) for frame in encode(answer)])
             mallory.publish(sent[-1], Plane.BULK)
         return run.merged_with("mallory") > 0
@@ -241,8 +252,18 @@ class TappedInsider(Insider):
 def test_while_one_key_holder_floods_the_others_train_on(run: KeyedRun, mallory: Insider, what: str) -> None:
     who: dict[str, Any] = {"run": RUN, "name": "mallory", "incarnation": 5}
     big = split(bytes(CHUNK_BYTES))[0]
-    order: dict[str, Any] = {"slot": 1, "attempt": 1, "base_version": 1, "tokens_from": 0, "tokens_to": 1,
-                             "steps_from": 0, "steps_to": 1, "codec": "f32", "fragment": 0, "epoch": 1}  # fmt: skip
+    order: dict[str, Any] = {
+        "slot": 1,
+        "attempt": 1,
+        "base_version": 1,
+        "tokens_from": 0,
+        "tokens_to": 1,
+        "steps_from": 0,
+        "steps_to": 1,
+        "codec": "f32",
+        "fragment": 0,
+        "epoch": 1,
+    }
     spent: dict[str, Any] = dict.fromkeys(
         ("step_seconds", "last_step_age_seconds", "inner_seconds", "session_seconds", "since_first_step_seconds"), 0.5
     )

@@ -37,9 +37,13 @@ def test_meshes_train_together_and_one_that_loses_a_process_joins_again(tmp_path
 
         def started(*command: str) -> subprocess.Popen[str]:
             process = subprocess.Popen(
-                [sys.executable, *command], cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+                [sys.executable, *command],
+                cwd=tmp_path,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
                 env=os.environ | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "DILOCO_BROKER": address},
-            )  # fmt: skip
+            )
             assert process.stdout
             stack.callback(process.stdout.close)  # these run in the opposite order
             stack.callback(process.wait)

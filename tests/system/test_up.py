@@ -12,10 +12,29 @@ from decoupled_diloco.compose.local.final_report import judge_final
 from run import TEXT, TOKENS_A_STEP, Run
 
 KEYS = {
-    "run", "steps", "cycles", "merges", "learners", "val_loss_first", "val_loss_last", "tokens_reported",
-    "tokens_merged", "tokens_pending", "tokens_lost", "faults", "uptime", "merge_participation", "goodput",
-    "useful_share", "stall_share", "bytes_up", "bytes_down", "bytes_f32_allreduce", "model_hash", "seconds",
-}  # fmt: skip
+    "run",
+    "steps",
+    "cycles",
+    "merges",
+    "learners",
+    "val_loss_first",
+    "val_loss_last",
+    "tokens_reported",
+    "tokens_merged",
+    "tokens_pending",
+    "tokens_lost",
+    "faults",
+    "uptime",
+    "merge_participation",
+    "goodput",
+    "useful_share",
+    "stall_share",
+    "bytes_up",
+    "bytes_down",
+    "bytes_f32_allreduce",
+    "model_hash",
+    "seconds",
+}
 
 
 # --- a run that finishes ---------------------------------------------------------------------------------------------

@@ -56,12 +56,16 @@ def test_what_needs_no_torch_does_not_load_it(module: str) -> None:
 def test_only_commands_handle_signals_and_what_a_program_of_the_user_s_imports_does_not() -> None:
     texts = {ids(path): path.read_text() for path in sources()}
     commands = {
-        "benchmarks/processes.py", "broker/__main__.py", "syncer/__main__.py", "learner/task/process_startup.py",
+        "benchmarks/processes.py",
+        "broker/__main__.py",
+        "syncer/__main__.py",
+        "learner/task/process_startup.py",
         "compose/local/signals.py",
-    }  # fmt: skip
+    }
     assert {place for place, text in texts.items() if " handle_stop_signals(" in text} == {
-        *commands, "common/process/signals.py"
-    }  # fmt: skip
+        *commands,
+        "common/process/signals.py",
+    }
     others = {place for place, text in texts.items() if "signal.signal(" in text} - commands
     assert others == {"common/process/signals.py", "experiments/runner.py"}, "its workers leave Ctrl-C to their parent"
     program = (

@@ -183,9 +183,13 @@ def ended(run: SyncerRun, *names: str) -> tuple[list[ScriptedLearner], str]:
 def parts(learner: ScriptedLearner, value: float) -> list[Buffers]:
     moved = pack(LARGE, {0: torch.full((3, CHUNK_BYTES // 8), value).numpy().tobytes()})
     own: dict[str, Any] = {
-        "run": learner.run.settings.run, "name": learner.name, "incarnation": learner.incarnation,
-        "epoch": learner.epoch, "fragment": learner.run.plan.static_index, "digest": digest(moved),
-    }  # fmt: skip
+        "run": learner.run.settings.run,
+        "name": learner.name,
+        "incarnation": learner.incarnation,
+        "epoch": learner.epoch,
+        "fragment": learner.run.plan.static_index,
+        "digest": digest(moved),
+    }
     return [Buffers(**own, **part) for part in split(moved)]
 
 

@@ -22,9 +22,17 @@ from run import DILOCO
 from transport import context, free_ports
 
 BEAT = Beat(
-    run="r", epoch=1, state="running", t=7, steps=9, step_seconds=0.1, versions=(), calls=(), syncer=1,
+    run="r",
+    epoch=1,
+    state="running",
+    t=7,
+    steps=9,
+    step_seconds=0.1,
+    versions=(),
+    calls=(),
+    syncer=1,
     settings=RunSettings(run="r").to_map(),
-)  # fmt: skip
+)
 TIMES = r"control \d+\.\d ms, bulk \d+\.\d ms"
 
 

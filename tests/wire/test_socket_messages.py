@@ -23,10 +23,19 @@ from waiting import wait_for
 
 def alive(name: str = "node1", incarnation: int = 1, **changed: Any) -> Alive:
     rows: dict[str, Any] = {
-        "run": "run", "name": name, "incarnation": incarnation, "epoch": 1, "local_steps": 0, "tokens": 0,
-        "step_seconds": 0.0, "last_step_age_seconds": 0.0, "inner_seconds": 0.0, "session_seconds": 0.0,
-        "since_first_step_seconds": 0.0, **changed,
-    }  # fmt: skip
+        "run": "run",
+        "name": name,
+        "incarnation": incarnation,
+        "epoch": 1,
+        "local_steps": 0,
+        "tokens": 0,
+        "step_seconds": 0.0,
+        "last_step_age_seconds": 0.0,
+        "inner_seconds": 0.0,
+        "session_seconds": 0.0,
+        "since_first_step_seconds": 0.0,
+        **changed,
+    }
     return Alive(**rows)
 
 
@@ -221,13 +230,14 @@ def test_a_run_a_fragment_or_a_learner_never_receives_what_another_with_a_longer
         meet(up_bulk, bulk, update(run="a", fragment=1))
         meet(up_control, control, answer)
         beat = Beat(run="a", epoch=1, state="running", t=1, steps=2, step_seconds=0, syncer=1)
-        for strange in (
-            update(run="a2", fragment=1), update(run="a", fragment=10), update(run="a-a", fragment=1),
-        ):  # fmt: skip
+        for strange in (update(run="a2", fragment=1), update(run="a", fragment=10), update(run="a-a", fragment=1)):
             assert up_bulk.send(strange)
         for other in (
-            replace(answer, name="node10"), replace(answer, run="a2"), replace(beat, run="a2"), replace(beat, run="a1"),
-        ):  # fmt: skip
+            replace(answer, name="node10"),
+            replace(answer, run="a2"),
+            replace(beat, run="a2"),
+            replace(beat, run="a1"),
+        ):
             assert up_control.send(other)
         assert up_bulk.send(update(run="a", fragment=1, slot=77))
         assert up_control.send(beat)
@@ -272,13 +282,24 @@ def test_gaps_are_counted_for_each_sender_life_and_kind_apart() -> None:
     with context() as made:
         down = downlink(made, "tcp://127.0.0.1:1", b"")
         for message in (
-            alive(sequence=5), alive(sequence=6), alive(sequence=9),          # two are missing
-            alive("b", sequence=1), alive("b", sequence=3),                   # one
-            alive(incarnation=2, sequence=1), alive(incarnation=2, sequence=2),  # a new life counts anew
-            update(sequence=40), update(sequence=41), update(epoch=2, sequence=1), update(epoch=2, sequence=2),
-            update(sequence=42), alive(sequence=9), alive(sequence=7), alive(sequence=10),  # repeated ones: nothing
-            alive(sequence=0), alive(sequence=11),
-        ):  # fmt: skip
+            alive(sequence=5),
+            alive(sequence=6),
+            alive(sequence=9),  # two are missing
+            alive("b", sequence=1),
+            alive("b", sequence=3),  # one
+            alive(incarnation=2, sequence=1),
+            alive(incarnation=2, sequence=2),  # a new life counts anew
+            update(sequence=40),
+            update(sequence=41),
+            update(epoch=2, sequence=1),
+            update(epoch=2, sequence=2),
+            update(sequence=42),
+            alive(sequence=9),
+            alive(sequence=7),
+            alive(sequence=10),  # repeated ones: nothing
+            alive(sequence=0),
+            alive(sequence=11),
+        ):
             down._note_sequence(message)
         assert down.gaps == 3
 

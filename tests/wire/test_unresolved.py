@@ -61,7 +61,7 @@ def test_a_name_that_leads_nowhere_any_more_is_named_and_forgotten_once_it_is_ba
         lines = [
             PublishSocket(made, address.control_in, hwm_messages=HWM),
             SubscribeSocket(made, address.control_out, hwm_messages=HWM),
-        ]  # fmt: skip
+        ]
 
         def looked() -> bool:
             for line in lines:

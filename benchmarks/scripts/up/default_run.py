@@ -69,8 +69,19 @@ def main() -> None:
     for seed in range(asked.runs):
         rows.append(figures(up("--seed", str(seed), *asked.options)))
         print(json.dumps(rows[-1]), flush=True)
-    print(table([{"figure": name, "median": median(r[name] for r in rows), "min": min(r[name] for r in rows),
-                  "max": max(r[name] for r in rows)} for name in rows[0]]))  # fmt: skip
+    print(
+        table(
+            [
+                {
+                    "figure": name,
+                    "median": median(r[name] for r in rows),
+                    "min": min(r[name] for r in rows),
+                    "max": max(r[name] for r in rows),
+                }
+                for name in rows[0]
+            ]
+        )
+    )
 
 
 if __name__ == "__main__":

@@ -25,19 +25,34 @@ def main() -> None:
     parser.add_argument("--merges", type=int, default=5000, help="default 5000")
     asked = parser.parse_args()
     run = up(
-        "--steps", str(asked.merges), "--layers", "1", "--width", "32", "--sequence-length", "16",
-        "--batch-sequences", "1", "--sync-every", "8", "--fragments", "8", "--checkpoint-every", "500",
-        "--eval-every", "10",
-    )  # fmt: skip
+        *("--steps", str(asked.merges)),
+        *("--layers", "1"),
+        *("--width", "32"),
+        *("--sequence-length", "16"),
+        *("--batch-sequences", "1"),
+        *("--sync-every", "8"),
+        *("--fragments", "8"),
+        *("--checkpoint-every", "500"),
+        *("--eval-every", "10"),
+    )
     rows = []
     for name, samples in sorted(run.processes.items()):
         early, middle, end = (around(samples, share) for share in (0.1, 0.5, 1.0))
-        rows.append({"process": name, "MiB at 10 %": round(early, 1), "at 50 %": round(middle, 1),
-                     "at the end": round(end, 1), "growth in the last half": f"{100 * (end / middle - 1):.1f} %",
-                     "CPU seconds": round(run.cpu_seconds(name), 1)})  # fmt: skip
+        rows.append(
+            {
+                "process": name,
+                "MiB at 10 %": round(early, 1),
+                "at 50 %": round(middle, 1),
+                "at the end": round(end, 1),
+                "growth in the last half": f"{100 * (end / middle - 1):.1f} %",
+                "CPU seconds": round(run.cpu_seconds(name), 1),
+            }
+        )
     told = run.figures
-    print(f"{told['merges']} merges in {told['seconds']} s, faults {told['faults']}, "
-          f"participation {told['merge_participation']}")  # fmt: skip
+    print(
+        f"{told['merges']} merges in {told['seconds']} s, faults {told['faults']}, "
+        f"participation {told['merge_participation']}"
+    )
     print(table(rows))
 
 

@@ -33,8 +33,14 @@ def main() -> None:
             alone = ["--codec-up", "f32", "--codec-down", "f32"] if learners == 1 else []
             options = ["--seed", str(seed), "--learners", str(learners), "--threads", "1", *alone, *asked.options]
             told = up(*options).figures
-            row = {"seed": seed, "learners": learners, "val_loss": told["val_loss_last"], "steps": told["steps"],
-                   "goodput": told["goodput"], "participation": told["merge_participation"]}  # fmt: skip
+            row = {
+                "seed": seed,
+                "learners": learners,
+                "val_loss": told["val_loss_last"],
+                "steps": told["steps"],
+                "goodput": told["goodput"],
+                "participation": told["merge_participation"],
+            }
             done[seed, learners] = row
             with asked.out.open("a") as out:
                 out.write(json.dumps(row) + "\n")

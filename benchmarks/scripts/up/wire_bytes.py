@@ -35,8 +35,15 @@ def rows(run: Measured) -> list[dict[str, Any]]:
         asked = {"rounds": summary["merges"], "seconds": learner["since_first_step_seconds"]}
         for direction, said in (("up", weights.up(**asked)), ("down", weights.down(**asked))):
             counted = learner[f"bytes_{direction}"]
-            found.append({"learner": learner["name"], "direction": direction, "counted": counted,
-                          "said": round(said), "counted / said": round(counted / said, 4)})  # fmt: skip
+            found.append(
+                {
+                    "learner": learner["name"],
+                    "direction": direction,
+                    "counted": counted,
+                    "said": round(said),
+                    "counted / said": round(counted / said, 4),
+                }
+            )
     return found
 
 

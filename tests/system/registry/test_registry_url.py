@@ -230,10 +230,16 @@ def test_the_rights_that_the_page_names_are_enough(guarded: EmbeddedRedis) -> No
 @pytest.mark.parametrize(
     ("left_out", "named"),
     [
-        ("-xadd", "XADD"), ("-zadd", "ZADD"), ("-hset", "HSET"), ("-exists", "EXISTS"), ("-multi", "MULTI"),
-        ("-exec", "EXEC"), ("-xrevrange -del", "DEL, XREVRANGE"), ("resetkeys ~dd:other:*", "GET, SETNX"),
+        ("-xadd", "XADD"),
+        ("-zadd", "ZADD"),
+        ("-hset", "HSET"),
+        ("-exists", "EXISTS"),
+        ("-multi", "MULTI"),
+        ("-exec", "EXEC"),
+        ("-xrevrange -del", "DEL, XREVRANGE"),
+        ("resetkeys ~dd:other:*", "GET, SETNX"),
     ],
-)  # fmt: skip
+)
 def test_a_right_that_a_user_lacks_is_named_before_anything_starts(
     guarded: EmbeddedRedis, left_out: str, named: str
 ) -> None:
@@ -292,9 +298,14 @@ def test_a_replica_is_refused_and_a_full_store_is_no_setting_error(pair: Registr
 
 @pytest.mark.parametrize(
     ("limit", "policy", "warned"),
-    [(10**9, "allkeys-lru", True), (10**9, "allkeys-random", True), (0, "allkeys-lru", False),
-     (10**9, "volatile-ttl", False), (10**9, "noeviction", False)],
-)  # fmt: skip
+    [
+        (10**9, "allkeys-lru", True),
+        (10**9, "allkeys-random", True),
+        (0, "allkeys-lru", False),
+        (10**9, "volatile-ttl", False),
+        (10**9, "noeviction", False),
+    ],
+)
 def test_an_eviction_policy_that_may_throw_the_run_away_is_said(
     pair: RegistryAndRedis, limit: int, policy: str, *, warned: bool
 ) -> None:

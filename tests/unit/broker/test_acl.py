@@ -147,11 +147,29 @@ def test_a_role_hears_its_kinds_of_its_own_run(role: Role, kind: str) -> None:
 @pytest.mark.parametrize(
     "prefix",
     [
-        b"", b"r", b"run", b"run/", b"_", b"_/", b"_/beat/", b"_/beat/run", b"_/beat/run1/", b"run1/", b"run/f",
-        b"run/call", b"run/welcome/", b"run/welcome/bob", b"run/welcome/eve/", b"run/welcome/bobby/", b"run/ping/",
-        b"run/ping/eve/", b"run/ping/bob", b"\x00", b"\n",
+        b"",
+        b"r",
+        b"run",
+        b"run/",
+        b"_",
+        b"_/",
+        b"_/beat/",
+        b"_/beat/run",
+        b"_/beat/run1/",
+        b"run1/",
+        b"run/f",
+        b"run/call",
+        b"run/welcome/",
+        b"run/welcome/bob",
+        b"run/welcome/eve/",
+        b"run/welcome/bobby/",
+        b"run/ping/",
+        b"run/ping/eve/",
+        b"run/ping/bob",
+        b"\x00",
+        b"\n",
     ],
-)  # fmt: skip
+)
 def test_a_subscription_wider_than_what_is_allowed_is_refused(role: Role, prefix: bytes) -> None:
     assert not admits(role, prefix)
 

@@ -127,9 +127,20 @@ def test_an_unknown_command_is_named(refuse: Refuse) -> None:
 
 
 @pytest.mark.parametrize(
-    "option", ["--learners", "--steps", "--quorum", "--sync-every", "--overlap", "--layers", "--batch-sequences",
-               "--sequence-length", "--outer-lr", "--eval-every"],
-)  # fmt: skip
+    "option",
+    [
+        "--learners",
+        "--steps",
+        "--quorum",
+        "--sync-every",
+        "--overlap",
+        "--layers",
+        "--batch-sequences",
+        "--sequence-length",
+        "--outer-lr",
+        "--eval-every",
+    ],
+)
 @pytest.mark.parametrize("value", ["0", "-1"])
 def test_counts_of_zero_and_below_are_refused(refuse: Refuse, option: str, value: str) -> None:
     assert option in refuse("up", option, value)

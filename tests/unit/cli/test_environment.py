@@ -171,9 +171,12 @@ def test_children_get_no_option_behind_the_back_of_their_command_line() -> None:
 
 def test_what_is_in_force_is_flat_and_without_a_password() -> None:
     config = SyncerConfig(
-        settings=RunSettings(steps=7), task=TaskSettings(width=64), broker="tcp://here:1", directory=Path("x"),
+        settings=RunSettings(steps=7),
+        task=TaskSettings(width=64),
+        broker="tcp://here:1",
+        directory=Path("x"),
         redis="redis://me:hidden@there:1/0",
-    )  # fmt: skip
+    )
     rows = effective_settings(config)
     assert (rows["steps"], rows["width"], rows["redis"]) == (7, 64, "redis://me:***@there:1/0")
     assert "hidden" not in str(rows)

@@ -68,10 +68,20 @@ def test_a_grant_knows_its_key_s_run_role_and_name(tmp_path: Path, role: str) ->
 @pytest.mark.parametrize(
     ("name", "may"),
     {
-        "bob": True, "bob-1": True, "bob-": True, "bob-a-b": True, "bobby": False, "bo": False, "": False, "Bob": False,
-        "bob/": False, "bob-\n": False, "bob-" + 40 * "x": False, "eve": False,
+        "bob": True,
+        "bob-1": True,
+        "bob-": True,
+        "bob-a-b": True,
+        "bobby": False,
+        "bo": False,
+        "": False,
+        "Bob": False,
+        "bob/": False,
+        "bob-\n": False,
+        "bob-" + 40 * "x": False,
+        "eve": False,
     }.items(),
-)  # fmt: skip
+)
 def test_a_holder_may_be_called_by_its_name_or_its_name_and_a_dash(tmp_path: Path, name: str, may: bool) -> None:
     key = bob(tmp_path)
     assert key.may_be_called(name) is key.grant.may_be_called(name) is may
@@ -369,7 +379,10 @@ def test_names_outside_ascii_are_refused_and_folders_outside_ascii_are_not(tmp_p
     for name, code in (("bob", 0), ("böb", 2)):
         done = subprocess.run(
             [*diloco, "--name", name, "--dir", str(folder)],
-            cwd=tmp_path, env=environment, capture_output=True, check=False,
-        )  # fmt: skip
+            cwd=tmp_path,
+            env=environment,
+            capture_output=True,
+            check=False,
+        )
         assert done.returncode == code, done.stderr
     assert [grant.name for grant in KeyRing(folder).grants] == ["bob"]

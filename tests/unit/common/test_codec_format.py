@@ -158,9 +158,17 @@ def refused(codec: str, length: int, payload: bytes, reason: str) -> None:
 
 
 SCALES: dict[str, int] = {
-    "NaN": 0x7FC0, "a NaN with a sign": 0xFFC0, "infinite": 0x7F80, "minus infinite": 0xFF80, "negative": 0xBF80,
-    "minus zero": 0x8000, "subnormal": 0x0001, "just below 2^-100": 0x0D7F, "2^120": 0x7B80, "the largest": 0x7F7F,
-}  # fmt: skip
+    "NaN": 0x7FC0,
+    "a NaN with a sign": 0xFFC0,
+    "infinite": 0x7F80,
+    "minus infinite": 0xFF80,
+    "negative": 0xBF80,
+    "minus zero": 0x8000,
+    "subnormal": 0x0001,
+    "just below 2^-100": 0x0D7F,
+    "2^120": 0x7B80,
+    "the largest": 0x7F7F,
+}
 
 
 @pytest.mark.parametrize("codec", QUANTIZED)

@@ -16,14 +16,17 @@ from hypothesis import strategies as st
 from searching import examples
 
 MEASURES = st.one_of(
-    st.just(()), st.tuples(st.integers(1, 3000)),
-    st.tuples(st.integers(0, 700), st.sampled_from([1, 5, 64, 100, 128, 256])), st.just((300, 3, 7)),
-)  # fmt: skip
+    st.just(()),
+    st.tuples(st.integers(1, 3000)),
+    st.tuples(st.integers(0, 700), st.sampled_from([1, 5, 64, 100, 128, 256])),
+    st.just((300, 3, 7)),
+)
 """Shapes of tensors."""
 TENSORS = st.lists(
     st.tuples(MEASURES, st.sampled_from(["rda", "mean"]), st.sampled_from(["float32", "bfloat16"])),
-    min_size=1, max_size=12,
-)  # fmt: skip
+    min_size=1,
+    max_size=12,
+)
 EMBEDDING = TensorSpec(name="embedding.weight", shape=(1000, 96), dtype="bfloat16", merge="mean", tied=("head.weight",))
 UNEVEN_LAYOUT = Layout(
     (

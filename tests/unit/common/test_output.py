@@ -73,9 +73,15 @@ def run(
     if around:
         command = ["sh", "-c", f'exec "$@" {around}', "sh", *command]
     return subprocess.run(
-        command, cwd=place, stdin=subprocess.DEVNULL, check=False, timeout=60, start_new_session=True,
-        stdout=subprocess.PIPE if out is None else out, stderr=subprocess.PIPE if err is None else err,
-    )  # fmt: skip
+        command,
+        cwd=place,
+        stdin=subprocess.DEVNULL,
+        check=False,
+        timeout=60,
+        start_new_session=True,
+        stdout=subprocess.PIPE if out is None else out,
+        stderr=subprocess.PIPE if err is None else err,
+    )
 
 
 def lost(file: Path) -> list[tuple[str, str]]:
@@ -128,12 +134,14 @@ def test_a_result_that_cannot_be_written_is_an_error_except_where_its_reader_had
     with descriptor("disk") as nowhere:
         full = run(tmp_path, RESULT, out=nowhere)
     assert (full.returncode, full.stderr) == (
-        1, b"diloco: standard output could not be written: No space left on device\n",
-    )  # fmt: skip
+        1,
+        b"diloco: standard output could not be written: No space left on device\n",
+    )
     closed = run(tmp_path, RESULT, around=">&-")
     assert (closed.returncode, closed.stderr) == (
-        1, b"diloco: standard output could not be written: Bad file descriptor\n",
-    )  # fmt: skip
+        1,
+        b"diloco: standard output could not be written: Bad file descriptor\n",
+    )
     with descriptor("pipe") as nowhere:
         left = run(tmp_path, RESULT, out=nowhere)
     assert (left.returncode, left.stderr) == (0, b"")

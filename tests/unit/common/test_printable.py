@@ -87,14 +87,30 @@ def test_text_of_several_lines_is_echoed_as_such(capsys: pytest.CaptureFixture[s
 
 # --- commands --------------------------------------------------------------------------------------------------------
 COMMANDS = [
-    ["status", "{}"], ["watch", "{}"], ["report", "{}"], ["export", "{}"], ["sample", "{}"], ["replay", "{}"],
-    ["keys", "list", "--dir", "{}"], ["keys", "revoke", "--role", "learner", "--run", "{}", "--name", "{}"],
-    ["keys", "new", "--role", "learner", "--run", "{}", "--name", "a"], ["keys", "new", "--role", "{}"],
-    ["ping", "--broker", "{}"], ["learner", "--broker", "{}"], ["up", "--{}"], ["{}"], ["up", "--steps", "{}"],
-    ["up", "--run", "{}"], ["up", "--data", "{}"], ["up", "--resume", "{}"], ["status", "--redis", "{}"],
-    ["status", "--redis", "redis://user:{}@x:y"], ["compare", "--suite", "{}"], ["learner", "--key", "{}"],
+    ["status", "{}"],
+    ["watch", "{}"],
+    ["report", "{}"],
+    ["export", "{}"],
+    ["sample", "{}"],
+    ["replay", "{}"],
+    ["keys", "list", "--dir", "{}"],
+    ["keys", "revoke", "--role", "learner", "--run", "{}", "--name", "{}"],
+    ["keys", "new", "--role", "learner", "--run", "{}", "--name", "a"],
+    ["keys", "new", "--role", "{}"],
+    ["ping", "--broker", "{}"],
+    ["learner", "--broker", "{}"],
+    ["up", "--{}"],
+    ["{}"],
+    ["up", "--steps", "{}"],
+    ["up", "--run", "{}"],
+    ["up", "--data", "{}"],
+    ["up", "--resume", "{}"],
+    ["status", "--redis", "{}"],
+    ["status", "--redis", "redis://user:{}@x:y"],
+    ["compare", "--suite", "{}"],
+    ["learner", "--key", "{}"],
     ["syncer", "--init", "{}"],
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
@@ -181,9 +197,13 @@ def test_a_picture_is_drawn_past_the_escapes_in_order_with_what_is_printed() -> 
 
 
 # --- JSON ------------------------------------------------------------------------------------------------------------
-@given(st.recursive(ANY_TEXT | st.floats() | st.integers() | st.none() | st.booleans(),
-                    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(ANY_TEXT, inner, max_size=3),
-                    max_leaves=6))  # fmt: skip
+@given(
+    st.recursive(
+        ANY_TEXT | st.floats() | st.integers() | st.none() | st.booleans(),
+        lambda inner: st.lists(inner, max_size=3) | st.dictionaries(ANY_TEXT, inner, max_size=3),
+        max_leaves=6,
+    )
+)
 def test_json_is_what_a_strict_reader_takes_and_keeps_what_it_can(value: Any) -> None:
     """A strict reader has no nan and no infinity, and no half of a pair of surrogates."""
     line = json_line(value)
@@ -220,9 +240,18 @@ def odd_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
     monkeypatch.chdir(tmp_path)
     settings = RunSettings(run="it", steps=8)
     folder = RunFolder.create(Path("runs") / NAME, Setup(settings=settings, task=TaskSettings(), data_hash="x"))
-    rows = {"state": "finished", "t": 8, "step": 8, "merges": 2, "run": ALL_AT_ONCE, "quorum_state": ALL_AT_ONCE,
-            "learners": [{"name": ALL_AT_ONCE, "local_steps": 8}, {"name": "b"}], "model_hash": ALL_AT_ONCE,
-            "seconds": 10.0, "unconfirmed": {ALL_AT_ONCE: ALL_AT_ONCE}}  # fmt: skip
+    rows = {
+        "state": "finished",
+        "t": 8,
+        "step": 8,
+        "merges": 2,
+        "run": ALL_AT_ONCE,
+        "quorum_state": ALL_AT_ONCE,
+        "learners": [{"name": ALL_AT_ONCE, "local_steps": 8}, {"name": "b"}],
+        "model_hash": ALL_AT_ONCE,
+        "seconds": 10.0,
+        "unconfirmed": {ALL_AT_ONCE: ALL_AT_ONCE},
+    }
     (folder.path / "summary.json").write_text(json.dumps(rows))
     folder.write_run_map({"processes": {ALL_AT_ONCE: 1}, "learners_asked": [ALL_AT_ONCE]})
     row = {"t": 8, "part": "B", "size": "full", "val_loss": 2.0, "seconds": 1.0, "what": ALL_AT_ONCE}

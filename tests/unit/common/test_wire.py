@@ -68,23 +68,63 @@ SCALARS = st.dictionaries(
     text(20), st.one_of(st.booleans(), st.integers(-(2**63), 2**63), st.floats(allow_nan=False), text(30)), max_size=5
 )
 FIELDS: dict[str, st.SearchStrategy[Any]] = {
-    "run": NAMES, "name": NAMES, "sequence": COUNTS, "epoch": COUNTS, "slot": COUNTS, "t": COUNTS, "steps": COUNTS,
-    "fragment": FRAGMENTS, "version": COUNTS, "base_version": COUNTS, "attempt": INCARNATIONS,
-    "incarnation": INCARNATIONS, "received": tuples(NAMES), "versions": tuples(COUNTS), "step_seconds": SECONDS,
-    "settings": SCALARS, "task": SCALARS, "fingerprint": text(64), "data_hash": text(64), "model_hash": text(64),
-    "syncer": COUNTS, "role": st.sampled_from(["learner", "observer"]), "device": text(64), "host": text(255),
-    "pid": st.integers(0, 2**31), "bulk_proven": st.booleans(), "fragments": FRAGMENTS, "plan_digest": text(64),
+    "run": NAMES,
+    "name": NAMES,
+    "sequence": COUNTS,
+    "epoch": COUNTS,
+    "slot": COUNTS,
+    "t": COUNTS,
+    "steps": COUNTS,
+    "fragment": FRAGMENTS,
+    "version": COUNTS,
+    "base_version": COUNTS,
+    "attempt": INCARNATIONS,
+    "incarnation": INCARNATIONS,
+    "received": tuples(NAMES),
+    "versions": tuples(COUNTS),
+    "step_seconds": SECONDS,
+    "settings": SCALARS,
+    "task": SCALARS,
+    "fingerprint": text(64),
+    "data_hash": text(64),
+    "model_hash": text(64),
+    "syncer": COUNTS,
+    "role": st.sampled_from(["learner", "observer"]),
+    "device": text(64),
+    "host": text(255),
+    "pid": st.integers(0, 2**31),
+    "bulk_proven": st.booleans(),
+    "fragments": FRAGMENTS,
+    "plan_digest": text(64),
     "state": st.sampled_from(["waiting", "seeding", "running", "draining", "finished", "stopping"]),
     "verdict": st.sampled_from(["welcome", "wait", "seed", "refused", "finished", "reset", "notice"]),
-    "missing": tuples(FRAGMENTS), "local_steps": COUNTS, "tokens": COUNTS, "last_step_age_seconds": SECONDS,
-    "inner_seconds": SECONDS, "session_seconds": SECONDS, "since_first_step_seconds": SECONDS,
-    "loss": st.none() | st.floats(-1e15, 1e15), "digests": tuples(text(16)), "digest_versions": tuples(COUNTS),
-    "bytes_up": COUNTS, "bytes_down": COUNTS, "gaps": COUNTS, "digest": text(64), "tokens_from": COUNTS,
-    "what": st.sampled_from(["update", "keyframe"]), "chunks": tuples(st.integers(0, 2**22), FETCH_WINDOW),
-    "tokens_to": COUNTS, "steps_from": COUNTS, "steps_to": COUNTS, "codec": st.sampled_from(CODEC_NAMES),
-    "nonce": INCARNATIONS, "buffer_source": st.none() | st.tuples(NAMES, INCARNATIONS), "buffers_held": st.booleans(),
-    "buffers": st.none() | COUNTS, "version_digest": text(64),
-}  # fmt: skip
+    "missing": tuples(FRAGMENTS),
+    "local_steps": COUNTS,
+    "tokens": COUNTS,
+    "last_step_age_seconds": SECONDS,
+    "inner_seconds": SECONDS,
+    "session_seconds": SECONDS,
+    "since_first_step_seconds": SECONDS,
+    "loss": st.none() | st.floats(-1e15, 1e15),
+    "digests": tuples(text(16)),
+    "digest_versions": tuples(COUNTS),
+    "bytes_up": COUNTS,
+    "bytes_down": COUNTS,
+    "gaps": COUNTS,
+    "digest": text(64),
+    "tokens_from": COUNTS,
+    "what": st.sampled_from(["update", "keyframe"]),
+    "chunks": tuples(st.integers(0, 2**22), FETCH_WINDOW),
+    "tokens_to": COUNTS,
+    "steps_from": COUNTS,
+    "steps_to": COUNTS,
+    "codec": st.sampled_from(CODEC_NAMES),
+    "nonce": INCARNATIONS,
+    "buffer_source": st.none() | st.tuples(NAMES, INCARNATIONS),
+    "buffers_held": st.booleans(),
+    "buffers": st.none() | COUNTS,
+    "version_digest": text(64),
+}
 PARTICULAR: dict[tuple[str, str], st.SearchStrategy[Any]] = {
     ("call", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS)),
     ("fragment", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS, COUNTS, COUNTS)),
@@ -246,7 +286,7 @@ HOSTILE: dict[str, list[bytes]] = {
     "a topic of a MiB": [b"run/" * 2**18, *GENUINE[1:]],
     "the topic of another kind": [b"run/seed/3/node1/", *GENUINE[1:]],
     "a header above the largest message": [GENUINE[0], b"\xc0" * (MESSAGE_BYTES + 1), GENUINE[2]],
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("frames", HOSTILE.values(), ids=HOSTILE)
@@ -280,9 +320,18 @@ def test_a_pickle_inside_a_message_is_never_opened(tmp_path: Path) -> None:
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -1.0, 1e16, "1", None, True])
 def test_seconds_that_are_no_finite_number_are_malformed(value: Any) -> None:
     alive = Alive(
-        run="run", name="a", incarnation=1, epoch=1, local_steps=0, tokens=0, step_seconds=0, last_step_age_seconds=0,
-        inner_seconds=0, session_seconds=0, since_first_step_seconds=0,
-    )  # fmt: skip
+        run="run",
+        name="a",
+        incarnation=1,
+        epoch=1,
+        local_steps=0,
+        tokens=0,
+        step_seconds=0,
+        last_step_age_seconds=0,
+        inner_seconds=0,
+        session_seconds=0,
+        since_first_step_seconds=0,
+    )
     with pytest.raises(Malformed, match="step_seconds"):
         decode([alive.topic(), msgpack.packb(header_of(alive) | {"step_seconds": value})])
 
@@ -355,13 +404,36 @@ def test_the_largest_beat_and_update_of_the_most_learners_and_calls_can_be_sent(
     assert most_calls(fragments, learners) >= calls
     names = named(learners)
     far: dict[str, Any] = dict.fromkeys(("epoch", "slot", "t", "version"), MAX_COUNT) | {"run": "r" * 40}
-    asked = Call(**far, fragment=MAX_FRAGMENTS, attempt=MAX_COUNT, contributors=tuple(names),
-                 received=tuple(name for name, _ in names))  # fmt: skip
-    beat = Beat(run="r" * 40, epoch=MAX_COUNT, state="running", t=MAX_COUNT, steps=MAX_COUNT, step_seconds=1e12,
-                versions=(MAX_COUNT,) * fragments, calls=(asked,) * calls, settings=RunSettings().to_map(),
-                task=TaskSettings().to_map(), fingerprint="f" * 64, syncer=MAX_COUNT)  # fmt: skip
+    asked = Call(
+        **far,
+        fragment=MAX_FRAGMENTS,
+        attempt=MAX_COUNT,
+        contributors=tuple(names),
+        received=tuple(name for name, _ in names),
+    )
+    beat = Beat(
+        run="r" * 40,
+        epoch=MAX_COUNT,
+        state="running",
+        t=MAX_COUNT,
+        steps=MAX_COUNT,
+        step_seconds=1e12,
+        versions=(MAX_COUNT,) * fragments,
+        calls=(asked,) * calls,
+        settings=RunSettings().to_map(),
+        task=TaskSettings().to_map(),
+        fingerprint="f" * 64,
+        syncer=MAX_COUNT,
+    )
     assert size(beat) <= MESSAGE_BYTES
     merged = tuple((*pair, MAX_COUNT, MAX_COUNT) for pair in names)
-    update = Update(**far, base_version=MAX_COUNT, fragment=MAX_FRAGMENTS, contributors=merged, codec="int8",
-                    digest="d" * 64, **split(bytes(CHUNK_BYTES))[0])  # fmt: skip
+    update = Update(
+        **far,
+        base_version=MAX_COUNT,
+        fragment=MAX_FRAGMENTS,
+        contributors=merged,
+        codec="int8",
+        digest="d" * 64,
+        **split(bytes(CHUNK_BYTES))[0],
+    )
     assert size(update) <= MESSAGE_BYTES

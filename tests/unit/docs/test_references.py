@@ -27,11 +27,22 @@ PROSE = re.compile(r'"""(?:.|\n)*?"""|#.*')
 FILES = {path.name for path in [*PAGES, *SOURCES, *(ROOT / "compose").iterdir()]}
 MADE_BY_A_USER = {"compose/.env", "train.py", "run_clm.py"}
 OTHERS_OPTIONS = {
-    "--standalone", "--nproc-per-node", "--max-restarts",  # torchrun
-    "--build", "--volumes", "--scale", "--no-deps", "--rm", "--env-file",  # docker compose
-    "--include", "--local-dir",  # hf
-    "--help", "--strict", "--scan", "--pattern",
-}  # fmt: skip
+    "--standalone",
+    "--nproc-per-node",
+    "--max-restarts",  # torchrun
+    "--build",
+    "--volumes",
+    "--scale",
+    "--no-deps",
+    "--rm",
+    "--env-file",  # docker compose
+    "--include",
+    "--local-dir",  # hf
+    "--help",
+    "--strict",
+    "--scan",
+    "--pattern",
+}
 OTHERS_NAMES = {"ps", "scp", "exited", "run1", "run10", "_bytes", "num_train_epochs", "warmup_steps"}
 """Commands and options of other programs, a container's state, examples, and the ending of a name."""
 

@@ -43,15 +43,20 @@ def test_what_is_kept_of_a_gain_is_a_share_of_the_way_from_a_lone_learner_to_the
     rows[0]["val_b"], rows[-1]["val_b"] = 2.4, 2.8
     (found,) = differences(judged, rows)
     assert [round(share, 3) for share in (found.kept or 0, found.kept_least or 0, found.kept_most or 0)] == [
-        0.714, 0.6, 0.8
-    ]  # fmt: skip
+        0.714,
+        0.6,
+        0.8,
+    ]
 
 
 def test_of_a_gain_that_is_not_shown_no_share_is_reported() -> None:
     alone = replace(THEIRS, name="alone", method="lone")
     judged = replace(PAIR, cells=(OURS, THEIRS, alone), contrasts=(replace(PAIR.contrasts[0], alone="alone"),))
-    rows = [row(cell, seed, loss) for cell, losses in ((OURS, (2.2, 2.2)), (THEIRS, (2.0, 2.0)), (alone, (1.9, 3.0)))
-            for seed, loss in enumerate(losses)]  # fmt: skip
+    rows = [
+        row(cell, seed, loss)
+        for cell, losses in ((OURS, (2.2, 2.2)), (THEIRS, (2.0, 2.0)), (alone, (1.9, 3.0)))
+        for seed, loss in enumerate(losses)
+    ]
     (found,) = differences(judged, rows)
     assert (found.kept, found.kept_least, found.kept_most) == (None, None, None)
 
@@ -153,9 +158,19 @@ def test_a_file_that_is_no_text_is_one_sentence(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("column", "value"),
-    [("cell", []), ("name", 5), ("seed", "0"), ("seed", 0.5), ("seed", True), ("val_b", None), ("val_a", math.nan),
-     ("val_b", 0.0), ("tokens", 0), ("core_seconds", "1")],
-)  # fmt: skip
+    [
+        ("cell", []),
+        ("name", 5),
+        ("seed", "0"),
+        ("seed", 0.5),
+        ("seed", True),
+        ("val_b", None),
+        ("val_a", math.nan),
+        ("val_b", 0.0),
+        ("tokens", 0),
+        ("core_seconds", "1"),
+    ],
+)
 def test_a_row_that_no_comparison_wrote_is_named(tmp_path: Path, column: str, value: object) -> None:
     (tmp_path / "pair.jsonl").write_text(json.dumps(row(OURS, 0, 2.0) | {column: value}) + "\n")
     with pytest.raises(SettingError, match=r"line 1: not a result of a comparison"):

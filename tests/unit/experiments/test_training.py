@@ -33,22 +33,33 @@ def detached(kind: type[TaskTrainee], settings: RunSettings) -> TaskTrainee:
     return kind(DetachedLink(Identity(run="", name="a", incarnation=1, layout=model.plan.layout)), joined, task)
 
 
-@pytest.mark.parametrize("cell", [
-    THEIRS,
-    replace(THEIRS, method="lone"),
-    replace(OURS, method="synchronous"),
-    OURS,
-    replace(OURS, variant=Ablation(merge="mean", feedback=False, warm_steps=3, warm_lr=1e-3)),
-    replace(OURS, settings={**OURS.settings, "outer_momentum": 0.9},
-            variant=Ablation(outer_lr_end=0.5, momentum_warmup=0.5)),
-    replace(OURS, method="synchronous", variant=Ablation(sync_every_end=12)),
-    replace(OURS, settings={**OURS.settings, "adopt": "rebase"}, variant=Ablation(keeps=True),
-            cluster={"slowest": 3.0, "stragglers": 1}),
-    replace(OURS, cluster={"late": 2, "late_seconds": 12.0}),
-    replace(THEIRS, cluster={"late": 2, "late_seconds": 12.0}),
-    replace(OURS, cluster={"absent": 0.3, "absence_seconds": 3}),
-    replace(OURS, cluster={"chips": 2_400_000}),
-], ids=lambda cell: f"{cell.method} {dict(cell.cluster)} {dict(cell.settings)} {cell.variant.merge}")  # fmt: skip
+@pytest.mark.parametrize(
+    "cell",
+    [
+        THEIRS,
+        replace(THEIRS, method="lone"),
+        replace(OURS, method="synchronous"),
+        OURS,
+        replace(OURS, variant=Ablation(merge="mean", feedback=False, warm_steps=3, warm_lr=1e-3)),
+        replace(
+            OURS,
+            settings={**OURS.settings, "outer_momentum": 0.9},
+            variant=Ablation(outer_lr_end=0.5, momentum_warmup=0.5),
+        ),
+        replace(OURS, method="synchronous", variant=Ablation(sync_every_end=12)),
+        replace(
+            OURS,
+            settings={**OURS.settings, "adopt": "rebase"},
+            variant=Ablation(keeps=True),
+            cluster={"slowest": 3.0, "stragglers": 1},
+        ),
+        replace(OURS, cluster={"late": 2, "late_seconds": 12.0}),
+        replace(THEIRS, cluster={"late": 2, "late_seconds": 12.0}),
+        replace(OURS, cluster={"absent": 0.3, "absence_seconds": 3}),
+        replace(OURS, cluster={"chips": 2_400_000}),
+    ],
+    ids=lambda cell: f"{cell.method} {dict(cell.cluster)} {dict(cell.settings)} {cell.variant.merge}",
+)
 def test_every_method_trains_and_is_a_function_of_its_seed(cell: Cell) -> None:
     first, again = train(cell, 1), train(cell, 1)
     assert first == again
@@ -112,9 +123,12 @@ def test_the_outer_step_changes_over_the_run_as_its_variant_says() -> None:
 def test_each_variant_of_the_merge_gives_another_model() -> None:
     cell = replace(OURS, settings={**OURS.settings, "outer_momentum": 0.5})
     variants = (
-        Ablation(), Ablation(merge="mean"), Ablation(feedback=False), Ablation(outer_lr_end=0.5),
+        Ablation(),
+        Ablation(merge="mean"),
+        Ablation(feedback=False),
+        Ablation(outer_lr_end=0.5),
         Ablation(momentum_warmup=0.5),
-    )  # fmt: skip
+    )
     assert len({train(replace(cell, variant=variant), 0).val_b for variant in variants}) == len(variants)
 
 
@@ -180,7 +194,11 @@ def test_what_would_be_ignored_in_a_cell_is_an_error(changes: dict[str, Any], id
 
 
 def test_another_setting_is_another_cell_and_a_default_that_is_spelled_out_is_not() -> None:
-    others = [replace(OURS, settings={"sync_every": 7}), replace(OURS, cluster={"absent": 0.1}),
-              replace(OURS, task=replace(TASK, inner_lr=1.0)), replace(OURS, name="another")]  # fmt: skip
+    others = [
+        replace(OURS, settings={"sync_every": 7}),
+        replace(OURS, cluster={"absent": 0.1}),
+        replace(OURS, task=replace(TASK, inner_lr=1.0)),
+        replace(OURS, name="another"),
+    ]
     assert len({cell.identity for cell in [OURS, *others]}) == 5
     assert OURS.identity == replace(OURS, settings={**OURS.settings, "outer_lr": 1.0}, learners=2).identity

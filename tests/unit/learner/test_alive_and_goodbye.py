@@ -31,11 +31,24 @@ ME = Identity(run="r", name="me", incarnation=7, layout=Layout(()))
 ANY_FLOAT = st.floats() | st.sampled_from([-0.0, 5e-324, 1e16, -1e16, 1.7e308])
 ANY_COUNT = st.integers(-5, 2**70)
 LOSSES: list[Any] = [
-    1e16, -1e16, 1.7e308, -0.0, 5e-324, -3, 10**300, True, Fraction(1, 3),
-    np.float16(2.5), np.float64(1e300), np.int64(3), np.array(1.5),
-    torch.tensor(65504.0, dtype=torch.float16), torch.tensor(1e38, dtype=torch.bfloat16),
-    torch.tensor(1e300, dtype=torch.float64), torch.tensor([7]),
-]  # fmt: skip
+    1e16,
+    -1e16,
+    1.7e308,
+    -0.0,
+    5e-324,
+    -3,
+    10**300,
+    True,
+    Fraction(1, 3),
+    np.float16(2.5),
+    np.float64(1e300),
+    np.int64(3),
+    np.array(1.5),
+    torch.tensor(65504.0, dtype=torch.float16),
+    torch.tensor(1e38, dtype=torch.bfloat16),
+    torch.tensor(1e300, dtype=torch.float64),
+    torch.tensor([7]),
+]
 
 
 def figures(counts: Counts = Counts(3, 30), loss: float | None = None, **times: float) -> TrainingStatus:  # noqa: B008 it is frozen
@@ -66,9 +79,14 @@ def test_an_alive_and_a_goodbye_of_any_figures_decode(
     counts: list[int], seconds: list[float], loss: float | None
 ) -> None:
     counters = figures(
-        counts=Counts(counts[0], counts[1]), step_seconds=seconds[0], last_step_at=seconds[1], inner_seconds=seconds[2],
-        session_seconds=seconds[3], started_at=seconds[4], loss=loss,
-    )  # fmt: skip
+        counts=Counts(counts[0], counts[1]),
+        step_seconds=seconds[0],
+        last_step_at=seconds[1],
+        inner_seconds=seconds[2],
+        session_seconds=seconds[3],
+        started_at=seconds[4],
+        loss=loss,
+    )
     told(counters, ByteCounts(bytes_up=counts[2], bytes_down=counts[3], gaps=counts[4]), now=seconds[5])
     assert isinstance(decode(encode(goodbye(ME, "left", counters, ""))), Goodbye)
 

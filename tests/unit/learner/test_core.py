@@ -31,9 +31,16 @@ VECTOR = torch.zeros(PLAN.fragments[0].length)
 
 def beat(**more: Any) -> Beat:
     rows: dict[str, Any] = {
-        "run": "r", "epoch": 1, "state": "running", "t": 3, "steps": 600, "step_seconds": 0.0, "versions": (4,),
-        "settings": SETTINGS.to_map(), "syncer": 1,
-    }  # fmt: skip
+        "run": "r",
+        "epoch": 1,
+        "state": "running",
+        "t": 3,
+        "steps": 600,
+        "step_seconds": 0.0,
+        "versions": (4,),
+        "settings": SETTINGS.to_map(),
+        "syncer": 1,
+    }
     return Beat(**(rows | more))
 
 
@@ -68,9 +75,11 @@ class Talk:
 
     def welcome(self, now: float, epoch: int = 1, verdict: str = "welcome") -> None:
         self.hear(
-            Welcome(run="r", name="me", incarnation=7, epoch=epoch, verdict=verdict, fragments=1,
-                    plan_digest=PLAN.digest), now,
-        )  # fmt: skip
+            Welcome(
+                run="r", name="me", incarnation=7, epoch=epoch, verdict=verdict, fragments=1, plan_digest=PLAN.digest
+            ),
+            now,
+        )
 
     def join(self) -> None:
         self.hear(beat(), 100.0)

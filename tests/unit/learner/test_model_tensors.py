@@ -57,9 +57,14 @@ def test_wrappers_leave_names_and_fingerprint_as_they_are() -> None:
     parallel = nn.parallel.DistributedDataParallel
     with process_group():
         for wrapped in (
-            compiled(Named()), nn.DataParallel(Named()), parallel(Named()), compiled(parallel(Named())),
-            parallel(compiled(Named())), checkpoint_wrapper(Named()), parallel(checkpoint_wrapper(Named())),
-        ):  # fmt: skip
+            compiled(Named()),
+            nn.DataParallel(Named()),
+            parallel(Named()),
+            compiled(parallel(Named())),
+            parallel(compiled(Named())),
+            checkpoint_wrapper(Named()),
+            parallel(checkpoint_wrapper(Named())),
+        ):
             assert layout_of(wrapped) == bare
         inner = Named()
         inner.a.module = parallel(compiled(inner.a.get_submodule("module")))

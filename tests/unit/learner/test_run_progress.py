@@ -10,8 +10,14 @@ from decoupled_diloco.learner.state.timing import Progress, RunClock
 
 def beat(**more: Any) -> Beat:
     rows: dict[str, Any] = {
-        "run": "r", "epoch": 1, "state": "running", "t": 10, "steps": 100, "step_seconds": 0.5, "syncer": 1,
-    }  # fmt: skip
+        "run": "r",
+        "epoch": 1,
+        "state": "running",
+        "t": 10,
+        "steps": 100,
+        "step_seconds": 0.5,
+        "syncer": 1,
+    }
     return Beat(**(rows | more))
 
 

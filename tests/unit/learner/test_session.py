@@ -53,8 +53,14 @@ def test_what_no_syncer_would_understand_is_said_here_and_not_waited_for(
     model = nn.Module()
     model.register_parameter(module, nn.Parameter(torch.zeros(3)))
     with pytest.raises(SettingError, match=said):
-        join("tcp://127.0.0.1:1", model, torch.optim.SGD(model.parameters(), lr=1), run="r", data_hash=data_hash,
-             join_timeout_seconds=1)  # fmt: skip
+        join(
+            "tcp://127.0.0.1:1",
+            model,
+            torch.optim.SGD(model.parameters(), lr=1),
+            run="r",
+            data_hash=data_hash,
+            join_timeout_seconds=1,
+        )
 
 
 def test_a_model_of_too_many_tensors_is_refused_before_anything_is_connected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -28,9 +28,19 @@ def call(slot: int = 1, attempt: int = 1, fragment: int = 0, **more: Any) -> Cal
 
 def answer(to: Call) -> EncodedDelta:
     delta = Delta(
-        **ME.sender, epoch=1, slot=to.slot, attempt=to.attempt, fragment=0, base_version=3, tokens_from=0, tokens_to=1,
-        steps_from=0, steps_to=1, codec="f32", **split(b"")[0],
-    )  # fmt: skip
+        **ME.sender,
+        epoch=1,
+        slot=to.slot,
+        attempt=to.attempt,
+        fragment=0,
+        base_version=3,
+        tokens_from=0,
+        tokens_to=1,
+        steps_from=0,
+        steps_to=1,
+        codec="f32",
+        **split(b"")[0],
+    )
     return EncodedDelta(to, [delta])
 
 

@@ -42,8 +42,11 @@ def test_the_report_is_a_table_with_a_row_an_evaluation_and_a_picture(folder: Pa
     assert [float(row["val_loss"]) for row in rows] == [row["val_loss"] for row in ROWS]
     assert (folder / "loss.png").read_bytes().startswith(b"\x89PNG")
     assert sorted(path.name for path in folder.iterdir()) == [
-        "evaluations.jsonl", "loss.png", "metrics.csv", "text.json",
-    ]  # fmt: skip
+        "evaluations.jsonl",
+        "loss.png",
+        "metrics.csv",
+        "text.json",
+    ]
 
 
 def test_a_report_can_be_made_of_a_single_evaluation_and_without_baselines(folder: Path) -> None:

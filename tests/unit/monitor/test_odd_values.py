@@ -30,19 +30,61 @@ from waiting import wait_for
 
 KEYS = RedisKeys("it")
 HASHES = {
-    KEYS.run: {"run": "it", "state": "running", "step": "5", "steps_total": "10", "quorum_state": "met", "seconds": "3",
-               "tokens_reported": "100", "tokens_merged": "90", "bytes_up": "5", "saved_at": "1.5", "save_error": "",
-               "blocked": "", "blocked_seconds": "", "merges": "2", "uptime": "1"},
-    KEYS.learner("a"): {"state": "live", "local_step": "5", "step_seconds": "0.1", "loss": "2.5", "pid": "1",
-                        "host": "h", "tokens_merged": "90", "bytes_up": "5", "inner_seconds": "1",
-                        "rejected_reason": ""},
+    KEYS.run: {
+        "run": "it",
+        "state": "running",
+        "step": "5",
+        "steps_total": "10",
+        "quorum_state": "met",
+        "seconds": "3",
+        "tokens_reported": "100",
+        "tokens_merged": "90",
+        "bytes_up": "5",
+        "saved_at": "1.5",
+        "save_error": "",
+        "blocked": "",
+        "blocked_seconds": "",
+        "merges": "2",
+        "uptime": "1",
+    },
+    KEYS.learner("a"): {
+        "state": "live",
+        "local_step": "5",
+        "step_seconds": "0.1",
+        "loss": "2.5",
+        "pid": "1",
+        "host": "h",
+        "tokens_merged": "90",
+        "bytes_up": "5",
+        "inner_seconds": "1",
+        "rejected_reason": "",
+    },
     KEYS.fragment(0): {"version": "3", "merged_at": "1.5"},
-}  # fmt: skip
+}
 OTHERS = [KEYS.learners, KEYS.fragments, KEYS.events, KEYS.epoch]
 VALUES = st.sampled_from(
-    [b"", b"x", b"-1", b"1.5", b"1e999", b"9" * 30, b"9" * 19, b"-0", b"nan", b"[]", b'{"a": 1}', b"\xff\xfe", b"1_0",
-     ALL_AT_ONCE.encode("utf-8", "replace"), "\u0663".encode(), b"9" * 10_000, b"0x10", b" 5", b"1e308"]
-)  # fmt: skip
+    [
+        b"",
+        b"x",
+        b"-1",
+        b"1.5",
+        b"1e999",
+        b"9" * 30,
+        b"9" * 19,
+        b"-0",
+        b"nan",
+        b"[]",
+        b'{"a": 1}',
+        b"\xff\xfe",
+        b"1_0",
+        ALL_AT_ONCE.encode("utf-8", "replace"),
+        "\u0663".encode(),
+        b"9" * 10_000,
+        b"0x10",
+        b" 5",
+        b"1e308",
+    ]
+)
 PLACES = [(key, field) for key, row in HASHES.items() for field in (*row, "odd")]
 FIELDS = st.tuples(st.sampled_from(PLACES), VALUES)
 KINDS = ["string", "list", "set", "hash", "zset", "stream"]
@@ -77,11 +119,13 @@ def put(client: Any, key: str, kind: str) -> None:
     """Something of another program in place of a key."""
     client.delete(key)
     {
-        "string": lambda: client.set(key, b"\xff"), "list": lambda: client.rpush(key, "x"),
-        "set": lambda: client.sadd(key, "x"), "hash": lambda: client.hset(key, "f", b"\xff"),
+        "string": lambda: client.set(key, b"\xff"),
+        "list": lambda: client.rpush(key, "x"),
+        "set": lambda: client.sadd(key, "x"),
+        "hash": lambda: client.hset(key, "f", b"\xff"),
         "zset": lambda: client.zadd(key, {b"\xff y": float("inf"), "x": 1.0}),
         "stream": lambda: client.xadd(key, {b"\xff": b"\xfe"}),
-    }[kind]()  # fmt: skip
+    }[kind]()
 
 
 def kind_of(key: str) -> str:
@@ -174,12 +218,24 @@ JSON = st.recursive(
     max_leaves=4,
 )
 FILES: dict[str, dict[str, Any]] = {
-    "summary.json": {"state": "finished", "t": 8, "step": 8, "steps_total": 8, "merges": 2, "seconds": 10.0,
-                     "blocked_seconds": None, "tokens_reported": 5, "tokens_merged": 5, "tokens_pending": 0,
-                     "tokens_lost": 0, "saved_at": 1.5, "learners": [{"name": "a", "local_steps": 8, "bytes_up": 5}]},
+    "summary.json": {
+        "state": "finished",
+        "t": 8,
+        "step": 8,
+        "steps_total": 8,
+        "merges": 2,
+        "seconds": 10.0,
+        "blocked_seconds": None,
+        "tokens_reported": 5,
+        "tokens_merged": 5,
+        "tokens_pending": 0,
+        "tokens_lost": 0,
+        "saved_at": 1.5,
+        "learners": [{"name": "a", "local_steps": 8, "bytes_up": 5}],
+    },
     "run.json": {"processes": {"a": 1}, "learners_asked": ["a"], "faults": 0, "redis": "", "pid": 1},
     "evaluations.jsonl": {"t": 8, "part": "B", "size": "full", "val_loss": 2.0, "seconds": 1.0, "cpu_seconds": 0.1},
-}  # fmt: skip
+}
 WHERE = [(name, field) for name, row in FILES.items() for field in row] + [(name, "") for name in FILES]
 
 

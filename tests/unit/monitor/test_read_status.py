@@ -24,9 +24,17 @@ from rich.console import RenderableType
 
 def learner(name: str, **more: Any) -> LearnerFigures:
     row = {
-        "name": name, "local_steps": 50, "tokens_reported": 500, "tokens_merged": 400, "inner_seconds": 90.0,
-        "session_seconds": 1.0, "since_first_step_seconds": 100.0, "bytes_up": 10, "bytes_down": 20, **more,
-    }  # fmt: skip
+        "name": name,
+        "local_steps": 50,
+        "tokens_reported": 500,
+        "tokens_merged": 400,
+        "inner_seconds": 90.0,
+        "session_seconds": 1.0,
+        "since_first_step_seconds": 100.0,
+        "bytes_up": 10,
+        "bytes_down": 20,
+        **more,
+    }
     return LearnerFigures.read(row)
 
 
@@ -85,8 +93,13 @@ def test_validation_loss_is_the_full_one_on_the_reported_part_as_soon_as_there_i
 
 def test_a_run_that_starts_and_one_that_trains_fit_on_a_line() -> None:
     assert line(RunStatus(figures=RunFigures(run="it", state="starting"))) == "it is starting"
-    now = status({"bytes_up": 1_500_000, "bytes_down": 0}, tokens_per_second=1234.5, seconds_left=75,
-              learners=[learner("a", state="live")], evaluations=[evaluation(3, "small", 2.5)])  # fmt: skip
+    now = status(
+        {"bytes_up": 1_500_000, "bytes_down": 0},
+        tokens_per_second=1234.5,
+        seconds_left=75,
+        learners=[learner("a", state="live")],
+        evaluations=[evaluation(3, "small", 2.5)],
+    )
     assert line(now) == (
         "it running step 5/10, loss 2.500 nats/byte, 1,234 tokens/s, 1 live, up 1.5 MB down 0 B, 1:15 left"
     )
@@ -120,10 +133,21 @@ def drawn(what: RenderableType) -> list[str]:
 
 def test_the_picture_fits_into_eighty_columns() -> None:
     rows = [learner(f"learner-{n}", state="live", loss=2.5, step_seconds=0.5, tokens_merged=10**8) for n in range(3)]
-    figures = {"run": "run-20260131-120000", "step": 50_000, "steps_total": 100_000, "merges": 123_456,
-               "bytes_up": 10**9}  # fmt: skip
-    now = status(figures, learners=rows, faults=12, tokens_per_second=123_456.0, seconds_left=40_000,
-              evaluations=[evaluation(3, "small", 2.5)])  # fmt: skip
+    figures = {
+        "run": "run-20260131-120000",
+        "step": 50_000,
+        "steps_total": 100_000,
+        "merges": 123_456,
+        "bytes_up": 10**9,
+    }
+    now = status(
+        figures,
+        learners=rows,
+        faults=12,
+        tokens_per_second=123_456.0,
+        seconds_left=40_000,
+        evaluations=[evaluation(3, "small", 2.5)],
+    )
     shown = drawn(dashboard(now))
     assert len(shown) == 7, "bar, figures, heading, three learners and their sum"
     row = ["validation loss 2.500 nats/byte", "tokens/s 123,456", "merges 123,456", "faults 12"]

@@ -126,9 +126,18 @@ def test_an_absence_of_everybody_ends_when_it_ends() -> None:
 
 @pytest.mark.parametrize(
     ("option", "value"),
-    [("mtbi_years", 0.0), ("slice_chips", 0), ("step_seconds", -1.0), ("return_shape", 0.0), ("sites", 0),
-     ("downscale_seconds", -1.0), ("speed_spread", float("nan")), ("scavenged_share", 1.5), ("night_hours", 25.0)],
-)  # fmt: skip
+    [
+        ("mtbi_years", 0.0),
+        ("slice_chips", 0),
+        ("step_seconds", -1.0),
+        ("return_shape", 0.0),
+        ("sites", 0),
+        ("downscale_seconds", -1.0),
+        ("speed_spread", float("nan")),
+        ("scavenged_share", 1.5),
+        ("night_hours", 25.0),
+    ],
+)
 def test_a_model_that_cannot_be_is_refused_by_the_name_of_its_option(option: str, value: float) -> None:
     with pytest.raises(SettingError, match=f"--{option.replace('_', '-')}"):
         FailureModel(**{option: value})  # type: ignore[arg-type]

@@ -83,11 +83,8 @@ def test_a_tape_of_learners_who_insisted_on_their_norms_is_done_again(
 
 
 @pytest.mark.parametrize(
-    ("what", "change"),
-    [
-        ("tokens_to", -1), ("tokens_from", -5), ("steps_to", 1), ("base_version", 1),
-    ],
-)  # fmt: skip
+    ("what", "change"), [("tokens_to", -1), ("tokens_from", -5), ("steps_to", 1), ("base_version", 1)]
+)
 def test_an_answer_whose_counters_were_changed_is_reported(
     changed: Callable[..., Path], what: str, change: int
 ) -> None:
@@ -116,11 +113,15 @@ def test_a_good_merge_that_is_said_to_have_failed_is_reported(changed: Callable[
 @pytest.mark.parametrize(
     "changes",
     [
-        {"adopt": "rebase"}, {"adopt": "mix"}, {"codec_up": "f32", "codec_down": "f32"}, {"codec_up": "int8"},
-        {"outer_momentum": 0.9, "outer_lr": 0.5}, {"quorum": 2, "grace_seconds": 0.0},
+        {"adopt": "rebase"},
+        {"adopt": "mix"},
+        {"codec_up": "f32", "codec_down": "f32"},
+        {"codec_up": "int8"},
+        {"outer_momentum": 0.9, "outer_lr": 0.5},
+        {"quorum": 2, "grace_seconds": 0.0},
     ],
     ids=str,
-)  # fmt: skip
+)
 def test_every_kind_of_run_gives_the_same_bits_again(tmp_path: Path, changes: dict[str, Any]) -> None:
     told = make(tmp_path, **changes)
     assert replay(read_journal(tmp_path), None).model_hash == told["model_hash"]

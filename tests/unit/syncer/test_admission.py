@@ -35,8 +35,9 @@ def hello(name: str, model: Layout, **more: Any) -> Hello:
 
 
 def seed(name: str, payload: bytes, fragment: int = 0) -> Seed:
-    return Seed(run="run", name=name, incarnation=1, epoch=1, fragment=fragment, digest=digest(payload),
-                **split(payload)[0])  # fmt: skip
+    return Seed(
+        run="run", name=name, incarnation=1, epoch=1, fragment=fragment, digest=digest(payload), **split(payload)[0]
+    )
 
 
 def admission(plan: Plan | None = None, actions: Actions | None = None) -> Admission:

@@ -112,8 +112,12 @@ def test_the_merged_norm_is_the_weighted_mean_of_the_norms() -> None:
 
 # --- order, shares ---------------------------------------------------------------------------------------------------
 def test_the_order_of_arrival_does_not_change_a_bit_once_contributors_are_sorted() -> None:
-    contributors = {("a", 7): (random_delta(MIXED, 1), 3.0), ("a", 9): (random_delta(MIXED, 2), 1.0),
-                    ("b", 1): (random_delta(MIXED, 3), 0.3), ("c", 2): (random_delta(MIXED, 4), 11.0)}  # fmt: skip
+    contributors = {
+        ("a", 7): (random_delta(MIXED, 1), 3.0),
+        ("a", 9): (random_delta(MIXED, 2), 1.0),
+        ("b", 1): (random_delta(MIXED, 3), 0.3),
+        ("c", 2): (random_delta(MIXED, 4), 11.0),
+    }
     results = []
     for arrival in itertools.permutations(contributors.items()):
         ordered = [value for _, value in sorted(arrival, key=lambda item: item[0])]

@@ -221,9 +221,14 @@ def test_buffers_are_checked_and_stored_before_the_writer_closes_and_a_full_disk
     moved = {2: (5).to_bytes(8, "little")}
     whole = pack(LAYOUT, moved)
     last = Buffers(
-        run="tiny", name="a", incarnation=1, epoch=3, fragment=PLAN.static_index,
-        digest="0" * 64 if fault == "digest" else digest(whole), **split(whole)[0],
-    )  # fmt: skip
+        run="tiny",
+        name="a",
+        incarnation=1,
+        epoch=3,
+        fragment=PLAN.static_index,
+        digest="0" * 64 if fault == "digest" else digest(whole),
+        **split(whole)[0],
+    )
     if fault == "disk":
         shutil.rmtree(checkpoints.directory)
     writer = CheckpointWriter(checkpoints)

@@ -8,9 +8,19 @@ from decoupled_diloco.common.net.messages import Alive, Beat
 from decoupled_diloco.syncer.epoch_discovery import LEAP, SENDERS, KnownEpochs
 
 ALIVE = Alive(
-    run="it", name="a", incarnation=1, epoch=3, local_steps=1, tokens=1, step_seconds=1.0, last_step_age_seconds=0.0,
-    inner_seconds=1.0, session_seconds=0.0, since_first_step_seconds=1.0, versions=(7, 2),
-)  # fmt: skip
+    run="it",
+    name="a",
+    incarnation=1,
+    epoch=3,
+    local_steps=1,
+    tokens=1,
+    step_seconds=1.0,
+    last_step_age_seconds=0.0,
+    inner_seconds=1.0,
+    session_seconds=0.0,
+    since_first_step_seconds=1.0,
+    versions=(7, 2),
+)
 BEAT = Beat(run="it", epoch=5, state="running", t=1, steps=10, step_seconds=1.0, versions=(6, 9), syncer=1)
 
 

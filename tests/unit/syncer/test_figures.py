@@ -13,8 +13,17 @@ def test_a_learner_has_one_row_for_all_its_incarnations_also_when_it_is_no_longe
     for incarnation, steps in ((1, 5), (2, 3)):
         rounds.join("a", incarnation, 0.0)
         counters = {"local_steps": steps, "tokens": 100 * steps, "inner_seconds": float(steps)}
-        report = Alive(run="run", name="a", incarnation=incarnation, epoch=1, step_seconds=1.0, session_seconds=0.0,
-                       last_step_age_seconds=0.0, since_first_step_seconds=9.0, **counters)  # type: ignore[arg-type]  # fmt: skip
+        report = Alive(
+            run="run",
+            name="a",
+            incarnation=incarnation,
+            epoch=1,
+            step_seconds=1.0,
+            session_seconds=0.0,
+            last_step_age_seconds=0.0,
+            since_first_step_seconds=9.0,
+            **counters,
+        )  # type: ignore[arg-type]
         rounds.alive(report, 1.0)
     (member,) = learner_rows(rounds)
     del rounds.members.by_name["a"]

@@ -31,9 +31,14 @@ MOVED = {1: bytes([0, 1, 0]), 2: (5).to_bytes(8, "little")}
 
 def buffers(whole: bytes = pack(LAYOUT, MOVED), name: str = "a", **more: Any) -> Buffers:
     fields: dict[str, Any] = {
-        "run": "tiny", "name": name, "incarnation": 1, "epoch": 3, "fragment": PLAN.static_index,
-        "digest": blake3(whole).hexdigest(), **split(whole)[0],
-    }  # fmt: skip
+        "run": "tiny",
+        "name": name,
+        "incarnation": 1,
+        "epoch": 3,
+        "fragment": PLAN.static_index,
+        "digest": blake3(whole).hexdigest(),
+        **split(whole)[0],
+    }
     return Buffers(**(fields | more))
 
 

@@ -224,9 +224,16 @@ def test_an_f32_delta_may_be_two_versions_late_and_no_more() -> None:
 
 @pytest.mark.parametrize(
     ("fault", "reason"),
-    [("nan", "nonfinite"), ("beyond f16", "nonfinite"), ("hole", "holes"), ("short", "size"), ("f64", "size"),
-     ("one too few", "size"), ("static", "size")],
-)  # fmt: skip
+    [
+        ("nan", "nonfinite"),
+        ("beyond f16", "nonfinite"),
+        ("hole", "holes"),
+        ("short", "size"),
+        ("f64", "size"),
+        ("one too few", "size"),
+        ("static", "size"),
+    ],
+)
 def test_a_version_zero_that_does_not_fit_is_malformed(fault: str, reason: str) -> None:
     bad, static = vectors(), STATIC
     span = next(s for part in PLAN.fragments for s in part.spans if s.tensor.dtype == "float16")

@@ -12,9 +12,15 @@ from decoupled_diloco.syncer.rounds.membership import SUMMED, LifetimeCounters
 def alive(incarnation: int, steps: int, name: str = "a") -> Alive:
     counters: dict[str, Any] = dict.fromkeys(SUMMED, steps)
     return Alive(
-        run="run", name=name, incarnation=incarnation, epoch=1, tokens=0, step_seconds=0, last_step_age_seconds=0,
+        run="run",
+        name=name,
+        incarnation=incarnation,
+        epoch=1,
+        tokens=0,
+        step_seconds=0,
+        last_step_age_seconds=0,
         **counters,
-    )  # fmt: skip
+    )
 
 
 def test_a_second_report_of_one_life_replaces_the_first_and_another_life_is_added() -> None:

@@ -15,9 +15,14 @@ from hypothesis import strategies as st
 
 def alive(name: str, incarnation: int = 1, **more: Any) -> Alive:
     fields: dict[str, Any] = {
-        "local_steps": 3, "tokens": 30, "step_seconds": 0.1, "last_step_age_seconds": 0.0, "inner_seconds": 0.0,
-        "session_seconds": 0.0, "since_first_step_seconds": 0.0,
-    }  # fmt: skip
+        "local_steps": 3,
+        "tokens": 30,
+        "step_seconds": 0.1,
+        "last_step_age_seconds": 0.0,
+        "inner_seconds": 0.0,
+        "session_seconds": 0.0,
+        "since_first_step_seconds": 0.0,
+    }
     return Alive(run="run", name=name, incarnation=incarnation, epoch=1, **(fields | more))
 
 
@@ -137,8 +142,15 @@ def test_no_report_that_the_wire_takes_stops_the_round_machine(
         assert rounds.next_deadline(now) <= now + 1.0
         for call in rounds.calls.values():
             whole = Contribution(
-                who=("a", 1), fragment=call.fragment, slot=call.slot, attempt=call.attempt, base_version=0,
-                tokens_from=0, tokens_to=tokens, steps_from=0, steps_to=steps,
-            )  # fmt: skip
+                who=("a", 1),
+                fragment=call.fragment,
+                slot=call.slot,
+                attempt=call.attempt,
+                base_version=0,
+                tokens_from=0,
+                tokens_to=tokens,
+                steps_from=0,
+                steps_to=steps,
+            )
             rounds.answer(whole)
         rounds.tick(now)

@@ -24,8 +24,9 @@ from torch import Tensor
 INT4 = CODECS["int4"]
 TENSORS = st.lists(
     st.tuples(st.sampled_from([1, 31, 32, 127, 128, 129, 1000, 33_001]), st.sampled_from(["rda", "mean"])),
-    min_size=1, max_size=5,
-)  # fmt: skip
+    min_size=1,
+    max_size=5,
+)
 Result = TypeVar("Result")
 SIZES = st.sampled_from([0.0, 1e-28, 1e-3, 1.0, 1e30])
 
@@ -47,9 +48,10 @@ def on_both_paths(work: Callable[[], Result]) -> tuple[Result, Result]:
 
 
 @given(
-    tensors=TENSORS, deltas=st.lists(st.tuples(st.integers(0, 9), SIZES), min_size=1, max_size=5),
+    tensors=TENSORS,
+    deltas=st.lists(st.tuples(st.integers(0, 9), SIZES), min_size=1, max_size=5),
     weights=st.lists(st.sampled_from([0.0, 1.0, 3.0, 1e9]), min_size=5, max_size=5).filter(lambda w: w[0] > 0),
-)  # fmt: skip
+)
 @settings(max_examples=examples(60))
 def test_the_merge_and_the_norms_have_the_same_bits(
     tensors: list[tuple[int, str]], deltas: list[tuple[int, float]], weights: list[float]
@@ -68,9 +70,12 @@ def test_the_merge_and_the_norms_have_the_same_bits(
 
 
 @given(
-    momentum=st.sampled_from([0.0, 0.9]), lr=st.sampled_from([1.0, 0.7]), size=SIZES, seed=st.integers(0, 2**31),
+    momentum=st.sampled_from([0.0, 0.9]),
+    lr=st.sampled_from([1.0, 0.7]),
+    size=SIZES,
+    seed=st.integers(0, 2**31),
     length=st.sampled_from([1, 129, 33_001]),
-)  # fmt: skip
+)
 @settings(max_examples=examples(30))
 def test_versions_and_all_that_follows_from_them_have_the_same_bits(
     momentum: float, lr: float, size: float, seed: int, length: int

@@ -97,9 +97,15 @@ def test_a_model_whose_own_modules_are_called_like_wrappers_is_read_from_any_fil
 
 @pytest.mark.parametrize(
     ("fault", "sentence"),
-    [("missing", "has no prime"), ("shape", r"prime \[130\]"), ("type", "count"), ("nan", "prime that is not finite"),
-     ("absent", "cannot read"), ("garbage", "cannot read")],
-)  # fmt: skip
+    [
+        ("missing", "has no prime"),
+        ("shape", r"prime \[130\]"),
+        ("type", "count"),
+        ("nan", "prime that is not finite"),
+        ("absent", "cannot read"),
+        ("garbage", "cannot read"),
+    ],
+)
 def test_a_model_file_that_does_not_fit_is_refused_by_name(tmp_path: Path, fault: str, sentence: str) -> None:
     tensors, path = exported(fresh()), tmp_path / "model.safetensors"
     if fault == "missing":

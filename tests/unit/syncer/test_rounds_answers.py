@@ -33,8 +33,13 @@ def test_each_reason_of_refusal_is_given_and_changes_nothing() -> None:
     h.rounds.state = "running"
     again = h.rounds._open(p, 0, h.now)
     assert h.rounds.refusal(replace(good, slot=again.slot, base_version=again.version)) == "overlap"
-    far = replace(good, slot=again.slot, base_version=again.version - MAX_LAG - 1, tokens_from=good.tokens_to,
-                  tokens_to=good.tokens_to + 1)  # fmt: skip
+    far = replace(
+        good,
+        slot=again.slot,
+        base_version=again.version - MAX_LAG - 1,
+        tokens_from=good.tokens_to,
+        tokens_to=good.tokens_to + 1,
+    )
     assert h.rounds.refusal(replace(far, base_version=max(0, again.version - MAX_LAG))) in ("", "stale")
 
 

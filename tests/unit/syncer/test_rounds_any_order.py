@@ -22,9 +22,11 @@ class AnyOrder(RuleBasedStateMachine):
     """Answers, losses, repeats, joins, deaths, restarts of the syncer and time, in any order."""
 
     @initialize(
-        quorum=st.integers(1, 3), tau=st.integers(1, 3), grace=st.sampled_from([0.0, 1.0, 50.0]),
+        quorum=st.integers(1, 3),
+        tau=st.integers(1, 3),
+        grace=st.sampled_from([0.0, 1.0, 50.0]),
         steps=st.integers(1, 40),
-    )  # fmt: skip
+    )
     def begin(self, quorum: int, tau: int, grace: float, steps: int) -> None:
         made = RunSettings(steps=steps, sync_every=P, fragments=P, overlap=tau, quorum=quorum, grace_seconds=grace)
         self.h = RoundsDriver(Rounds(made, SIZES, epoch=1))
@@ -111,8 +113,14 @@ class AnyOrder(RuleBasedStateMachine):
         call = self.h.rounds.calls.get(old.fragment)
         if call is not None:
             begin = max(0, old.tokens_from + shift)
-            forged = replace(old, slot=call.slot, attempt=call.attempt, base_version=call.version,
-                             tokens_from=begin, tokens_to=max(begin, old.tokens_to + shift))  # fmt: skip
+            forged = replace(
+                old,
+                slot=call.slot,
+                attempt=call.attempt,
+                base_version=call.version,
+                tokens_from=begin,
+                tokens_to=max(begin, old.tokens_to + shift),
+            )
             self.h.rounds.answer(forged)
 
     @rule(pick=st.integers(0, 3))

@@ -45,17 +45,28 @@ class StallScenario:
 
     def hear(self, name: str, **more: Any) -> None:
         rows: dict[str, Any] = {
-            "local_steps": 10, "tokens": self.tokens, "step_seconds": self.step_seconds, "last_step_age_seconds": 0.0,
-            "inner_seconds": 0.0, "session_seconds": 0.0, "since_first_step_seconds": 0.0,
-        }  # fmt: skip
+            "local_steps": 10,
+            "tokens": self.tokens,
+            "step_seconds": self.step_seconds,
+            "last_step_age_seconds": 0.0,
+            "inner_seconds": 0.0,
+            "session_seconds": 0.0,
+            "since_first_step_seconds": 0.0,
+        }
         self.rounds.alive(Alive(run="run", name=name, incarnation=1, epoch=1, **(rows | more)), self.now)
 
     def answer(self, name: str, **more: Any) -> str:
         [call] = self.rounds.calls.values()
         rows: dict[str, Any] = {
-            "fragment": call.fragment, "slot": call.slot, "attempt": call.attempt, "base_version": call.version,
-            "tokens_from": 0, "tokens_to": 10 * TOKENS, "steps_from": 0, "steps_to": 10,
-        }  # fmt: skip
+            "fragment": call.fragment,
+            "slot": call.slot,
+            "attempt": call.attempt,
+            "base_version": call.version,
+            "tokens_from": 0,
+            "tokens_to": 10 * TOKENS,
+            "steps_from": 0,
+            "steps_to": 10,
+        }
         return self.rounds.answer(Contribution(who=(name, 1), **(rows | more)))
 
     def reject(self, name: str, kind: str, sentence: str, times: int = 1) -> None:
@@ -120,8 +131,9 @@ def test_the_first_steps_of_newcomers_are_waited_for_before_that_is_reported() -
         scenario.hear(name, step_seconds=0.0)
     assert scenario.reason() is None
     scenario.now += 10.0
-    assert scenario.text().endswith("a has not completed two steps since it joined 60 s ago; "
-                                 "b has not completed two steps since it joined 60 s ago")  # fmt: skip
+    assert scenario.text().endswith(
+        "a has not completed two steps since it joined 60 s ago; b has not completed two steps since it joined 60 s ago"
+    )
 
 
 def test_one_of_three_whose_answers_are_rejected_at_a_quorum_of_three_is_named_with_the_reason() -> None:
@@ -274,8 +286,15 @@ def test_nothing_is_reported_of_a_run_where_nothing_is_amiss(seconds: int) -> No
 
 # --- how it is shown -------------------------------------------------------------------------------------------------
 def shown(blocked: str = "", rejected: str = "") -> RunStatus:
-    figures = RunFigures(run="run", state="running", step=3, steps_total=9, quorum_state="met", blocked=blocked,
-                         blocked_seconds=12 if blocked else None)  # fmt: skip
+    figures = RunFigures(
+        run="run",
+        state="running",
+        step=3,
+        steps_total=9,
+        quorum_state="met",
+        blocked=blocked,
+        blocked_seconds=12 if blocked else None,
+    )
     learners = [LearnerFigures(name="c", state="live", rejected_reason=rejected, rejected=7)]
     return RunStatus(figures=figures, learners=learners)
 

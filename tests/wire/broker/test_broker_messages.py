@@ -15,16 +15,7 @@ from decoupled_diloco.broker.forwarder import NewestBeats
 from decoupled_diloco.common.config import MESSAGE_BYTES
 from decoupled_diloco.common.net.frames import encode
 from decoupled_diloco.common.net.messages import BOTH_PLANES, MESSAGES, Call, Fetch, Message, Plane, beat_topic, prefix
-from transport import (
-    broker_here,
-    context,
-    downlink,
-    meet,
-    next_of,
-    take_all,
-    update,
-    uplink,
-)
+from transport import broker_here, context, downlink, meet, next_of, take_all, update, uplink
 from waiting import wait_for
 
 
@@ -86,8 +77,9 @@ def test_the_broker_lets_a_kind_through_on_its_own_plane_only(kind: str) -> None
     assert planes == (set(Plane) if kind in BOTH_PLANES else {MESSAGES[kind].PLANE})
 
 
-CALL_TOPIC, CALL_HEADER = (bytes(f) for f in encode(Call(run="run", epoch=1, slot=1, t=1, fragment=3, version=1,
-                                                         attempt=1)))  # fmt: skip
+CALL_TOPIC, CALL_HEADER = (
+    bytes(f) for f in encode(Call(run="run", epoch=1, slot=1, t=1, fragment=3, version=1, attempt=1))
+)
 
 
 UPDATE = [bytes(frame) for frame in encode(update())]

@@ -61,8 +61,16 @@ def test_unusual_tensors_survive_in_a_mesh(found: Found, how: str) -> None:
     """Tied, frozen, bf16, scalar and empty ones, a prime length, compiled names, and rows that no token uses."""
     first, second = found(f"odd-{how}")
     assert {spec.partition(".")[0] for spec in first["names"]} == {
-        "bias", "block", "embedding", "frozen", "low", "none", "one", "prime", "seen"
-    }  # fmt: skip
+        "bias",
+        "block",
+        "embedding",
+        "frozen",
+        "low",
+        "none",
+        "one",
+        "prime",
+        "seen",
+    }
     assert not any("_orig_mod" in name for name in first["names"])
     for name, values in first["after"].items():
         assert torch.equal(values, second["after"][name]), name

@@ -77,9 +77,13 @@ def test_what_it_cannot_have_written_is_malformed(codec: Codec, fault: str) -> N
     zeros = torch.zeros(ALIGN)
     payload = codec.encode_delta(zeros, torch.ones(ALIGN)).numpy().tobytes()
     wrong = {
-        "empty": b"", "cut": payload[:-1], "followed": payload + b"\0", "no zlib": b"\0" * 100,
-        "endless": zlib.compress(bytes(10**7)), "short": zlib.compress(b""),
-    }[fault]  # fmt: skip
+        "empty": b"",
+        "cut": payload[:-1],
+        "followed": payload + b"\0",
+        "no zlib": b"\0" * 100,
+        "endless": zlib.compress(bytes(10**7)),
+        "short": zlib.compress(b""),
+    }[fault]
     for receive in (codec.decode_delta, codec.apply_step):
         with pytest.raises(Malformed):
             receive(zeros, wrong)

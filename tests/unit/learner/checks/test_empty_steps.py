@@ -24,8 +24,11 @@ def test_tokens_of_micro_batches_are_booked_with_the_step_that_learns_from_them(
         assert lone.session.local_steps == (call + 1) // 8
         assert lone.session.tokens == (call + 1) // 8 * 80
     answers = lone.answers()
-    assert [(c.until.steps - c.since.steps, c.until.tokens - c.since.tokens) for c in answers] == [(1, 80), (2, 160),
-                                                                                                  (3, 240)]  # fmt: skip
+    assert [(c.until.steps - c.since.steps, c.until.tokens - c.since.tokens) for c in answers] == [
+        (1, 80),
+        (2, 160),
+        (3, 240),
+    ]
     said = capsys.readouterr().err
     assert said.count("calls_without_step") == 1
     assert "call session.step() once for each optimizer step" in said

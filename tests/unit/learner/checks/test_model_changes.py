@@ -42,13 +42,15 @@ CHANGES: dict[str, tuple[Callable[[Model], Any], str]] = {
     "a frozen one unfrozen": (lambda m: m.old.requires_grad_(requires_grad=True), r"old\.weight, frozen .*True"),
     "another dtype": (lambda m: m.bfloat16(), r"embed\.weight changed from \[5, 4\] float32 to \[5, 4\] bfloat16"),
     "another shape": (
-        lambda m: setattr(m.body[0].bias, "data", torch.zeros(7)), r"body\.0\.bias changed from \[4\] .* to \[7\]"
+        lambda m: setattr(m.body[0].bias, "data", torch.zeros(7)),
+        r"body\.0\.bias changed from \[4\] .* to \[7\]",
     ),
     "a buffer that grows": (
-        lambda m: setattr(m.body[1], "running_mean", torch.zeros(9)), r"running_mean changed from \[4\]"
+        lambda m: setattr(m.body[1], "running_mean", torch.zeros(9)),
+        r"running_mean changed from \[4\]",
     ),
     "a parametrization": (parametrize_a_weight, r"body\.0\.parametrizations\.weight\.original was added"),
-}  # fmt: skip
+}
 
 
 def test_processes_that_become_one_learner_after_join_are_refused(

@@ -56,8 +56,9 @@ def test_a_finished_run_of_it_is_evaluated_and_has_no_sample(tmp_path: Path) -> 
     (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "t": 5}))
     judge_final(folder, None)
     assert [(row["t"], row["part"], row["val_loss"] > 0) for row in folder.evaluations()] == [
-        (5, "A", True), (5, "B", True),
-    ]  # fmt: skip
+        (5, "A", True),
+        (5, "B", True),
+    ]
     Evaluator(folder.path, task, task.model(0), 0).write_data_facts()
     facts = json.loads((folder.path / "text.json").read_text())
     assert (facts["sha256"], facts["baselines"]) == (setup.data_hash, {"A": {}, "B": {}})

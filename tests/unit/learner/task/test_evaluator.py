@@ -74,8 +74,12 @@ def judged(folder: Path, run: ScriptedRun) -> list[tuple[int, str, str]]:
 def test_a_run_is_judged_in_full_at_version_zero_and_at_its_end_and_in_small_between(tmp_path: Path) -> None:
     run = ScriptedRun(0, 1, 2, 3)
     assert judged(tmp_path, run) == [
-        (0, "B", "full"), (10, "B", "small"), (20, "B", "small"), (30, "A", "full"), (30, "B", "full"),
-    ]  # fmt: skip
+        (0, "B", "full"),
+        (10, "B", "small"),
+        (20, "B", "small"),
+        (30, "A", "full"),
+        (30, "B", "full"),
+    ]
     assert run.loaded == [0, 1, 2, 3]
     assert validation(RunFolder(tmp_path).evaluations())[0] == pytest.approx(5.545177)
 

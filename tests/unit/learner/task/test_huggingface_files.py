@@ -32,8 +32,10 @@ def test_a_copy_of_the_run_s_files_is_accepted(files: HuggingFaceFiles, tmp_path
     copies = RunFolder.create(tmp_path / "run", setup, files).model_files
     assert copies.hashes() == files.hashes()
     assert {path.name for path in (tmp_path / "run" / "model-files").iterdir()} == {
-        "config.json", "tokenizer.json", "tokenizer_config.json",
-    }  # fmt: skip
+        "config.json",
+        "tokenizer.json",
+        "tokenizer_config.json",
+    }
     make_task(settings(files), None, copies)
 
 
