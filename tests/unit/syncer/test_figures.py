@@ -22,8 +22,8 @@ def test_a_learner_has_one_row_for_all_its_incarnations_also_when_it_is_no_longe
             session_seconds=0.0,
             last_step_age_seconds=0.0,
             since_first_step_seconds=9.0,
-            **counters,
-        )  # type: ignore[arg-type]
+            **counters,  # type: ignore[arg-type]
+        )
         rounds.alive(report, 1.0)
     (member,) = learner_rows(rounds)
     del rounds.members.by_name["a"]
