@@ -35,6 +35,8 @@ def _length(scheduler: Any) -> float:
         return float(max(fields["_milestones"], default=0) + _length(fields["_schedulers"][-1]))
     if isinstance(scheduler, LambdaLR):
         fields = getattr(scheduler.lr_lambdas[0], "keywords", {})
+    if "num_stable_steps" in fields:
+        return float(sum(fields[f"num_{phase}_steps"] for phase in ("warmup", "stable", "decay")))
     names = ("total_steps", "total_iters", "T_max", "num_training_steps")
     return next((fields[name] for name in names if fields.get(name)), math.nan)
 
@@ -50,6 +52,10 @@ def follow_run(scheduler: Any, session: Session, steps: float) -> Callable[[], N
     if options_after is None:
         log.warning("schedule_is_local", learner=session.name, schedule=type(scheduler).__name__, sentence=_LOCAL)
         return lambda: None
+    if isinstance(scheduler, LambdaLR) and steps >= 2:
+        first, middle, last = (scheduler.lr_lambdas[0](int(step)) for step in (0, (steps - 1) / 2, steps - 1))
+        if first < middle < last:
+            log.warning("schedule_never_peaks", learner=session.name, steps=round(steps), sentence=_WARMING)
 
     def set_rates() -> None:
         groups, ramp = scheduler.optimizer.param_groups, session.ramp
@@ -100,6 +106,10 @@ def _without_weights(optimizer: Optimizer) -> Optimizer:
 
 _SCHEDULED = ("lr", "betas", "momentum")
 """Options that schedules of torch change."""
+_WARMING = (
+    "the learning rate is still warming up when the run ends; build the schedule for the run's --steps instead of the "
+    "trainer's max_steps"
+)
 _LOCAL = (
     "the learning rate follows this learner's own steps and not the run, so learners that joined at other times train "
     "at other rates; use a schedule that depends only on the step and is stepped after each one"

@@ -39,6 +39,12 @@ class MissingLibrary(SettingError, ImportError):
         )
 
 
+class DirectoryInUse(SettingError):
+    """Another syncer holds the run's directory. It may only be writing its last checkpoint, so a restart can help."""
+
+    exit_code = 1
+
+
 class TapeError(DilocoError):
     """A tape is damaged, or its replay gives something else."""
 

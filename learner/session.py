@@ -223,6 +223,8 @@ class Session:
             SettingError: An argument is invalid, or the set of trained parameters changed after join().
             Diverged: The loss or the parameters are non-finite again after a reset to the global weights.
             Orphaned: No syncer heartbeat arrived within the orphan timeout. The parameters have been saved.
+            Refused: Another learner took this name while this one was unreachable.
+            PeerLost: Another rank stopped answering, or the run was replaced and this learner must restart.
             DilocoError: The session is closed, its network thread failed, or the caller is a different process or
                 thread.
         """

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
-import socket
 import socket as network
 import threading
 import time
@@ -40,7 +39,7 @@ def mechanism_of(endpoint: str) -> str:
     place = urlsplit(endpoint)
     greeting = b""
     try:
-        with socket.create_connection((place.hostname or "", place.port or 0), ANSWER_SECONDS) as peer:
+        with network.create_connection((place.hostname or "", place.port or 0), ANSWER_SECONDS) as peer:
             peer.sendall(OPENING)
             while len(greeting) < MECHANISM.stop and (part := peer.recv(64)):
                 greeting += part

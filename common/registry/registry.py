@@ -1,7 +1,7 @@
 """Registry: a run's status in Redis, written by the syncer and read by status and watch.
 
 The registry is a view. The syncer's files and memory are the authority, so nothing waits for Redis: callers queue new
-values, and a thread (registry_writer) writes them. docs/redis.md explains each field.
+values, and a thread (writer.py) writes them. docs/redis.md explains each field.
 """
 
 from __future__ import annotations

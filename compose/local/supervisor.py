@@ -65,7 +65,7 @@ class Supervisor:
         self._published_pids: dict[str, int] | None = {}
         """Process ids in run.json; None while it could not be written."""
         self._given_up: set[str] = set()
-        """Learners and evaluator that exited with a permanent error."""
+        """Learners that exited with a permanent error."""
         self._joins_before: dict[str, int] = {}
         """Name -> `_joins` at the last start of that process."""
 
@@ -144,7 +144,7 @@ class Supervisor:
 
     def _handle_exit(self, child: Child, merged: bool) -> str:
         if _has_failed(child.code):
-            if child.code in PERMANENT_EXIT_CODES and child.name in (*self.learners, "evaluator"):
+            if child.code in PERMANENT_EXIT_CODES and child.name in self.learners:
                 child.restart_at = None
                 self._given_up.add(child.name)
             self._raise_if_pointless(child, merged)
@@ -167,7 +167,8 @@ class Supervisor:
     def _raise_if_pointless(self, child: Child, merged: bool) -> None:
         name, sentence = child.name, child.reason or self._last_error(child.name)
         is_rejected = child.code == 2 and child.starts == 1 and not self._has_joined(name)
-        is_needed = name == "syncer" or self._given_up.issuperset(self.learners)
+        remaining = len(set(self.learners) - self._given_up)
+        is_needed = name == "syncer" or (name in self.learners and remaining < self.prepared.setup.settings.quorum)
         if is_rejected or (is_needed and child.code in PERMANENT_EXIT_CODES):
             error = SettingError(sentence or f"{name} failed ({child.describe_exit()})")
             error.exit_code = child.code

@@ -34,7 +34,7 @@ from .streams import Stream
 def find_mesh(timeout_seconds: float) -> Mesh | None:
     """The other processes with which this one trains one model, or None if it trains alone. Each must call this.
 
-    Raises SettingError if one does not within `timeout_seconds`.
+    Raises PeerLost if one does not within `timeout_seconds`.
     """
     return Mesh(torch.distributed.get_rank(), *rendezvous(timeout_seconds)) if in_mesh() else None
 

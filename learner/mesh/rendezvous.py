@@ -21,7 +21,7 @@ from typing import Any, TypeAlias
 import msgpack
 import torch
 
-from ...common.errors import DilocoError, PeerLost, SettingError
+from ...common.errors import DilocoError, PeerLost
 from .shared_errors import packed
 from .streams import Stream
 
@@ -48,7 +48,7 @@ def rendezvous(timeout_seconds: float) -> list[list[Stream]]:
     threads and those of the background threads: rank 0 has one to each other process, by rank, the others have one to
     rank 0.
 
-    Raises SettingError if a process does not call it in time, and PeerLost if one cannot connect.
+    Raises PeerLost if a process does not call it in time or cannot connect.
     """
     rank, size = torch.distributed.get_rank(), torch.distributed.get_world_size()
     store = torch.distributed.distributed_c10d._get_default_store()  # noqa: SLF001 - torch has no public way to it
@@ -171,8 +171,8 @@ def _cannot_connect(rank: int, problem: str) -> PeerLost:
     )
 
 
-def _did_not_call(ranks: str, seconds: float) -> SettingError:
-    return SettingError(
+def _did_not_call(ranks: str, seconds: float) -> PeerLost:
+    return PeerLost(
         f"{torch.distributed.get_world_size()} processes of torch.distributed are one learner, and rank {ranks} did "
         f"not call join() within {seconds:g} s; call it in each process"
     )

@@ -29,7 +29,7 @@ class StaticChanges:
     count: int
     """Number of tensors."""
     payload: bytes
-    """Their values, packed by `common.static_tensor_format`."""
+    """Their values, packed by `common.tensors.static_tensor_format`."""
 
 
 class StaticTensorWatch:

@@ -62,6 +62,8 @@ SEND_BATCH = 16
 """Maximum number of bulk messages sent in one turn of the loop."""
 OVERDUE_SECONDS = ALIVE_SECONDS + 2 * POLL_MS / 1000
 """Time without a heartbeat after which the heartbeat thread sends one."""
+STUCK_SECONDS = 120.0
+"""After the network thread has been blocked for this long, heartbeats stop, so that the learner can be replaced."""
 
 
 class SessionLink(Protocol):
@@ -96,7 +98,7 @@ class Link:
         self._abandoned = False
         self._control_lock = threading.Lock()
         """Guards the control uplink, which the heartbeat thread shares. Never held during work on tensors."""
-        self._overdue_at = 0.0
+        self._overdue_at, self._stuck_at = 0.0, math.inf
         self._thread = threading.Thread(target=self._run, name=f"diloco-link-{me.name}", daemon=True)
 
     def new_core(self, initial_model: InitialModelOf | None) -> tuple[Mailbox, LearnerCore]:
@@ -187,6 +189,7 @@ class Link:
                         poller.poll(BUSY_MS if self.core.busy else POLL_MS)
                         self._waker.clear()
                         self._check_connections(connections)
+                    self._stuck_at = time.monotonic() + STUCK_SECONDS
                     self._receive(down)
                     self._answer_calls()
                     with self._control_lock:
@@ -207,7 +210,7 @@ class Link:
                     with self._control_lock:
                         if (now := time.monotonic()) >= self._overdue_at:
                             self._overdue_at = now + OVERDUE_SECONDS
-                            if (message := self.core.heartbeat(now, _traffic(up, down))) is not None:
+                            if now < self._stuck_at and (message := self.core.heartbeat(now, _traffic(up, down))):
                                 up[Plane.CONTROL].send(message)
             except Exception as failure:  # noqa: BLE001 the training thread raises it
                 self._report(failure)

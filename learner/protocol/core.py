@@ -59,7 +59,7 @@ class LearnerCore:
         self.me, self.mailbox = me, mailbox
         self.join_request = JoinRequest(me, mailbox, initial_model)
         self.phase = Phase.JOINING
-        self.epoch = -1
+        self.epoch = self._syncer = -1
         self.public_model: GlobalModelCopy | None = None
         """None until welcomed under this epoch."""
         self.outbox = Outbox(me)
@@ -116,7 +116,8 @@ class LearnerCore:
         if self.phase is Phase.FINISHED:
             self._departure.send_buffers(beat, now)
             return  # nothing is newer than the final model
-        if beat.epoch > self.epoch:
+        if (beat.epoch, beat.syncer) > (self.epoch, self._syncer):  # in a tie of epochs, the higher number wins
+            self._syncer = beat.syncer
             self._enter_epoch(beat.epoch)
         if self.public_model is None:
             return

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from ...common.config import RunSettings
-from ...common.errors import Malformed, SettingError
+from ...common.errors import DirectoryInUse, Malformed, SettingError
 from ...common.files import WRITING, write_text
 from ...common.run.folder import CHECKPOINT
 from ...common.tensors.fragments import Layout
@@ -62,7 +62,7 @@ class _OwnedDirectory:
         except BlockingIOError as error:
             self.unlock()
             owner = lock.read_bytes()[:20].decode("ascii", "replace").strip() or "?"
-            raise SettingError(
+            raise DirectoryInUse(
                 f"{self.directory} is in use by another syncer (process {owner}); "
                 "stop that one, or choose another --run"
             ) from error

@@ -78,3 +78,11 @@ def test_a_fast_learner_may_take_more_steps_than_one_cycle_has() -> None:
         session.progress.fraction = min(1, step / (2 * STEPS))
         set_rates()
     assert here.param_groups[0]["lr"] == pytest.approx(here.param_groups[0]["min_lr"])
+
+
+@pytest.mark.parametrize(("warmup_steps", "warns"), [(10, False), (10_000, True)])
+def test_a_warm_up_that_outlasts_the_run_is_reported(tmp_path: Path, warmup_steps: int, *, warns: bool) -> None:
+    session: Any = SimpleNamespace(name="me", ramp=1.0, progress=SimpleNamespace(fraction=0.0))
+    with logged(tmp_path) as events:
+        follow_run(schedules.LambdaLR(optimizer(), lambda step: min(1.0, step / warmup_steps)), session, STEPS)
+        assert bool(events("schedule_never_peaks")) == warns

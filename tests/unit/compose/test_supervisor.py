@@ -27,7 +27,7 @@ def supervisor(tmp_path: Path) -> Iterator[Supervisor]:
     folder = RunFolder(tmp_path / "runs" / "a")
     (folder.path / "logs").mkdir(parents=True)
     config = SimpleNamespace(learners=2, broker_port=1, redis=None, data=None)
-    setup = SimpleNamespace(settings=SimpleNamespace(run="a"))
+    setup = SimpleNamespace(settings=SimpleNamespace(run="a", quorum=1))
     supervisor = Supervisor(cast("Any", SimpleNamespace(folder=folder, config=config, setup=setup)))
     yield supervisor
     supervisor.processes.kill()
@@ -155,3 +155,9 @@ def test_learners_are_spread_over_the_gpus(
     monkeypatch.setattr(supervisor, "_add", lambda _name, arguments, *_: commands.append(arguments))
     supervisor.start()
     assert [words[words.index("--device") + 1] for words in commands if "--device" in words] == expected
+
+
+def test_a_permanent_error_of_a_learner_that_the_quorum_needs_ends_the_run(supervisor: Supervisor) -> None:
+    vars(supervisor.prepared.setup.settings)["quorum"] = 2
+    with pytest.raises(DilocoError, match=r"^the reason$"):
+        exits(supervisor, "learner-1", 7)

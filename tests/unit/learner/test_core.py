@@ -99,6 +99,13 @@ def joined() -> Talk:
     return talk
 
 
+def test_a_learner_joins_the_syncer_that_wins_a_tie_of_epochs(joined: Talk) -> None:
+    joined.hear(beat(syncer=0), 101.0)
+    assert Hello not in joined.kinds(101.0)
+    joined.hear(beat(syncer=2), 102.0)
+    assert Hello in joined.kinds(102.0)
+
+
 def test_a_learner_without_beats_is_orphaned_when_the_time_is_up(joined: Talk) -> None:
     for second in range(101, 160):
         joined.tick(float(second))
