@@ -11,7 +11,7 @@ SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Each of the hundreds of processes that the tests start would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast check setup test-tools test-extras test-extras-smoke test-compose test-gpu test-search test-network test-fuzz test-wheel pins clean
+.PHONY: help run test test-fast check setup test-tools test-extras test-extras-smoke test-compose test-gpu test-search test-network test-fuzz test-bench test-wheel pins clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -63,6 +63,9 @@ test-search: setup ## run the property tests with new random examples, ten times
 
 test-network: setup ## try 1,000 schedules of lost messages, partitions, deaths and joins in virtual time
 	$(BIN)/pytest -n 2 --hypothesis-profile=deep tests/unit/simulator/test_any_network.py
+
+test-bench: setup ## test the benchmarks that `make test` leaves out
+	$(BIN)/pytest -m bench tests/system/test_bench.py
 
 test-fuzz: setup ## send invalid frames to a live run for a minute
 	$(BIN)/pytest -m fuzz

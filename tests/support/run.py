@@ -51,7 +51,7 @@ class Process:
         """`around`: a command that runs this one. `display_is_closed`: the reader of stderr goes after the first line,
         as `head -1` does.
         """
-        changed = {**os.environ, **(environment or {})}
+        changed = {**os.environ, "PYTHONPATH": str(Path(__file__).with_name("paced")), **(environment or {})}
         self.place = place
         place.mkdir(parents=True, exist_ok=True)
         number = len(list(place.glob("out-*.txt")))

@@ -47,6 +47,7 @@ def test_codec() -> None:
     assert set(figures["work"]["int4 encode"]) == {"ns_per_parameter", "copies", "floor_copies"}
 
 
+@pytest.mark.bench
 def test_merge() -> None:
     figures = measured("merge", "--million", "1")
     assert figures["parameters"] == 1_000_064
@@ -54,6 +55,7 @@ def test_merge() -> None:
     assert all(row["copies"] > row["floor_copies"] > 0 for row in figures["learners"].values())
 
 
+@pytest.mark.bench
 def test_broker() -> None:
     rows = measured("broker", "--seconds", "0.001")["rows"]
     assert {(row["broker"], row["subscribers"]) for row in rows} == {
@@ -70,17 +72,20 @@ def test_sync() -> None:
     assert figures["loopback_mb_per_sync"] > 0
 
 
+@pytest.mark.bench
 def test_stall() -> None:
     figures = measured("stall", *SMALL, "--seconds", "0.1", "--slow-ms", "50")
     assert {"slower_s_per_cycle", "session_s_per_cycle", "session_copies", "tokens_per_second_share"} <= set(figures)
     assert figures["session_s_per_cycle"] > 0
 
 
+@pytest.mark.bench
 def test_join() -> None:
     figures = measured("join", *SMALL)
     assert figures["join_seconds"] > figures["floor_seconds"] > 0
 
 
+@pytest.mark.bench
 def test_scale_draws_what_fits_and_names_what_does_not(tmp_path: Path) -> None:
     plot = tmp_path / "scale.png"
     figures = measured("scale", "--sizes", "0.01,1e9", "--learners", "2,3", "--plot", str(plot))
@@ -107,6 +112,7 @@ def wait_for_stage(process: subprocess.Popen[str], stage: str) -> tuple[Path, di
 
 
 @pytest.mark.parametrize("killed", ["syncer", "learner-1"])
+@pytest.mark.bench
 def test_a_dead_process_ends_the_benchmark_with_one_sentence(killed: str) -> None:
     with start("sync", *SMALL, "--seconds", "1000") as process:
         _, started = wait_for_stage(process, "joined")
@@ -122,6 +128,7 @@ def test_a_dead_process_ends_the_benchmark_with_one_sentence(killed: str) -> Non
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.bench
 def test_a_stop_ends_all_processes_and_removes_the_folder(number: signal.Signals) -> None:
     with start("stall", *SMALL, "--seconds", "1000") as process:
         folder, started = wait_for_stage(process, "built")

@@ -18,6 +18,16 @@ from comparison_cells import OURS, PAIR, TASK, THEIRS, row
 from decoupled_diloco.experiments import runner
 from decoupled_diloco.experiments.runner import ResultsFile, run
 
+SHORT_SUITE = """
+from dataclasses import replace
+from decoupled_diloco.cli.commands import main
+from decoupled_diloco.experiments.catalogue import SUITES, suite
+quick = suite("quick")
+SUITES["quick"] = lambda _: replace(quick, cells=tuple(replace(cell, steps=24) for cell in quick.cells))
+main()
+"""
+"""The `diloco` command, with shorter cells in its default suite."""
+
 
 def test_a_cell_that_cannot_be_trained_does_not_keep_the_others_from_it(tmp_path: Path) -> None:
     impossible = replace(OURS, name="impossible", settings={"quorum": 9})
@@ -33,7 +43,7 @@ def test_a_cell_that_cannot_be_trained_does_not_keep_the_others_from_it(tmp_path
 
 def test_ctrl_c_keeps_what_is_being_trained(tmp_path: Path) -> None:
     # two jobs: when one has just ended, another one is under way
-    command = [sys.executable, "-P", "-m", "decoupled_diloco.cli", "compare", "--jobs", "2", "--out", str(tmp_path)]
+    command = [sys.executable, "-P", "-c", SHORT_SUITE, "compare", "--jobs", "2", "--out", str(tmp_path)]
     child = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     assert child.stderr is not None
     assert "(23 of 24 left)" in child.stderr.readline()
@@ -67,7 +77,7 @@ def test_an_interrupt_while_a_cell_is_queued_keeps_that_cell(tmp_path: Path, mon
 
 
 def test_no_process_is_left_of_a_comparison_that_was_killed(tmp_path: Path) -> None:
-    command = [sys.executable, "-P", "-m", "decoupled_diloco.cli", "compare", "--jobs", "2", "--out", str(tmp_path)]
+    command = [sys.executable, "-P", "-c", SHORT_SUITE, "compare", "--jobs", "2", "--out", str(tmp_path)]
     child = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     assert child.stderr is not None
     assert child.stderr.readline()

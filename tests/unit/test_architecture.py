@@ -85,10 +85,10 @@ def is_sleep(node: ast.AST) -> bool:
 
 
 def test_no_test_sleeps_where_it_could_wait_for_a_state() -> None:
-    """Exempt are the helper that waits, and a pause that is itself the fault, which its line says in these words."""
+    """Exempt are the helpers that wait and pace, and a pause whose line says that it is the fault."""
     for path in sorted((ROOT / "tests").rglob("*.py")):
         inside = path.relative_to(ROOT / "tests").parts
-        if inside[0] == "path" or path.name == "waiting.py":
+        if inside[0] == "path" or path.name in ("waiting.py", "sitecustomize.py"):
             continue
         text = path.read_text()
         lines = text.splitlines()

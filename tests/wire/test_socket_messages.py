@@ -77,7 +77,8 @@ def test_what_was_sent_just_before_closing_still_goes_out() -> None:
 ENDS_WHILE_SENDING = """
 import sys, threading, zmq
 from decoupled_diloco.common.net.sockets import Address, PublishSocket
-from decoupled_diloco.common.net.messages import Seed, split
+from decoupled_diloco.common.net.messages import Seed
+from decoupled_diloco.common.net.frames import split
 
 def send():
     up = PublishSocket(zmq.Context(), Address.parse(sys.argv[1]).bulk_in, hwm_messages=100)
