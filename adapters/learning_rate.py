@@ -10,7 +10,14 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import SGD, Optimizer
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau, SequentialLR
+from torch.optim.lr_scheduler import (
+    CosineAnnealingWarmRestarts,
+    LambdaLR,
+    LRScheduler,
+    OneCycleLR,
+    ReduceLROnPlateau,
+    SequentialLR,
+)
 
 from ..common.log import get_logger
 from ..learner.session import Session
@@ -21,11 +28,11 @@ log = get_logger("learner")
 def steps_in_run(scheduler: Any, session: Session, max_steps: float, frequency: int = 1) -> float:
     """Return how many steps of a user's schedule, stepped every `frequency` optimizer steps, the run spans.
 
-    The schedule is read at the global step. The exception is one that was built for the trainer's `max_steps`: that
+    The schedule is read at the global step. The exception is one that was built for roughly `max_steps`: that
     limit is far beyond the end of the run, so the schedule might never leave its warm-up.
     """
-    length = _length(scheduler)
-    return length if abs(length - max_steps / frequency) <= 1 else session.settings.steps / frequency
+    length, run, limit = _length(scheduler), session.settings.steps / frequency, max_steps / frequency
+    return length if abs(length - limit) < min(limit / 2, abs(length - run)) else run
 
 
 def _length(scheduler: Any) -> float:
@@ -85,6 +92,8 @@ def _options(scheduler: Any) -> Callable[[int], Sequence[dict[str, Any]]] | None
     if not hasattr(scheduler, "last_epoch"):  # as a ChainedScheduler
         return None
     ahead = deepcopy(scheduler, {id(scheduler.optimizer): _without_weights(scheduler.optimizer)})
+    if ahead.last_epoch > 0:  # restored from a checkpoint, whose step is local but whose rate is the run's
+        _rewind(ahead)
 
     def after(step: int) -> Sequence[dict[str, Any]]:
         while ahead.last_epoch < step:
@@ -92,6 +101,21 @@ def _options(scheduler: Any) -> Callable[[int], Sequence[dict[str, Any]]] | None
         return [{name: each[name] for name in _SCHEDULED if name in each} for each in ahead.optimizer.param_groups]
 
     return after
+
+
+def _rewind(scheduler: Any) -> None:
+    """Return a schedule to its first step."""
+    for group in scheduler.optimizer.param_groups:
+        group["lr"] = float(group["initial_lr"])
+    if isinstance(scheduler, SequentialLR):
+        scheduler.last_epoch = 0
+        for part in reversed(vars(scheduler)["_schedulers"]):  # the first part sets the rate last
+            _rewind(part)
+    else:
+        scheduler.last_epoch = -1
+        if isinstance(scheduler, CosineAnnealingWarmRestarts):
+            scheduler.T_i = scheduler.T_0
+        scheduler._initial_step()  # noqa: SLF001 - what the constructor does
 
 
 def _without_weights(optimizer: Optimizer) -> Optimizer:

@@ -46,6 +46,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def __init__(self, address: str, **options: Any) -> None:
         self.session: Session | None = None
         """None unless fit() trains."""
+        self.finished = False
+        """Whether the last fit() trained until the end of the run."""
         self._address, self._options = address, options
         self._shown = ExitStack()
         """Open while the model holds the global weights."""
@@ -115,6 +117,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         if self.session is not None:
             self.session.__exit__(type(error), error, None)
             self._pending.take()
+            self.finished = self.session.finished
             self.session, self._set_rates = None, []
 
 

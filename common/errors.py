@@ -58,7 +58,7 @@ class Refused(DilocoError):
 
 
 class PeerLost(DilocoError):
-    """No answer from the broker, the syncer or Redis."""
+    """No answer from the broker, the syncer, Redis or another rank. A restart may help."""
 
     exit_code = 3
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from ...common.config import flag, variable
-from ...common.errors import PERMANENT_EXIT_CODES, DilocoError, SaveFailed, SettingError
+from ...common.errors import PERMANENT_EXIT_CODES, DilocoError, Diverged, SaveFailed, SettingError
 from ...common.log import get_logger
 from ...common.process.limits import usable_cores
 from ...common.process.signals import STOP_EXIT_CODES
@@ -65,7 +65,7 @@ class Supervisor:
         self._published_pids: dict[str, int] | None = {}
         """Process ids in run.json; None while it could not be written."""
         self._given_up: set[str] = set()
-        """Learners that exited with a permanent error."""
+        """Learners that have diverged."""
         self._joins_before: dict[str, int] = {}
         """Name -> `_joins` at the last start of that process."""
 
@@ -144,7 +144,8 @@ class Supervisor:
 
     def _handle_exit(self, child: Child, merged: bool) -> str:
         if _has_failed(child.code):
-            if child.code in PERMANENT_EXIT_CODES and child.name in self.learners:
+            # A learner that is refused in mid-run has lost its name to an outside learner, which may leave again.
+            if child.code == Diverged.exit_code and child.name in self.learners:
                 child.restart_at = None
                 self._given_up.add(child.name)
             self._raise_if_pointless(child, merged)

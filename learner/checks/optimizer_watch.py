@@ -74,8 +74,10 @@ class OptimizerWatch:
         # the device, as the scaler itself does with any other optimizer.
         if getattr(optimizer, "found_inf", None):
             return
-        # Without gradients the step was a no-op. The step counter detects an optimizer that needs none by its writes.
-        if all(tensor.grad is None for group in optimizer.param_groups for tensor in group["params"]):
+        # Without gradients the step was a no-op.
+        # Only torch's own optimizers are known to leave the gradients in place.
+        has_gradients = any(each.grad is not None for group in optimizer.param_groups for each in group["params"])
+        if not has_gradients and type(optimizer).__module__.startswith("torch.optim."):
             return
         self.stepped = True
         if self.after_step is not None:

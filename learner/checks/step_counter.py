@@ -31,7 +31,7 @@ class PendingTokens:
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self.count = 0
         self._parameters = parameters
-        self._hook: RemovableHandle | None = None
+        self._hooks: list[RemovableHandle] = []
 
     def take(self) -> int:
         """Return the count and reset it."""
@@ -43,26 +43,25 @@ class PendingTokens:
         """Call after a batch without an optimizer step. Returns whether it left usable gradients; waits for the device.
 
         A skipped batch looks like a micro-batch until the loop zeroes its gradients, which may be as late as the start
-        of the next iteration. So one gradient is checked again just before the next backward pass adds to it.
+        of the next iteration. So the gradients are checked again just before the next backward pass adds to any.
         """
         self.stop_watching()
         if not _gradients_live(self._parameters):
             self.count = 0
             return False
-        witness = next((each for each in self._parameters if each.requires_grad and _gradients_live([each])), None)
-        if witness is not None:
-            self._hook = witness.register_hook(lambda _: self._check(witness))  # type: ignore[no-untyped-call]
+        trained = (each for each in self._parameters if each.requires_grad)
+        self._hooks = [each.register_hook(self._check) for each in trained]  # type: ignore[no-untyped-call]
         return True
 
-    def _check(self, witness: Tensor) -> None:
+    def _check(self, _gradient: Tensor) -> None:
         self.stop_watching()
-        if not _gradients_live([witness]):
+        if not _gradients_live(self._parameters):
             self.count = 0
 
     def stop_watching(self) -> None:
-        if self._hook is not None:
-            self._hook.remove()
-            self._hook = None
+        hooks, self._hooks = self._hooks, []
+        for hook in hooks:
+            hook.remove()
 
 
 class StepCounter:

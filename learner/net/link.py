@@ -243,8 +243,7 @@ class Link:
         problem = refusal or unresolved_of(connections)
         if problem and problem != self.mailbox.refusal:
             log.warning("broker_refuses" if refusal else "host_unresolved", learner=self.me.name, sentence=problem)
-        self.mailbox.broker_refuses = bool(refusal)
-        self.mailbox.note_refusal(problem)
+        self.mailbox.note_refusal(problem, by_broker=bool(refusal))
 
     def _receive(self, down: dict[Plane, SubscribeSocket]) -> None:
         for plane, downlink in down.items():

@@ -173,8 +173,8 @@ class Mailbox:
     def note_progress(self, now: float) -> None:
         self.progress_at = now
 
-    def note_refusal(self, sentence: str) -> None:
-        self.refusal = sentence
+    def note_refusal(self, sentence: str, *, by_broker: bool = False) -> None:
+        self.broker_refuses, self.refusal = by_broker, sentence
 
     def deliver(self, arrivals: Sequence[Arrival], *, reset: bool = False) -> None:
         """Fragments to adopt. With `reset` they are the whole model, and nothing of the learner's own is kept."""

@@ -89,7 +89,7 @@ class SyncerCore:
         """Time of the last own beat that returned through the broker, and of the next beat."""
         self._stop_at: float | None = None
         self._saved_step = 0
-        self._published_buffers: tuple[Who | None, bool] = (None, False)
+        self._published: tuple[Who | None, bool, bool] = (None, False, False)
 
     @property
     def phase(self) -> Phase:
@@ -316,8 +316,10 @@ class SyncerCore:
                 self.actions.send(message)
         buffers = self.end_of_run.buffers
         buffers.select_source(now)
-        if real >= self._beat_at or (buffers.source, buffers.held) != self._published_buffers:
-            self._published_buffers = buffers.source, buffers.held
+        # Learning-rate schedules stay at step 0 until a beat says that the clock has started.
+        urgent = buffers.source, buffers.held, self.coordinator is not None and self.coordinator.rounds.slot > 0
+        if real >= self._beat_at or urgent != self._published:
+            self._published = urgent
             self._beat_at = real + self._beat_seconds
             self._publish_beat(now, real)
         self._end_if_over(now, real)

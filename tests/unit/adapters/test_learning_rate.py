@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.adapters.learning_rate import follow_run
+from decoupled_diloco.adapters.learning_rate import follow_run, steps_in_run
 from logged import logged
 from torch import nn
 from torch.optim import lr_scheduler as schedules
@@ -86,3 +86,22 @@ def test_a_warm_up_that_outlasts_the_run_is_reported(tmp_path: Path, warmup_step
     with logged(tmp_path) as events:
         follow_run(schedules.LambdaLR(optimizer(), lambda step: min(1.0, step / warmup_steps)), session, STEPS)
         assert bool(events("schedule_never_peaks")) == warns
+
+
+@pytest.mark.parametrize(("length", "spanned"), [(400, 400), (800, 400), (99_900, 99_900), (105_000, 105_000)])
+def test_only_a_schedule_of_roughly_max_steps_is_scaled(length: int, spanned: int) -> None:
+    session: Any = SimpleNamespace(settings=SimpleNamespace(steps=400))
+    assert steps_in_run(schedules.CosineAnnealingLR(optimizer(), length), session, 100_000) == spanned
+
+
+@pytest.mark.parametrize("schedule", FOLLOWED.values(), ids=FOLLOWED)
+def test_a_restored_schedule_is_read_at_the_global_step(schedule: Callable[[Any], Any]) -> None:
+    here, fresh = optimizer(), optimizer()
+    restored = schedule(here)
+    here.step()
+    for _ in range(30):
+        restored.step()
+    session: Any = SimpleNamespace(name="me", ramp=1.0, progress=SimpleNamespace(fraction=0.5))
+    follow_run(restored, session, STEPS)
+    follow_run(schedule(fresh), session, STEPS)
+    assert options(here) == pytest.approx(options(fresh))

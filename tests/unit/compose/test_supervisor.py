@@ -125,10 +125,8 @@ def test_an_interrupted_process_is_restarted_and_is_no_fault(supervisor: Supervi
     assert (supervisor.faults, child.false_starts) == (0, 0)
 
 
-@pytest.mark.parametrize("code", [2, 7])
-def test_a_learner_with_a_permanent_error_stays_down_and_the_last_one_ends_the_run(
-    supervisor: Supervisor, code: int
-) -> None:
+def test_a_diverged_learner_stays_down_and_the_last_one_ends_the_run(supervisor: Supervisor) -> None:
+    code = 7
     assert exits(supervisor, "learner-1", code) == ["learner-1 failed and is not restarted: the reason"]
     assert supervisor.processes.children["learner-1"].restart_at is None
     with pytest.raises(DilocoError, match=r"^the reason$") as raised:

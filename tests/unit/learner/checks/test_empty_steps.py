@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 import torch
 from checked_model import Model, Optimizer, step
+from decoupled_diloco.learner.checks.step_counter import PendingTokens
 from lone_session import Lone, backward
 from torch import nn
 
@@ -135,3 +136,14 @@ def test_now_and_then_a_step_without_tokens_is_nothing_to_speak_of(
     for number in range(40):
         step(lone, model, optimizer, tokens=number % 5)
     assert "no_tokens" not in capsys.readouterr().err
+
+
+def test_pending_tokens_survive_while_any_parameter_keeps_its_gradient() -> None:
+    idle, trained = (torch.ones(2, requires_grad=True) for _ in range(2))
+    pending = PendingTokens([idle, trained])
+    for _ in range(4):
+        idle.grad = None
+        torch.autograd.backward((idle * trained).sum())
+        pending.count += 10
+        pending.watch_gradients()
+    assert pending.take() == 40
