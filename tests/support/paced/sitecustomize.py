@@ -25,4 +25,4 @@ def wait(*_: object) -> None:
 
 
 if "learner" in sys.orig_argv:
-    sys.meta_path.insert(0, AfterTorchIsLoaded)  # type: ignore[arg-type]
+    sys.meta_path.insert(0, AfterTorchIsLoaded)
