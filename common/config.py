@@ -55,11 +55,12 @@ CODEC_NAMES = ["f32", "bf16", "int8", "int4"]
 """Names of the codecs in common/tensors/codec.py, where `register` adds others. This module needs no torch."""
 CodecName = Annotated[str, CODEC_NAMES]
 AdoptName = Literal["overwrite", "rebase", "mix"]
-PresetName = Literal["decoupled", "streaming", "diloco"]
+PresetName = Literal["decoupled", "paper", "streaming", "diloco"]
 ALL_LEARNERS = -1
 """Quorum of a preset that waits for every learner of the run."""
 PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
     "decoupled": {},
+    "paper": {"max_lead": 0.0, "outer_lr": 0.7, "outer_momentum": 0.9},
     "streaming": {"quorum": ALL_LEARNERS, "grace_seconds": 0.0, "codec_down": "bf16"},
     "diloco": {
         "quorum": ALL_LEARNERS,
@@ -70,10 +71,9 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
         "codec_down": "f32",
     },
 }
-"""Changes that turn the defaults, which are Decoupled DiLoCo's (arXiv 2604.21428), into its predecessors: Streaming
-DiLoCo sends fragments and waits for all learners; DiLoCo also sends the whole model at once. The outer step and the
-adoption stay Decoupled DiLoCo's (learning rate 1, no momentum, overwrite), not the published ones: no other was shown
-to end better (docs/results.md).
+"""Changes to the defaults. paper is the published schedule (arXiv 2604.21428) with Nesterov momentum; that paper gives
+no values, so they are DiLoCo's (arXiv 2311.08105). Streaming DiLoCo sends fragments and waits for all learners, and
+DiLoCo also sends the whole model at once. These two keep the default outer step and adoption (docs/results.md).
 """
 ENV_PREFIX = "DILOCO_"
 
@@ -189,7 +189,11 @@ class RunSettings(Settings):
     fragments: int = setting(0, at_least=0, at_most=MAX_FRAGMENTS)
     """P: number of fragments that the model is divided into. 0 = H, but no more than the model has tensors."""
     overlap: int = setting(2, at_least=1)
-    """tau: number of calls that may be open at the same time. Less than P, or 1 if P is 1."""
+    """tau: number of rounds that may be open at the same time, in addition to those that the measured latency and lead
+    times require. Less than P, or 1 if P is 1."""
+    max_lead: float = setting(0.5, at_least=0, at_most=0.9)
+    """Longest time by which a far or slow learner is called before the others, as a share of --sync-every. 0 = the
+    published schedule: all learners are called together, and --overlap is fixed."""
     codec_up: CodecName = "int4"
     """Encoding of the deltas that learners send. Bytes per parameter: f32 4, bf16 2, int8 1, int4 0.5."""
     codec_down: CodecName = "int4"

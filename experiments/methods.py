@@ -38,7 +38,7 @@ METHODS: tuple[Method, ...] = get_args(Method)
 every H steps (DiLoCo; with H = 1, averaging at every step). decoupled: a virtual run."""
 REVISION = 3
 """Revision of the methods: raise it when a method changes, so that older results are ignored."""
-NETWORK_REVISION = 2
+NETWORK_REVISION = 3
 """Revision of the virtual network, which rows of method `decoupled` name; those without it are of revision 1. Raise it
 when virtual runs change, so that older ones are ignored; the results of other methods stay valid."""
 LEAD_STEPS = 3
@@ -57,7 +57,7 @@ MAX_STRETCH = 32
 """Maximum factor by which a run is lengthened."""
 
 
-_HASHED_IF_SET = ("outer_optimizer", "task", "merge_ns", *FILE_HASHES)
+_HASHED_IF_SET = ("outer_optimizer", "task", "merge_ns", "max_lead", "machines", *FILE_HASHES)
 """Settings whose defaults are not part of a cell's identity, so that adding one does not invalidate docs/results/."""
 
 

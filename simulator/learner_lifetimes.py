@@ -92,6 +92,8 @@ def members_of_tape(tape: RunJournal) -> list[VirtualMember]:
 
 def step_seconds_of(plan: ClusterPlan, number: int) -> float:
     """Step time of learner `number` (from 1), between the plan's and `slowest` times as long."""
+    if slowdown := plan.machine(number).slowdown:
+        return plan.step(0.0) * slowdown
     if number > plan.learners:
         return plan.step(0.0)
     if plan.stragglers:
@@ -105,7 +107,7 @@ def _check(plan: ClusterPlan, failures: FailureModel) -> None:
     ours, theirs = {f.name: f.default for f in fields(ClusterPlan)}, {f.name: f.default for f in fields(FailureModel)}
     if plan.chips:
         failures.check_slices(plan.chips, plan.learners)
-        names = ("absent", "slowest", "absence_seconds", "stragglers", "late", "late_seconds")
+        names = ("absent", "slowest", "absence_seconds", "stragglers", "late", "late_seconds", "machines")
         idle = [n for n in names if getattr(plan, n) != ours[n]]
         if idle:
             raise SettingError(f"{flag(idle[0])} has no effect with --chips, whose learners follow the failure model")

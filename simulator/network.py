@@ -9,8 +9,8 @@ from __future__ import annotations
 import heapq
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from typing import Any
@@ -31,6 +31,7 @@ from ..syncer.protocol.coordinator import Coordinator
 from ..syncer.protocol.core import SyncerCore
 from ..syncer.protocol.fragment_store import FragmentStore
 from ..syncer.rounds.types import ClosedRound
+from .settings import Machine
 
 EPOCH = 1
 LEAST_MERGE_SECONDS = 0.001
@@ -49,17 +50,24 @@ class NetworkPath:
     """One-way latency."""
     megabit: float = 0.0
     """Mbit/s in each direction of a learner's line; 0 = no limit."""
+    machines: Mapping[str, Machine] = field(default_factory=dict)
+    """Learners that have a different link, by name."""
 
-    def seconds(self, size: int) -> float:
-        """Transfer time of `size` bytes."""
-        return size * 8 / (self.megabit * 1e6) if self.megabit else 0.0
+    def latency_of(self, learner: str) -> float:
+        machine = self.machines.get(learner)
+        return machine.rtt_ms / 2000 if machine and machine.rtt_ms else self.latency_seconds
+
+    def lines(self, learner: str) -> tuple[Line, Line]:
+        """A new uplink and downlink for this learner."""
+        machine, latency = self.machines.get(learner, Machine()), self.latency_of(learner)
+        return Line(machine.up_mbit or self.megabit, latency), Line(machine.down_mbit or self.megabit, latency)
 
     def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
         """Seconds until each copy of a message from or to `learner` arrives, once it has left; none = it is lost.
         Override it to lose, repeat and reorder messages.
         """
-        del message, learner, now
-        return (self.latency_seconds,)
+        del message, now
+        return (self.latency_of(learner),)
 
 
 def payload_bytes(message: Message) -> int:
@@ -176,7 +184,7 @@ class VirtualNetwork:
 
     def to_syncer(self, link: VirtualLink, message: Message) -> float:
         """Send a learner's message; returns the time at which all of it has left."""
-        leaves_at = link.up.send(self.now, self._size_of(message), self.path, message.PLANE)
+        leaves_at = link.up.send(self.now, self._size_of(message), message.PLANE)
         for delay in self.path.delays(message, link.name, self.now):
             self.at(leaves_at + delay, lambda: self._receive(message) if link.ended_at >= leaves_at else None)
         return leaves_at
@@ -195,7 +203,7 @@ class VirtualNetwork:
                 self._to_learner(link, message, plane)
 
     def _to_learner(self, link: VirtualLink, message: Message, plane: Plane) -> None:
-        leaves_at = link.down.send(self.now, self._size_of(message), self.path, plane)
+        leaves_at = link.down.send(self.now, self._size_of(message), plane)
         for delay in self.path.delays(message, link.name, self.now):
             self.at(leaves_at + delay, lambda: link.receive(message, plane))
 
@@ -206,20 +214,23 @@ class Line:
     them, as on connections of their own.
     """
 
+    megabit: float
+    """0 = no limit."""
+    latency_seconds: float
     free_at: float = 0.0
     busy_until: float = 0.0
     """Arrival of the last message that takes time."""
     bytes: int = 0
 
-    def send(self, now: float, size: int, path: NetworkPath, plane: Plane) -> float:
+    def send(self, now: float, size: int, plane: Plane) -> float:
         """Send `size` bytes; returns the time at which all of them have left."""
         self.bytes += size
         if plane is Plane.CONTROL:
             return now
-        seconds = path.seconds(size)
+        seconds = size * 8 / (self.megabit * 1e6) if self.megabit else 0.0
         self.free_at = max(now, self.free_at) + seconds
         if seconds:
-            self.busy_until = self.free_at + path.latency_seconds
+            self.busy_until = self.free_at + self.latency_seconds
         return self.free_at
 
 
@@ -231,7 +242,7 @@ class VirtualLink:
         self.name, self.ended_at = me.name, math.inf
         self.on_joined: Callable[[VirtualLink, Joined], object] = lambda link, joined: None  # noqa: ARG005
         """Called once, when the whole model is here."""
-        self.up, self.down = Line(), Line()
+        self.up, self.down = network.path.lines(me.name)
         self._network, self.has_joined = network, False
         self._core = network.core_type(network.vectors, self.down, config, me, self.mailbox)
 

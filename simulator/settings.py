@@ -45,6 +45,38 @@ class GoodputPlan(Settings):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Machine:
+    """Speed and link of one learner. A value of 0 leaves the cluster's setting in place."""
+
+    slowdown: float = 0.0
+    """Step time, as a multiple of the cluster's."""
+    rtt_ms: float = 0.0
+    up_mbit: float = 0.0
+    down_mbit: float = 0.0
+
+
+def parse_machines(text: str, learners: int) -> dict[int, Machine]:
+    """Parse the value of --machines into machines by learner number, from 1. Raises SettingError."""
+    machines = {}
+    for entry in text.split():
+        number, _, pairs = entry.partition(":")
+        try:
+            values = {key: float(value) for key, _, value in (pair.partition("=") for pair in pairs.split(","))}
+            index, machine = int(number), Machine(**values)
+        except (ValueError, TypeError):
+            raise SettingError(
+                f"cannot read {entry!r} in --machines; write NUMBER:KEY=VALUE,... with the keys "
+                f"{', '.join(vars(Machine()))}, such as 2:rtt_ms=200,up_mbit=10"
+            ) from None
+        if not 1 <= index <= learners or index in machines:
+            raise SettingError(f"--machines names learner {index}; name each of 1 to {learners} (--learners) only once")
+        if not all(1e-3 <= value <= MOST_SECONDS for value in values.values()):
+            raise SettingError(f"the values of {entry!r} in --machines must be between 0.001 and {MOST_SECONDS}")
+        machines[index] = machine
+    return machines
+
+
+@dataclass(frozen=True, kw_only=True)
 class ClusterPlan(Settings):
     """Virtual cluster around the production round machine."""
 
@@ -71,6 +103,8 @@ class ClusterPlan(Settings):
     """One-way latency between a learner and the syncer, in virtual seconds."""
     megabit: float = setting(0.0, at_least=0, below=math.inf)
     """Bandwidth of a learner's link in each direction, in Mbit/s. 0 = no limit."""
+    machines: str = ""
+    """Speeds and links of individual learners, by number, such as "3:rtt_ms=200,up_mbit=10,down_mbit=50 4:slowdown=3"."""
     merge_ns: float = setting(MERGE_NS, at_least=0, at_most=10**6)
     """Time that the syncer takes to merge a fragment, in nanoseconds a parameter, but at least 1 ms. `diloco bench
     merge` measures it; the default is one core's for 4 learners."""
@@ -83,12 +117,17 @@ class ClusterPlan(Settings):
         super().__post_init__()
         if self.chips and self.learners > self.chips:
             raise SettingError(f"{self.learners} learners cannot share {self.chips} chips; a learner has at least one")
+        parse_machines(self.machines, self.learners + self.late)
         if self.stragglers > self.learners:
             raise SettingError(f"--stragglers {self.stragglers} are more than there are learners, {self.learners}")
         if self.params != ClusterPlan.params and not self.cost_only:
             raise SettingError(
                 "--params has no effect without --cost-only; --layers and --width set the size of a trained model"
             )
+
+    def machine(self, number: int) -> Machine:
+        """What --machines says about learner `number`, counted from 1."""
+        return parse_machines(self.machines, self.learners + self.late).get(number, Machine())
 
     def step(self, chips_step_seconds: float) -> float:
         """Virtual seconds of the fastest learner's inner step; the argument is the failure model's step time."""

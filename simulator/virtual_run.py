@@ -245,7 +245,8 @@ def in_cluster(
     step_seconds = plan.step(failures.step_seconds) * plan.slowest
     horizon = MAX_STRETCH * (settings.steps * step_seconds + ROUND_TRIPS * 2 * plan.latency_seconds)
     run.members, run.horizon_seconds = members_of(plan, failures, settings.seed, horizon), horizon
-    run.path = NetworkPath(latency_seconds=plan.latency_seconds, megabit=plan.megabit)
+    machines = {member.name: plan.machine(number) for number, member in enumerate(run.members, 1)}
+    run.path = NetworkPath(latency_seconds=plan.latency_seconds, megabit=plan.megabit, machines=machines)
     model = run.store.model.plan
     fragment = (plan.params if plan.cost_only else model.parameters) / model.P
     run.merge_seconds = max(LEAST_MERGE_SECONDS, plan.merge_ns * 1e-9 * fragment)

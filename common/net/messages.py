@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 from ..config import CODEC_NAMES, MAX_FRAGMENTS, NAME_PATTERN
 from ..errors import Malformed
 
-PROTOCOL = 5
+PROTOCOL = 6
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -211,7 +211,7 @@ class Call(Message, kind="call"):
     epoch: int = _f(_epoch)
     slot: int = _f(_count)
     t: int = _f(_count)
-    """Global step at which the slot opened."""
+    """Global step at which the round begins."""
     fragment: int = _f(_fragment)
     version: int = _f(_version)
     """The fragment's current version, v; the merge will make v + 1."""
@@ -220,6 +220,8 @@ class Call(Message, kind="call"):
     """(name, incarnation) of the learners merged into v. One of them must adopt v before it answers."""
     received: tuple[str, ...] = _f(_list(_name, 10_000), default=())
     """Learners whose answers to this attempt are complete; the others send theirs again."""
+    deferred: tuple[str, ...] = _f(_list(_name, 10_000), default=())
+    """Learners that must not answer yet. The Call is repeated without a learner's name when its turn comes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -232,7 +234,7 @@ class Beat(Message, kind="beat"):
     steps: int = _f(_count)
     """T, the run's number of global steps."""
     step_seconds: float = _f(_seconds)
-    """Typical seconds of an inner step: the lower median over live learners; 0 = not known yet."""
+    """Seconds per global step: the learners' median step time, weighted by token rate; 0 = not known yet."""
     versions: tuple[int, ...] = _f(_list(_version, MAX_FRAGMENTS), default=())
     """Current version of each fragment; empty until the run is seeded."""
     calls: tuple[Call, ...] = _f(_list(_part(Call), MAX_CALLS), default=())
@@ -250,6 +252,8 @@ class Beat(Message, kind="beat"):
     """(name, incarnation) of the learner requested to send its Buffers, after the end of the run."""
     buffers_held: bool = _f(_flag, default=False)
     """The final model has its buffers, so no learner needs to wait for a request."""
+    sent_at: float = _f(_seconds, default=0.0)
+    """The syncer's clock in seconds, which learners echo to measure the round trip."""
     syncer: int = _f(_whole(0))
     """Random number of the syncer process. A Beat with another number and a higher epoch supersedes this syncer."""
 
@@ -319,6 +323,8 @@ class Alive(Identified, kind="alive"):
     bytes_down: int = _f(_count, default=0)
     gaps: int = _f(_count, default=0)
     """Messages that did not arrive, counted by gaps in the sequence numbers."""
+    echo: float | None = _f(_or_none(_seconds), default=None)
+    """`sent_at` of the newest Beat, plus the seconds since it arrived."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -361,6 +367,8 @@ class Delta(Identified, Chunked, kind="delta"):
     """Interval [from, to) of the learner's cumulative tokens."""
     steps_from: int = _f(_count)
     steps_to: int = _f(_count)
+    waited_seconds: float = _f(_seconds, default=0.0)
+    """From the arrival of the call to the capture. The syncer subtracts it when it times the upload."""
     codec: str = _f(_one_of(CODEC_NAMES))
 
 

@@ -69,7 +69,7 @@ class LearnerCore:
         """Nothing more is to be sent; the link may close."""
         self._contact = SyncerContact(config, me, mailbox)
         self._departure = Departure(me, mailbox, self._contact, self.outbox)
-        self._reports = Reports(me, mailbox)
+        self._reports = Reports(me, mailbox, self._contact)
         self._admitted: Admitted | None = None
         self._bulk_path_open = False
         """A beat came on the bulk plane."""
@@ -148,7 +148,7 @@ class LearnerCore:
 
     def _on_call(self, call: Call, now: float) -> None:
         if call.epoch == self.epoch and self.public_model is not None:
-            self.outbox.add_call(call)
+            self.outbox.add_call(call, now)
             self.public_model.note_version(call.fragment, call.version, now)
             self._publish_calls()
 
@@ -329,8 +329,8 @@ class LearnerCore:
             if self._admitted is not None and self.outbox.wanted(capture.call):
                 yield self._admitted.plan.fragments[capture.call.fragment], capture
 
-    def answer(self, fragment: Fragment, capture: Capture) -> None:
-        """Encode the capture of a whole fragment, and queue its chunks."""
+    def answer(self, fragment: Fragment, capture: Capture, now: float) -> None:
+        """Encode the capture of a whole fragment, taken at `now`, and queue its chunks."""
         assert self._admitted is not None  # noqa: S101 there are no captures before admission
         try:
             deltas = self.encode(fragment, self._admitted.settings.codec_up, capture)
@@ -338,7 +338,7 @@ class LearnerCore:
             self.reject(error)
             self.mailbox.report_nonfinite()
         else:
-            self.outbox.keep(EncodedDelta(capture.call, deltas))
+            self.outbox.keep(EncodedDelta(capture.call, deltas), now)
             self._reports.note_answer()
 
     def encode(self, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:

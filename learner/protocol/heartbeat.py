@@ -50,8 +50,8 @@ class ByteCounts:
 class Reports:
     """The Alive messages of one process: one each second, and a last one."""
 
-    def __init__(self, me: Identity, mailbox: Mailbox) -> None:
-        self._me, self._mailbox = me, mailbox
+    def __init__(self, me: Identity, mailbox: Mailbox, contact: SyncerContact) -> None:
+        self._me, self._mailbox, self._contact = me, mailbox, contact
         self._is_member, self._due = False, 0.0
         self._has_reported_speed = self._has_reported_end = False
 
@@ -108,6 +108,7 @@ class Reports:
             bytes_up=_count(traffic.bytes_up),
             bytes_down=_count(traffic.bytes_down),
             gaps=_count(traffic.gaps),
+            echo=_seconds(now + self._contact.clock_offset),
         )
 
 

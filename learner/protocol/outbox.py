@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ...common.log import get_logger
 from ...common.net.frames import split
@@ -75,21 +75,25 @@ class Outbox:
         """By slot."""
         self.queue: deque[Delta | Seed | Buffers] = deque()
         self._kept: dict[int, EncodedDelta] = {}
+        self._called_at: dict[int, float] = {}
+        """Slot -> when its call arrived."""
 
-    def add_call(self, call: Call) -> None:
+    def add_call(self, call: Call, now: float) -> None:
         """Take a call. A fragment has one at a time, so those of earlier slots have closed."""
+        if self.name in call.deferred:
+            return
         of_fragment = [known for known in self.calls.values() if known.fragment == call.fragment]
         if any((known.slot, known.attempt) > (call.slot, call.attempt) for known in of_fragment):
             return  # overtaken by a newer one
         for known in of_fragment:
             del self.calls[known.slot]
         self.calls[call.slot] = call
-        self._forget_closed()
+        self._calls_changed(now)
 
     def update_open_calls(self, calls: Iterable[Call], now: float) -> None:
         """Take all open calls from a Beat, and queue the answers again that the syncer lacks."""
-        self.calls = {call.slot: call for call in calls}
-        self._forget_closed()
+        self.calls = {call.slot: call for call in calls if call.slot in self.calls or self.name not in call.deferred}
+        self._calls_changed(now)
         for slot, answer in self._kept.items():
             late = answer.sent_at is not None and now - answer.sent_at > answer.wait_seconds
             if late and self.name not in self.calls[slot].received:
@@ -103,8 +107,10 @@ class Outbox:
         known = self.calls.get(call.slot)
         return known is not None and (known.epoch, known.attempt) == (call.epoch, call.attempt)
 
-    def keep(self, answer: EncodedDelta) -> None:
+    def keep(self, answer: EncodedDelta, captured_at: float) -> None:
         """Queue an answer, and keep it; it replaces one to an earlier attempt."""
+        waited = max(0.0, captured_at - self._called_at[answer.call.slot])
+        answer.deltas = [replace(delta, waited_seconds=waited) for delta in answer.deltas]
         self._kept[answer.call.slot] = answer
         self.queue.extend(answer.deltas)
 
@@ -134,8 +140,10 @@ class Outbox:
         """Forget all calls, answers and queued messages (another epoch, a reset)."""
         self.calls.clear()
         self._kept.clear()
+        self._called_at.clear()
         self.queue.clear()
 
-    def _forget_closed(self) -> None:
-        """Forget the answers to closed calls and to earlier attempts."""
+    def _calls_changed(self, now: float) -> None:
+        """Note when new calls arrived, and forget the answers to closed calls and to earlier attempts."""
+        self._called_at = {slot: self._called_at.get(slot, now) for slot in self.calls}
         self._kept = {slot: answer for slot, answer in self._kept.items() if self.wanted(answer.call)}

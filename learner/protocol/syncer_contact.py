@@ -24,6 +24,8 @@ class SyncerContact:
 
     def __init__(self, config: LearnerConfig, me: Identity, mailbox: Mailbox) -> None:
         self.beat: Beat | None = None
+        self.clock_offset = 0.0
+        """The syncer's clock minus this process's, less the one-way delay."""
         self._config, self._me, self._mailbox = config, me, mailbox
         self._beat_at = self._ticked_at = self._proven_at = 0.0
         self._no_beat, self._not_accepted = Silence(), Silence()
@@ -31,6 +33,8 @@ class SyncerContact:
     def receive(self, beat: Beat, now: float) -> None:
         if self._no_beat.end():
             log.info("syncer_heard_again", learner=self._me.name, seconds=round(self.silent_seconds(now), 1))
+        if self.beat is None or beat.sent_at != self.beat.sent_at:  # the broker repeats beats for new subscribers
+            self.clock_offset = beat.sent_at - now
         self.beat, self._beat_at = beat, now
 
     def silent_seconds(self, now: float) -> float:

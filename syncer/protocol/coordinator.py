@@ -9,7 +9,7 @@ from ...common.config import RunSettings
 from ...common.errors import Malformed
 from ...common.net.messages import Alive, Delta
 from ...common.run.journal import JournalWriter, Row
-from ..rounds.journal import Answer, Begin, Commit, Forget, Report, RoundEvent, Tick
+from ..rounds.journal import Answer, Begin, Commit, Forget, Report, RoundEvent, Tick, Upload
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
 from ..rounds.types import ClosedRound, Contribution
@@ -66,6 +66,13 @@ class Coordinator:
             self.metrics.record_first_step(now, alive.since_first_step_seconds)
         return member
 
+    def time_upload(self, delta: Delta, now: float) -> None:
+        """Measure the sender's link. Chunks 1, 2, 4, ... count too, since a late delta may never be completed."""
+        arrived = delta.chunk + 1
+        is_sample = arrived == delta.chunks or arrived.bit_count() == 1
+        if is_sample and (delta.epoch, delta.attempt) == (self.rounds.epoch, 1) and self.members.get(delta.who):
+            self.handle(Upload(now, *delta.who, delta.slot, arrived / delta.chunks, delta.waited_seconds))
+
     def check_header(self, delta: Delta) -> None:
         """Raise Malformed if no round would accept this delta. Call it before allocating memory for the payload."""
         rounds = self.rounds
@@ -91,11 +98,7 @@ class Coordinator:
         self.handle(Commit(closed.call.slot, seconds, digest))
         self.metrics.record_step(t, live)
         self.metrics.record_merge(
-            now,
-            contributors=len(closed.answers),
-            live=able,
-            typical_seconds=self.members.typical_step_seconds(),
-            seconds=seconds,
+            now, contributors=len(closed.answers), live=able, typical_seconds=self.rounds.step_seconds, seconds=seconds
         )
         return t
 

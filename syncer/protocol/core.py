@@ -158,6 +158,7 @@ class SyncerCore:
             case Delta():
                 if coordinator is None:
                     raise Malformed("early", "the run has no version 0 yet")
+                coordinator.time_upload(message, now)
                 coordinator.check_header(message)
                 contribution = self.store.assemble(message, [member.name for member in coordinator.members.live()])
                 if contribution is not None and coordinator.accept(contribution):
@@ -375,7 +376,7 @@ class SyncerCore:
         if coordinator is not None:
             model = {
                 "t": coordinator.rounds.step(now),
-                "step_seconds": coordinator.members.typical_step_seconds(),
+                "step_seconds": coordinator.rounds.step_seconds,
                 "versions": tuple(self.store.model.versions),
                 "fingerprint": self.store.model.plan.layout.fingerprint,
                 "calls": coordinator.rounds.wire_calls(),
@@ -385,6 +386,7 @@ class SyncerCore:
             model_hash=self.end_of_run.model_hash,
             buffer_source=buffers.source,
             buffers_held=buffers.held,
+            sent_at=now,
             **self._about,
             **model,
         )

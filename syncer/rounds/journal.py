@@ -30,6 +30,7 @@ REPORTED = (
     "bytes_up",
     "bytes_down",
     "gaps",
+    "echo",
 )
 """Fields of an Alive that the rounds read."""
 
@@ -128,6 +129,23 @@ class Forget(RoundEvent):
 
 
 @dataclass(frozen=True)
+class Upload(RoundEvent):
+    """The first `share` of a delta has arrived, in time or not."""
+
+    what = "upload"
+    at: float
+    learner: str
+    incarnation: int
+    slot: int
+    share: float
+    waited_seconds: float
+
+    def apply(self, rounds: Rounds) -> None:
+        if (member := rounds.members.get((self.learner, self.incarnation))) is not None:
+            member.link.record_upload(self.slot, self.share, self.waited_seconds, self.at)
+
+
+@dataclass(frozen=True)
 class Answer(RoundEvent):
     what = "answer"
     contribution: Contribution
@@ -215,7 +233,7 @@ class CloseLedger(RoundEvent):
 
 EVENTS: dict[str, type[RoundEvent]] = {
     event.what: event
-    for event in (Begin, Join, Report, Leave, Forget, Answer, Tick, Commit, Failed, Pause, End, CloseLedger)
+    for event in (Begin, Join, Report, Leave, Forget, Upload, Answer, Tick, Commit, Failed, Pause, End, CloseLedger)
 }
 
 
@@ -223,7 +241,15 @@ def _row_of(action: Action) -> list[Any]:
     """An action as a list in a journal: its kind and its subject."""
     match action:
         case Called(call):
-            return ["call", call.slot, call.fragment, call.version, call.attempt, call.t]
+            return [
+                "call",
+                call.slot,
+                call.fragment,
+                call.version,
+                call.attempt,
+                call.t,
+                sorted(name for name, _ in call.deferred),
+            ]
         case ClosedRound(call, answers, unreported):
             return ["merge", call.slot, [list(a.who) for a in answers], [list(a.who) for a in unreported]]
         case Unmet(call):

@@ -7,7 +7,7 @@ gap between them is progress that an adoption overwrote, and is lost. Totals wei
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from operator import add
 from typing import Any
@@ -41,6 +41,11 @@ class _TokenCounters:
     reported: int = 0
     mark: list[int] = field(default_factory=list)
     merged: list[int] = field(default_factory=list)
+    overwritten: dict[int, int] = field(default_factory=dict)
+    """Fragment -> the counter up to which unmerged work is lost to the newest version."""
+
+    def pending(self, fragment: int) -> int:
+        return self.reported - max(self.mark[fragment], self.overwritten.get(fragment, 0))
 
 
 class Ledger:
@@ -76,6 +81,15 @@ class Ledger:
         counters.merged[fragment] += tokens_to - tokens_from
         counters.mark[fragment] = tokens_to
 
+    def overwrite(self, fragment: int, spared: Collection[Who] = ()) -> None:
+        """A new version replaces the unmerged work on `fragment` of all learners except `spared`: count it as lost.
+
+        If a learner misses that version and delivers the work in a later round, it moves from lost to merged.
+        """
+        for who, counters in self._open.items():
+            if who not in spared:
+                counters.overwritten[fragment] = counters.reported
+
     def close(self, who: Who) -> None:
         """This incarnation has ended: its pending tokens are lost, and its counters join its name's closed sum."""
         if who in self._open:
@@ -91,9 +105,8 @@ class Ledger:
             self.close(who)
 
     def pending(self, who: Who, fragment: int) -> int:
-        """Tokens reported after the fragment's last merged interval, which can still be merged."""
-        counters = self._counters(who)
-        return counters.reported - counters.mark[fragment]
+        """Reported tokens that are neither merged into the fragment nor overwritten."""
+        return self._counters(who).pending(fragment)
 
     def account(self, name: str) -> TokenAccount:
         """All incarnations of `name` together."""
@@ -113,14 +126,17 @@ class Ledger:
 
     def to_json(self) -> dict[str, Any]:
         return {
-            "books": [[*who, b.reported, b.mark, b.merged] for who, b in sorted(self._open.items())],
+            "books": [
+                [*who, b.reported, b.mark, b.merged, sorted(map(list, b.overwritten.items()))]
+                for who, b in sorted(self._open.items())
+            ],
             "closed": {n: [a.reported, a.merged, a.pending, a.lost] for n, a in sorted(self._closed.items())},
         }
 
     def load_json(self, rows: dict[str, Any]) -> None:
         self._open = {
-            (name, incarnation): _TokenCounters(reported, list(mark), list(merged))
-            for name, incarnation, reported, mark, merged in rows["books"]
+            (name, incarnation): _TokenCounters(reported, list(mark), list(merged), dict(overwritten))
+            for name, incarnation, reported, mark, merged, overwritten in rows["books"]
         }
         self._closed = {name: TokenAccount(*row) for name, row in rows["closed"].items()}
 
@@ -133,6 +149,6 @@ class Ledger:
     def _sum(self, counters: _TokenCounters, *, ended: bool = False) -> TokenAccount:
         weights, whole = self._parameters, sum(self._parameters)
         merged = sum(n * m for n, m in zip(weights, counters.merged, strict=True)) // whole
-        waiting = sum(n * (counters.reported - m) for n, m in zip(weights, counters.mark, strict=True)) // whole
+        waiting = sum(n * counters.pending(p) for p, n in enumerate(weights)) // whole
         pending = 0 if ended else waiting
         return TokenAccount(counters.reported, merged, pending, counters.reported - merged - pending)

@@ -9,6 +9,7 @@ goodbye -> left
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import reduce
 from statistics import median_low
@@ -16,6 +17,7 @@ from typing import Any, Literal
 
 from ...common.config import BEAT_SECONDS, SILENT_BEATS
 from ...common.net.messages import MAX_COUNT, Alive, Delta, Who
+from .estimates import LinkEstimate, StepRate, weighted_median
 from .ledger import FORGOTTEN
 
 SUMMED = (
@@ -91,6 +93,9 @@ STALL_FACTOR = 10
 """A learner is stalled after this many of its usual step times without a step, but not before SILENCE_SECONDS."""
 PACE_FACTOR, SPARE_STEPS = 2, 2
 """Since its last report a learner can credibly have worked at this factor of its pace, plus this number of steps."""
+MAX_WEIGHT = 16
+"""In the run's clock, a learner counts for at most this many median learners."""
+STEP_SECONDS_FLOOR = 1e-6
 REMEMBERED = 256
 """Maximum number of names that left or were lost and are still listed; the oldest are forgotten first."""
 
@@ -120,6 +125,10 @@ class Member:
     rejected_in_a_row: int = 0
     reset_at: float = float("-inf")
     """Time of its last reset."""
+    link: LinkEstimate = field(default_factory=LinkEstimate, compare=False)
+    step_rate: StepRate = field(default_factory=StepRate, compare=False)
+    credible_step_seconds: float = 0.0
+    """Its reported step time, checked against its step counter."""
 
     @property
     def who(self) -> Who:
@@ -159,6 +168,15 @@ class Member:
         more = PACE_FACTOR * SILENCE_SECONDS / alive.step_seconds if alive.step_seconds > 0 else 0
         steps = SPARE_STEPS + min(more, MAX_COUNT)  # a tiny step time would give an infinite number of steps
         return alive.tokens + math.ceil(steps * alive.tokens / alive.local_steps)
+
+
+def compute_weights(members: Sequence[Member]) -> list[float]:
+    """Each awaited member's tokens per second, capped at MAX_WEIGHT times the median."""
+    rates = [
+        max(1, m.tokens) / max(1, m.alive.local_steps if m.alive else 0) / m.credible_step_seconds for m in members
+    ]
+    cap = MAX_WEIGHT * median_low(rates) if rates else 0.0
+    return [min(rate, cap) for rate in rates]
 
 
 @dataclass
@@ -221,6 +239,10 @@ class Membership:
         member.alive, member.heard_at = alive, now
         self.counters.report(alive)
         ema = alive.step_seconds
+        member.step_rate.record(alive.local_steps, now)
+        member.credible_step_seconds = max(STEP_SECONDS_FLOOR, member.step_rate.credible(ema))
+        if alive.echo is not None and alive.echo <= now:
+            member.link.record_rtt(now - alive.echo)
         stalled = ema > 0 and alive.last_step_age_seconds > max(STALL_FACTOR * ema, SILENCE_SECONDS)
         member.state = "stalled" if stalled else "live"
         return member
@@ -250,9 +272,9 @@ class Membership:
         return removed
 
     def typical_step_seconds(self) -> float:
-        """Lower median of the awaited members' step EMAs in seconds; 0 while there is none."""
-        emas = [m.step_seconds for m in self.awaited()]
-        return median_low(emas) if emas else 0.0
+        """Median step time of the awaited members, weighted by token rate; 0 while there are none."""
+        members = self.awaited()
+        return weighted_median(zip((m.credible_step_seconds for m in members), compute_weights(members), strict=True))
 
     def slowest_step_seconds(self, *, within: float) -> float:
         """The largest step EMA among awaited members, of those at most `within` times the typical one."""

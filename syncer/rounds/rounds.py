@@ -9,12 +9,13 @@ The caller (the syncer's loop, a simulator, a test) passes the time and carries 
 
 The state is a function of these calls alone: replaying a journal of them takes the same decisions.
 
-A call is open, then merging, then closed. A fragment has one call at a time, and the run at most tau, except at the
-end, when every fragment is called once more.
+A round opens, calls its far and slow learners (lead_times.py), begins by calling the rest, closes, and is merged. A
+fragment has one round at a time. At the end of the run every fragment is called once more, without lead times.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -24,8 +25,9 @@ from ...common.errors import Diverged
 from ...common.net.frames import most_calls
 from ...common.net.messages import Alive, Call, Who
 from ...common.numerics import Ema
+from .lead_times import RoundPlan, plan_round
 from .ledger import Ledger
-from .membership import Member, Membership
+from .membership import SILENCE_SECONDS, Member, Membership
 from .types import Action, Called, ClosedRound, Contribution, Drained, Lost, OpenCall, Unmet
 
 FIRST_STEP_PATIENCE_SECONDS = 60.0
@@ -37,6 +39,10 @@ GRACE_SPREAD = 2.0
 DRAIN_SECONDS, DRAIN_ATTEMPTS = 30.0, 4
 """Time, and number of usual attempts, for which the last calls of a run may stay below the quorum before they are given
 up: the longer of the two."""
+CLOCK_SLEW = 2.0
+"""Largest factor by which the length of a global step changes in one second."""
+HORIZON_GROWTH = 0.05
+"""Share of an interval by which a round may be postponed to make room for longer lead times."""
 
 RoundState = Literal["running", "draining", "drained"]
 
@@ -66,7 +72,14 @@ class Rounds:
         self.t = 0
         self.xi_quorum, self.xi_sync, self.xi_answer = (Ema(share=0.25) for _ in range(3))  # the paper gives no share
         """Seconds from a call to its quorum, of a merge, and from an attempt to its quorum."""
+        self._sizes = list(parameters)
         self._slot_at: float | None = None
+        """When the newest round begins."""
+        self._plan = RoundPlan()
+        """Plan of the newest round."""
+        self._horizon = 0.0
+        """How long before its beginning the newest round opened."""
+        self._step_seconds = self._clock_set_at = 0.0
         self._drain_at: float | None = None
         self._drained: set[int] = set()
         self._crowded = False
@@ -89,6 +102,7 @@ class Rounds:
         member = self.members.alive(alive, now)
         if member is not None:
             self.ledger.report(member.who, alive.tokens)
+            self._set_clock(now)
         return member
 
     def left(self, who: Who, local_steps: int, tokens: int) -> None:
@@ -157,11 +171,27 @@ class Rounds:
         self._close_books()
         return actions
 
+    @property
+    def step_seconds(self) -> float:
+        """Length of a global step; 0 while no learner is training."""
+        return self._step_seconds if self.may_answer() else 0.0
+
+    def _set_clock(self, now: float) -> None:
+        target, current = self.members.typical_step_seconds(), self._step_seconds
+        if target and self._slot_at is not None:
+            factor = CLOCK_SLEW ** min(now - self._clock_set_at, SILENCE_SECONDS)
+            target = min(max(target, current / factor), current * factor)
+        self._step_seconds, self._clock_set_at = target or current, now
+
     def next_deadline(self, now: float) -> float:
         """The latest time for the next tick() if no message arrives; now + 1 s at most."""
         usual = self.attempt_seconds()
         calls = [call for call in self.calls.values() if call.merge is None]
-        times = [c.attempt_at + c.patience * usual if c.closes_at is None else c.closes_at for c in calls]
+        times = [c.retry_at(usual) if c.closes_at is None else c.closes_at for c in calls]
+        times += [at for call in calls for at in call.deferred.values()]
+        times += [
+            at for c in calls if c.answers and c.quorum_at is None and (at := c.begins_at + c.plan.response) > now
+        ]
         times.append(now + 1.0)
         opens_at = self._opens_at(now)
         if opens_at is not None:
@@ -173,8 +203,8 @@ class Rounds:
         if self.state != "running":
             self.t = self.settings.steps
         elif self.slot and self._slot_at is not None:
-            base, typical = self.schedule.step_of(self.slot - 1), self.members.typical_step_seconds()
-            ahead = (now - self._slot_at) / typical if typical > 0 else 0.0
+            base, interval = self.schedule.step_of(self.slot - 1), self._interval()
+            ahead = (now - self._slot_at) / interval * self.schedule.steps_between
             limit = min(self.schedule.step_of(self.slot), self.settings.steps) - 1
             self.t = max(self.t, int(min(base + ahead, max(base, limit))))
         return self.t
@@ -200,6 +230,9 @@ class Rounds:
             self.ledger.merge(a.who, a.fragment, a.tokens_from, a.tokens_to)
         self.versions[call.fragment] = call.version + 1
         self.contributors[call.fragment] = tuple(a.who for a in merge.answers)
+        self.ledger.overwrite(
+            call.fragment, self.contributors[call.fragment] if self.settings.adopt == "rebase" else ()
+        )
         self.xi_sync.take(seconds)
         del self.calls[call.fragment]
         call.merge = None  # else both would hold each other, and the deltas, until the next garbage collection
@@ -234,16 +267,22 @@ class Rounds:
             attempt=call.attempt,
             contributors=self.contributors[call.fragment],
             received=tuple(sorted({name for name, _ in call.answers})),
+            deferred=tuple(sorted({name for name, _ in call.deferred.keys() - call.answers.keys()})),
         )
 
     # --- decisions ---------------------------------------------------------------------------------------------------
     def _settle(self, call: OpenCall, now: float) -> Iterator[Action]:
+        if call.release(now):
+            yield Called(call)
         counted = [a for _, a in sorted(call.answers.items()) if self.counts(a)]
         if len({a.who[0] for a in counted}) >= self.settings.quorum:
-            if call.quorum_at is None:
+            plan, answered = call.plan, {a.who for a in counted}
+            complete = {m.who for m in self.members.awaited()} <= answered | plan.skipped | plan.optional
+            # Early deltas must not start the grace window before the other learners have had their turn.
+            is_early = now < call.begins_at or answered <= plan.leads.keys()
+            if call.quorum_at is None and (complete or not is_early or now >= call.begins_at + plan.response):
                 self._quorum_met(call, now)
-            complete = {m.who for m in self.members.awaited()} <= {a.who for a in counted}
-            if complete or call.closes_at is None or now >= call.closes_at:
+            if complete or (call.closes_at is not None and now >= call.closes_at):
                 unreported = tuple(a for w, a in sorted(call.answers.items()) if a not in counted)
                 call.merge = ClosedRound(call, tuple(counted), unreported)
                 yield call.merge
@@ -251,16 +290,17 @@ class Rounds:
             del self.calls[call.fragment]
             self._drained.add(call.fragment)
             yield Unmet(call)
-        elif now - call.attempt_at >= call.patience * self.attempt_seconds():
+        elif now >= call.retry_at(self.attempt_seconds()):
             enough = self.may_answer() >= self.settings.quorum
             yield self._attempt_again(call, now, 2 * call.patience if enough else 1.0)
 
     def _quorum_met(self, call: OpenCall, now: float) -> None:
         call.quorum_at = now
-        self.xi_answer.take(now - call.attempt_at)
+        self.xi_answer.take(max(0.0, now - call.attempt_at))
+        expected_from = call.begins_at + call.plan.transit
         limit = self.settings.grace_seconds
         if call.attempt == 1 and not call.drains:
-            self.xi_quorum.take(now - call.opened_at)
+            self.xi_quorum.take(max(0.0, now - expected_from))
         grace = (
             limit
             if call.drains
@@ -273,13 +313,13 @@ class Rounds:
                 limit=limit,
             )
         )
-        call.closes_at = now + grace
+        call.closes_at = min(max(now, expected_from) + grace, now + limit)
 
     def _attempt_again(self, call: OpenCall, now: float, patience: float) -> Called:
         """Drop the answers, which are too old, and request new captures."""
         call.attempt += 1
         call.attempt_at, call.patience = now, patience
-        call.answers = {}
+        call.answers, call.deferred, call.plan = {}, {}, RoundPlan()
         call.quorum_at = call.closes_at = call.merge = None
         return Called(call)
 
@@ -288,37 +328,61 @@ class Rounds:
         and twice the usual time of answers: on a slow path all answers would otherwise arrive after the next attempt
         began.
         """
-        typical = self.members.typical_step_seconds()
+        typical = self.step_seconds
         slowest = max((m.step_seconds for m in self.members.awaited()), default=0.0)
         usual = 2 * (self.xi_answer.value or 0.0)
         return max(self.schedule.steps_between * typical, 2 * slowest, usual, 0.05) if typical else 1.0
 
+    def _interval(self) -> float:
+        """Seconds between the beginnings of two rounds: H / P global steps, stretched if most uplinks are too thin."""
+        return self.schedule.steps_between * self._step_seconds * self._plan.stretch
+
     def _opens_at(self, now: float) -> float | None:
         """Time at which the next slot opens; None while it waits for anything but time."""
-        typical = self.members.typical_step_seconds()
-        if self.state != "running" or self.paused or typical <= 0 or self.may_answer() < self.settings.quorum:
+        if self.state != "running" or self.paused or self.may_answer() < self.settings.quorum:
             return None
-        if len(self.calls) >= self.tau or self.schedule.fragment_of(self.slot) in self.calls:
+        horizon, interval = self._plan.horizon, self._interval()
+        overlap = self.tau + round((horizon + self._plan.transit) / interval)
+        room = max(self.tau, most_calls(self.schedule.P, len(self.members.by_name)))
+        if len(self.calls) >= min(overlap, room) or self.schedule.fragment_of(self.slot) in self.calls:
             return None
         if self._slot_at is None:
             return None if any(about_to_begin(member, now) for member in self.members.live()) else now
-        return self._slot_at + self.schedule.steps_between * typical
+        is_end = self.schedule.step_of(self.slot) >= self.settings.steps
+        return self._slot_at + interval - (0.0 if is_end else horizon)
 
     def _open_due(self, now: float) -> Iterator[Action]:
         opens_at = self._opens_at(now)
         if opens_at is None or now < opens_at:
             return
-        if self.schedule.step_of(self.slot) >= self.settings.steps:
-            self.state, self._drain_at = "draining", now
+        t, fragment = self.schedule.step_of(self.slot), self.schedule.fragment_of(self.slot)
+        if t >= self.settings.steps:
+            self.state, self._drain_at, self.t = "draining", now, self.settings.steps
             return
-        self._slot_at = now
-        yield Called(self._open(self.schedule.fragment_of(self.slot), self.schedule.step_of(self.slot), now))
+        # A round that opens late keeps the lead times that are in effect, but hardly waits for longer ones.
+        begins_at = now + min(self._plan.horizon, self._horizon + HORIZON_GROWTH * self._interval())
+        if self._slot_at is not None and self._plan.horizon:
+            begins_at = max(begins_at, self._slot_at + self._interval())
+        members = self.members.awaited()
+        plan = plan_round(
+            self.settings, self._sizes, members, slot=self.slot, step=self._step_seconds, begins_at=begins_at
+        )
+        self._slot_at, self._horizon, self._plan = begins_at, begins_at - now, plan
+        call = self._open(fragment, t, begins_at, plan)
+        for member in self.members.live():
+            if member.who in plan.skipped:
+                call.deferred[member.who] = math.inf
+            else:
+                call.deferred[member.who] = at = max(now, begins_at - plan.leads.get(member.who, 0.0))
+                member.link.record_call(call.slot, at, self._sizes[fragment])
+        call.release(now)
+        self.step(now)
+        yield Called(call)
 
-    def _open(self, fragment: int, t: int, now: float, *, drains: bool = False) -> OpenCall:
-        call = OpenCall(self.slot, t, fragment, self.versions[fragment], now, attempt_at=now, drains=drains)
+    def _open(self, fragment: int, t: int, at: float, plan: RoundPlan, *, drains: bool = False) -> OpenCall:
+        call = OpenCall(self.slot, t, fragment, self.versions[fragment], at, plan, attempt_at=at, drains=drains)
         self.calls[fragment] = call
         self.slot += 1
-        self.t = max(self.t, t)
         return call
 
     def _drain(self, now: float) -> Iterator[Action]:
@@ -329,7 +393,7 @@ class Rounds:
             self._drain_at = now  # calls that waited for room get as much time as the first ones
         self._crowded = len(waiting) > room
         for p in waiting[:room]:
-            yield Called(self._open(p, self.settings.steps, now, drains=True))
+            yield Called(self._open(p, self.settings.steps, now, RoundPlan(), drains=True))
         if len(self._drained) == self.schedule.P:
             self.state = "drained"
             yield Drained()
@@ -372,10 +436,7 @@ class Rounds:
 
 @dataclass(frozen=True)
 class Schedule:
-    """Slot k opens at global step floor(k H / P) and calls fragment (s + c) mod P, with s = k mod P, c = k div P.
-
-    The rotation by c prevents a learner at half speed from always getting the same fragments.
-    """
+    """Slot k begins at global step floor(k H / P) and merges fragment k mod P (arXiv 2604.21428, algorithm 2)."""
 
     H: int
     P: int
@@ -384,8 +445,7 @@ class Schedule:
         return slot * self.H // self.P
 
     def fragment_of(self, slot: int) -> int:
-        cycle, s = divmod(slot, self.P)
-        return (s + cycle) % self.P
+        return slot % self.P
 
     @property
     def steps_between(self) -> float:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from ...common.net.messages import Delta, Who
+from .lead_times import RoundPlan
 from .membership import Member
 
 
@@ -53,7 +54,11 @@ class OpenCall:
     t: int
     fragment: int
     version: int
-    opened_at: float
+    begins_at: float
+    """When the learners without a lead are called."""
+    plan: RoundPlan
+    deferred: dict[Who, float] = field(default_factory=dict)
+    """When each learner that has not been called yet will be; infinite for those that the plan skips."""
     attempt: int = 1
     attempt_at: float = 0.0
     patience: float = 1.0
@@ -68,10 +73,20 @@ class OpenCall:
     merge: ClosedRound | None = None
     """The merge under way; the call accepts no answers meanwhile."""
 
+    def release(self, now: float) -> bool:
+        """Stop deferring the learners whose turn has come, and return whether there were any."""
+        before = len(self.deferred)
+        self.deferred = {who: at for who, at in self.deferred.items() if at > now}
+        return len(self.deferred) < before
+
+    def retry_at(self, usual_seconds: float) -> float:
+        """When this attempt is abandoned if it is still below the quorum."""
+        return self.attempt_at + max(self.patience * usual_seconds, 2 * self.plan.transit, self.plan.response)
+
 
 @dataclass(frozen=True)
 class Called:
-    """Publish this call (a new one, or a new attempt of it)."""
+    """Publish this call (it is new, has a new attempt, or defers fewer learners)."""
 
     call: OpenCall
 

@@ -1,0 +1,118 @@
+"""What the syncer measures about each learner: its link and its step rate. Times are on the syncer's clock."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from itertools import accumulate
+from statistics import median_low
+from typing import NamedTuple
+
+from ...common.config import BEAT_SECONDS
+
+SAMPLES = 7
+"""Estimates are medians of this many samples: they ignore a stall, and follow a lasting change after four."""
+PENDING_CALLS = 256
+"""Unanswered calls that are remembered per learner, so that late deltas can still be timed."""
+STEP_TIME_TOLERANCE = 2.0
+"""Factor by which a reported step time may disagree with the step counter."""
+
+
+def weighted_median(pairs: Iterable[tuple[float, float]]) -> float:
+    """The lower weighted median of (value, weight) pairs; 0 if there are none."""
+    ordered = sorted(pairs)
+    sums = list(accumulate(weight for _, weight in ordered))
+    return next((value for (value, _), below in zip(ordered, sums, strict=True) if 2 * below >= sums[-1]), 0.0)
+
+
+class _Upload(NamedTuple):
+    slot: int
+    began_at: float
+    ended_at: float
+    parameters: float
+
+
+class LinkEstimate:
+    """Round-trip time and upload cost of one learner. Both are 0 until they have been measured.
+
+    The upload cost includes encoding, but not the time that a delta spends queued behind earlier ones.
+    """
+
+    def __init__(self) -> None:
+        self.rtt_seconds = self.seconds_per_parameter = 0.0
+        self.jitter_seconds = 0.0
+        """How much longer than predicted the second slowest recent upload took."""
+        self.last_call_at = float("-inf")
+        self._rtts: deque[float] = deque(maxlen=SAMPLES)
+        self._uploads: deque[_Upload] = deque(maxlen=SAMPLES)
+        self._pending: dict[int, tuple[float, int]] = {}
+        """Slot -> (time of the call, parameters), in slot order."""
+
+    def upload_seconds(self, parameters: float) -> float:
+        return parameters * self.seconds_per_parameter
+
+    def transit_seconds(self, parameters: float) -> float:
+        """Time from a call to its complete delta on an idle link, without the wait for a step boundary."""
+        return self.rtt_seconds + self.upload_seconds(parameters) + self.jitter_seconds
+
+    def busy_until(self) -> float:
+        """Earliest time by which the deltas of all pending calls can have arrived."""
+        until = self._uploads[-1].ended_at if self._uploads else float("-inf")
+        for called_at, parameters in self._pending.values():
+            until = max(until, called_at + self.rtt_seconds) + self.upload_seconds(parameters)
+        return until
+
+    def record_rtt(self, seconds: float) -> None:
+        self._rtts.append(seconds)
+        self.rtt_seconds = median_low(self._rtts)
+
+    def record_call(self, slot: int, at: float, parameters: int) -> None:
+        self._pending[slot], self.last_call_at = (at, parameters), at
+        if len(self._pending) > PENDING_CALLS:
+            del self._pending[next(iter(self._pending))]
+
+    def record_upload(self, slot: int, share: float, waited_seconds: float, now: float) -> None:
+        """Time the first `share` of a delta that the learner captured `waited_seconds` after it received the call."""
+        if slot not in self._pending:
+            return
+        called_at, parameters = self._pending[slot]
+        if self._uploads and self._uploads[-1].slot == slot:
+            self._uploads.pop()
+        began_at = called_at + self.rtt_seconds + waited_seconds
+        if self._uploads:
+            began_at = max(began_at, self._uploads[-1].ended_at)
+        self._uploads.append(_Upload(slot, min(began_at, now), now, max(1.0, share * parameters)))
+        self._pending = {s: call for s, call in self._pending.items() if s > slot or (s == slot and share < 1)}
+        samples = [(upload.ended_at - upload.began_at, upload.parameters) for upload in self._uploads]
+        self.seconds_per_parameter = weighted_median((seconds / size, size) for seconds, size in samples)
+        self.jitter_seconds = sorted([0.0, 0.0, *(seconds - self.upload_seconds(size) for seconds, size in samples)])[
+            -2
+        ]
+
+
+class StepRate:
+    """Bounds on a learner's step time, from the step counters in its heartbeats."""
+
+    def __init__(self) -> None:
+        self._last: tuple[float, int] | None = None
+        self._bounds: deque[tuple[float, float]] = deque(maxlen=SAMPLES)
+
+    def record(self, steps: int, now: float) -> None:
+        if self._last is not None:
+            seconds, done = now - self._last[0], steps - self._last[1]
+            if done <= 0 or seconds < BEAT_SECONDS / 2:
+                return
+            self._bounds.append((seconds / (done + 1), (seconds + BEAT_SECONDS) / done))
+        self._last = now, steps
+
+    def credible(self, reported_seconds: float) -> float:
+        """The reported step time, clamped to what the counters support.
+
+        It takes the widest recent bounds, because a pause or a delayed heartbeat distorts a single interval.
+        """
+        if len(self._bounds) < 3:
+            return reported_seconds
+        lows, highs = zip(*self._bounds, strict=True)
+        low: float = min(lows) / STEP_TIME_TOLERANCE
+        high: float = max(highs) * STEP_TIME_TOLERANCE
+        return min(max(reported_seconds, low), high)

@@ -1,0 +1,122 @@
+"""Lead times: when to call each learner so that the deltas of a round arrive together.
+
+A learner's response time is its transit time (round trip and upload) plus one step, the longest wait for a boundary.
+A round begins when the quickest learner is called. Every other learner is called earlier, by the difference in response
+times. This is an addition to arXiv 2604.21428, whose learners are all within the grace window.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from ...common.config import RunSettings
+from ...common.net.messages import Who
+from .estimates import weighted_median
+from .membership import Member, compute_weights
+
+STEP_MARGIN = 1.05
+"""Allows for the variation of step times."""
+RESOLUTION_STEPS = 0.5
+"""Leads are multiples of this, so that similar learners share one call message."""
+UTILIZATION = 0.95
+"""Highest planned load of an uplink. The rest lets a queue drain."""
+SIMILAR_LINKS = 2.0
+"""Uplinks at most this much slower than the median one set the pace; only slower ones send a subset."""
+_GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
+
+
+@dataclass
+class RoundPlan:
+    """The timing of one round, in seconds."""
+
+    stretch: float = 1.0
+    """Factor by which the schedule slows down, because most of the compute could not upload at full pace."""
+    transit: float = 0.0
+    response: float = 0.0
+    """Deltas are expected between `transit` and `response` after the round begins."""
+    leads: dict[Who, float] = field(default_factory=dict)
+    horizon: float = 0.0
+    """How long before it begins the next round should open."""
+    skipped: set[Who] = field(default_factory=set)
+    """Learners that are not called, because their links cannot deliver this fragment in time."""
+    optional: set[Who] = field(default_factory=set)
+    """Learners that need more than the longest lead. They are called, but the round does not wait for them."""
+
+
+def plan_round(
+    settings: RunSettings, sizes: Sequence[int], members: Sequence[Member], *, slot: int, step: float, begins_at: float
+) -> RoundPlan:
+    """Plan a round.
+
+    Args:
+        settings: The run's settings.
+        sizes: Number of parameters in each fragment.
+        members: The learners that can answer; at least a quorum.
+        slot: The round's slot.
+        step: Seconds per global step.
+        begins_at: When the round begins.
+
+    """
+    P, size = len(sizes), sizes[slot % len(sizes)]
+    cycle = settings.sync_every * step
+    if not settings.max_lead:
+        return RoundPlan()
+    weights, total, largest = compute_weights(members), sum(sizes), max(sizes)
+
+    def needed(values: Sequence[float]) -> float:
+        """The smallest value that covers both a quorum and half of the compute."""
+        return max(sorted(values)[settings.quorum - 1], weighted_median(zip(values, weights, strict=True)))
+
+    uploads = [member.link.upload_seconds(total) / UTILIZATION for member in members]
+    similar = SIMILAR_LINKS * needed(uploads)
+    # If every round needs every learner, the limit on open rounds already paces the run.
+    has_spares = len(members) > settings.quorum
+    if has_spares:
+        cycle = max(cycle, *(seconds for seconds in uploads if seconds <= similar))
+    longest, resolution = settings.max_lead * cycle, RESOLUTION_STEPS * step
+    responses = [member.link.transit_seconds(size) + STEP_MARGIN * member.step_seconds for member in members]
+    quickest = members[responses.index(min(responses))]
+    response = max(min(responses), needed(responses) - longest)
+    plan = RoundPlan(cycle / (settings.sync_every * step), response - STEP_MARGIN * quickest.step_seconds, response)
+
+    for member, upload, own_response in zip(members, uploads, responses, strict=True):
+        link, lead = member.link, own_response - response
+        share = cycle / upload if has_spares and upload > cycle else 1.0
+        if lead > longest + resolution:
+            plan.optional.add(member.who)
+        if link.transit_seconds(size) > response + longest:
+            # An occasional probe notices when the link recovers.
+            sends = begins_at - link.last_call_at > max(cycle, 4 * link.upload_seconds(size))
+        else:
+            in_time = link.busy_until() + link.upload_seconds(size) <= begins_at + response + resolution
+            sends = in_time and _in_subset(slot, P, share)
+        if not sends:
+            plan.skipped.add(member.who)
+        if has_spares and link.upload_seconds(largest) > cycle / P:
+            lead += _backlog(member, sizes, slot, share, cycle / P, longest)
+        if (lead := min(longest, round(lead / resolution) * resolution)) > 0:
+            plan.leads[member.who] = lead
+        extra = link.upload_seconds(largest - size) - quickest.link.upload_seconds(largest - size)
+        plan.horizon = max(plan.horizon, lead, min(longest, lead + round(extra / resolution) * resolution))
+
+    if len(members) - len(plan.skipped | plan.optional) < settings.quorum:
+        plan.skipped -= {m.who for m, upload in zip(members, uploads, strict=True) if upload <= similar}
+    return plan
+
+
+def _in_subset(slot: int, P: int, share: float) -> bool:
+    """Select an evenly spaced `share` of the slots. The irrational offset selects other fragments in each cycle."""
+    cycle, fragment = divmod(slot, P)
+    return (fragment * share + cycle * _GOLDEN_RATIO) % 1 < share
+
+
+def _backlog(member: Member, sizes: Sequence[int], slot: int, share: float, interval: float, longest: float) -> float:
+    """How many seconds early this slot's upload must end to leave room for larger ones that follow."""
+    backlog, P = 0.0, len(sizes)
+    for later in range(slot + math.ceil(longest / interval), slot, -1):
+        upload = member.link.upload_seconds(sizes[later % P])
+        is_sent = upload <= longest and _in_subset(later, P, share)
+        backlog = max(0.0, backlog + is_sent * upload - interval)
+    return backlog
