@@ -87,9 +87,10 @@ class RunStatus:
 
     @property
     def troubles(self) -> list[str]:
-        """Problems to show: why nothing new could be read, why the run is blocked, why nothing is saved."""
+        """Problems to show: why nothing new could be read, the run is blocked, nothing is saved, or work is lost."""
         failing = self.saving if self.figures.save_error else ""
-        return [sentence for sentence in (self.trouble, self.blocked, failing) if sentence]
+        lost = [printable(row.lost_reason) for row in self.learners if row.lost_reason and row.state == "live"]
+        return [sentence for sentence in (self.trouble, self.blocked, failing, *lost[:NOTES]) if sentence]
 
     @property
     def val_loss(self) -> float | None:
@@ -105,7 +106,7 @@ class RunStatus:
         worked = _sum((row for row in learners if row.name in requested), "inner_seconds")
         return {name: getattr(figures, name) for name in SYNCER_FIGURES} | {
             "steps": figures.step,
-            "learners": [row.work() | {"stall_share": _stall_share([row])} for row in learners],
+            "learners": [row.work() | row.link() | {"stall_share": _stall_share([row])} for row in learners],
             "val_loss_first": first,
             "val_loss_last": last,
             "faults": self.faults,

@@ -155,8 +155,9 @@ def table(status: RunStatus) -> RenderableType:
 
 
 def _learners(status: RunStatus) -> Table:
-    numbers = [Column(name, justify="right") for name in ("steps", "ms/step", "loss", "tokens merged", "up", "down")]
-    rows = Table("learner", "state", *numbers, box=None, padding=(0, 2, 0, 0), header_style="dim")
+    names = ("steps", "ms/step", "loss", "merged", "RTT ms", "Mbit/s", "up", "down")
+    numbers = [Column(name, justify="right") for name in names]
+    rows = Table("learner", "state", *numbers, box=None, padding=(0, 1, 0, 0), header_style="dim")
     for row in status.learners:
         state, step, loss = row.state or "", row.step_seconds, row.loss
         rows.add_row(
@@ -165,14 +166,14 @@ def _learners(status: RunStatus) -> Table:
             _number(row.local_steps or 0, ","),
             _number(1000 * step if step else None, ".0f"),
             _number(loss, ".3f" if abs(loss or 0) < 1e6 else ".3g"),
-            _number(row.tokens_merged or 0, ","),
+            _number(row.merged_share, ".0%"),
+            _number(row.rtt_ms, ".0f"),
+            _number(row.uplink_mbit, ".1f"),
             size(row.bytes_up),
             size(row.bytes_down),
         )
     if len(status.learners) > 1:
-        figures = status.figures
-        merged, up, down = _number(figures.tokens_merged, ","), size(figures.bytes_up), size(figures.bytes_down)
-        rows.add_row("all", "", "", "", "", merged, up, down, style="dim")
+        rows.add_row("all", *[""] * 7, size(status.figures.bytes_up), size(status.figures.bytes_down), style="dim")
     return rows
 
 

@@ -274,7 +274,7 @@ class VirtualLink:
         if self.ended_at < math.inf:
             return
         for fragment, capture in self._core.take_captures():
-            self._core.answer(fragment, capture)
+            self._core.answer(fragment, capture, self.now())
         traffic = ByteCounts(self.up.bytes, self.down.bytes)
         for message in self._core.tick(self.now(), control_proven=True, bulk_proven=True, traffic=traffic):
             self._core.sent(message, self._network.to_syncer(self, message))

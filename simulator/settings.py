@@ -104,7 +104,7 @@ class ClusterPlan(Settings):
     megabit: float = setting(0.0, at_least=0, below=math.inf)
     """Bandwidth of a learner's link in each direction, in Mbit/s. 0 = no limit."""
     machines: str = ""
-    """Speeds and links of individual learners, by number, such as "3:rtt_ms=200,up_mbit=10,down_mbit=50 4:slowdown=3"."""
+    """Speeds and links of learners by number, such as "3:rtt_ms=200,up_mbit=10,down_mbit=50 4:slowdown=3"."""
     merge_ns: float = setting(MERGE_NS, at_least=0, at_most=10**6)
     """Time that the syncer takes to merge a fragment, in nanoseconds a parameter, but at least 1 ms. `diloco bench
     merge` measures it; the default is one core's for 4 learners."""

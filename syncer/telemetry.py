@@ -131,17 +131,23 @@ class Telemetry:
         self.registry.publish_run(**vars(figures))
         for member in coordinator.members.by_name.values():
             reason = "" if member.state == "left" else core.rejections.repeated(member.who)
-            self.publish_learner(member, coordinator.rounds, now, rejected_reason=reason)
+            self.publish_learner(
+                member,
+                coordinator.rounds,
+                now,
+                rejected_reason=reason,
+                lost_reason=core.lost_work.warnings.get(member.who, ""),
+            )
 
     def rejection_counts(self) -> dict[str, int]:
         """Number of rejected messages, by `learner:reason`."""
         return {f"{name}:{reason}": times for (name, reason), times in sorted(self.rejected.items())}
 
-    def publish_learner(self, member: Member, rounds: Rounds, now: float, *, rejected_reason: str = "") -> None:
+    def publish_learner(self, member: Member, rounds: Rounds, now: float, **reasons: str) -> None:
         """One learner's hash and its entry in the sorted set of learners."""
         clock_began_at = time.time() - now
         joined_at = round(clock_began_at + member.joined_at, 3)
-        row = vars(learner_figures(rounds, member)) | {"joined_at": joined_at, "rejected_reason": rejected_reason}
+        row = vars(learner_figures(rounds, member)) | {"joined_at": joined_at, **reasons}
         row |= {name: round(row[name], digits) for name, digits in SHORTENED.items()}
         seen = clock_began_at + member.heard_at
         self.registry.publish_learner(last_seen_unix=seen, local_step=row.pop("local_steps"), **row)

@@ -222,6 +222,8 @@ class Call(Message, kind="call"):
     """Learners whose answers to this attempt are complete; the others send theirs again."""
     deferred: tuple[str, ...] = _f(_list(_name, 10_000), default=())
     """Learners that must not answer yet. The Call is repeated without a learner's name when its turn comes."""
+    transit_seconds: float = _f(_seconds, default=0.0)
+    """Upper estimate of the time until a delta is listed as received. Learners add it to their resend timeout."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -285,10 +287,11 @@ class Welcome(Identified, kind="welcome"):
     """Syncer -> one learner: the answer to its Hello, or at any time a command (reset) or a warning (notice)."""
 
     epoch: int = _f(_epoch)
-    verdict: str = _f(_one_of(("welcome", "wait", "seed", "refused", "finished", "reset", "notice")))
+    verdict: str = _f(_one_of(("welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice")))
     """wait: repeat the Hello later, since the run is being seeded or the name's previous holder is not silent yet.
     seed: send version 0. reset: drop all pending work and fetch every fragment again. notice: `reason` says which
-    messages are rejected and why; the learner only logs it."""
+    messages are rejected and why. advice: `reason` says why most of its work is lost. The learner only logs these two.
+    """
     reason: str = _f(_text(1000), default="")
     fragments: int = _f(_whole(0, MAX_FRAGMENTS), default=0)
     """P, the number of fragments."""

@@ -115,6 +115,12 @@ class LearnerFigures(_Figures):
     """Seconds since the first inner step."""
     gaps: int | None = None
     """Number of messages that it missed."""
+    merged_share: float | None = None
+    """tokens_merged / (tokens_merged + tokens_lost)."""
+    rtt_ms: float | None = None
+    """Round-trip time to the syncer, through the broker."""
+    uplink_mbit: float | None = None
+    """Rate at which its deltas arrive in Mbit/s, including the time to encode them."""
     host: str | None = field(default=None, metadata=WHILE_UP)
     """Name of its machine."""
     device: str | None = field(default=None, metadata=WHILE_UP)
@@ -129,6 +135,12 @@ class LearnerFigures(_Figures):
     """Training loss, as the learner reports it."""
     rejected_reason: str | None = field(default=None, metadata=WHILE_UP)
     """Which of its messages are repeatedly rejected, why, and how many in a row; empty if none."""
+    lost_reason: str | None = field(default=None, metadata=WHILE_UP)
+    """Cause and remedy while less than half of its work is merged; otherwise empty."""
+
+    def link(self) -> dict[str, float | None]:
+        """Merged share and link measurements, for `--json`."""
+        return {"merged_share": self.merged_share, "rtt_ms": self.rtt_ms, "uplink_mbit": self.uplink_mbit}
 
     def work(self) -> dict[str, Any]:
         """What `--json` says of each learner."""

@@ -61,6 +61,10 @@ def show_summary(shown: Mapping[str, Any], console: PlainConsole) -> None:
         rows.add_row("tokens reported", f"{shown['tokens_reported']:,}")
         counts = ", ".join(f"{shown[f'tokens_{what}']:,} {what}" for what in ("merged", "pending", "lost"))
         rows.add_row("", f"= {counts}")
+    for learner in shown["learners"]:
+        forms = {"merged_share": "{:.0%} merged", "rtt_ms": "RTT {:.0f} ms", "uplink_mbit": "{:.1f} Mbit/s up"}
+        if known := [form.format(learner[name]) for name, form in forms.items() if learner[name] is not None]:
+            rows.add_row(learner["name"], ", ".join(known))
     if shown["bytes_up"] or shown["bytes_down"]:
         rows.add_row("bytes", f"{size(shown['bytes_up'])} up, {size(shown['bytes_down'])} down")
     if shown["bytes_f32_allreduce"]:

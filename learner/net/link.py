@@ -261,7 +261,8 @@ class Link:
 
     def _answer_calls(self) -> None:
         for fragment, capture in self.core.take_captures():
-            self.core.answer(fragment, self.gather(fragment, capture))
+            captured_at = time.monotonic()  # gathering and encoding count as upload time
+            self.core.answer(fragment, self.gather(fragment, capture), captured_at)
 
     def gather(self, fragment: Fragment, capture: Capture) -> Capture:  # noqa: ARG002 - for a mesh
         """Return the capture of the whole fragment, given this process's part of it."""

@@ -160,6 +160,9 @@ class LearnerCore:
     def _on_welcome(self, welcome: Welcome, now: float) -> None:
         if welcome.who != self.me.who or welcome.epoch != self.epoch:
             return
+        if welcome.verdict == "advice":
+            log.warning("work_lost", learner=self.me.name, sentence=welcome.reason)
+            return
         if welcome.verdict == "notice":
             sentence = f"the syncer repeatedly rejects messages of {self.me.name}: {welcome.reason}"
             log.warning("messages_rejected", learner=self.me.name, sentence=sentence)

@@ -95,7 +95,9 @@ class Outbox:
         self.calls = {call.slot: call for call in calls if call.slot in self.calls or self.name not in call.deferred}
         self._calls_changed(now)
         for slot, answer in self._kept.items():
-            late = answer.sent_at is not None and now - answer.sent_at > answer.wait_seconds
+            late = (
+                answer.sent_at is not None and now - answer.sent_at > answer.call.transit_seconds + answer.wait_seconds
+            )
             if late and self.name not in self.calls[slot].received:
                 answer.sent_at = None
                 answer.wait_seconds = min(LONGEST_RESEND_SECONDS, 2 * answer.wait_seconds)

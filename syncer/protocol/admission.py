@@ -37,7 +37,7 @@ STUCK_NAMES = 1000
 COPIES = 2
 """Least number of f32 copies of the model in the syncer: Theta and the error feedback."""
 
-Verdict = Literal["welcome", "wait", "seed", "refused", "finished", "reset", "notice"]
+Verdict = Literal["welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice"]
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from ...common.config import RunSettings
+from ...common.config import CHUNK_BYTES, RunSettings
 from ...common.errors import Malformed
 from ...common.net.messages import Alive, Delta
 from ...common.run.journal import JournalWriter, Row
@@ -71,7 +71,9 @@ class Coordinator:
         arrived = delta.chunk + 1
         is_sample = arrived == delta.chunks or arrived.bit_count() == 1
         if is_sample and (delta.epoch, delta.attempt) == (self.rounds.epoch, 1) and self.members.get(delta.who):
-            self.handle(Upload(now, *delta.who, delta.slot, arrived / delta.chunks, delta.waited_seconds))
+            size = min(delta.size, arrived * CHUNK_BYTES)
+            share = size / delta.size if size else 1.0
+            self.handle(Upload(now, *delta.who, delta.slot, share, size, delta.waited_seconds))
 
     def check_header(self, delta: Delta) -> None:
         """Raise Malformed if no round would accept this delta. Call it before allocating memory for the payload."""

@@ -37,6 +37,7 @@ from .admission import Admission, Reply
 from .coordinator import Coordinator
 from .end_of_run import EndOfRun
 from .fragment_store import FragmentStore
+from .lost_work import LostWorkMonitor
 from .rejections import Rejections, describe_rejection, sender_from_topic
 from .stall_diagnosis import StallMonitor, broker_stall, seed_stall, stall_reason
 
@@ -69,6 +70,7 @@ class SyncerCore:
         self._store: FragmentStore | None = None
         self.end_of_run = EndOfRun(config, epoch, self.actions)
         self.rejections = Rejections()
+        self.lost_work = LostWorkMonitor()
         self.stall_monitor = StallMonitor()
         self.broker_problem = "it has not answered yet"
         """Why the broker does not forward messages, as a sentence; '' while it does. Set by the caller."""
@@ -408,5 +410,8 @@ class SyncerCore:
             change = self.stall_monitor.update(reason, rounds and sum(rounds.versions), real)
             if change is not None:
                 self.actions.append(change)
+            for who, warning in self.lost_work.update(rounds, now) if rounds else ():
+                self.actions.warn("work_lost", learner=who[0], sentence=warning)
+                self.admission.welcome(who, Reply("advice", warning))
         forgotten = self.coordinator.handle(Forget()) if self.coordinator else ()
         self.actions.append(PublishStatus(tuple(member.name for member in forgotten)))

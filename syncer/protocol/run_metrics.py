@@ -118,6 +118,8 @@ def learner_rows(rounds: Rounds) -> list[LearnerFigures]:
 
 def learner_figures(rounds: Rounds, member: Member) -> LearnerFigures:
     """Tokens and counters are sums over all incarnations of the member's name."""
+    account = rounds.ledger.account(member.name)
+    settled = account.merged + account.lost
     return LearnerFigures(
         name=member.name,
         incarnation=member.incarnation,
@@ -128,7 +130,10 @@ def learner_figures(rounds: Rounds, member: Member) -> LearnerFigures:
         pid=member.pid,
         step_seconds=round(member.step_seconds, 6),
         loss=member.alive.loss if member.alive else None,
-        **rounds.ledger.account(member.name).figures(),
+        merged_share=round(account.merged / settled, 4) if settled else None,
+        rtt_ms=round(member.link.rtt_seconds * 1000, 1) or None,
+        uplink_mbit=round(member.link.bytes_per_second * 8e-6, 2) or None,
+        **account.figures(),
         **rounds.members.counters.of(member.name),
     )
 
@@ -147,7 +152,7 @@ def run_figures(rounds: Rounds, metrics: RunMetrics, state: str, now: float) -> 
         quorum=settings.quorum,
         quorum_state=f"{able} of {settings.quorum}" if able < settings.quorum else "met",
         learners_live=len(members.live()),
-        typical_step_seconds=round(members.typical_step_seconds(), 6),
+        typical_step_seconds=round(rounds.step_seconds, 6),
         calls_open=len(rounds.calls),
         useful_share=round(total.merged / total.reported, 4) if total.reported else 0.0,
         bytes_up=counters["bytes_up"],

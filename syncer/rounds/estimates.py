@@ -30,6 +30,7 @@ class _Upload(NamedTuple):
     began_at: float
     ended_at: float
     parameters: float
+    bytes: int
 
 
 class LinkEstimate:
@@ -47,6 +48,11 @@ class LinkEstimate:
         self._uploads: deque[_Upload] = deque(maxlen=SAMPLES)
         self._pending: dict[int, tuple[float, int]] = {}
         """Slot -> (time of the call, parameters), in slot order."""
+
+    @property
+    def bytes_per_second(self) -> float:
+        seconds = self.upload_seconds(sum(upload.parameters for upload in self._uploads))
+        return sum(upload.bytes for upload in self._uploads) / seconds if seconds else 0.0
 
     def upload_seconds(self, parameters: float) -> float:
         return parameters * self.seconds_per_parameter
@@ -71,8 +77,8 @@ class LinkEstimate:
         if len(self._pending) > PENDING_CALLS:
             del self._pending[next(iter(self._pending))]
 
-    def record_upload(self, slot: int, share: float, waited_seconds: float, now: float) -> None:
-        """Time the first `share` of a delta that the learner captured `waited_seconds` after it received the call."""
+    def record_upload(self, slot: int, share: float, size: int, waited_seconds: float, now: float) -> None:
+        """Time the first `share` (`size` bytes) of a delta that was captured `waited_seconds` after its call."""
         if slot not in self._pending:
             return
         called_at, parameters = self._pending[slot]
@@ -81,7 +87,7 @@ class LinkEstimate:
         began_at = called_at + self.rtt_seconds + waited_seconds
         if self._uploads:
             began_at = max(began_at, self._uploads[-1].ended_at)
-        self._uploads.append(_Upload(slot, min(began_at, now), now, max(1.0, share * parameters)))
+        self._uploads.append(_Upload(slot, min(began_at, now), now, max(1.0, share * parameters), size))
         self._pending = {s: call for s, call in self._pending.items() if s > slot or (s == slot and share < 1)}
         samples = [(upload.ended_at - upload.began_at, upload.parameters) for upload in self._uploads]
         self.seconds_per_parameter = weighted_median((seconds / size, size) for seconds, size in samples)

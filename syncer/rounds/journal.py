@@ -138,11 +138,13 @@ class Upload(RoundEvent):
     incarnation: int
     slot: int
     share: float
+    size: int
+    """Bytes so far."""
     waited_seconds: float
 
     def apply(self, rounds: Rounds) -> None:
         if (member := rounds.members.get((self.learner, self.incarnation))) is not None:
-            member.link.record_upload(self.slot, self.share, self.waited_seconds, self.at)
+            member.link.record_upload(self.slot, self.share, self.size, self.waited_seconds, self.at)
 
 
 @dataclass(frozen=True)

@@ -24,6 +24,8 @@ UTILIZATION = 0.95
 """Highest planned load of an uplink. The rest lets a queue drain."""
 SIMILAR_LINKS = 2.0
 """Uplinks at most this much slower than the median one set the pace; only slower ones send a subset."""
+MIN_LAST_WAIT_SECONDS = 2.0
+"""Lower bound of the wait in the last rounds, for runs whose cycles are shorter than the scheduling noise."""
 _GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 
 
@@ -64,13 +66,8 @@ def plan_round(
     if not settings.max_lead:
         return RoundPlan()
     weights, total, largest = compute_weights(members), sum(sizes), max(sizes)
-
-    def needed(values: Sequence[float]) -> float:
-        """The smallest value that covers both a quorum and half of the compute."""
-        return max(sorted(values)[settings.quorum - 1], weighted_median(zip(values, weights, strict=True)))
-
     uploads = [member.link.upload_seconds(total) / UTILIZATION for member in members]
-    similar = SIMILAR_LINKS * needed(uploads)
+    similar = SIMILAR_LINKS * _needed(uploads, weights, settings.quorum)
     # If every round needs every learner, the limit on open rounds already paces the run.
     has_spares = len(members) > settings.quorum
     if has_spares:
@@ -78,7 +75,7 @@ def plan_round(
     longest, resolution = settings.max_lead * cycle, RESOLUTION_STEPS * step
     responses = [member.link.transit_seconds(size) + STEP_MARGIN * member.step_seconds for member in members]
     quickest = members[responses.index(min(responses))]
-    response = max(min(responses), needed(responses) - longest)
+    response = max(min(responses), _needed(responses, weights, settings.quorum) - longest)
     plan = RoundPlan(cycle / (settings.sync_every * step), response - STEP_MARGIN * quickest.step_seconds, response)
 
     for member, upload, own_response in zip(members, uploads, responses, strict=True):
@@ -95,7 +92,7 @@ def plan_round(
         if not sends:
             plan.skipped.add(member.who)
         if has_spares and link.upload_seconds(largest) > cycle / P:
-            lead += _backlog(member, sizes, slot, share, cycle / P, longest)
+            lead += _backlog(member, sizes, slot, share, interval=cycle / P, longest=longest)
         if (lead := min(longest, round(lead / resolution) * resolution)) > 0:
             plan.leads[member.who] = lead
         extra = link.upload_seconds(largest - size) - quickest.link.upload_seconds(largest - size)
@@ -106,13 +103,36 @@ def plan_round(
     return plan
 
 
+def plan_last_round(
+    settings: RunSettings, size: int, members: Sequence[Member], *, step: float, now: float
+) -> RoundPlan:
+    """Plan a fragment's last round, which has no lead times. It waits at most one cycle longer than it has to."""
+    plan = RoundPlan()
+    if settings.max_lead and len(members) > settings.quorum:
+        arrivals = [
+            max(m.link.busy_until(), now + m.link.rtt_seconds) + m.link.upload_seconds(size) + m.step_seconds
+            for m in members
+        ]
+        patience = max(MIN_LAST_WAIT_SECONDS, settings.sync_every * step)
+        deadline = _needed(arrivals, compute_weights(members), settings.quorum) + patience
+        plan.skipped = {member.who for member, at in zip(members, arrivals, strict=True) if at > deadline}
+    return plan
+
+
+def _needed(values: Sequence[float], weights: Sequence[float], quorum: int) -> float:
+    """The smallest value that covers both a quorum and half of the compute."""
+    return max(sorted(values)[quorum - 1], weighted_median(zip(values, weights, strict=True)))
+
+
 def _in_subset(slot: int, P: int, share: float) -> bool:
     """Select an evenly spaced `share` of the slots. The irrational offset selects other fragments in each cycle."""
     cycle, fragment = divmod(slot, P)
     return (fragment * share + cycle * _GOLDEN_RATIO) % 1 < share
 
 
-def _backlog(member: Member, sizes: Sequence[int], slot: int, share: float, interval: float, longest: float) -> float:
+def _backlog(
+    member: Member, sizes: Sequence[int], slot: int, share: float, *, interval: float, longest: float
+) -> float:
     """How many seconds early this slot's upload must end to leave room for larger ones that follow."""
     backlog, P = 0.0, len(sizes)
     for later in range(slot + math.ceil(longest / interval), slot, -1):

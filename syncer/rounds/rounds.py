@@ -23,9 +23,9 @@ from typing import Any, Literal
 from ...common.config import MAX_LAG, RunSettings
 from ...common.errors import Diverged
 from ...common.net.frames import most_calls
-from ...common.net.messages import Alive, Call, Who
+from ...common.net.messages import MAX_SECONDS, Alive, Call, Who
 from ...common.numerics import Ema
-from .lead_times import RoundPlan, plan_round
+from .lead_times import RoundPlan, plan_last_round, plan_round
 from .ledger import Ledger
 from .membership import SILENCE_SECONDS, Member, Membership
 from .types import Action, Called, ClosedRound, Contribution, Drained, Lost, OpenCall, Unmet
@@ -72,7 +72,7 @@ class Rounds:
         self.t = 0
         self.xi_quorum, self.xi_sync, self.xi_answer = (Ema(share=0.25) for _ in range(3))  # the paper gives no share
         """Seconds from a call to its quorum, of a merge, and from an attempt to its quorum."""
-        self._sizes = list(parameters)
+        self.sizes = list(parameters)
         self._slot_at: float | None = None
         """When the newest round begins."""
         self._plan = RoundPlan()
@@ -267,6 +267,7 @@ class Rounds:
             attempt=call.attempt,
             contributors=self.contributors[call.fragment],
             received=tuple(sorted({name for name, _ in call.answers})),
+            transit_seconds=min(MAX_SECONDS, call.plan.transit + call.plan.horizon),
             deferred=tuple(sorted({name for name, _ in call.deferred.keys() - call.answers.keys()})),
         )
 
@@ -365,24 +366,27 @@ class Rounds:
             begins_at = max(begins_at, self._slot_at + self._interval())
         members = self.members.awaited()
         plan = plan_round(
-            self.settings, self._sizes, members, slot=self.slot, step=self._step_seconds, begins_at=begins_at
+            self.settings, self.sizes, members, slot=self.slot, step=self._step_seconds, begins_at=begins_at
         )
         self._slot_at, self._horizon, self._plan = begins_at, begins_at - now, plan
-        call = self._open(fragment, t, begins_at, plan)
+        call = self._open(fragment, t, plan, begins_at, now)
+        self.step(now)
+        yield Called(call)
+
+    def _open(self, fragment: int, t: int, plan: RoundPlan, begins_at: float, now: float) -> OpenCall:
+        drains = self.state == "draining"
+        call = OpenCall(
+            self.slot, t, fragment, self.versions[fragment], begins_at, plan, attempt_at=begins_at, drains=drains
+        )
+        self.calls[fragment] = call
+        self.slot += 1
         for member in self.members.live():
             if member.who in plan.skipped:
                 call.deferred[member.who] = math.inf
             else:
                 call.deferred[member.who] = at = max(now, begins_at - plan.leads.get(member.who, 0.0))
-                member.link.record_call(call.slot, at, self._sizes[fragment])
+                member.link.record_call(call.slot, at, self.sizes[fragment])
         call.release(now)
-        self.step(now)
-        yield Called(call)
-
-    def _open(self, fragment: int, t: int, at: float, plan: RoundPlan, *, drains: bool = False) -> OpenCall:
-        call = OpenCall(self.slot, t, fragment, self.versions[fragment], at, plan, attempt_at=at, drains=drains)
-        self.calls[fragment] = call
-        self.slot += 1
         return call
 
     def _drain(self, now: float) -> Iterator[Action]:
@@ -393,7 +397,10 @@ class Rounds:
             self._drain_at = now  # calls that waited for room get as much time as the first ones
         self._crowded = len(waiting) > room
         for p in waiting[:room]:
-            yield Called(self._open(p, self.settings.steps, now, RoundPlan(), drains=True))
+            plan = plan_last_round(
+                self.settings, self.sizes[p], self.members.awaited(), step=self._step_seconds, now=now
+            )
+            yield Called(self._open(p, self.settings.steps, plan, now, now))
         if len(self._drained) == self.schedule.P:
             self.state = "drained"
             yield Drained()

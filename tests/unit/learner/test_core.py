@@ -54,7 +54,7 @@ class Talk:
 
     def tick(self, now: float, *, proven: bool = True) -> list[Message]:
         for fragment, capture in self.core.take_captures():
-            self.core.answer(fragment, capture)
+            self.core.answer(fragment, capture, now)
         said: Iterator[Message] = self.core.tick(now, control_proven=proven, bulk_proven=proven, traffic=ByteCounts())
         return list(said)
 
