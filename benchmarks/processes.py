@@ -33,6 +33,8 @@ class Processes:
     def __init__(self) -> None:
         self._children = ChildProcesses()
         self._handlers: dict[int, Any] = {}
+        self.may_finish: set[str] = set()
+        """Children that are expected to exit successfully."""
 
     def __enter__(self) -> Self:
         self._handlers = handle_stop_signals(signal.default_int_handler)  # SIGTERM, too, ends the block
@@ -73,7 +75,7 @@ class Processes:
         """DilocoError if a child has ended."""
         for name, child in self._children.children.items():
             code = None if child.process is None else child.process.poll()
-            if code is not None:
+            if code is not None and (code or name not in self.may_finish):
                 how = f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
                 said = last_line(self._output(name))
                 raise DilocoError(f"the benchmark's process {name} {how}" + (f": {said}" if said else ""))

@@ -65,6 +65,24 @@ class LiveBench(Settings):
 
 
 @dataclass(frozen=True, kw_only=True)
+class WanBench(Settings):
+    """A run of far and slow learners on this machine."""
+
+    learners: int = setting(3, at_least=1, at_most=64)
+    """M: number of learners."""
+    machines: str = "3:rtt_ms=200,up_mbit=10,down_mbit=50"
+    """Speeds and links of learners by number, such as "2:slowdown=3 3:rtt_ms=150". The other learners are near."""
+    million: float = setting(10.0, at_least=0.01, at_most=100_000)
+    """Number of parameters, in millions."""
+    step_seconds: float = setting(0.2, at_least=0.001, at_most=3600)
+    """Step time of a learner without a slowdown, in seconds."""
+    steps: int = setting(432, at_least=1)
+    """T: length of the run in global steps."""
+    sync_every: int = setting(24, at_least=3, at_most=1_000_000)
+    """H: global steps between two merges of the same fragment."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class ScaleBench(Settings):
     """Sizes of the scaling benchmark."""
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..benchmarks.settings import BrokerBench, CodecBench, LiveBench, MergeBench, ScaleBench
+from ..benchmarks.settings import BrokerBench, CodecBench, LiveBench, MergeBench, ScaleBench, WanBench
 from ..common.printable import json_line
 from ..common.process.loading import loading
 from ..common.process.stdio import echo
@@ -117,6 +117,20 @@ def join(*, as_json: bool, **options: Any) -> None:
 
 
 @bench.command()
+@options_of(WanBench)
+@AS_JSON
+def wan(*, as_json: bool, **options: Any) -> None:
+    """Measure how much of the work of far and slow learners is merged.
+
+    Example: diloco bench wan --learners 4 --machines "3:slowdown=3 4:rtt_ms=150,up_mbit=20"
+    """
+    with loading():
+        from ..benchmarks.wan import bench_wan
+
+    _show(bench_wan(WanBench.of(options), _report), as_json=as_json)
+
+
+@bench.command()
 @options_of(ScaleBench)
 @AS_JSON
 def scale(*, as_json: bool, **options: Any) -> None:
@@ -140,7 +154,7 @@ def run_all(*, as_json: bool) -> None:
     With --json: one JSON object a line for each benchmark.
     """
     with loading():
-        from ..benchmarks import broker, codec, live_run, merge, scale
+        from ..benchmarks import broker, codec, live_run, merge, scale, wan
 
     small = LiveBench(million=5, seconds=8.0)
     benches: dict[str, Callable[[], Result]] = {
@@ -150,6 +164,7 @@ def run_all(*, as_json: bool) -> None:
         "sync": lambda: live_run.bench_sync(small),
         "stall": lambda: live_run.bench_stall(small),
         "join": lambda: live_run.bench_join(small),
+        "wan": lambda: wan.bench_wan(WanBench(million=1.0, step_seconds=0.05), _report),
         "scale": lambda: scale.bench_scale(ScaleBench(sizes="1,10", learners="2,8"), _report),
     }
     for name, run in benches.items():

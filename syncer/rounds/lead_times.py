@@ -108,13 +108,14 @@ def plan_last_round(
 ) -> RoundPlan:
     """Plan a fragment's last round, which has no lead times. It waits at most one cycle longer than it has to."""
     plan = RoundPlan()
-    if settings.max_lead and len(members) > settings.quorum:
+    if settings.max_lead and len(members) >= settings.quorum:
         arrivals = [
             max(m.link.busy_until(), now + m.link.rtt_seconds) + m.link.upload_seconds(size) + m.step_seconds
             for m in members
         ]
         patience = max(MIN_LAST_WAIT_SECONDS, settings.sync_every * step)
-        deadline = _needed(arrivals, compute_weights(members), settings.quorum) + patience
+        expected = _needed(arrivals, compute_weights(members), settings.quorum)
+        plan.response, deadline = expected - now, expected + patience
         plan.skipped = {member.who for member, at in zip(members, arrivals, strict=True) if at > deadline}
     return plan
 

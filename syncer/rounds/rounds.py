@@ -267,7 +267,9 @@ class Rounds:
             attempt=call.attempt,
             contributors=self.contributors[call.fragment],
             received=tuple(sorted({name for name, _ in call.answers})),
-            transit_seconds=min(MAX_SECONDS, call.plan.transit + call.plan.horizon),
+            transit_seconds=min(
+                MAX_SECONDS, call.plan.response if call.drains else call.plan.transit + call.plan.horizon
+            ),
             deferred=tuple(sorted({name for name, _ in call.deferred.keys() - call.answers.keys()})),
         )
 
@@ -287,7 +289,7 @@ class Rounds:
                 unreported = tuple(a for w, a in sorted(call.answers.items()) if a not in counted)
                 call.merge = ClosedRound(call, tuple(counted), unreported)
                 yield call.merge
-        elif self.state == "draining" and self._gives_up(now):
+        elif self.state == "draining" and self._gives_up(call, now):
             del self.calls[call.fragment]
             self._drained.add(call.fragment)
             yield Unmet(call)
@@ -405,8 +407,8 @@ class Rounds:
             self.state = "drained"
             yield Drained()
 
-    def _gives_up(self, now: float) -> bool:
-        patience = max(DRAIN_SECONDS, DRAIN_ATTEMPTS * self.attempt_seconds())
+    def _gives_up(self, call: OpenCall, now: float) -> bool:
+        patience = max(DRAIN_SECONDS, DRAIN_ATTEMPTS * self.attempt_seconds(), 2 * call.plan.response)
         late = self._drain_at is not None and now - self._drain_at >= patience
         return late or not self.members.live()
 

@@ -81,7 +81,7 @@ class OpenCall:
 
     def retry_at(self, usual_seconds: float) -> float:
         """When this attempt is abandoned if it is still below the quorum."""
-        return self.attempt_at + max(self.patience * usual_seconds, 2 * self.plan.transit, self.plan.response)
+        return self.attempt_at + max(self.patience * usual_seconds, 2 * self.plan.response)
 
 
 @dataclass(frozen=True)

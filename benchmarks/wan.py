@@ -1,0 +1,170 @@
+"""Far and slow learners on real processes. Learners sleep instead of computing, and a TCP proxy shapes their links."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import random
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from torch import nn
+
+from ..common.config import RunSettings
+from ..common.process.signals import die_with
+from ..compose.local.ports import broker_port
+from ..learner.session import join
+from ..simulator.settings import ClusterPlan, FailureModel, Machine, parse_machines
+from ..simulator.virtual_run import counting_run, in_cluster
+from .processes import Processes, Reporter
+from .result import Result
+from .settings import WanBench
+
+MODULE = "benchmarks.wan"
+LAYERS, TOKENS = 48, 1000
+SLICE_SECONDS = 0.01
+"""The connections of a link take turns in slices of this length."""
+
+
+def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
+    """Run the scenario with default settings, and simulate it for comparison.
+
+    Raises:
+        DilocoError: A process failed.
+    """
+    machines = parse_machines(plan.machines, plan.learners)
+    names = [f"learner-{number}" for number in range(1, plan.learners + 1)]
+    with Processes() as run:
+        _, port = run.start_broker()
+        options = f"--broker tcp://127.0.0.1:{port} --own-model --run wan --steps {plan.steps}"
+        run.start_diloco(
+            "syncer", "syncer", *options.split(), "--sync-every", plan.sync_every, "--dir", run.folder / "run"
+        )
+        run.may_finish.add("syncer")
+        for number, name in enumerate(names, 1):
+            machine, own_port = machines.get(number, Machine()), port
+            if machine.rtt_ms or machine.up_mbit or machine.down_mbit:
+                own_port = broker_port(0)
+                threading.Thread(target=asyncio.run, args=(_proxy(own_port, port, machine),), daemon=True).start()
+            step = plan.step_seconds * (machine.slowdown or 1)
+            run.start(name, MODULE, os.getpid(), run.folder, name, own_port, plan.million, step)
+        for name in names:  # one at a time, so that the first learner uploads the initial model
+            report(f"{name} is joining")
+            run.meet(f"join-{name}", [name])
+            run.gather("joined", [name])
+        run.meet("joined", names)
+        report(f"training for {plan.steps} steps, about {plan.steps * plan.step_seconds:.0f} s")
+        summary = run.folder / "run" / "summary.json"
+        run.wait(summary.exists)
+        rows = {row["name"]: row for row in json.loads(summary.read_text("utf-8"))["learners"]}
+    report("simulating the same run")
+    forms = {
+        "name": "",
+        "local_steps": "",
+        "merged_share": ".2f",
+        "simulated_share": ".2f",
+        "rtt_ms": ".0f",
+        "uplink_mbit": ".1f",
+    }
+    simulated = _simulated_shares(plan)
+    learners = [
+        {key: rows[name].get(key) for key in forms} | {"simulated_share": simulated.get(name)} for name in names
+    ]
+    return Result(
+        bench="wan",
+        title=f"{plan.million:g} million parameters, {plan.step_seconds:g} s per step; {plan.machines or 'all near'}",
+        figures={"machines": plan.machines, "learners": learners},
+        columns=("learner", "steps", "merged share", "simulated", "RTT ms", "uplink Mbit/s"),
+        rows=[
+            tuple("-" if row[key] is None else format(row[key], form) for key, form in forms.items())
+            for row in learners
+        ],
+    )
+
+
+def _simulated_shares(plan: WanBench) -> dict[str, float | None]:
+    cluster = ClusterPlan(
+        learners=plan.learners,
+        step_seconds=plan.step_seconds,
+        machines=plan.machines,
+        latency_seconds=0.001,
+        cost_only=True,
+        params=plan.million * 1e6,
+    )
+    run = counting_run(
+        RunSettings(steps=plan.steps, sync_every=plan.sync_every),
+        int(cluster.params),
+        TOKENS,
+        fragments=min(LAYERS, plan.sync_every),
+    )
+    return {row.name: row.merged_share for row in in_cluster(run, cluster, FailureModel()).run().learners}
+
+
+class _Direction:
+    """One direction of a link. All connections share its rate."""
+
+    def __init__(self, mbit: float, delay_seconds: float) -> None:
+        self._rate, self._delay, self._free_at = (mbit or 10_000) * 1e6 / 8, delay_seconds, 0.0
+
+    async def forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
+
+        async def deliver() -> None:
+            with suppress(ConnectionError):  # the receiver has exited
+                while (item := await in_flight.get())[1]:
+                    await asyncio.sleep(item[0] - time.monotonic())
+                    writer.write(item[1])
+                    await writer.drain()
+            writer.close()
+
+        delivery = asyncio.create_task(deliver())
+        with suppress(ConnectionError):  # the sender has exited
+            while piece := await reader.read(max(1500, int(self._rate * SLICE_SECONDS))):
+                self._free_at = max(self._free_at, time.monotonic()) + len(piece) / self._rate
+                in_flight.put_nowait((self._free_at + self._delay, piece))
+                # Wake up early: a late timer would leave the link idle.
+                await asyncio.sleep(self._free_at - time.monotonic() - SLICE_SECONDS)
+        in_flight.put_nowait((0.0, b""))
+        await delivery
+
+
+async def _proxy(port: int, target: int, machine: Machine) -> None:
+    """Forward the broker's four ports with this machine's delay and rates, until the process exits."""
+    up, down = (_Direction(mbit, machine.rtt_ms / 2000) for mbit in (machine.up_mbit, machine.down_mbit))
+
+    async def relay(offset: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            from_broker, to_broker = await asyncio.open_connection("127.0.0.1", target + offset)
+        except ConnectionError:  # the broker is not listening yet, and the learner will reconnect
+            writer.close()
+        else:
+            await asyncio.gather(up.forward(reader, to_broker), down.forward(from_broker, writer))
+
+    servers = [await asyncio.start_server(partial(relay, offset), "127.0.0.1", port + offset) for offset in range(4)]
+    await asyncio.gather(*(server.serve_forever() for server in servers))
+
+
+def _learn(folder: str, name: str, port: str, million: str, step_seconds: str) -> None:
+    reporter, width = Reporter(Path(folder), name), max(8, round((float(million) * 1e6 / LAYERS) ** 0.5))
+    model = nn.ModuleList(nn.Linear(width, width, bias=False) for _ in range(LAYERS))
+    rows = [parameter.detach()[0] for parameter in model.parameters()]
+    reporter.meet(f"join-{name}")
+    with join(f"tcp://127.0.0.1:{port}", model, None, name=name) as session:
+        reporter.meet("joined")
+        while not session.finished:
+            time.sleep(float(step_seconds) * random.uniform(0.95, 1.05))
+            for row in rows:
+                row.add_(1e-3)
+            session.step(tokens=TOKENS)
+    reporter.meet("done")
+
+
+if __name__ == "__main__":
+    die_with(int(sys.argv[1]))
+    _learn(*sys.argv[2:])
