@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import signal
 import sys
+import threading
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -27,7 +29,8 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     """Joins the run at `address` when training begins, and stops training when the run finishes.
 
-    Trainer.train() raises the same errors as join() and Session.step().
+    Trainer.train() raises the same errors as join() and Session.step(). On SIGTERM, the learner uploads its unmerged
+    work after the current step, and train() raises SystemExit(143).
 
     Args:
         address: The broker's address, tcp://HOST:PORT.
@@ -80,7 +83,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._tokens, self._loss = state.num_input_tokens_seen, None
         self.on_step_begin()  # these two matter if the last training has failed
         self._close()
-        self.session = vars(state)["joined"] = join(self._address, model, optimizer, **self._options)
+        options: dict[str, Any] = {"leave_on_sigterm": threading.current_thread() is threading.main_thread()}
+        self.session = vars(state)["joined"] = join(self._address, model, optimizer, **options | self._options)
         # No hook is called when training fails: then this is called at exit, or when the Trainer is deleted.
         self._close = weakref.finalize(self, _leave_after_error, self.session)
         steps = state.max_steps
@@ -114,6 +118,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             self.session.__exit__(type(error), error, None)
             raise
         self._set_rates()
+        if self.session.preempted:  # now, because a checkpoint could use up the notice
+            self.session.close()
         self._show_global_weights(control)
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
@@ -125,11 +131,15 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_end(self, *_: Any, **__: Any) -> None:
         self._shown.close()
         self.session.close()
+        if self.session.preempted:  # otherwise the script would treat the model as final and exit with 0
+            raise SystemExit(128 + signal.SIGTERM)
 
     def _show_global_weights(self, control: TrainerControl) -> None:
         """For an evaluation or a checkpoint, which follow now; no hook is called right before them."""
         self._shown.close()
-        if control.should_evaluate or control.should_save:
+        if self.session.preempted:
+            control.should_evaluate = False
+        elif control.should_evaluate or control.should_save:
             self._shown.enter_context(self.session.global_weights())
 
 

@@ -32,7 +32,8 @@ IMPORTED = [name for name in LIBRARIES if name in sys.modules]
 class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBRARIES)):  # type: ignore[misc]
     """Joins the run at `address` when training begins, and stops training when the run finishes.
 
-    Trainer.fit() raises the same errors as join() and Session.step().
+    Trainer.fit() raises the same errors as join() and Session.step(). On SIGTERM, the learner uploads its unmerged
+    work after the current batch, and fit() raises SystemExit(143).
 
     Args:
         address: The broker's address, tcp://HOST:PORT.
@@ -106,7 +107,11 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         if isinstance(exception, SystemExit) and exception.code is None and trainer.received_sigterm:
             exception.code = 128 + signal.SIGTERM  # Lightning would exit with 0, and a scheduler would not restart it
-        self._leave(exception)
+            if trainer.world_size == 1:  # with several processes, Lightning itself repeats the signal
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a second one exits at once
+            self._leave(None)
+        else:
+            self._leave(exception)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         self._leave(None)

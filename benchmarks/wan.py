@@ -17,6 +17,7 @@ from pathlib import Path
 from torch import nn
 
 from ..common.config import RunSettings
+from ..common.errors import SettingError
 from ..common.process.signals import die_with
 from ..compose.local.ports import broker_port
 from ..learner.session import join
@@ -39,6 +40,8 @@ def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
         DilocoError: A process failed.
     """
     machines = parse_machines(plan.machines, plan.learners)
+    if any(machine.life_steps for machine in machines.values()):
+        raise SettingError("this benchmark does not preempt learners; use life_steps with `diloco simulate run`")
     names = [f"learner-{number}" for number in range(1, plan.learners + 1)]
     with Processes() as run:
         _, port = run.start_broker()

@@ -366,6 +366,8 @@ class LearnerConfig(Settings):
     """Timeout for joining, in seconds; then the command fails (exit code 3). The log shows what is missing."""
     orphan_timeout_seconds: float = setting(600.0, above=0)
     """Seconds without a beat of the syncer after which the learner saves its parameters and stops (exit code 5)."""
+    notice_seconds: float = setting(25.0, at_least=0, at_most=86_400)
+    """Seconds that a learner may spend uploading its unmerged work when it leaves mid-run, for example on SIGTERM."""
     directory: Path | None = None
     """Folder in which the learner saves its parameters when it loses its run. Without it: the working directory."""
     key: Path | None = None

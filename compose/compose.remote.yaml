@@ -36,7 +36,7 @@ services:
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     restart: on-failure:5
-    stop_grace_period: 20s
+    stop_grace_period: 30s # longer than --notice-seconds
     command: [learner]
     environment:
       DILOCO_BROKER: ${DILOCO_BROKER:?give the broker as tcp://HOST:5550}

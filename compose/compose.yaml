@@ -11,7 +11,7 @@ x-part: &part
   security_opt: ["no-new-privileges:true"]
   # Docker restarts after any non-zero exit code (but not after `stop`), so the limit is what ends a permanent error.
   restart: on-failure:5
-  stop_grace_period: 20s
+  stop_grace_period: 30s # longer than a learner's --notice-seconds
   logging:
     driver: json-file
     options: {max-size: 10m, max-file: "3"}

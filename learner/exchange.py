@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from ..common.net.messages import Call
 from .model.local_model import LocalModel
 from .state.counters import Counters, Counts
-from .state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
+from .state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment, UnmergedWork
 
 
 class ModelExchange:
@@ -52,8 +52,17 @@ class ModelExchange:
         """Capture the fragment of each call that may be answered now. Returns these calls."""
         wanted = [call for call in calls if self.counters.may_answer(call)]
         for call in wanted:
-            self._capture(call)
+            capture = self._capture(call)
+            if self.settings.adopt == "rebase":
+                self._captures[call.fragment] = capture
+            self._mailbox.put_capture(capture)
         return wanted
+
+    def hand_in(self, deadline: float, overwritten: Collection[int]) -> None:
+        """Let the network thread capture the fragments that are not `overwritten`, one at a time, until `deadline`."""
+        self.local_model.synchronize()  # that thread has its own CUDA stream
+        calls = [call for call in self.counters.last_calls(self.settings.run) if call.fragment not in overwritten]
+        self._mailbox.hand_in(UnmergedWork(calls, self._capture, deadline))
 
     def _take(self, arrivals: Sequence[Arrival], how: str) -> None:
         for arrival in arrivals:
@@ -75,13 +84,10 @@ class ModelExchange:
             self.local_model.overwrite(fragment, vector)
         return None
 
-    def _capture(self, call: Call) -> None:
+    def _capture(self, call: Call) -> Capture:
         fragment, public = self.plan.fragments[call.fragment], self.public[call.fragment]
         is_read = self._mailbox.sends(call.fragment) or self.settings.adopt == "rebase"
         theta = self.local_model.new_buffer(fragment.length if is_read else 0)
         ready = self.local_model.capture(fragment, theta) if is_read else ()
         since, until = self.counters.captured(call)
-        capture = Capture(call, public.version, public.vector, theta, since, until, ready)
-        if self.settings.adopt == "rebase":
-            self._captures[call.fragment] = capture
-        self._mailbox.put_capture(capture)
+        return Capture(call, public.version, public.vector, theta, since, until, ready)

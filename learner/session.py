@@ -6,7 +6,8 @@ It never waits for the network.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import threading
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
@@ -15,9 +16,10 @@ import torch
 from torch import Tensor, nn
 
 from ..common.config import RunSettings, TaskSettings
-from ..common.errors import DilocoError, Diverged, Orphaned
+from ..common.errors import DilocoError, Diverged, Orphaned, SettingError
 from ..common.log import get_logger
 from ..common.net.messages import Call
+from ..common.process.signals import on_first_sigterm
 from ..common.tensors.fragments import MergeKind, Plan
 from .checks.owner import Owner
 from .checks.step_checks import StepChecks
@@ -31,7 +33,7 @@ from .model.optimizer_groups import Optimizers, as_list
 from .model.static_tensor_changes import StaticTensorWatch, own_statistics
 from .net.connect import connect
 from .net.link import SessionLink
-from .protocol.heartbeat import HURRY_SECONDS, LEAVE_SECONDS
+from .protocol.heartbeat import HURRY_SECONDS
 from .state.counters import Counters, token_count
 from .state.mailbox import Boundary, Joined, TrainingStatus
 from .state.timing import Progress, StepTimer
@@ -73,6 +75,8 @@ def join(
     key: Path | str | None = None,
     join_timeout_seconds: float = 60.0,
     orphan_timeout_seconds: float = 600.0,
+    leave_on_sigterm: bool = False,
+    notice_seconds: float = 25.0,
     directory: Path | str | None = None,
     tape: Path | str | None = None,
     public_device: torch.device | str = "cpu",
@@ -99,6 +103,10 @@ def join(
         key: Path to a key file, if the broker requires one (see `diloco keys new`).
         join_timeout_seconds: How long to wait without progress before raising PeerLost.
         orphan_timeout_seconds: How long to train without a syncer heartbeat before step() raises Orphaned.
+        leave_on_sigterm: If True, SIGTERM makes the next step() return False, so that the loop ends and close()
+            uploads the unmerged work. A handler that is already installed is still called. A second SIGTERM has its
+            usual effect. Requires the main thread.
+        notice_seconds: How long close() may upload unmerged work. With `leave_on_sigterm`, counted from the signal.
         directory: Where step() saves the parameters before it raises Orphaned. Defaults to the working directory.
         tape: Directory for this learner's event tape (see docs/tapes.md). By default, no tape is written.
         public_device: Where to keep the copy of the global model: "cpu", or the model's CUDA device. On the device it
@@ -125,6 +133,8 @@ def join(
     """
     mesh = find_mesh(join_timeout_seconds)
     try:
+        if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
+            raise SettingError("only the main thread can handle signals; call join() there or omit leave_on_sigterm")
         entries = inventory(model, optimizer, masters, merge, buffers)
     except DilocoError as error:
         raise error if mesh is None else mesh.refuse(error) from None
@@ -139,6 +149,7 @@ def join(
         public_device=public_device,
         join_timeout_seconds=join_timeout_seconds,
         orphan_timeout_seconds=orphan_timeout_seconds,
+        notice_seconds=notice_seconds,
         directory=None if directory is None else Path(directory),
         tape=None if tape is None else Path(tape),
     )
@@ -152,6 +163,8 @@ def join(
         raise
     if (live := live_buffers(entries)) and (mesh is None or mesh.rank == 0):
         log.info("buffers_stay_local", buffers=len(live), first=live[0], sentence=_LOCAL_BUFFERS)
+    if leave_on_sigterm:
+        session._restore_sigterm = on_first_sigterm(lambda: link.mailbox.preempt(link.now()))  # noqa: SLF001
     return session
 
 
@@ -165,6 +178,7 @@ class Session:
         run: The run's name.
         settings: The run's settings, as sent by the syncer.
         data_seed: A seed from 0 to 2^32 - 1 for the order of this learner's training data. Random at each join.
+        preempted: Whether step() returned False because of SIGTERM (see `leave_on_sigterm`).
         finished: Whether the run has finished and the model holds the final global weights.
     """
 
@@ -174,7 +188,8 @@ class Session:
         self.settings: RunSettings = joined.settings
         self.task: TaskSettings | None = joined.task
         self.data_seed = link.me.incarnation % 2**32
-        self.finished = False
+        self.finished = self.preempted = False
+        self._restore_sigterm: Callable[[], None] = lambda: None
         self._owner = Owner(f"session of {self.name}")
         self._link, self._mailbox, self._local_model = link, link.mailbox, local_model
         self._journal = LearnerJournal(link.config.tape, link.me, joined)
@@ -218,6 +233,7 @@ class Session:
 
         Returns:
             True while the run continues. False once it has finished; the model then holds the final global weights.
+            With `leave_on_sigterm`, also False after SIGTERM; `preempted` is then True.
 
         Raises:
             SettingError: An argument is invalid, or the set of trained parameters changed after join().
@@ -263,7 +279,8 @@ class Session:
                 self._journal.boundary(self._counters.now, pending.arrivals, reset=pending.reset, answered=answered)
         self._checks.steps.end_call()
         self._timer.leave(self._link.now())
-        return not self.finished
+        self.preempted = pending.preempted and not self.finished
+        return not (self.finished or self.preempted)
 
     @property
     def progress(self) -> Progress:
@@ -338,28 +355,37 @@ class Session:
     def close(self, reason: str = "left") -> None:
         """Leave the run. Call it at the end, or use the session as a context manager.
 
-        Takes at most 5 s, or 2 s if the broker does not respond. If the run has finished and training changed any
-        buffers, it also waits up to 30 s for the syncer to receive the buffers of one learner. Has no effect on a
-        closed session or in a forked process.
+        Mid-run, it uploads the unmerged work for up to `notice_seconds`, so call it before you load other weights into
+        the model. It gives up within a few seconds if the broker or the syncer is gone. If the run has finished and
+        training changed any buffers, it waits up to 30 s for the syncer to receive the buffers of one learner. Has no
+        effect on a closed session or in a forked process.
 
         Args:
-            reason: "left", "stopped", "diverged" or "failed". With "left", the learner first answers the syncer's
-                open calls for deltas.
+            reason: "left", "stopped", "diverged" or "failed". Only "left" uploads the unmerged work.
         """
         if self._closed or not self._owner.here:
             return
         self._closed = True
         self._checks.optimizers.close()
+        now = self._link.now()
+        deadline = now + HURRY_SECONDS
         if reason == "left" and not self.finished:
             pending = self._mailbox.boundary(leaves=True)
             if pending.failure is not None:
                 log.warning("left_without_answers", learner=self.name, sentence=str(pending.failure))
-            elif pending.final is None:
+            elif pending.final is None and not self._swapped:
                 self._journal.boundary(self._counters.now, (), answered=self._answer(pending.calls))
-            log.warning("left_before_the_end", learner=self.name, sentence=_EARLY)
+                deadline = (self._mailbox.preempted_at or now) + self._link.config.notice_seconds
+                if not (self._resetting or pending.nonfinite):
+                    self._exchange.hand_in(deadline, {arrival.fragment for arrival in pending.arrivals})
+            if self._mailbox.preempted_at is None:
+                log.warning("left_before_the_end", learner=self.name, sentence=_EARLY)
         reason = "finished" if self.finished else reason
-        self._link.leave(reason, (LEAVE_SECONDS if reason == "left" else HURRY_SECONDS) + GRACE_SECONDS)
-        self._journal.close(finished=self.finished)
+        self._journal.close(finished=self.finished)  # first, because the process may be killed while it uploads
+        try:
+            self._link.leave(reason, max(0.0, deadline - now) + GRACE_SECONDS)
+        finally:
+            self._restore_sigterm()
         log.info("left", learner=self.name, reason=reason, local_steps=self.local_steps, tokens=self.tokens)
 
     def __enter__(self) -> Self:
@@ -379,6 +405,7 @@ class Session:
         if pending.final is not None:
             self._exchange.conclude(pending.final)
             self.finished = True
+            self._restore_sigterm()
             self._mailbox.offer_static(self._static_tensors.changes())
             self._link.wake()
         return self.finished

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from ..common.net.messages import Delta
+from ..common.net.messages import Call, Delta
 from ..common.tensors.fragments import Fragment
 from ..learner.model.static_tensor_changes import StaticChanges
 from ..learner.net.link import SessionLink
 from ..learner.protocol.public_model import GlobalModelCopy, Request
 from ..learner.state.counters import Counters
-from ..learner.state.mailbox import Arrival, Capture, Joined, TrainingStatus
+from ..learner.state.mailbox import Arrival, Capture, Joined, TrainingStatus, UnmergedWork
 from ..learner.state.timing import StepTimer
 from ..syncer.model.global_model import MergeResult
 from ..syncer.protocol.fragment_store import FragmentStore
@@ -114,20 +114,27 @@ class CountingTrainee:
         self._report()
         answered = [call for call in pending.calls if self._counters.may_answer(call)]
         for call in answered:
-            public = self._public[call.fragment]
-            since, until = self._counters.captured(call)
-            self._captured[call.fragment] = until
-            vector = public.vector
-            self._mailbox.put_capture(Capture(call, public.version, vector, vector, since, until, ready=()))
+            self._mailbox.put_capture(self._capture(call))
         self._finished = pending.final is not None
         if self._finished:
             self._mailbox.offer_static(StaticChanges(0, b""))
         if answered or self._finished:  # like a session: the time of a report depends on it
             self._link.wake()
-        return not self._finished
+        return not (self._finished or pending.preempted)
 
     def close(self) -> None:
-        self._link.leave("finished" if self._finished else "stopped", 0.0)
+        if self._finished or self._mailbox.preempted_at is None:
+            self._link.leave("finished" if self._finished else "stopped", 0.0)
+            return
+        deadline = self._mailbox.preempted_at + self._link.config.notice_seconds
+        self._mailbox.hand_in(UnmergedWork(self._counters.last_calls(self._link.me.run), self._capture, deadline))
+        self._link.leave("left", 0.0)
+
+    def _capture(self, call: Call) -> Capture:
+        public = self._public[call.fragment]
+        since, until = self._counters.captured(call)
+        self._captured[call.fragment] = until
+        return Capture(call, public.version, public.vector, public.vector, since, until, ready=())
 
     def _adopt(self, arrival: Arrival, *, reset: bool) -> None:
         until = self._captured.pop(arrival.fragment, None)

@@ -30,6 +30,8 @@ class VirtualMember:
     """(steps, time of death in virtual seconds; infinity = never), in order of their starts."""
     joins_at: float = 0.0
     """Start of its allocation, dead or alive."""
+    life_steps: float = 0.0
+    """Steps after which it is preempted with notice and rejoins at once; 0 = never."""
 
 
 def steady(step_seconds: float, *, begins: float = 0.0) -> StepStream:
@@ -52,6 +54,7 @@ def members_of(plan: ClusterPlan, failures: FailureModel, seed: int, horizon_sec
             if plan.chips
             else _lives(plan, number, seed, horizon_seconds),
             joins_at=_joins_at(plan, number),
+            life_steps=plan.machine(number).life_steps,
         )
         for number in range(1, plan.learners + plan.late + 1)
     ]

@@ -34,7 +34,7 @@ class Trainee(Protocol):
         """Begin an inner step on this share of the batch, which is smaller after losing slices."""
 
     def end_step(self) -> bool:
-        """End the inner step and its boundary. Returns False once the run is over."""
+        """End the inner step and its boundary. Returns False once the run is over or the learner is preempted."""
 
     def close(self) -> None:
         """Leave the run."""
@@ -73,7 +73,7 @@ class TaskTrainee:
         return self.session.step(tokens=tokens, loss=loss)
 
     def close(self) -> None:
-        self.session.close("stopped")
+        self.session.close("left" if self.session.preempted else "stopped")
 
 
 @dataclass
@@ -112,6 +112,8 @@ class Population:
         """Real seconds spent in inner steps."""
         self._present: dict[VirtualLink, Trainee | None] = {}
         """Learners that are here; None until they have joined."""
+        self._life_steps = {member.name: member.life_steps or math.inf for member in members}
+        self._dies_at: dict[str, float] = {}
         for member in members:
             self._schedule(member.name, enumerate(member.incarnations, 1))
 
@@ -132,22 +134,26 @@ class Population:
 
         def begin() -> None:
             self._schedule(name, incarnations)
-            settings = self._network.store.model.settings
-            me = Identity(
-                run=settings.run,
-                name=name,
-                incarnation=incarnation_of(settings.seed, name, number),
-                layout=self._network.store.model.plan.layout,
-                data_hash=self._network.syncer.config.data_hash,
-            )
-            link = VirtualLink(self._network, self._config_of(name), me)
-            link.on_joined = partial(self._live, first, life)
-            self._present[link] = None
-            if math.isfinite(dies_at):
-                self._network.at(dies_at, lambda: self._die(link))
-            link.start()
+            self._dies_at[name] = dies_at
+            self._start(name, number, first, life)
 
         self._network.at(first.start, begin)
+
+    def _start(self, name: str, number: int, first: Stretch, life: StepStream) -> None:
+        settings = self._network.store.model.settings
+        me = Identity(
+            run=settings.run,
+            name=name,
+            incarnation=incarnation_of(settings.seed, name, number),
+            layout=self._network.store.model.plan.layout,
+            data_hash=self._network.syncer.config.data_hash,
+        )
+        link = VirtualLink(self._network, self._config_of(name), me)
+        link.on_joined = partial(self._live, first, life)
+        self._present[link] = None
+        if math.isfinite(dies_at := self._dies_at[name]):
+            self._network.at(dies_at, lambda: self._die(link))
+        link.start()
 
     def _live(self, first: Stretch, life: StepStream, link: VirtualLink, joined: Joined) -> None:
         """Step from the join on. What the join has taken delays all steps."""
@@ -167,8 +173,15 @@ class Population:
         if trainee is None:
             return
         self._useful_seconds += stretch.share * stretch.useful_seconds
+        status = link.mailbox.status
+        is_preempted = status is not None and status.counts.steps + 1 >= self._life_steps[link.name]
+        if is_preempted:
+            link.mailbox.preempt(self._network.now)
         if not self._timed(trainee.end_step):
             self._end(link)
+            if is_preempted and link.mailbox.final is None and (following := next(life, None)) is not None:
+                self.expected += 1
+                self._start(link.name, link.me.incarnation, following, life)
         elif (following := next(life, None)) is None:
             self._die(link)
         else:

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from ..common.config import BEAT_SECONDS, LearnerConfig, SyncerConfig
 from ..common.errors import DilocoError, MergeFailed
-from ..common.net.messages import Beat, Keyframe, Message, Plane, Welcome
+from ..common.net.messages import Beat, Keyframe, Message, Plane, Welcome, Who
 from ..learner.protocol.core import LearnerCore
 from ..learner.protocol.heartbeat import ByteCounts
 from ..learner.protocol.public_model import GlobalModelCopy
@@ -106,7 +106,7 @@ class VirtualNetwork:
         """Digest -> public vector of the newest versions: so that not each learner has to decode them."""
         self._order = count()
         self._events: list[tuple[float, int, Callable[[], object]]] = []
-        self._links: dict[str, VirtualLink] = {}
+        self._links: dict[Who, VirtualLink] = {}
         self._beat: Beat | None = None
         self._tick_at = math.inf
         self._error: DilocoError | None = None
@@ -176,8 +176,9 @@ class VirtualNetwork:
 
     # --- lines -------------------------------------------------------------------------------------------------------
     def connect(self, link: VirtualLink) -> None:
-        """Connect a learner, in place of one with the same name."""
-        self._links[link.name] = link
+        """Connect a learner. Its predecessor may still be uploading its last deltas."""
+        self._links = {who: other for who, other in self._links.items() if other.ended_at == math.inf}
+        self._links[link.me.who] = link
         if self._beat is not None:
             for plane in Plane:
                 self._to_learner(link, self._beat, plane)
@@ -195,7 +196,7 @@ class VirtualNetwork:
             if plane is Plane.CONTROL:  # it comes back from the broker
                 self._on_beat(self.now, message.t)
                 self.at(self.now, lambda: self.syncer.receive(message, self.now, self.now))
-        for name, link in sorted(self._links.items()):
+        for (name, _), link in sorted(self._links.items()):
             is_meant = message.name == name if isinstance(message, Welcome) else True
             if isinstance(message, Beat) and plane is Plane.BULK and link.has_joined:
                 continue  # it proves the path, which it has done
@@ -262,7 +263,7 @@ class VirtualLink:
         if self.ended_at < math.inf:
             return
         self._core.receive(message, plane, self.now())
-        if self.has_joined and not self.wants_keyframes:
+        if self.has_joined and not self.mailbox.leaving and not self.wants_keyframes:
             return  # what is due can wait for the next step or poll
         if not self.has_joined and (joined := self.mailbox.wait_joined(0.0)) is not None:
             self.has_joined = True
@@ -273,7 +274,7 @@ class VirtualLink:
         """Send whatever is due."""
         if self.ended_at < math.inf:
             return
-        for fragment, capture in self._core.take_captures():
+        for fragment, capture in self._core.take_captures(self.now()):
             self._core.answer(fragment, capture, self.now())
         traffic = ByteCounts(self.up.bytes, self.down.bytes)
         for message in self._core.tick(self.now(), control_proven=True, bulk_proven=True, traffic=traffic):
@@ -282,6 +283,8 @@ class VirtualLink:
             self._core.sent(bulk, self._network.to_syncer(self, bulk))
         if self._core.over:
             self.abandon()
+        elif self.mailbox.leaving and self._core.busy:  # the next last delta
+            self._network.at(self.up.free_at, self.wake)
 
     def leave(self, reason: str, patience_seconds: float = 0.0) -> None:
         del patience_seconds

@@ -140,11 +140,17 @@ class _Replay:
             return event
         taped = event.contribution
         key = (*taped.who, taped.slot, taped.attempt)
-        if key not in self._context.wanted:
+        if key not in self._context.wanted and not taped.is_last:
             return event
         ours: Contribution | None = None
         try:
-            for chunk in self._learner(*taped.who).until(key, taped.steps_to, self._context):
+            learner = self._learner(*taped.who)
+            chunks = (
+                learner.last_delta(taped.fragment)
+                if taped.is_last
+                else learner.until(key, taped.steps_to, self._context)
+            )
+            for chunk in chunks:
                 ours = self._store.assemble(chunk, live=())
         except Malformed as error:
             raise self._tape.syncer.error(number, f"rejected in the replay: {error}") from error
@@ -263,10 +269,7 @@ class _ReplayedLearner:
         """Train until this answer is captured, at this inner step; returns its chunks. After a reset a learner may have
         answered the same attempt again.
         """
-        threads = int(self.file["threads"])
-        if not 0 < threads <= MAX_THREADS:
-            raise TapeError(f"{self.file.path} is of a learner with {threads} threads, which no machine has")
-        torch.set_num_threads(threads)
+        self._set_threads()
         is_there = (*wanted[2:], steps) in self._captures
         while wanted not in self._answers or (is_there and self._answers[wanted][0].steps_to != steps):
             number, row = next(self._rows, (0, {"what": "close"}))
@@ -279,6 +282,28 @@ class _ReplayedLearner:
             except BROKEN as error:
                 raise self.file.error(number, f"the step boundary cannot be replayed ({error!r})") from error
         return list(self._answers.pop(wanted))
+
+    def last_delta(self, fragment: int) -> list[Delta]:
+        """Train to the end of the tape, leave, and return the chunks of this fragment's last delta."""
+        self._set_threads()
+        context = self._context
+        for number, row in self._rows:
+            if row["what"] == "boundary":
+                self._boundary(number, row, context)
+        self._mailbox.preempt(0.0)
+        self._trainee.session.close()
+        work = self._mailbox.unmerged
+        if work is None or not (calls := [call for call in work.calls if call.fragment == fragment]):
+            raise TapeError(f"{self.file.path} ends without the work in its last delta of fragment {fragment}")
+        return encode_answer(
+            self._me, context.plan.fragments[fragment], context.settings.codec_up, work.capture(calls[0])
+        )
+
+    def _set_threads(self) -> None:
+        threads = int(self.file["threads"])
+        if not 0 < threads <= MAX_THREADS:
+            raise TapeError(f"{self.file.path} is of a learner with {threads} threads, which no machine has")
+        torch.set_num_threads(threads)
 
     def _version(self, number: int, fragment: int, version: int) -> PublicFragment:
         try:

@@ -53,6 +53,8 @@ class Machine:
     rtt_ms: float = 0.0
     up_mbit: float = 0.0
     down_mbit: float = 0.0
+    life_steps: float = 0.0
+    """The learner is preempted with notice after this many steps, and rejoins at once."""
 
 
 def parse_machines(text: str, learners: int) -> dict[int, Machine]:
@@ -104,7 +106,8 @@ class ClusterPlan(Settings):
     megabit: float = setting(0.0, at_least=0, below=math.inf)
     """Bandwidth of a learner's link in each direction, in Mbit/s. 0 = no limit."""
     machines: str = ""
-    """Speeds and links of learners by number, such as "3:rtt_ms=200,up_mbit=10,down_mbit=50 4:slowdown=3"."""
+    """Speeds and links of learners by number, such as "3:rtt_ms=200,up_mbit=10,down_mbit=50 4:slowdown=3".
+    With life_steps=100, a learner is preempted every 100 steps and rejoins at once."""
     merge_ns: float = setting(MERGE_NS, at_least=0, at_most=10**6)
     """Time that the syncer takes to merge a fragment, in nanoseconds a parameter, but at least 1 ms. `diloco bench
     merge` measures it; the default is one core's for 4 learners."""

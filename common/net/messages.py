@@ -23,6 +23,8 @@ MAX_CALLS = 1_000
 """Open calls in one Beat."""
 FETCH_WINDOW = 16
 """Maximum number of chunks of one Fetch."""
+LAST_DELTA = 0
+"""The `attempt` of a Delta that a leaving learner sends without a call. Its `slot` is the fragment's index."""
 Who = tuple[str, int]
 """(name, incarnation): one process of a learner or observer."""
 
@@ -287,10 +289,13 @@ class Welcome(Identified, kind="welcome"):
     """Syncer -> one learner: the answer to its Hello, or at any time a command (reset) or a warning (notice)."""
 
     epoch: int = _f(_epoch)
-    verdict: str = _f(_one_of(("welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice")))
+    verdict: str = _f(
+        _one_of(("welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice", "receipt"))
+    )
     """wait: repeat the Hello later, since the run is being seeded or the name's previous holder is not silent yet.
     seed: send version 0. reset: drop all pending work and fetch every fragment again. notice: `reason` says which
     messages are rejected and why. advice: `reason` says why most of its work is lost. The learner only logs these two.
+    receipt: do not send the last delta of fragment `received` again.
     """
     reason: str = _f(_text(1000), default="")
     fragments: int = _f(_whole(0, MAX_FRAGMENTS), default=0)
@@ -298,6 +303,7 @@ class Welcome(Identified, kind="welcome"):
     plan_digest: str = _f(_digest, default="")
     missing: tuple[int, ...] = _f(_list(_fragment, MAX_FRAGMENTS), default=())
     """With verdict seed: fragments that are not complete yet (P = the static tensors)."""
+    received: int = _f(_fragment, default=0)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -328,6 +334,8 @@ class Alive(Identified, kind="alive"):
     """Messages that did not arrive, counted by gaps in the sequence numbers."""
     echo: float | None = _f(_or_none(_seconds), default=None)
     """`sent_at` of the newest Beat, plus the seconds since it arrived."""
+    leaving: bool = _f(_flag, default=False)
+    """The learner has stopped training, so rounds must not wait for it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -362,7 +370,7 @@ class Delta(Identified, Chunked, kind="delta"):
 
     epoch: int = _f(_epoch)
     slot: int = _f(_count)
-    attempt: int = _f(_whole(1))
+    attempt: int = _f(_whole(LAST_DELTA))
     base_version: int = _f(_version)
     """The version from which the delta is measured."""
     tokens_from: int = _f(_count)

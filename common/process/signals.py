@@ -1,4 +1,4 @@
-"""Stop signals and the parent-death signal. Only the commands install handlers, not `join()`.
+"""Stop signals and the parent-death signal. `join()` installs a handler only on request.
 
 Run as a script, `signals.py PARENT PROGRAM ARGUMENTS` requests the parent-death signal and executes PROGRAM. This
 module must therefore import only the standard library.
@@ -35,6 +35,32 @@ def handle_stop_signals(handler: Callable[[int, FrameType | None], object]) -> d
     _received.clear()
     handled = [each for each in _STOP if each != signal.SIGHUP or signal.getsignal(each) is not signal.SIG_IGN]
     return {each: signal.signal(each, record_and_handle) for each in handled}
+
+
+def on_first_sigterm(callback: Callable[[], object]) -> Callable[[], None]:
+    """Call `callback` at the next SIGTERM, followed by the handler that is installed now, if any.
+
+    A second SIGTERM has its previous effect, which by default is to exit at once. If the signal is ignored or handled
+    outside Python, nothing is installed. Returns a function that uninstalls the callback.
+    """
+    previous, pid = signal.getsignal(signal.SIGTERM), os.getpid()
+
+    def uninstall() -> None:
+        if signal.getsignal(signal.SIGTERM) is handle and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, previous)
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        uninstall()
+        callback()
+        if callable(previous):
+            previous(number, frame)
+        elif os.getpid() != pid:  # a forked worker has no training loop to leave
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+
+    if previous not in (None, signal.SIG_IGN):
+        signal.signal(signal.SIGTERM, handle)
+    return uninstall
 
 
 def stop_exit_code() -> int:

@@ -16,7 +16,7 @@ from typing import Any
 from torch import Tensor
 
 from ...common.errors import DilocoError, PeerLost
-from ...common.net.messages import Call
+from ...common.net.messages import LAST_DELTA, Call
 from ..protocol.heartbeat import LEAVE_SECONDS
 from ..state.counters import Counts
 from ..state.mailbox import Arrival, Boundary, Capture, Joined, Mailbox, PublicFragment
@@ -58,7 +58,7 @@ class MeshMailbox(Mailbox):
         return error
 
     def boundary(self, tokens: int | None = None, *, finite: bool = True, leaves: bool = False) -> Boundary:
-        report = {"tokens": tokens, "finite": finite, "leaves": leaves}
+        report = {"tokens": tokens, "finite": finite, "leaves": leaves, "preempted": self.preempted_at is not None}
         try:
             boundary = self._exchange(report, LEAVE_SECONDS if leaves else STEP_SECONDS)
         except DilocoError as error:
@@ -143,8 +143,9 @@ class RankZeroMailbox(MeshMailbox):
             boundary = boundary._replace(
                 tokens=sum(counted) if counted else None,
                 nonfinite=boundary.nonfinite or not all(report["finite"] for report in reports),
+                preempted=any(report.get("preempted") for report in reports),
             )
-            decision |= {"tokens": boundary.tokens, "nonfinite": boundary.nonfinite}
+            decision |= {"tokens": boundary.tokens, "nonfinite": boundary.nonfinite, "preempted": boundary.preempted}
             for other in self._training:
                 other.send(decision)
         except DilocoError as error:
@@ -212,6 +213,8 @@ class OtherRankMailbox(MeshMailbox):
         """
         with self._changed:
             while True:
+                if attempt == LAST_DELTA and (work := self.unmerged) is not None:
+                    return work.capture(next(call for call in work.calls if call.slot == slot))
                 for place, capture in enumerate(self._captures):
                     if (capture.call.epoch, capture.call.slot, capture.call.attempt) == (epoch, slot, attempt):
                         del self._captures[: place + 1]
@@ -265,6 +268,7 @@ class OtherRankMailbox(MeshMailbox):
             final and self._fragments(final),
             failure and unpacked(failure),
             decision["tokens"],
+            decision["preempted"],
         )
 
     def _fragments(self, public: Sequence[tuple[int, str]]) -> tuple[PublicFragment, ...]:

@@ -127,6 +127,11 @@ class LocalModel:
         copy_all(views(fragment, out), sources, non_blocking=self.on_cuda)
         return _cuda_events(sources)
 
+    def synchronize(self) -> None:
+        """Wait for the work that this thread has queued on the model's devices."""
+        for event in _cuda_events([entry.source for entry in self.all_entries]):
+            event.synchronize()
+
     def vector(self, fragment: Fragment) -> Tensor:
         """The fragment's current values as a new flat f32 host vector, holes zero. Waits for the device."""
         out = torch.zeros(fragment.length, dtype=torch.float32, device="cpu")

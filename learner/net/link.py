@@ -120,12 +120,14 @@ class Link:
         self.mailbox.leave(reason)
         self._waker.wake()
         progress_at = -math.inf
-        while self._thread.is_alive() and self.mailbox.progress_at > progress_at:  # its buffers are being sent
-            progress_at = self.mailbox.progress_at
-            self._thread.join(patience_seconds)
-        if self._thread.is_alive():
+        try:
+            while self._thread.is_alive() and self.mailbox.progress_at > progress_at:  # its buffers are being sent
+                progress_at = self.mailbox.progress_at
+                self._thread.join(patience_seconds)
+        finally:  # also after Ctrl-C: the thread must stop reading the model, which the script may now change
             self._abandoned = True
-            self._waker.wake()
+            if self._thread.is_alive():
+                self._waker.wake()
 
     # --- the thread --------------------------------------------------------------------------------------------------
     def _run(self) -> None:
@@ -260,7 +262,7 @@ class Link:
             change(prefix(self.config.run, "keyframe"))
 
     def _answer_calls(self) -> None:
-        for fragment, capture in self.core.take_captures():
+        for fragment, capture in self.core.take_captures(time.monotonic()):
             captured_at = time.monotonic()  # gathering and encoding count as upload time
             self.core.answer(fragment, self.gather(fragment, capture), captured_at)
 
@@ -282,7 +284,7 @@ class Link:
     def _send_bulk(self, uplink: PublishSocket) -> None:
         core = self.core
         for _ in range(SEND_BATCH):
-            bulk = core.next_bulk()
+            bulk = None if self._abandoned else core.next_bulk()
             if bulk is None:
                 break
             if not uplink.send(bulk):

@@ -12,6 +12,7 @@ from ...common.config import LearnerConfig
 from ...common.errors import DilocoError, Malformed
 from ...common.log import get_logger
 from ...common.net.messages import (
+    LAST_DELTA,
     Beat,
     Buffers,
     Call,
@@ -145,6 +146,8 @@ class LearnerCore:
         """Drop calls, answers, and what waits for the training thread: all are obsolete."""
         self.outbox.drop()
         self.mailbox.drop()
+        if (last := self._departure.last_deltas) is not None:
+            last.cancel()
 
     def _on_call(self, call: Call, now: float) -> None:
         if call.epoch == self.epoch and self.public_model is not None:
@@ -159,6 +162,10 @@ class LearnerCore:
     # --- joining -----------------------------------------------------------------------------------------------------
     def _on_welcome(self, welcome: Welcome, now: float) -> None:
         if welcome.who != self.me.who or welcome.epoch != self.epoch:
+            return
+        if welcome.verdict == "receipt":
+            if (last := self._departure.last_deltas) is not None:
+                last.acknowledge(welcome.received, now)
             return
         if welcome.verdict == "advice":
             log.warning("work_lost", learner=self.me.name, sentence=welcome.reason)
@@ -324,13 +331,16 @@ class LearnerCore:
         else:
             yield from self.join_request.hello(now)
 
-    def take_captures(self) -> Iterator[tuple[Fragment, Capture]]:
-        """Take the captures whose calls are still open. A reset that the training thread has requested drops all."""
+    def take_captures(self, now: float) -> Iterator[tuple[Fragment, Capture]]:
+        """Take the captures whose calls are still open, or else one last delta. A requested reset drops all."""
         if self.mailbox.take_reset_request() and self.phase is Phase.FOLLOWING:
             self._reset()
         for capture in self.mailbox.take_captures():
             if self._admitted is not None and self.outbox.wanted(capture.call):
                 yield self._admitted.plan.fragments[capture.call.fragment], capture
+        last = self._departure.last_capture(now, is_current=self.phase is Phase.FOLLOWING and not self._fetching_all)
+        if last is not None and self._admitted is not None:
+            yield self._admitted.plan.fragments[last.call.fragment], last
 
     def answer(self, fragment: Fragment, capture: Capture, now: float) -> None:
         """Encode the capture of a whole fragment, taken at `now`, and queue its chunks."""
@@ -340,6 +350,11 @@ class LearnerCore:
         except Malformed as error:
             self.reject(error)
             self.mailbox.report_nonfinite()
+            if (last := self._departure.last_deltas) is not None:
+                last.cancel()
+            return
+        if capture.call.attempt == LAST_DELTA:
+            self.outbox.queue.extend(deltas)
         else:
             self.outbox.keep(EncodedDelta(capture.call, deltas), now)
             self._reports.note_answer()
@@ -352,7 +367,8 @@ class LearnerCore:
     @property
     def busy(self) -> bool:
         """Bulk messages wait to be sent."""
-        return bool(self.outbox.queue) or self.join_request.seed_sender.sending
+        last = self._departure.last_deltas
+        return bool(self.outbox.queue or (last and last.queue)) or self.join_request.seed_sender.sending
 
     def next_bulk(self) -> Delta | Seed | Buffers | None:
         """The next bulk message to send, or None. Report its fate by `sent`, or put it back by `unsent`."""
@@ -364,6 +380,8 @@ class LearnerCore:
     def sent(self, message: Message, now: float) -> None:
         if isinstance(message, Delta) and message.chunk == message.chunks - 1:
             self.outbox.sent(message.slot, message.attempt, now)
+            if (last := self._departure.last_deltas) is not None:
+                last.note_activity(now)
         elif isinstance(message, Seed | Buffers):
             self.mailbox.note_progress(now)
         elif isinstance(message, Goodbye) and self.mailbox.leaving:

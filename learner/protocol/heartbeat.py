@@ -16,8 +16,9 @@ from ...common.net.messages import GOODBYE_REASONS, MAX_COUNT, MAX_LOSS, MAX_SEC
 from ...common.tensors.digests import digest
 from ..state.counters import Counts
 from ..state.identity import Identity
-from ..state.mailbox import Mailbox, TrainingStatus
+from ..state.mailbox import Capture, Mailbox, TrainingStatus
 from ..state.timing import StepTimes
+from .last_deltas import LastDeltas
 from .outbox import LONGEST_RESEND_SECONDS, RESEND_SECONDS, Outbox
 from .public_model import GlobalModelCopy
 from .syncer_contact import SyncerContact
@@ -29,7 +30,7 @@ ALIVE_SECONDS = 1.0
 GOODBYE_SECONDS = 1.0
 """Between two goodbyes of a learner that holds the final model."""
 LEAVE_SECONDS = 5.0
-"""How long a learner that leaves mid-run waits until the syncer has its last answers."""
+"""How long a learner that leaves mid-run waits until the syncer has its answers to open calls."""
 HURRY_SECONDS = 1.0
 """The same when it leaves because of an error or Ctrl-C."""
 ABSENT_SECONDS = 1.0
@@ -53,7 +54,7 @@ class Reports:
     def __init__(self, me: Identity, mailbox: Mailbox, contact: SyncerContact) -> None:
         self._me, self._mailbox, self._contact = me, mailbox, contact
         self._is_member, self._due = False, 0.0
-        self._has_reported_speed = self._has_reported_end = False
+        self._has_reported_speed = self._has_reported_leaving = self._has_reported_end = False
 
     def begin(self, *, is_member: bool) -> None:
         """The syncer has admitted this process. It counts on members only: an observer, or a learner that joined after
@@ -72,6 +73,8 @@ class Reports:
         status = self._mailbox.status
         if status is not None and status.times.step_seconds > 0 and not self._has_reported_speed:
             self._has_reported_speed, self._due = True, now  # the first call may be waiting for this figure
+        if self._mailbox.unmerged is not None and not self._has_reported_leaving:
+            self._has_reported_leaving, self._due = True, now  # a round may be waiting for this learner
         if now >= self._due:
             self._due = now + ALIVE_SECONDS
             yield self._alive(model, traffic, now)
@@ -109,6 +112,7 @@ class Reports:
             bytes_down=_count(traffic.bytes_down),
             gaps=_count(traffic.gaps),
             echo=_seconds(now + self._contact.clock_offset),
+            leaving=self._mailbox.unmerged is not None,
         )
 
 
@@ -119,9 +123,24 @@ class Departure:
         self._me, self._mailbox, self._contact, self._outbox = me, mailbox, contact, outbox
         self._leaving_since: float | None = None
         self._goodbye_due = 0.0
+        self.last_deltas: LastDeltas | None = None
         self._has_offered = self._has_warned = False
         self._buffers_due, self._buffers_wait = 0.0, RESEND_SECONDS
         """When the buffers are sent again if the syncer still requests them, and the last wait before that."""
+
+    def last_capture(self, now: float, *, is_current: bool) -> Capture | None:
+        """Capture the next last delta, if one is due. `is_current` is False if the run has discarded this model."""
+        work, beat = self._mailbox.unmerged, self._contact.beat
+        if work is None or beat is None:
+            return None
+        last = self.last_deltas = self.last_deltas or LastDeltas(work)
+        if not is_current or self._mailbox.failure or beat.state not in ("running", "draining"):
+            last.cancel()
+        elif last.missing and (now >= work.deadline or not self._contact.is_live(now)):
+            why = "the notice ended; raise --notice-seconds" if now >= work.deadline else "the syncer is silent"
+            log.warning("last_deltas_unconfirmed", learner=self._me.name, fragments=len(last.missing), sentence=why)
+            last.cancel()
+        return None if self._outbox.queue else last.next_capture(now)
 
     def due_goodbye(self, final_hash: str, now: float) -> Goodbye | None:
         """The goodbye, if one is due. A learner that holds the final model, with hash `final_hash`, sends one each
@@ -132,8 +151,13 @@ class Departure:
             return self._after_the_end(reason, final_hash, now)
         if not reason:
             return None
+        deadline = self._deadline(now)
+        if (work := self._mailbox.unmerged) is not None:
+            if self.last_deltas is None or self.last_deltas.missing:
+                return None
+            deadline = min(deadline, work.deadline)
         has_work = self._outbox.queue or (reason == "left" and self._outbox.unconfirmed > 0)
-        return None if now < self._deadline(now) and has_work else goodbye(self._me, reason, self._mailbox.status, "")
+        return None if now < deadline and has_work else goodbye(self._me, reason, self._mailbox.status, "")
 
     def _after_the_end(self, reason: str, model_hash: str, now: float) -> Goodbye | None:
         changed = self._mailbox.static_changes

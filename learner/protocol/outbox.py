@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from ...common.log import get_logger
 from ...common.net.frames import split
-from ...common.net.messages import Buffers, Call, Delta, Seed
+from ...common.net.messages import LAST_DELTA, Buffers, Call, Delta, Seed
 from ...common.tensors.codec import CODECS
 from ...common.tensors.flat_vectors import cast_through, holes
 from ...common.tensors.fragments import Fragment
@@ -120,7 +120,11 @@ class Outbox:
         """The next message to send, or None. Chunks of an answer that is no longer kept are dropped."""
         while self.queue:
             message = self.queue.popleft()
-            if not isinstance(message, Delta) or self.keeps(message.slot, message.attempt):
+            if (
+                not isinstance(message, Delta)
+                or message.attempt == LAST_DELTA
+                or self.keeps(message.slot, message.attempt)
+            ):
                 return message
         return None
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from ...common.config import MAX_LAG
 from ...common.errors import SettingError
-from ...common.net.messages import MAX_COUNT, Call, Who
+from ...common.net.messages import LAST_DELTA, MAX_COUNT, Call, Who
 
 
 class Counts(NamedTuple):
@@ -77,6 +77,14 @@ class Counters:
             and 0 <= lag <= MAX_LAG
             and not (lag and self.who in call.contributors)  # its own merged work would be counted twice
         )
+
+    def last_calls(self, run: str) -> list[Call]:
+        """The calls that a leaving learner issues to itself: one per trained fragment, most unmerged work first."""
+        return [
+            Call(run=run, epoch=state.epoch, slot=p, t=0, fragment=p, version=state.version, attempt=LAST_DELTA)
+            for p, state in sorted(enumerate(self.fragments), key=lambda item: item[1].captured_steps)
+            if self.now.tokens > state.since.tokens
+        ]
 
     def captured(self, call: Call) -> tuple[Counts, Counts]:
         """The fragment is captured for `call`. Returns the interval [from, to) that the answer covers."""

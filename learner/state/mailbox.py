@@ -5,7 +5,7 @@ boundary also waits for the other processes (mesh/mailboxes.py).
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -83,6 +83,17 @@ class Capture:
     """Wait for these before reading `theta`."""
 
 
+@dataclass(frozen=True)
+class UnmergedWork:
+    """What a leaving learner hands in. The training thread waits meanwhile, so another thread may read the model."""
+
+    calls: Sequence[Call]
+    """See `Counters.last_calls`."""
+    capture: Callable[[Call], Capture]
+    deadline: float
+    """When the notice period ends."""
+
+
 class TrainingStatus(NamedTuple):
     """Counters and times of the training thread, for Alive."""
 
@@ -108,6 +119,8 @@ class Boundary(NamedTuple):
     failure: DilocoError | None
     tokens: int | None = None
     """Of the inner step that the learner has made; None = none."""
+    preempted: bool = False
+    """A process of this learner has received a preemption notice."""
 
 
 class Mailbox:
@@ -147,6 +160,9 @@ class Mailbox:
         """As of the last boundary; None before it has joined."""
         self.static_changes: StaticChanges | None = None
         """The static tensors that training has changed; None before the session holds the final model."""
+        self.preempted_at: float | None = None
+        """When this process received a preemption notice."""
+        self.unmerged: UnmergedWork | None = None
         self.leaving = ""
         """Why the session leaves; '' while it does not."""
 
@@ -238,7 +254,8 @@ class Mailbox:
         """
         with self._changed:
             arrivals, nonfinite = tuple(self._arrivals.values()), self._nonfinite or not finite
-            taken = Boundary(arrivals, self._calls, self._reset, nonfinite, self.final, self.failure, tokens)
+            preempted = self.preempted_at is not None
+            taken = Boundary(arrivals, self._calls, self._reset, nonfinite, self.final, self.failure, tokens, preempted)
             self._arrivals = {}
             self._reset = self._nonfinite = False
             return taken
@@ -270,6 +287,14 @@ class Mailbox:
     def offer_static(self, changes: StaticChanges) -> None:
         """The session holds the final model; these are the static tensors that training has changed."""
         self.static_changes = changes
+
+    def preempt(self, now: float) -> None:
+        """End training at the next step boundary. Safe to call from a signal handler."""
+        self.preempted_at = now
+
+    def hand_in(self, work: UnmergedWork) -> None:
+        """Offer the last deltas. Call it right before `leave`."""
+        self.unmerged = work
 
     def leave(self, reason: str) -> None:
         """The session leaves. The first reason counts."""

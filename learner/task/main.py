@@ -68,6 +68,8 @@ def main(
             key=config.key,
             join_timeout_seconds=config.join_timeout_seconds,
             orphan_timeout_seconds=config.orphan_timeout_seconds,
+            leave_on_sigterm=True,
+            notice_seconds=config.notice_seconds,
             directory=config.directory,
             tape=config.tape,
         )

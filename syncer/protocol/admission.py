@@ -37,7 +37,7 @@ STUCK_NAMES = 1000
 COPIES = 2
 """Least number of f32 copies of the model in the syncer: Theta and the error feedback."""
 
-Verdict = Literal["welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice"]
+Verdict = Literal["welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice", "receipt"]
 
 
 @dataclass(frozen=True)
@@ -45,6 +45,7 @@ class Reply:
     verdict: Verdict
     reason: str = ""
     missing: tuple[int, ...] = ()
+    received: int = 0
 
 
 class SeedAssembly:
@@ -144,6 +145,7 @@ class Admission:
                 fragments=plan.P if plan else 0,
                 plan_digest=plan.digest if plan else "",
                 missing=reply.missing,
+                received=reply.received,
             )
         )
 

@@ -99,8 +99,9 @@ class Coordinator:
         t, live, able = self.rounds.step(now), len(self.members.live()), self.rounds.may_answer()
         self.handle(Commit(closed.call.slot, seconds, digest))
         self.metrics.record_step(t, live)
+        answered = sum(not answer.is_last for answer in closed.answers)
         self.metrics.record_merge(
-            now, contributors=len(closed.answers), live=able, typical_seconds=self.rounds.step_seconds, seconds=seconds
+            now, contributors=answered, live=able, typical_seconds=self.rounds.step_seconds, seconds=seconds
         )
         return t
 

@@ -14,6 +14,7 @@ from typing import Any
 from ...common.config import BEAT_SECONDS, SyncerConfig
 from ...common.errors import DilocoError, Diverged, Malformed, MergeFailed, Superseded
 from ...common.net.messages import (
+    LAST_DELTA,
     Alive,
     Beat,
     Buffers,
@@ -160,11 +161,11 @@ class SyncerCore:
             case Delta():
                 if coordinator is None:
                     raise Malformed("early", "the run has no version 0 yet")
-                coordinator.time_upload(message, now)
-                coordinator.check_header(message)
-                contribution = self.store.assemble(message, [member.name for member in coordinator.members.live()])
-                if contribution is not None and coordinator.accept(contribution):
-                    self.rejections.accepted(message.who, message.KIND)
+                if message.attempt == LAST_DELTA:
+                    self._last_delta(message, coordinator)
+                else:
+                    coordinator.time_upload(message, now)
+                    self._delta(message, coordinator)
             case Fetch():
                 self.end_of_run.confirmations.record_request(message.who, real)
                 if coordinator is not None and message.epoch == self.epoch:
@@ -178,6 +179,27 @@ class SyncerCore:
                 self._other_beat(message, real)
             case _:
                 raise Malformed("run", f"a {message.KIND} of {message.run}")
+
+    def _delta(self, delta: Delta, coordinator: Coordinator) -> bool:
+        """Add a chunk and return whether it completes the delta. Raises Malformed."""
+        coordinator.check_header(delta)
+        contribution = self.store.assemble(delta, [member.name for member in coordinator.members.live()])
+        if contribution is not None and coordinator.accept(contribution):
+            self.rejections.accepted(delta.who, delta.KIND)
+        return contribution is not None
+
+    def _last_delta(self, delta: Delta, coordinator: Coordinator) -> None:
+        """Add a chunk of a last delta, and send a receipt once resending the delta would change nothing."""
+        is_settled = False
+        try:
+            is_settled = self._delta(delta, coordinator)
+        except Malformed as error:
+            is_settled = delta.chunk == delta.chunks - 1 and error.reason not in ("early", "stranger", "epoch")
+            if error.reason != "unwanted":  # no fault of the sender, which cannot know what is held or merged
+                raise
+        finally:
+            if is_settled:
+                self.admission.welcome(delta.who, Reply("receipt", received=delta.fragment))
 
     def _hello(self, hello: Hello, now: float, real: float) -> None:
         self.end_of_run.requested_at = now

@@ -8,13 +8,16 @@ from collections import deque
 from collections.abc import Collection
 from dataclasses import replace
 from statistics import median
+from typing import TypeVar
 
 from ...common.errors import Malformed
 from ...common.net.frames import Assembly
-from ...common.net.messages import Delta, Who
+from ...common.net.messages import LAST_DELTA, Delta, Who
 from ...common.tensors.codec import CODECS
 from ..model.global_model import GlobalModel
 from ..rounds.types import ClosedRound, Contribution
+
+Key = TypeVar("Key")
 
 NORM_FACTOR = 100.0
 NORM_WINDOW = 32
@@ -92,8 +95,23 @@ class ZeroDeltaWatch:
         return after == self._trained and after != before
 
 
+def _add_chunk(
+    assemblies: dict[Key, tuple[tuple[int, int, int], Assembly]], key: Key, turn: tuple[int, int, int], delta: Delta
+) -> memoryview | None:
+    """Add a chunk to the assembly at `key`, replacing one of a different `turn`. Returns the payload once complete."""
+    known = assemblies.get(key)
+    if known is None or known[0] != turn:
+        known = assemblies[key] = (turn, Assembly(delta.size))
+    if not known[1].add(delta):
+        return None
+    del assemblies[key]
+    return known[1].payload
+
+
 class DeltaAssembler:
-    """Assembles deltas from chunks. Memory: at most one payload for each member and open call."""
+    """Assembles deltas from chunks. Memory: at most one payload for each member and open call, and one last delta
+    for each live name.
+    """
 
     def __init__(self, model: GlobalModel) -> None:
         self._model = model
@@ -101,9 +119,12 @@ class DeltaAssembler:
         self.zero_watch = ZeroDeltaWatch([f.index for f in model.plan.fragments if not f.is_averaged])
         self._assemblies: dict[tuple[Who, int], tuple[tuple[int, int, int], Assembly]] = {}
         """One for each learner and fragment, with the slot, attempt and size that it belongs to."""
+        self._last: dict[str, tuple[tuple[int, int, int], Assembly]] = {}
+        """The last delta in flight from each name, with its incarnation, fragment and size."""
 
     def take(self, delta: Delta, live: Collection[str]) -> Contribution | None:
         """The contribution that this chunk completes; None while chunks are missing. Malformed if it is invalid."""
+        self._last = {name: each for name, each in self._last.items() if name == delta.name or name in live}
         payload = self._assemble(delta)
         return None if payload is None else self._decoded(Contribution.announced(delta), delta.codec, payload, live)
 
@@ -120,14 +141,9 @@ class DeltaAssembler:
         most_bytes = CODECS[codec].most_bytes(fragment.length)
         if delta.size > most_bytes or delta.codec != codec:
             raise Malformed("size", f"{delta.size} bytes of {delta.codec}, expected {codec} of at most {most_bytes}")
-        key, turn = (delta.who, delta.fragment), (delta.slot, delta.attempt, delta.size)
-        known = self._assemblies.get(key)
-        if known is None or known[0] != turn:
-            known = self._assemblies[key] = (turn, Assembly(delta.size))
-        if not known[1].add(delta):
-            return None
-        del self._assemblies[key]
-        return known[1].payload
+        if delta.attempt == LAST_DELTA:
+            return _add_chunk(self._last, delta.name, (delta.incarnation, delta.fragment, delta.size), delta)
+        return _add_chunk(self._assemblies, (delta.who, delta.fragment), (delta.slot, delta.attempt, delta.size), delta)
 
     def _steps(self, answer: Contribution) -> int:
         """The steps that the norm of its delta grows with; averaged buffers are measured from 0, so theirs does not."""

@@ -94,6 +94,8 @@ def _absence(member: Member, rejections: Rejections, now: float) -> str:
     last_step = member.alive.last_step_age_seconds if member.alive else 0.0
     if member.state == "lost":
         sentence = f"{member.name} has been silent for {now - member.heard_at:.0f} s"
+    elif member.leaving:
+        sentence = f"{member.name} is leaving"
     elif member.state == "stalled":
         sentence = f"{member.name} has taken no step for {last_step + now - member.heard_at:.0f} s"
     else:

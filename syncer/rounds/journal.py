@@ -31,6 +31,7 @@ REPORTED = (
     "bytes_down",
     "gaps",
     "echo",
+    "leaving",
 )
 """Fields of an Alive that the rounds read."""
 

@@ -129,6 +129,8 @@ class Member:
     step_rate: StepRate = field(default_factory=StepRate, compare=False)
     credible_step_seconds: float = 0.0
     """Its reported step time, checked against its step counter."""
+    leaving: bool = False
+    """It has stopped training and is uploading its last deltas."""
 
     @property
     def who(self) -> Who:
@@ -197,14 +199,14 @@ class Membership:
         return [m for _, m in sorted(self.by_name.items()) if m.state in ("live", "stalled")]
 
     def awaited(self) -> list[Member]:
-        """Members that a round waits for: live, not stalled, and with a timed step."""
-        return [m for m in self.live() if m.state == "live" and m.step_seconds > 0]
+        """Members that a round waits for: live, neither stalled nor leaving, and with a timed step."""
+        return [m for m in self.live() if m.state == "live" and m.step_seconds > 0 and not m.leaving]
 
     def admit(self, name: str, incarnation: int, now: float) -> Literal["welcome", "wait", "refused"]:
         """Whether this incarnation may use `name`. A name becomes free when its holder is silent for 3 beats.
 
         It is refused if the holder is heard 3 beats after the first Hello: what arrives earlier may be the last words
-        of a learner that died, on a slow path.
+        of a learner that died, on a slow path. The successor of a leaving holder waits instead.
         """
         holder = self.by_name.get(name)
         free = holder is None or holder.incarnation == incarnation or holder.state in ("left", "lost")
@@ -217,7 +219,7 @@ class Membership:
         if waiting != incarnation:
             since = now
         self._waiting[name] = (incarnation, since)
-        return "refused" if holder.heard_at - since >= SILENCE_SECONDS else "wait"
+        return "refused" if holder.heard_at - since >= SILENCE_SECONDS and not holder.leaving else "wait"
 
     def join(self, name: str, incarnation: int, now: float) -> Member:
         """Add a member, or return it if it is one. Another incarnation of the name is no longer a member."""
@@ -237,6 +239,7 @@ class Membership:
         if last is not None and (alive.tokens < last.tokens or alive.local_steps < last.local_steps):
             return member  # an older report, overtaken by a newer one: counters never decrease
         member.alive, member.heard_at = alive, now
+        member.leaving |= alive.leaving
         self.counters.report(alive)
         ema = alive.step_seconds
         member.step_rate.record(alive.local_steps, now)

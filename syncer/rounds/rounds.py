@@ -11,6 +11,8 @@ The state is a function of these calls alone: replaying a journal of them takes 
 
 A round opens, calls its far and slow learners (lead_times.py), begins by calling the rest, closes, and is merged. A
 fragment has one round at a time. At the end of the run every fragment is called once more, without lead times.
+
+The last deltas of a learner that leaves are held for each fragment's next merge. They do not count toward the quorum.
 """
 
 from __future__ import annotations
@@ -43,6 +45,8 @@ CLOCK_SLEW = 2.0
 """Largest factor by which the length of a global step changes in one second."""
 HORIZON_GROWTH = 0.05
 """Share of an interval by which a round may be postponed to make room for longer lead times."""
+MAX_HELD_INT4, MAX_HELD_DECODED = 16, 2
+"""Most last deltas held per fragment. Only int4 deltas stay encoded, so the other codecs need far more memory."""
 
 RoundState = Literal["running", "draining", "drained"]
 
@@ -66,6 +70,8 @@ class Rounds:
         self.versions = [0] * P
         self.contributors: list[tuple[Who, ...]] = [()] * P
         self.calls: dict[int, OpenCall] = {}
+        self.held: list[dict[str, Contribution]] = [{} for _ in range(P)]
+        """Last deltas by fragment and name. One per name, so that rejoining cannot multiply a learner's weight."""
         self.state: RoundState = "running"
         self.slot = 0
         """The next slot to open."""
@@ -124,6 +130,8 @@ class Rounds:
         call, member = self.calls.get(answer.fragment), self.members.get(answer.who)
         if member is None or member.state == "left":
             return "stranger"
+        if answer.is_last:
+            return self._refusal_to_hold(answer)
         if call is None or call.slot != answer.slot or call.merge is not None:
             return "late"
         if answer.attempt != call.attempt:
@@ -139,13 +147,37 @@ class Rounds:
             return "overlap"
         return ""
 
+    def _refusal_to_hold(self, delta: Contribution) -> str:
+        held = self.held[delta.fragment]
+        if delta.tokens <= 0 or delta.steps <= 0:
+            return "empty"
+        if not self.counts(delta):
+            return "early"  # it may have overtaken the report of its work
+        limit = MAX_HELD_INT4 if self.settings.codec_up == "int4" else MAX_HELD_DECODED
+        has_room = delta.who[0] not in held and len(held) < limit
+        return "" if has_room and self._is_mergeable(delta) else "unwanted"
+
+    def _is_mergeable(self, delta: Contribution) -> bool:
+        """Whether a last delta can be part of its fragment's next merge.
+
+        It may lag by one version that its sender had no part in. Unlike the ledger, this rule also stops a duplicate
+        that arrives after the sender's account was closed.
+        """
+        p = delta.fragment
+        lag = self.versions[p] - delta.base_version
+        is_new = lag == 0 or (lag == 1 and delta.who not in self.contributors[p])
+        return is_new and p not in self._drained and self.ledger.accepts(delta.who, p, delta.tokens_from)
+
     def answer(self, answer: Contribution) -> str:
         """Accept a complete answer; returns '' or why it is rejected. It counts unless it covers more work than its
         learner's reports allow; an answer that counts is itself a report of that work.
         """
         reason = self.refusal(answer)
         if not reason:
-            self.calls[answer.fragment].answers[answer.who] = answer
+            if answer.is_last:
+                self.held[answer.fragment][answer.who[0]] = answer
+            else:
+                self.calls[answer.fragment].answers[answer.who] = answer
             if self.counts(answer):
                 self.ledger.report(answer.who, answer.tokens_to)
                 self.members.counters.reached(answer.who, answer.steps_to)
@@ -238,11 +270,13 @@ class Rounds:
         call.merge = None  # else both would hold each other, and the deltas, until the next garbage collection
         if call.drains:
             self._drained.add(call.fragment)
+        self.held[call.fragment] = {name: a for name, a in self.held[call.fragment].items() if self._is_mergeable(a)}
 
     def failed(self, slot: int, now: float) -> Called:
         """The merge was unusable: repeat the call with new captures. Diverged after FAILED_MERGES in a row."""
         call = self.merge_of(slot).call
         call.failures += 1
+        self.held[call.fragment].clear()  # one of them may be the cause
         if call.failures >= FAILED_MERGES:
             raise Diverged(
                 f"run {self.settings.run} has diverged: merging fragment {call.fragment} gave values that are "
@@ -287,11 +321,13 @@ class Rounds:
                 self._quorum_met(call, now)
             if complete or (call.closes_at is not None and now >= call.closes_at):
                 unreported = tuple(a for w, a in sorted(call.answers.items()) if a not in counted)
-                call.merge = ClosedRound(call, tuple(counted), unreported)
+                counted += [a for a in self.held[call.fragment].values() if a.who not in answered]
+                call.merge = ClosedRound(call, tuple(sorted(counted, key=lambda a: a.who)), unreported)
                 yield call.merge
         elif self.state == "draining" and self._gives_up(call, now):
             del self.calls[call.fragment]
             self._drained.add(call.fragment)
+            self.held[call.fragment].clear()
             yield Unmet(call)
         elif now >= call.retry_at(self.attempt_seconds()):
             enough = self.may_answer() >= self.settings.quorum
@@ -414,6 +450,8 @@ class Rounds:
 
     def _close_books(self) -> None:
         held = {who for call in self.calls.values() for who in call.answers}
+        if self._retired:
+            held |= {delta.who for deltas in self.held for delta in deltas.values()}
         for who in sorted(self._retired - held):
             self.ledger.close(who)
             self._retired.discard(who)

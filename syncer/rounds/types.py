@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-from ...common.net.messages import Delta, Who
+from ...common.net.messages import LAST_DELTA, Delta, Who
 from .lead_times import RoundPlan
 from .membership import Member
 
@@ -32,6 +32,11 @@ class Contribution:
     def announced(cls, delta: Delta) -> Contribution:
         """What the header of a Delta says, without its payload."""
         return cls(who=delta.who, **{name: getattr(delta, name) for name in COVERED})
+
+    @property
+    def is_last(self) -> bool:
+        """Whether a leaving learner sent it without a call."""
+        return self.attempt == LAST_DELTA
 
     @property
     def tokens(self) -> int:

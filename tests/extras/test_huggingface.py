@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import gc
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -13,7 +14,7 @@ import torch
 import transformers
 from decoupled_diloco.adapters.huggingface import DilocoCallback
 from decoupled_diloco.common.errors import DilocoError
-from decoupled_diloco.common.net.messages import Goodbye
+from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
 from decoupled_diloco.learner.session import Session
 from scripted_rounds import STEPS, Rounds
 from scripted_syncer import ScriptedSyncer, running_broker
@@ -153,6 +154,17 @@ def test_a_trainer_that_fails_leaves_the_run(
             trainer(tmp_path, DilocoCallback(broker), dataset=Broken()).train()
         gc.collect()
     assert [goodbye.reason for goodbye in syncer.wait_for(Goodbye, 2)] == ["failed", "stopped"]
+
+
+def test_sigterm_uploads_last_deltas_and_exits_with_143(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
+    class Evicted(transformers.TrainerCallback):  # type: ignore[misc]
+        def on_step_begin(self, *_: Any, **__: Any) -> None:
+            signal.raise_signal(signal.SIGTERM)
+
+    with pytest.raises(SystemExit) as raised:
+        trainer(tmp_path, DilocoCallback(broker), Evicted(), save_strategy="epoch").train()
+    assert raised.value.code == 143
+    assert {delta.fragment for delta in syncer.all_of(Delta, attempt=LAST_DELTA)} == {0, 1}
 
 
 def test_a_wrong_address_is_one_sentence(tmp_path: Path) -> None:

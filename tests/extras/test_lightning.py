@@ -10,7 +10,7 @@ import torch
 from child import output_of
 from decoupled_diloco.adapters.lightning import DilocoCallback, _tokens
 from decoupled_diloco.common.errors import DilocoError
-from decoupled_diloco.common.net.messages import Goodbye
+from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from scripted_rounds import STEPS, Rounds
@@ -121,15 +121,16 @@ def train_by_hand(address: str, rounds: Rounds) -> Module:
                 return model
 
 
-@pytest.mark.usefixtures("syncer")
-def test_sigterm_does_not_look_like_a_finished_run(broker: str, tmp_path: Path) -> None:
+def test_sigterm_does_not_look_like_a_finished_run(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
     class Evicted(Callback):  # type: ignore[misc]
-        def on_train_batch_start(self, *_: Any) -> None:
-            signal.raise_signal(signal.SIGTERM)
+        def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+            if trainer.global_step:
+                signal.raise_signal(signal.SIGTERM)
 
     with pytest.raises(SystemExit) as raised:
         trainer(tmp_path, DilocoCallback(broker), Evicted()).fit(Module(), batches())
     assert raised.value.code == 143
+    assert {delta.fragment for delta in syncer.all_of(Delta, attempt=LAST_DELTA)} == {0, 1}
 
 
 @pytest.mark.parametrize(("error", "reason"), [(OSError, "failed"), (KeyboardInterrupt, "stopped")])

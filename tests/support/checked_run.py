@@ -88,6 +88,8 @@ class Learner:
         self.begin_step, self.close = trainee.begin_step, trainee.close
 
     def end_step(self) -> bool:
+        if self._goodbye == "left" and self._link.now() >= self._leaves_at:
+            self._link.mailbox.preempt(self._link.now())
         goes_on = self._trainee.end_step()
         if goes_on and self._link.now() >= self._leaves_at:
             self._link.mailbox.leave(self._goodbye)
@@ -120,6 +122,9 @@ class CheckedNetwork(VirtualNetwork):
         super().at(when, checked)
 
     def connect(self, link: VirtualLink) -> None:
+        for earlier in self.links:
+            if earlier.name == link.name and earlier.mailbox.unmerged is None:
+                earlier.abandon()  # only an upload of last deltas overlaps with the successor
         self.links[link] = self.now
         super().connect(link)
 
@@ -132,6 +137,8 @@ class CheckedNetwork(VirtualNetwork):
         self._check_model("syncer", model.versions, model.public)
         assert len(rounds.calls) <= (rounds.tau if rounds.state == "running" else P), "few calls are open"
         assert len(self.store.deltas._assemblies) <= P * len(rounds.members.by_name), "few deltas are being assembled"
+        assert len(self.store.deltas._last) <= len(rounds.members.by_name), "few last deltas are being assembled"
+        assert rounds.state != "drained" or not any(rounds.held), "no last delta is held after the end"
         for link in self.links:
             core, public = link._core, link.mailbox.public
             self._check_model(link.me.who, [each.version for each in public], [each.vector for each in public])
@@ -186,7 +193,8 @@ def _member(schedule: Schedule, name: str, leaves: dict[Who, tuple[float, str]])
         if life.goodbye:
             leaves[name, incarnation_of(schedule.settings.seed, name, number)] = ends_at, life.goodbye
             returns_at = ends_at + lives[number].absent_seconds if number < len(lives) else math.inf
-            ends_at = math.nextafter(returns_at, 0)  # it is killed if it has not left by then
+            # It is killed if it has not left by then.
+            ends_at = ends_at + life.notice_seconds if life.goodbye == "left" else math.nextafter(returns_at, 0)
         incarnations.append((steps, ends_at))
     return VirtualMember(name, incarnations)
 

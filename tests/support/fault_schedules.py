@@ -46,6 +46,8 @@ class Life:
     seconds: float = math.inf
     goodbye: str = ""
     """Reason with which it leaves at its next step boundary; '' = it dies."""
+    notice_seconds: float = 0.0
+    """With "left": when it is killed, possibly during its last deltas or after its successor has started."""
     pause_seconds: float = 0.0
     """Pause before its step number PAUSED_STEP."""
 
@@ -70,7 +72,10 @@ class Schedule:
         """From this time on each message arrives once, and no learner comes or goes."""
         lives = [
             sum(
-                life.absent_seconds + life.pause_seconds + (life.seconds if life.seconds < math.inf else 0.0)
+                life.absent_seconds
+                + life.pause_seconds
+                + life.notice_seconds
+                + (life.seconds if life.seconds < math.inf else 0.0)
                 for life in each
             )
             for each in self.lives.values()
@@ -121,7 +126,8 @@ def _any_lives(random: Random, *, stays: bool) -> tuple[Life, ...]:
         Life(
             absent_seconds=random.choice(DURATIONS),
             seconds=random.choice([0.3, 2.0, 7.0, 30.0]),
-            goodbye=random.choice(["", "left", "stopped", "failed"]),
+            goodbye=random.choice(["left", "", "left", "stopped", "failed"]),
+            notice_seconds=random.choice([30.0, 0.5, 1.0, 2.0, 5.0]),
             pause_seconds=random.choice([0.0, 0.0, 5.0, 20.0]),
         )
         for _ in range(random.choice([0, 0, 1, 2]))

@@ -19,6 +19,7 @@ import decoupled_diloco
 import torch
 import torch.distributed as dist
 from decoupled_diloco.common.errors import DilocoError
+from decoupled_diloco.common.net.messages import LAST_DELTA
 from decoupled_diloco.learner.model.local_model import LocalModel
 from link_trainer import settings
 from mesh_models import SIZE, Model, OddModel, made_on_meta, sharded
@@ -274,6 +275,25 @@ def another_epoch() -> bool:
     return all(map(torch.equal, before.values(), state_of(model).values()))
 
 
+def preempted() -> tuple[bool, list[bool]]:
+    """Only rank 1 gets SIGTERM. Returns whether the loop ends and, in rank 0, whether each last delta is exact."""
+    model, gathered, exact = sharded(Model(), "fsdp"), Model(), []
+    optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
+    with run() as (address, syncer):
+        with decoupled_diloco.join(address, model, optimizer, name="me", leave_on_sigterm=True) as session:
+            step_on(model, optimizer, next(batches()))
+            if RANK:
+                signal.raise_signal(signal.SIGTERM)
+            ends = not session.step(1)
+        gathered.load_state_dict(state_of(model))
+        if syncer and syncer.plan:
+            for fragment, public in zip(syncer.plan.fragments, syncer.public, strict=True):
+                _, delta = syncer.delta(slot=fragment.index, attempt=LAST_DELTA, name="me")
+                theta = LocalModel(gathered, syncer.plan).vector(fragment)
+                exact.append(torch.equal(delta, public.double() - theta.double()))
+    return ends, exact
+
+
 def finished_run() -> tuple[bool, dict[str, Tensor]]:
     """A mesh joins a run that is over: whether its first step ends the training, and the model that it then holds."""
     with run() as (address, syncer):
@@ -319,6 +339,7 @@ def orphaned_and_saved(folder: str) -> tuple[str, bool]:
 
 SCENARIOS: dict[str, Callable[[], Any]] = {
     "another-epoch": another_epoch,
+    "preempted": preempted,
     "finished-run": finished_run,
     "orphaned": lambda: orphaned_and_saved(sys.argv[1]),
     "orphaned-without-disk": lambda: orphaned("/dev/null")[0],

@@ -154,7 +154,7 @@ def malformed(run: str, genuine: Delta, trap: Path) -> Iterator[Frames]:
         {"tokens_to": 2**64 - 1},
         {"steps_to": 1.5},
         {"slot": None},
-        {"attempt": 0},
+        {"attempt": -1},
         {"epoch": True},
         {"protocol": 2},
         {"run": "other"},

@@ -15,6 +15,7 @@ from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig, RunSettings
 from decoupled_diloco.common.net.frames import Assembly, split, unpack_layout
 from decoupled_diloco.common.net.messages import (
+    LAST_DELTA,
     Beat,
     Call,
     Delta,
@@ -286,6 +287,9 @@ class ScriptedSyncer:
         self.heard.append(message)
         if isinstance(message, Hello):
             self._outbox.append(self._welcome(message, self.verdict(message)))
+        elif isinstance(message, Delta) and message.attempt == LAST_DELTA and message.chunk == message.chunks - 1:
+            to: dict[str, Any] = {"run": self.run, "name": message.name, "incarnation": message.incarnation}
+            self._outbox.append(Welcome(**to, epoch=self.epoch, verdict="receipt", received=message.fragment))
         elif isinstance(message, Seed):
             self.seeds.setdefault(message.fragment, Assembly(message.size)).add(message)
         elif isinstance(message, Fetch) and message.epoch == self.epoch:

@@ -94,6 +94,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "host": text(255),
     "pid": st.integers(0, 2**31),
     "bulk_proven": st.booleans(),
+    "leaving": st.booleans(),
     "fragments": FRAGMENTS,
     "plan_digest": text(64),
     "state": st.sampled_from(["waiting", "seeding", "running", "draining", "finished", "stopping"]),
@@ -130,6 +131,7 @@ PARTICULAR: dict[tuple[str, str], st.SearchStrategy[Any]] = {
     ("fragment", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS, COUNTS, COUNTS)),
     ("goodbye", "reason"): st.sampled_from(["finished", "left", "stopped", "diverged", "failed"]),
     ("welcome", "reason"): text(1000),
+    ("welcome", "received"): FRAGMENTS,
 }
 CHUNK_FIELDS = {"size", "chunk", "chunks", "crc", "payload"}
 PAYLOADS = st.binary(max_size=300) | st.integers(1, 2 * CHUNK_BYTES + 5).map(bytes)

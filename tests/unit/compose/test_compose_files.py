@@ -7,7 +7,7 @@ import tomllib
 from dataclasses import fields
 from pathlib import Path
 
-from decoupled_diloco.common.config import FILE_HASHES, RunSettings, TaskSettings, variable
+from decoupled_diloco.common.config import FILE_HASHES, LearnerConfig, RunSettings, TaskSettings, variable
 
 ROOT = Path(__file__).parents[3]
 COMPOSE = ROOT / "compose"
@@ -44,6 +44,11 @@ def test_every_setting_of_a_run_reaches_the_syncer() -> None:
     (settings,) = re.findall(r"&settings\n((?:  DILOCO_\w+:\n)+)", (COMPOSE / "compose.yaml").read_text("utf-8"))
     passed = set(re.findall(r"DILOCO_\w+", settings)) | {"DILOCO_RUN"}
     assert passed == SETTINGS
+
+
+def test_the_stop_grace_period_exceeds_the_notice() -> None:
+    periods = [int(s) for file in FILES for s in re.findall(r"stop_grace_period: (\d+)s", file.read_text("utf-8"))]
+    assert min(periods) > LearnerConfig.notice_seconds
 
 
 def from_outside() -> set[str]:

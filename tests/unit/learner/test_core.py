@@ -53,7 +53,7 @@ class Talk:
         self.core = LearnerCore(config, me, self.mailbox)
 
     def tick(self, now: float, *, proven: bool = True) -> list[Message]:
-        for fragment, capture in self.core.take_captures():
+        for fragment, capture in self.core.take_captures(now):
             self.core.answer(fragment, capture, now)
         said: Iterator[Message] = self.core.tick(now, control_proven=proven, bulk_proven=proven, traffic=ByteCounts())
         return list(said)

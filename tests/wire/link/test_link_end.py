@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 from typing import Any
 
 import pytest
 from decoupled_diloco.common.errors import DilocoError, Diverged, Orphaned
-from decoupled_diloco.common.net.messages import Goodbye
+from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
 from link_trainer import WIDTH, Trainer, in_thread, link_of, syncer_at, talk_of, trainer, vectors
 from logged import logged
 from scripted_syncer import ScriptedSyncer, running_broker
@@ -75,6 +76,37 @@ def test_a_session_that_an_exception_leaves_says_why_and_lets_it_through(
     with pytest.raises(error), trainer(broker).session:
         raise error
     assert [goodbye.reason for goodbye in syncer.wait_for(Goodbye)] == [reason]
+
+
+@pytest.mark.parametrize("has_handler", [False, True])
+def test_sigterm_ends_the_loop_and_uploads_every_fragment(
+    broker: str, syncer: ScriptedSyncer, *, has_handler: bool
+) -> None:
+    received: list[int] = []
+    signal.signal(signal.SIGTERM, (lambda number, _: received.append(number)) if has_handler else signal.SIG_DFL)
+    previous = signal.getsignal(signal.SIGTERM)
+    me = trainer(broker, leave_on_sigterm=True)
+    with me.session:
+        assert me.step()
+        signal.raise_signal(signal.SIGTERM)
+        assert signal.getsignal(signal.SIGTERM) is previous, "a second signal has its usual effect"
+        assert (me.step(), me.session.preempted, me.session.finished) == (False, True, False)
+    assert received == [signal.SIGTERM] * has_handler
+    for fragment in range(2):
+        header, delta = syncer.delta(slot=fragment, attempt=LAST_DELTA, name="me")
+        assert (header.tokens_from, header.tokens_to, delta[:40].tolist()) == (0, 20, [-2] * 40)
+
+
+@pytest.mark.parametrize(("state", "uploaded"), [("running", {0, 1}), ("stopping", set())])
+def test_closing_uploads_last_deltas_unless_the_run_stops(
+    broker: str, syncer: ScriptedSyncer, state: str, uploaded: set[int]
+) -> None:
+    me = trainer(broker)
+    me.step()
+    syncer.state = state
+    wait_for(lambda: (beat := me.session._mailbox.beat) and beat.state == state, "the learner knows the state")
+    me.session.close()
+    assert {delta.fragment for delta in syncer.all_of(Delta, attempt=LAST_DELTA)} == uploaded
 
 
 def test_closing_does_not_hang_when_the_broker_is_gone() -> None:

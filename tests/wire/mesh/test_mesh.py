@@ -126,6 +126,10 @@ def test_a_process_that_stops_earlier_than_the_others_is_named(found: Found) -> 
     assert "rank 1 of this learner has left the training loop and the others have not" in found("left")[0]
 
 
+def test_sigterm_in_one_process_makes_all_upload_their_last_deltas(found: Found) -> None:
+    assert found("preempted") == [(True, [True, True]), (True, [])]
+
+
 def test_ctrl_c_in_one_process_ends_the_others(found: Found) -> None:
     waiting, interrupted = found("interrupted")
     assert interrupted == "no error"
