@@ -97,28 +97,33 @@ class LinkEstimate:
 
 
 class StepRate:
-    """Bounds on a learner's step time, from the step counters in its heartbeats."""
+    """Checks a learner's reported step time against the step counters in its heartbeats."""
 
     def __init__(self) -> None:
         self._last: tuple[float, int] | None = None
-        self._bounds: deque[tuple[float, float]] = deque(maxlen=SAMPLES)
+        self._intervals: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
 
     def record(self, steps: int, now: float) -> None:
         if self._last is not None:
             seconds, done = now - self._last[0], steps - self._last[1]
             if done <= 0 or seconds < BEAT_SECONDS / 2:
                 return
-            self._bounds.append((seconds / (done + 1), (seconds + BEAT_SECONDS) / done))
+            self._intervals.append((seconds, done))
         self._last = now, steps
 
-    def credible(self, reported_seconds: float) -> float:
-        """The reported step time, clamped to what the counters support.
+    @property
+    def is_measured(self) -> bool:
+        return len(self._intervals) >= 3
 
-        It takes the widest recent bounds, because a pause or a delayed heartbeat distorts a single interval.
+    def credible(self, reported_seconds: float) -> float:
+        """The reported step time, or the counted one if the counters contradict the report.
+
+        The check uses the widest recent bounds, because a pause or a delayed heartbeat distorts a single interval.
         """
-        if len(self._bounds) < 3:
+        if not self.is_measured:
             return reported_seconds
-        lows, highs = zip(*self._bounds, strict=True)
-        low: float = min(lows) / STEP_TIME_TOLERANCE
-        high: float = max(highs) * STEP_TIME_TOLERANCE
-        return min(max(reported_seconds, low), high)
+        low = min(seconds / (steps + 1) for seconds, steps in self._intervals)
+        high = max((seconds + BEAT_SECONDS) / steps for seconds, steps in self._intervals)
+        if low / STEP_TIME_TOLERANCE <= reported_seconds <= high * STEP_TIME_TOLERANCE:
+            return reported_seconds
+        return median_low(seconds / steps for seconds, steps in self._intervals)

@@ -73,10 +73,12 @@ def plan_round(
     if has_spares:
         cycle = max(cycle, *(seconds for seconds in uploads if seconds <= similar))
     longest, resolution = settings.max_lead * cycle, RESOLUTION_STEPS * step
-    responses = [member.link.transit_seconds(size) + STEP_MARGIN * member.step_seconds for member in members]
+    responses = [member.link.transit_seconds(size) + STEP_MARGIN * member.credible_step_seconds for member in members]
     quickest = members[responses.index(min(responses))]
     response = max(min(responses), _needed(responses, weights, settings.quorum) - longest)
-    plan = RoundPlan(cycle / (settings.sync_every * step), response - STEP_MARGIN * quickest.step_seconds, response)
+    plan = RoundPlan(
+        cycle / (settings.sync_every * step), response - STEP_MARGIN * quickest.credible_step_seconds, response
+    )
 
     for member, upload, own_response in zip(members, uploads, responses, strict=True):
         link, lead = member.link, own_response - response
@@ -110,7 +112,7 @@ def plan_last_round(
     plan = RoundPlan()
     if settings.max_lead and len(members) >= settings.quorum:
         arrivals = [
-            max(m.link.busy_until(), now + m.link.rtt_seconds) + m.link.upload_seconds(size) + m.step_seconds
+            max(m.link.busy_until(), now + m.link.rtt_seconds) + m.link.upload_seconds(size) + m.credible_step_seconds
             for m in members
         ]
         patience = max(MIN_LAST_WAIT_SECONDS, settings.sync_every * step)

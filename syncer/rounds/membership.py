@@ -173,12 +173,17 @@ class Member:
 
 
 def compute_weights(members: Sequence[Member]) -> list[float]:
-    """Each awaited member's tokens per second, capped at MAX_WEIGHT times the median."""
+    """Each awaited member's tokens per second, capped at MAX_WEIGHT times the median, or at the median itself until
+    its step time has been checked.
+    """
     rates = [
         max(1, m.tokens) / max(1, m.alive.local_steps if m.alive else 0) / m.credible_step_seconds for m in members
     ]
-    cap = MAX_WEIGHT * median_low(rates) if rates else 0.0
-    return [min(rate, cap) for rate in rates]
+    median = median_low(rates) if rates else 0.0
+    return [
+        min(rate, median * (MAX_WEIGHT if m.step_rate.is_measured else 1))
+        for m, rate in zip(members, rates, strict=True)
+    ]
 
 
 @dataclass

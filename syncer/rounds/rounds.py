@@ -368,7 +368,7 @@ class Rounds:
         began.
         """
         typical = self.step_seconds
-        slowest = max((m.step_seconds for m in self.members.awaited()), default=0.0)
+        slowest = max((m.credible_step_seconds for m in self.members.awaited()), default=0.0)
         usual = 2 * (self.xi_answer.value or 0.0)
         return max(self.schedule.steps_between * typical, 2 * slowest, usual, 0.05) if typical else 1.0
 

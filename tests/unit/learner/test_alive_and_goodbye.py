@@ -11,6 +11,7 @@ from typing import Any, cast
 import numpy as np
 import pytest
 import torch
+from decoupled_diloco.common.config import LearnerConfig
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.frames import decode, encode
 from decoupled_diloco.common.net.messages import MAX_COUNT, MAX_LOSS, Alive, Goodbye, Hello
@@ -19,6 +20,7 @@ from decoupled_diloco.learner.checks.training_checks import LossWatch
 from decoupled_diloco.learner.model.layout import inventory
 from decoupled_diloco.learner.protocol.heartbeat import ByteCounts, Reports, goodbye
 from decoupled_diloco.learner.protocol.public_model import GlobalModelCopy
+from decoupled_diloco.learner.protocol.syncer_contact import SyncerContact
 from decoupled_diloco.learner.state.counters import Counts
 from decoupled_diloco.learner.state.identity import Identity, identify, layout_to_send
 from decoupled_diloco.learner.state.mailbox import Mailbox, PublicFragment, TrainingStatus
@@ -59,7 +61,7 @@ def told(counters: TrainingStatus | None, traffic: ByteCounts = ByteCounts(), no
     """An alive as the syncer reads it: it decodes, or the test fails."""
     mailbox, held = Mailbox(), [PublicFragment(4, torch.zeros(128), "ab" * 32, ())]
     mailbox.status = counters
-    reports = Reports(ME, mailbox)
+    reports = Reports(ME, mailbox, SyncerContact(LearnerConfig(name=ME.name), ME, mailbox))
     reports.begin(is_member=True)
     model = SimpleNamespace(epoch=1, plan=SimpleNamespace(P=1), fragments=lambda: held)
     [said] = reports.last(cast("GlobalModelCopy", model), traffic, now)

@@ -47,8 +47,8 @@ def answer(to: Call) -> EncodedDelta:
 def answered(*calls: Call, now: float = 0.0) -> Outbox:
     answers = Outbox(ME)
     for each in calls:
-        answers.add_call(each)
-        answers.keep(answer(each))
+        answers.add_call(each, 0.0)
+        answers.keep(answer(each), 0.0)
         assert queued(answers) == [each.slot]
         answers.sent(each.slot, each.attempt, now)
     return answers
@@ -74,8 +74,8 @@ def test_an_answer_that_is_not_listed_goes_out_again_after_a_second_and_then_les
 
 def test_an_answer_that_still_waits_to_be_sent_is_not_sent_twice() -> None:
     answers = Outbox(ME)
-    answers.add_call(call())
-    answers.keep(answer(call()))
+    answers.add_call(call(), 0.0)
+    answers.keep(answer(call()), 0.0)
     assert resent(answers, 99.0, call()) == [1]
     assert resent(answers, 99.0, call()) == []
 
@@ -98,7 +98,7 @@ def test_a_call_that_no_beat_lists_has_closed_and_its_answer_is_forgotten() -> N
 
 def test_a_new_attempt_replaces_the_older_answer() -> None:
     answers = answered(call())
-    answers.add_call(call(attempt=2))
+    answers.add_call(call(attempt=2), 0.0)
     assert answers.wanted(call(attempt=2))
     assert not answers.wanted(call(attempt=1))
     assert resent(answers, 9.0, call(attempt=2)) == []
@@ -109,13 +109,13 @@ def test_a_fragment_has_one_call_at_a_time_so_the_next_one_closes_the_last() -> 
     answers = answered(call(1), call(2, fragment=1), call(3))
     assert set(answers.calls) == {2, 3}
     assert not answers.keeps(1, 1), "or each fast step would add a delta until the next beat"
-    answers.add_call(call(1, attempt=2))
+    answers.add_call(call(1, attempt=2), 0.0)
     assert set(answers.calls) == {2, 3}, "an older one was overtaken"
 
 
 def test_an_older_attempt_that_is_heard_late_changes_nothing() -> None:
     answers = answered(call(attempt=2))
-    answers.add_call(call(attempt=1))
+    answers.add_call(call(attempt=1), 0.0)
     assert answers.wanted(call(attempt=2))
 
 

@@ -31,7 +31,7 @@ def test_each_reason_of_refusal_is_given_and_changes_nothing() -> None:
     assert h.rounds.answer(good) == "late"
     h.rounds.slot = call.slot
     h.rounds.state = "running"
-    again = h.rounds._open(p, 0, h.now)
+    again = h.rounds._open(p, 0, call.plan, h.now, h.now)
     assert h.rounds.refusal(replace(good, slot=again.slot, base_version=again.version)) == "overlap"
     far = replace(
         good,

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 from decoupled_diloco.syncer.rounds.membership import SILENCE_SECONDS
 from decoupled_diloco.syncer.rounds.types import Called, ClosedRound, Contribution
-from rounds_driver import P, driven, of
+from rounds_driver import SIZES, P, driven, of
 
 
 def test_the_first_call_waits_until_every_welcomed_learner_has_done_one_timed_step() -> None:
@@ -24,10 +24,10 @@ def test_the_first_call_waits_until_every_welcomed_learner_has_done_one_timed_st
 def test_slots_keep_the_pace_of_the_typical_learner_however_fast_answers_come() -> None:
     h = driven()
     opened = []
-    for _ in range(200):
+    for tenth in range(200):
         opened += [h.now] * len(of(h.tick(0.1), Called))
         for worker in h.workers.values():
-            h.step(worker)
+            h.step(worker, int(tenth % 10 == 0))
             for p in list(h.rounds.calls):
                 h.answer(worker, p)
         h.tick()
@@ -37,12 +37,29 @@ def test_slots_keep_the_pace_of_the_typical_learner_however_fast_answers_come() 
     assert min(gaps) >= 1.0 - 1e-9
 
 
-def test_every_fragment_is_called_equally_often_and_in_rotation() -> None:
-    schedule = driven().rounds.schedule
-    for cycle in range(6):
-        called = [schedule.fragment_of(cycle * P + s) for s in range(P)]
-        assert sorted(called) == list(range(P))
-        assert called[0] == cycle % P
+def test_every_fragment_is_called_every_H_steps() -> None:
+    schedule = driven(sync_every=10).rounds.schedule
+    for fragment in range(P):
+        steps = [schedule.step_of(slot) for slot in range(6 * P) if schedule.fragment_of(slot) == fragment]
+        assert [later - earlier for earlier, later in pairwise(steps)] == [10] * 5
+
+
+def test_the_clock_changes_gradually() -> None:
+    h = driven(1)
+    h.open_one()
+    h.workers["w0"].step_seconds = 100.0
+    h.tick(1.0)
+    h.hear(h.workers["w0"])
+    assert h.rounds.step_seconds == 2.0
+
+
+def test_work_that_a_merge_overwrites_is_lost_at_once() -> None:
+    h = driven(grace_seconds=0.0)
+    p = h.open_one()
+    h.answer(h.workers["w0"], p)
+    h.tick()
+    account = h.rounds.ledger.account("w1")
+    assert account.lost == pytest.approx(account.reported * SIZES[p] / sum(SIZES), abs=1)
 
 
 def test_no_more_than_tau_calls_are_open_and_the_clock_does_not_move_meanwhile() -> None:

@@ -1,0 +1,161 @@
+"""Far, slow and dishonest learners in the virtual network, with default settings."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+from decoupled_diloco.common.config import RunSettings, preset
+from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.net.messages import Alive, Delta, Message
+from decoupled_diloco.common.run.journal import read_journal
+from decoupled_diloco.simulator.network import NetworkPath, VirtualNetwork
+from decoupled_diloco.simulator.replay import replay_decisions
+from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
+from decoupled_diloco.simulator.virtual_run import VirtualRun, counting_run, in_cluster
+from decoupled_diloco.syncer.rounds.types import ClosedRound
+from logged import logged
+
+H, CYCLES = 24, 7
+
+
+def cluster(
+    machines: str, step: float = 0.2, learners: int = 3, tape: Path | None = None, **changes: Any
+) -> VirtualRun:
+    plan = ClusterPlan(learners=learners, step_seconds=step, machines=machines, latency_seconds=0.001)
+    settings = RunSettings(**{"steps": CYCLES * H, **changes})
+    return in_cluster(counting_run(settings, 10**7, 1000, tape=tape), plan, FailureModel())
+
+
+def last_cycles(run: VirtualRun, cycles: int = 3) -> list[ClosedRound]:
+    """Run to the end, and return the rounds of the last regular cycles in slot order."""
+    rounds, merge = [], run.store.merge
+
+    def record(closed: ClosedRound) -> Any:
+        rounds.append(closed)
+        return merge(closed)
+
+    run.store.merge = record  # type: ignore[method-assign]
+    run.run()
+    return sorted((each for each in rounds if not each.call.drains), key=lambda each: each.call.slot)[-cycles * H :]
+
+
+def merged_steps(rounds: list[ClosedRound]) -> dict[int, float]:
+    """Mean number of inner steps that a round merges, by learner number."""
+    steps: dict[int, float] = defaultdict(float)
+    for answer in (answer for closed in rounds for answer in closed.answers):
+        steps[int(answer.who[0][-1])] += answer.steps / len(rounds)
+    return steps
+
+
+def cycle_seconds(rounds: list[ClosedRound]) -> float:
+    return H * (rounds[-1].call.begins_at - rounds[0].call.begins_at) / (len(rounds) - 1)
+
+
+@pytest.mark.parametrize(
+    ("machines", "step", "least_steps"),
+    [
+        ("3:rtt_ms=200,up_mbit=10,down_mbit=50", 0.2, (22, 22, 19)),
+        ("3:rtt_ms=150", 0.03, (22, 22, 17)),
+        ("1:rtt_ms=150 2:rtt_ms=150 3:rtt_ms=150", 0.03, (17, 17, 17)),
+        ("2:slowdown=3 3:slowdown=10", 0.2, (22, 6, 1.2)),
+        ("2:slowdown=10 3:slowdown=10", 0.05, (22, 1.2, 1.2)),
+    ],
+)
+def test_far_and_slow_learners_are_merged_at_the_pace_of_the_fast_ones(
+    machines: str, step: float, least_steps: tuple[float, ...], tmp_path: Path
+) -> None:
+    rounds = last_cycles(cluster(machines, step, tape=tmp_path))
+    steps = merged_steps(rounds)
+    assert all(steps[number] >= least for number, least in enumerate(least_steps, 1)), steps
+    assert cycle_seconds(rounds) == pytest.approx(H * step, rel=0.05)
+    assert replay_decisions(read_journal(tmp_path)).complete
+
+
+def test_the_published_schedule_calls_no_learner_early() -> None:
+    assert merged_steps(last_cycles(cluster("3:rtt_ms=150", 0.03, **preset("paper", 3))))[3] == 0
+
+
+def test_a_thin_uplink_sends_a_rotating_subset_and_is_advised(tmp_path: Path) -> None:
+    """The link carries a third of the model per cycle."""
+    run = cluster("3:rtt_ms=50,up_mbit=3", steps=9 * H)
+    with logged(tmp_path) as events:
+        rounds = last_cycles(run, cycles=6)
+        (warning,) = events("work_lost")
+    sent = [closed.call.fragment for closed in rounds if len(closed.answers) == 3]
+    assert len(sent) / len(rounds) == pytest.approx(0.32, abs=0.04)
+    assert set(sent) == set(range(H))
+    assert merged_steps(rounds)[1] >= 22
+    member = run.coordinator.members.by_name["learner-3"]
+    assert member.rejected <= 5
+    assert member.link.rtt_seconds == pytest.approx(0.05)
+    assert "its uplink needs 69 steps" in warning["sentence"]
+    assert "--sync-every 86" in warning["sentence"]
+
+
+def test_the_schedule_stretches_if_every_uplink_is_thin() -> None:
+    rounds = last_cycles(cluster("1:up_mbit=5 2:up_mbit=6 3:up_mbit=7", steps=4 * H), cycles=2)
+    assert {len(closed.answers) for closed in rounds} == {3}
+
+
+@dataclass(frozen=True, kw_only=True)
+class ChangingPath(NetworkPath):
+    extra_seconds: Callable[[Message, float], float]
+
+    def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
+        return (0.001 + (self.extra_seconds(message, now) if learner == "learner-3" else 0.0),)
+
+
+@pytest.mark.parametrize(
+    ("extra_seconds", "least_steps"),
+    [
+        pytest.param(lambda _, now: 0.5 * (now > 5), 17, id="the latency rises"),
+        pytest.param(lambda _, now: 0.5 * (now < 5), 22, id="the latency falls"),
+        pytest.param(lambda m, now: (10 - now) * (isinstance(m, Delta) and 4 < now < 10), 22, id="uploads stall"),
+        pytest.param(lambda m, now: 4.0 * (isinstance(m, Delta) and now < 5), 22, id="a hopeless link recovers"),
+    ],
+)
+def test_lead_times_follow_a_link_that_changes(extra_seconds: Callable[..., float], least_steps: int) -> None:
+    run = cluster("")
+    run.path = ChangingPath(extra_seconds=extra_seconds)
+    steps = merged_steps(last_cycles(run, cycles=2))
+    assert steps[1] >= 22
+    assert steps[3] >= least_steps
+
+
+@pytest.mark.parametrize(
+    ("kind", "lie"),
+    [
+        (Alive, {"step_seconds": 1e-300}),
+        (Alive, {"step_seconds": 1e12}),
+        (Alive, {"echo": 0.0}),
+        (Alive, {"echo": 1e12}),
+        (Delta, {"waited_seconds": 1e12}),
+    ],
+    ids=str,
+)
+def test_impossible_timings_do_not_change_the_pace_of_the_others(
+    kind: type[Message], lie: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = VirtualNetwork.to_syncer
+
+    def forge(network: VirtualNetwork, link: Any, message: Message) -> float:
+        lies = link.name == "learner-3" and isinstance(message, kind)
+        return send(network, link, replace(message, **lie) if lies else message)
+
+    monkeypatch.setattr(VirtualNetwork, "to_syncer", forge)
+    rounds = last_cycles(cluster("", steps=5 * H), cycles=2)
+    assert merged_steps(rounds)[1] >= 21
+    gaps = [later.call.begins_at - earlier.call.begins_at for earlier, later in pairwise(rounds)]
+    assert gaps == pytest.approx([0.2] * len(gaps), rel=0.1)
+
+
+@pytest.mark.parametrize("machines", ["2", "2:rtt=5", "x:slowdown=2", "3:slowdown=2", "1:slowdown=nan", "1:up_mbit=-1"])
+def test_invalid_machines_are_refused(machines: str) -> None:
+    with pytest.raises(SettingError, match="--machines"):
+        ClusterPlan(learners=2, machines=machines)
