@@ -16,7 +16,16 @@ from functools import lru_cache
 from ..common.errors import Malformed
 from ..common.net.auth_keys import Grant, Role
 from ..common.net.frames import unpack
-from ..common.net.messages import BOTH_PLANES, FRAGMENT_KINDS, MESSAGES, NAMED_KINDS, Plane, beat_topic, prefix
+from ..common.net.messages import (
+    ADDRESSED_KINDS,
+    BOTH_PLANES,
+    FRAGMENT_KINDS,
+    MESSAGES,
+    NAMED_KINDS,
+    Plane,
+    beat_topic,
+    prefix,
+)
 
 SUBSCRIPTIONS = 10_000
 """Limit for one key on one plane since its ports were last opened. libzmq keeps subscriptions for each connection and
@@ -38,15 +47,15 @@ NAME = "[a-z0-9][a-z0-9-]{0,39}"
 PING = re.compile(f"{NAME}/ping/".encode())
 
 SAYS: Mapping[Role, frozenset[str]] = {
-    "syncer": frozenset({"beat", "call", "welcome", "fragment", "keyframe", "ping"}),
+    "syncer": ADDRESSED_KINDS | {"beat", "call", "fragment", "ping"},
     "learner": frozenset({"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "ping"}),
     "observer": frozenset({"hello", "fetch", "ping"}),
 }
 """Kinds that each role publishes, of its own run."""
 HEARS: Mapping[Role, tuple[str, ...]] = {
     "syncer": ("hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers"),
-    "learner": ("call", "fragment", "keyframe"),
-    "observer": ("call", "fragment", "keyframe"),
+    "learner": ("call", "fragment"),
+    "observer": ("call", "fragment"),
 }
 """Kinds that each role receives from its whole run, in addition to beats and messages addressed to its own name."""
 
@@ -84,9 +93,9 @@ class Rule:
     def of(cls, grant: Grant, plane: Plane) -> Rule:
         run, name = grant.run, grant.name
         own = f"{name}(?:-[a-z0-9-]{{0,{39 - len(name)}}})?" if len(name) < 40 else name
-        kinds = {kind: NAME if (grant.role, kind) == ("syncer", "welcome") else own for kind in SAYS[grant.role]}
+        kinds = {kind: NAME if kind in ADDRESSED_KINDS else own for kind in SAYS[grant.role]}
         readable = [beat_topic(run), *(prefix(run, kind) for kind in HEARS[grant.role])]
-        for kind in ("ping",) if grant.role == "syncer" else ("ping", "welcome"):
+        for kind in ("ping",) if grant.role == "syncer" else ("ping", *sorted(ADDRESSED_KINDS)):
             readable += [prefix(run, kind, name), prefix(run, kind) + f"{name}-".encode()]
         return cls(grant, topic_pattern(plane, run, kinds).fullmatch, tuple(readable))
 

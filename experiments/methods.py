@@ -223,8 +223,6 @@ def _synchronous(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
             for local_model in local_models:
                 local_model.overwrite(fragment, state.public[0])
             since = 0
-    state.finalize()
-    local_models[0].overwrite(fragment, state.public[0])
     return _Trial(models[0], cell.steps * cell.learners * cell.task.tokens_per_step)
 
 

@@ -153,7 +153,7 @@ def traffic(settings: RunSettings, lengths: Sequence[int], learners: int, task: 
         for length in lengths
     ]
     keyframes = sum(
-        chunks(Keyframe, 4 * length, t=counter, version=counter, digest=digest, version_digest=digest)
+        chunks(Keyframe, 4 * length, name=names[0], t=counter, version=counter, digest=digest, version_digest=digest)
         for length in lengths
     )
     alive = Alive(

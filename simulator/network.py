@@ -19,7 +19,7 @@ from torch import Tensor
 
 from ..common.config import BEAT_SECONDS, LearnerConfig, SyncerConfig
 from ..common.errors import DilocoError, MergeFailed
-from ..common.net.messages import Beat, Keyframe, Message, Plane, Welcome, Who
+from ..common.net.messages import Beat, Message, Plane, Who
 from ..learner.protocol.core import LearnerCore
 from ..learner.protocol.heartbeat import ByteCounts
 from ..learner.protocol.public_model import GlobalModelCopy
@@ -101,7 +101,7 @@ class VirtualNetwork:
         self.coordinator, self.store = coordinator, store
         self.syncer.serve(coordinator, store)
         self.at_finish: Callable[[], object] = lambda: None
-        """Called when the final model is there; learners still have to fetch it."""
+        """Called when the final model is there; learners have yet to confirm it."""
         self.vectors: OrderedDict[str, Tensor] = OrderedDict()
         """Digest -> public vector of the newest versions: so that not each learner has to decode them."""
         self._order = count()
@@ -197,10 +197,9 @@ class VirtualNetwork:
                 self._on_beat(self.now, message.t)
                 self.at(self.now, lambda: self.syncer.receive(message, self.now, self.now))
         for (name, _), link in sorted(self._links.items()):
-            is_meant = message.name == name if isinstance(message, Welcome) else True
             if isinstance(message, Beat) and plane is Plane.BULK and link.has_joined:
                 continue  # it proves the path, which it has done
-            if is_meant and (link.wants_keyframes or not isinstance(message, Keyframe)):
+            if getattr(message, "name", name) == name:
                 self._to_learner(link, message, plane)
 
     def _to_learner(self, link: VirtualLink, message: Message, plane: Plane) -> None:
@@ -248,9 +247,9 @@ class VirtualLink:
         self._core = network.core_type(network.vectors, self.down, config, me, self.mailbox)
 
     @property
-    def wants_keyframes(self) -> bool:
+    def is_fetching(self) -> bool:
         model = self._core.public_model
-        return model is not None and model.wants_keyframes
+        return model is not None and model.is_fetching
 
     def now(self) -> float:
         return self._network.now
@@ -263,7 +262,7 @@ class VirtualLink:
         if self.ended_at < math.inf:
             return
         self._core.receive(message, plane, self.now())
-        if self.has_joined and not self.mailbox.leaving and not self.wants_keyframes:
+        if self.has_joined and not (self.mailbox.leaving or self.is_fetching or self._core.busy):
             return  # what is due can wait for the next step or poll
         if not self.has_joined and (joined := self.mailbox.wait_joined(0.0)) is not None:
             self.has_joined = True

@@ -195,9 +195,7 @@ class _Replay:
         return "; it was made on another machine, or it was changed"
 
     def _check_end(self, number: int, row: Row) -> str:
-        state = self._store.model
-        state.finalize()
-        found = state.model_hash()
+        found = self._store.model.model_hash()
         if found != row.get("model_hash"):
             raise self._tape.syncer.error(number, "the final model differs bitwise")
         return found

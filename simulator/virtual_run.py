@@ -16,7 +16,7 @@ from torch import nn
 
 from ..common.config import BEAT_SECONDS, LearnerConfig, RunSettings, SyncerConfig, TaskSettings
 from ..common.errors import SettingError
-from ..common.net.messages import Delta, Keyframe, Message, Update
+from ..common.net.messages import Delta, Keyframe, Message, Repair, Update
 from ..common.run.huggingface_files import NO_FILES, HuggingFaceFiles
 from ..common.run.journal import JournalWriter
 from ..common.run.metrics import LearnerFigures, RunFigures
@@ -220,6 +220,7 @@ def counting_run(
     sizes = {
         Delta: CODECS[settings.codec_up].most_bytes(length),
         Update: CODECS[settings.codec_down].most_bytes(length),
+        Repair: CODECS[settings.codec_down].most_bytes(length),
         Keyframe: 4 * length,
     }
 

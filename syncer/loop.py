@@ -153,11 +153,13 @@ class Syncer:
             core.receive(message, now, real)
             self._carry_out(core)
         self._take_written(core)
+        core.bulk_blocked = self.transport.blocked
         core.tick(now, real)
         self._carry_out(core)
 
     def _idle_seconds(self, core: SyncerCore) -> float:
         waits_for_disk = core.awaits_save or core.end_of_run.buffers.checking is not None
+        core.bulk_blocked = self.transport.blocked
         idle = core.idle_seconds(self.clock.now(), time.monotonic())
         return min(idle, SAVED_SECONDS) if waits_for_disk else idle
 

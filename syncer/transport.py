@@ -18,6 +18,8 @@ from ..common.net.messages import Alive, Buffers, Delta, Fetch, Goodbye, Hello, 
 
 QUEUE_MESSAGES = {Plane.CONTROL: sockets.CONTROL_MESSAGES, Plane.BULK: 256}
 """High-water marks; bulk messages have up to 1 MiB."""
+SEND_MESSAGES = {Plane.CONTROL: sockets.CONTROL_MESSAGES, Plane.BULK: 64}
+"""High-water marks for sending. An update waits behind the fetched chunks that are in the socket already."""
 CONTROL_SECONDS = 0.2
 """Longest time for control messages in one turn, so that a flood of them cannot delay rounds and beats."""
 BULK_A_TURN = 64
@@ -48,7 +50,9 @@ class Transport:
             (Plane.BULK, address.bulk_in, address.bulk_out, (Delta, Seed, Buffers)),
         ):
             limit = QUEUE_MESSAGES[plane]
-            self._up[plane] = sockets.PublishSocket(self._context, up, hwm_messages=limit, key=held, zero_copy=True)
+            self._up[plane] = sockets.PublishSocket(
+                self._context, up, hwm_messages=SEND_MESSAGES[plane], key=held, zero_copy=True
+            )
             self._down[plane] = sockets.SubscribeSocket(self._context, down, hwm_messages=limit, key=held)
             self._down[plane].on_malformed = lambda *wrong: self.on_malformed(*wrong)  # noqa: PLW0108 it is replaced
             for kind in kinds:
@@ -71,6 +75,11 @@ class Transport:
         return all(up.proven for up in self._up.values())
 
     @property
+    def blocked(self) -> bool:
+        """Whether bulk messages are waiting for room in the socket."""
+        return bool(self._outbox)
+
+    @property
     def problem(self) -> tuple[str, str]:
         """Why the broker does not forward messages: an event's name and a sentence; empty while it does."""
         if sentence := sockets.refusal_of(self._all, self._broker, self._key):
@@ -85,8 +94,8 @@ class Transport:
         """Wait for messages, at most `seconds`."""
         if self._outbox:
             self._flush()
-        limit = min(seconds, RETRY_SECONDS) if self._outbox else seconds
-        self._ready = {socket for socket, _ in self._poller.poll(math.ceil(max(0.0, limit) * 1000))}
+            seconds = min(seconds, RETRY_SECONDS) if self._outbox else 0.0  # fetches may be waiting for room
+        self._ready = {socket for socket, _ in self._poller.poll(math.ceil(max(0.0, seconds) * 1000))}
         self._waker.clear()
         for connection in self._all:
             connection.look()

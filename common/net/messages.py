@@ -23,6 +23,8 @@ MAX_CALLS = 1_000
 """Open calls in one Beat."""
 FETCH_WINDOW = 16
 """Maximum number of chunks of one Fetch."""
+RESEND_CHUNKS = 4096
+"""Maximum number of chunks of one Resend."""
 LAST_DELTA = 0
 """The `attempt` of a Delta that a leaving learner sends without a call. Its `slot` is the fragment's index."""
 Who = tuple[str, int]
@@ -161,7 +163,7 @@ class Message:
 
     run: str = _f(_name)
     sequence: int = _f(_count, default=0)
-    """0 = not numbered (Welcome, Keyframe: each goes to a part of the subscribers)."""
+    """0 = not numbered (ADDRESSED_KINDS, which only one subscriber receives)."""
 
     def __init_subclass__(cls, kind: str = "") -> None:
         cls.KIND = kind
@@ -356,7 +358,7 @@ class Fetch(Identified, kind="fetch"):
 
     epoch: int = _f(_epoch)
     what: str = _f(_one_of(("update", "keyframe")))
-    """update: the last Update of the fragment. keyframe: its current f32 values. initial: version 0."""
+    """update: the last Update of the fragment. keyframe: its current f32 values."""
     fragment: int = _f(_fragment)
     """P = the static tensors (what = keyframe)."""
     version: int = _f(_version)
@@ -384,6 +386,16 @@ class Delta(Identified, Chunked, kind="delta"):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Resend(Identified, kind="resend"):
+    """Syncer -> one learner: the last chunk of its Delta has arrived, but these chunks have not."""
+
+    epoch: int = _f(_epoch)
+    slot: int = _f(_count)
+    attempt: int = _f(_whole(1))
+    chunks: tuple[int, ...] = _f(_list(_whole(0, 2**22), RESEND_CHUNKS))
+
+
+@dataclass(frozen=True, kw_only=True)
 class Update(Chunked, kind="fragment"):
     """Syncer -> all: a merged fragment, as the quantized step from version `base_version` to `version`."""
 
@@ -400,12 +412,22 @@ class Update(Chunked, kind="fragment"):
     codec: str = _f(_one_of(CODEC_NAMES))
     digest: str = _f(_digest)
     """Identifies the new version (`version_digest` in common/tensors/digests.py)."""
+    withheld: int = _f(_whole(0, 2**22), default=0)
+    """Number of trailing chunks that are not broadcast. Each learner fetches them at its own rate."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Repair(Update, kind="repair"):
+    """Syncer -> one requester: a chunk of an Update that was lost or withheld."""
+
+    name: str = _f(_name)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Keyframe(Chunked, kind="keyframe"):
     """Syncer -> one requester: a public fragment in f32 (fragment = P: the static tensors as raw bytes)."""
 
+    name: str = _f(_name)
     epoch: int = _f(_epoch)
     t: int = _f(_count)
     version: int = _f(_version)
@@ -443,14 +465,32 @@ class Ping(Message, kind="ping"):
 
 MESSAGES: dict[str, type[Message]] = {
     cls.KIND: cls
-    for cls in (Beat, Call, Hello, Welcome, Alive, Goodbye, Fetch, Delta, Update, Keyframe, Seed, Buffers, Ping)
+    for cls in (
+        Beat,
+        Call,
+        Hello,
+        Welcome,
+        Alive,
+        Goodbye,
+        Fetch,
+        Delta,
+        Resend,
+        Update,
+        Repair,
+        Keyframe,
+        Seed,
+        Buffers,
+        Ping,
+    )
 }
 CHECKS: dict[type[Message], dict[str, Check]] = {
     cls: {f.name: f.metadata["check"] for f in fields(cls) if "check" in f.metadata} for cls in MESSAGES.values()
 }
 """For each kind: the fields of its header, and the check of each."""
-FRAGMENT_KINDS = frozenset({"call", "delta", "fragment", "keyframe", "seed", "buffers"})
-NAMED_KINDS = frozenset({"hello", "welcome", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "ping"})
+FRAGMENT_KINDS = frozenset({"call", "delta", "fragment", "seed", "buffers"})
+ADDRESSED_KINDS = frozenset({"welcome", "resend", "repair", "keyframe"})
+"""Kinds that the syncer sends to one learner or observer, under that receiver's name."""
+NAMED_KINDS = ADDRESSED_KINDS | {"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "ping"}
 BOTH_PLANES = frozenset({"beat", "ping"})
 """Kinds that are sent on both planes."""
 

@@ -26,7 +26,7 @@ from ..process.limits import check_room
 from .auth_keys import Key
 from .connection_monitor import ConnectionMonitor, HostWatch, Refusal
 from .frames import decode, encode
-from .messages import MAX_COUNT, Message
+from .messages import ADDRESSED_KINDS, MAX_COUNT, Message
 
 Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
@@ -38,8 +38,6 @@ LINGER_SECONDS = 2.0
 HEARTBEAT_SECONDS = 5.0
 SILENCE_SECONDS = 60.0
 """A connection without any traffic for this time, not even a heartbeat, is closed and its queue is freed."""
-UNNUMBERED = frozenset({"welcome", "keyframe"})
-"""Kinds that only a part of the subscribers receives; their `sequence` stays 0."""
 SENDERS_REMEMBERED = 65_536
 """Maximum number of (sender, kind) pairs whose gaps a receiver counts; beyond it the oldest is forgotten, since names
 can be invented."""
@@ -249,7 +247,7 @@ class PublishSocket(BrokerConnection):
         self.read_subscriptions()
         if not self.proven:
             return False
-        if message.KIND not in UNNUMBERED:
+        if message.KIND not in ADDRESSED_KINDS:
             message = replace(message, sequence=self._numbers[message.KIND] + 1)
         frames = encode(message)
         size = sum(len(frame) for frame in frames)

@@ -106,6 +106,8 @@ def _lost(config: LearnerConfig, mailbox: Mailbox) -> PeerLost | Refused:
     if mailbox.refusal:
         error = Refused if mailbox.broker_refuses else PeerLost
         return error(f"{mailbox.refusal}; {config.name} waited {config.join_timeout_seconds:g} s")
+    if mailbox.slow_downlink:
+        return PeerLost(f"{config.name} cannot join run {config.run}: {mailbox.slow_downlink}")
     return PeerLost(
         f"{config.name} waited {config.join_timeout_seconds:g} s for {mailbox.waits_for} at {config.broker} "
         f"(run {config.run}); are the broker and the syncer running?"

@@ -23,7 +23,7 @@ from ...common.config import LearnerConfig
 from ...common.errors import DilocoError
 from ...common.log import get_logger
 from ...common.net.auth_keys import held_key
-from ...common.net.messages import Alive, Hello, Plane, beat_topic, prefix
+from ...common.net.messages import ADDRESSED_KINDS, MESSAGES, Alive, Hello, Plane, beat_topic, prefix
 from ...common.net.sockets import (
     CONTROL_MESSAGES,
     Address,
@@ -94,7 +94,6 @@ class Link:
         self.address = Address.parse(config.broker)
         self.mailbox, self.core = self.new_core(initial_model)
         self._waker = Waker()
-        self._wants_keyframes = False
         self._abandoned = False
         self._control_lock = threading.Lock()
         """Guards the control uplink, which the heartbeat thread shares. Never held during work on tensors."""
@@ -169,12 +168,15 @@ class Link:
     def _serve(self, context: Context) -> None:
         """Open the sockets, loop, close them. Their linger time lets messages that were sent go out."""
         address, run = self.address, self.config.run
-        beats, welcomes = beat_topic(run), prefix(run, "welcome", self.me.name)
+        topics = {Plane.CONTROL: [prefix(run, "call")], Plane.BULK: [prefix(run, "fragment")]}
+        for kind in ADDRESSED_KINDS:
+            topics[MESSAGES[kind].PLANE].append(prefix(run, kind, self.me.name))
+        beats = beat_topic(run)
         down = {
             Plane.CONTROL: self._subscriber(
-                context, address.control_out, CONTROL_MESSAGES, beats, prefix(run, "call"), welcomes
+                context, address.control_out, CONTROL_MESSAGES, *topics[Plane.CONTROL], beats
             ),
-            Plane.BULK: self._subscriber(context, address.bulk_out, DOWN_MESSAGES, beats, prefix(run, "fragment")),
+            Plane.BULK: self._subscriber(context, address.bulk_out, DOWN_MESSAGES, *topics[Plane.BULK], beats),
         }
         up = {
             Plane.CONTROL: PublishSocket(context, address.control_in, hwm_messages=CONTROL_MESSAGES, key=self._key),
@@ -254,12 +256,6 @@ class Link:
                 if message is None:
                     break
                 self.core.receive(message, plane, time.monotonic())
-        model = self.core.public_model
-        wants = model is not None and model.wants_keyframes
-        if wants != self._wants_keyframes:  # a subscriber receives all keyframes, also those for others
-            self._wants_keyframes = wants
-            change = down[Plane.BULK].subscribe if wants else down[Plane.BULK].unsubscribe
-            change(prefix(self.config.run, "keyframe"))
 
     def _answer_calls(self) -> None:
         for fragment, capture in self.core.take_captures(time.monotonic()):

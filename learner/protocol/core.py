@@ -22,6 +22,7 @@ from ...common.net.messages import (
     Keyframe,
     Message,
     Plane,
+    Resend,
     Seed,
     Update,
     Welcome,
@@ -34,6 +35,7 @@ from .join import Admitted, InitialModelOf, JoinRequest
 from .outbox import EncodedDelta, Outbox, encode_answer
 from .public_model import GlobalModelCopy
 from .syncer_contact import SyncerContact, other_version
+from .transfers import JoinProgress, TransferLog
 
 log = get_logger("learner")
 
@@ -78,6 +80,8 @@ class LearnerCore:
         """The whole model is being fetched; it is handed over once all of it is here."""
         self._joined = False
         """The mailbox has the result of the join."""
+        self._join_progress: JoinProgress | None = None
+        self._download, self._upload = TransferLog("downloading"), TransferLog("uploading")
         self._mismatches = 0
         self._final_hash = ""
 
@@ -93,6 +97,8 @@ class LearnerCore:
                 self._on_welcome(message, now)
             elif isinstance(message, Call):
                 self._on_call(message, now)
+            elif isinstance(message, Resend) and (message.who, message.epoch) == (self.me.who, self.epoch):
+                self.outbox.resend(message)
             elif isinstance(message, Update | Keyframe) and self.public_model is not None:
                 self._on_fragment(message, self.public_model, now)
         except Malformed as error:
@@ -122,11 +128,10 @@ class LearnerCore:
             self._enter_epoch(beat.epoch)
         if self.public_model is None:
             return
+        self.public_model.note_versions(beat.versions, now)
         if beat.state == "finished":
-            self.public_model.want_final(beat.versions)
             self._conclude()
             return
-        self.public_model.note_versions(beat.versions, now)
         self.outbox.update_open_calls(beat.calls, now)
         self._publish_calls()
 
@@ -186,7 +191,7 @@ class LearnerCore:
             log.warning("membership_lost", reason=welcome.reason)
             self._join_again()
         elif beat is not None and (self.phase is Phase.JOINING or welcome.verdict == "refused"):
-            admitted = self.join_request.receive(welcome, beat)
+            admitted = self.join_request.receive(welcome, beat, now)
             if admitted is not None:
                 self._reports.begin(is_member=self.me.role == "learner" and welcome.verdict == "welcome")
                 self._follow(admitted, beat, now)
@@ -198,10 +203,9 @@ class LearnerCore:
         self.public_model = self.new_model(plan, admitted.settings.codec_down, self.epoch, static_bytes)
         self.phase, self._fetching_all = Phase.FOLLOWING, True
         self.mailbox.note_wait("the public model")
-        if beat.state == "finished":
-            self.public_model.want_final(beat.versions)
-        else:
-            self.public_model.note_versions(beat.versions, now)
+        self.public_model.note_versions(beat.versions, now)
+        self.public_model.window.round_trip_seconds = self.join_request.round_trip_seconds or 0.0
+        self._join_progress = JoinProgress(self.public_model.update_bytes, admitted.settings.sync_every, beat, now)
 
     def new_model(self, plan: Plan, codec_down: str, epoch: int, static_bytes: int) -> GlobalModelCopy:
         """An empty copy of the global model."""
@@ -209,7 +213,10 @@ class LearnerCore:
 
     # --- the public model --------------------------------------------------------------------------------------------
     def _on_fragment(self, message: Update | Keyframe, public_model: GlobalModelCopy, now: float) -> None:
-        self.mailbox.note_progress(now)
+        if not self._joined and self._join_progress is not None and self._contact.beat is not None:
+            if self._join_progress.advances(message, self._contact.beat, now):
+                self.mailbox.note_progress(now)
+            self.mailbox.slow_downlink = self._join_progress.problem
         if isinstance(message, Update):
             public = public_model.take_update(message, now)
         else:
@@ -283,14 +290,15 @@ class LearnerCore:
         if not control_proven:
             self.over |= self._departure.gives_up(now, is_member=is_learner)
             return
+        queued_bytes = sum(len(message.payload) for message in self.outbox.queue)
+        self._upload.update(queued_bytes + self.join_request.seed_sender.left_bytes, now)
         if self.phase is Phase.JOINING:
             yield from self._hellos(now, bulk_proven=bulk_proven)
         elif self.phase is Phase.FOLLOWING and self.public_model is not None:
             yield from self._reports.due(self.public_model, traffic, now)
-            beat = self._contact.beat
-            is_over = beat is not None and beat.state == "finished"  # the final versions come as keyframes only
+            self._download.update(self.public_model.missing_bytes, now)
             for request in self.public_model.requests(now):
-                if not (self._fetching_all or is_over):
+                if not (self._fetching_all or self.public_model.is_withheld(request)):
                     log.info("gap", fragment=request.fragment, version=request.version, fetches=request.what)
                 yield Fetch(**self.me.sender, epoch=self.epoch, **vars(request))
         if not is_learner:

@@ -60,8 +60,8 @@ class FragmentCopy:
     """By base version."""
     quiet_since: float = 0.0
     """When a missing chunk last came, or when the fragment was first found to be incomplete."""
-    requested: set[int] = field(default_factory=set)
-    """Chunks under way."""
+    requested: dict[tuple[str, int], float] = field(default_factory=dict)
+    """Chunks in flight: (what, chunk) -> time of the request."""
     tries: int = 0
     """Times that requested chunks did not come."""
 
@@ -73,6 +73,29 @@ class FragmentCopy:
     def chunk_bytes(self) -> int:
         """Size of its chunks, roughly: of an update they may be smaller."""
         return max(1, min(CHUNK_BYTES, self.keyframe_bytes))
+
+    @property
+    def missing_bytes(self) -> int:
+        """Bytes that remain of the keyframe or update being received, rounded up to whole chunks."""
+        incoming = self.keyframe if self.wants_keyframe else self._partial_update()
+        if incoming is None:
+            return self.keyframe_bytes if self.wants_keyframe else 0
+        return len(incoming.assembly.missing) * self.chunk_bytes
+
+    def withheld(self) -> set[int]:
+        """Missing chunks of the next update that come only on request."""
+        update = self._partial_update()
+        if update is None:
+            return set()
+        return {chunk for chunk in update.assembly.missing if chunk >= update.first.chunks - update.first.withheld}
+
+    def _partial_update(self) -> Incoming[Update] | None:
+        """The newest update, if only its missing chunks keep the held version or a partial keyframe out of date."""
+        base = (self.keyframe.first if self.keyframe else None) if self.wants_keyframe else self.held
+        update = None if base is None else self.updates.get(base.version)
+        while update is not None and update.complete:
+            update = self.updates.get(update.first.version)
+        return update if update is not None and update.first.version == self.latest else None
 
     def hold(self, public: PublicFragment, now: float) -> None:
         """A new version is complete."""
@@ -88,7 +111,7 @@ class FragmentCopy:
         """Malformed if this fragment has no such update."""
         if message.codec != self.codec.name or message.version <= message.base_version:
             raise Malformed("update", f"codec {message.codec}, version {message.version} on {message.base_version}")
-        most_bytes = self._most_update_bytes
+        most_bytes = self.most_update_bytes
         if message.size > most_bytes:
             raise Malformed("size", f"{message.size} bytes, expected at most {most_bytes}")
 
@@ -122,6 +145,8 @@ class FragmentCopy:
         incoming = self.keyframe
         if incoming is not None and message.version < incoming.first.version:
             return None
+        if incoming is not None and message.version > incoming.first.version and self._partial_update() is not None:
+            return None  # fetching this chunk again after the update is cheaper than starting over
         if incoming is None or not _same(incoming.first, message):
             incoming = self.keyframe = Incoming(message, Assembly(message.size))
         incoming.first = message  # updates may have been applied since the first one: this one has the content's digest
@@ -156,14 +181,14 @@ class FragmentCopy:
 
         chunk_seconds: longest time that a chunk should take.
         """
-        held = self.held
+        held, is_quiet = self.held, now - self.quiet_since >= max(GAP_SECONDS, chunk_seconds)
+        if (update := self._partial_update()) is not None:
+            return "update", self.latest, update.assembly.missing if is_quiet else self.withheld()
         if not self.wants_keyframe and held is not None and self.behind:
-            if not self.requested and now - self.quiet_since < max(GAP_SECONDS, chunk_seconds):
+            if not is_quiet:
                 return "update", self.latest, set()
             if held.version + 1 == self.latest and self.tries < UPDATE_TRIES:
-                incoming = self.updates.get(held.version)
-                every = range(chunk_count(self._most_update_bytes))
-                return "update", self.latest, set(every) if incoming is None else incoming.assembly.missing
+                return "update", self.latest, set(range(chunk_count(self.most_update_bytes)))
             self.want_keyframe(self.latest)
         if not self.wants_keyframe:
             return "keyframe", 0, set()
@@ -171,23 +196,24 @@ class FragmentCopy:
         missing = set(every) if self.keyframe is None else self.keyframe.assembly.missing
         return "keyframe", max(self.floor, self.latest), missing
 
-    def note_request(self, version: int, chunks: Collection[int]) -> None:
+    def note_request(self, what: str, version: int, chunks: Collection[int], now: float) -> None:
         """These chunks of `version` are requested now."""
-        self.requested.update(chunks)
+        self.requested.update({(what, chunk): now for chunk in chunks})
         if self.keyframe is None:
             self.floor = max(self.floor, version)
 
-    def expire_requests(self) -> None:
-        """The chunks under way count as lost."""
-        self.tries += bool(self.requested)
-        self.requested.clear()
+    def expire_requests(self, before: float) -> None:
+        """Count the chunks that were requested before this time as lost."""
+        kept = {key: at for key, at in self.requested.items() if at >= before}
+        self.tries += len(kept) < len(self.requested)
+        self.requested = kept
 
     def forget_requests(self) -> None:
         self.requested.clear()
         self.tries = 0
 
     @property
-    def _most_update_bytes(self) -> int:
+    def most_update_bytes(self) -> int:
         return self.codec.most_bytes(self.keyframe_bytes // 4)  # a keyframe is f32
 
 

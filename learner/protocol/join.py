@@ -4,6 +4,7 @@ learner that the syncer chooses sends version 0. No socket, no clock.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, Protocol, TypeAlias
 
@@ -23,6 +24,8 @@ from ..state.mailbox import Mailbox
 log = get_logger("learner")
 
 HELLO_SECONDS = 0.5
+MAX_ROUND_TRIP_SECONDS = 10.0
+"""Limit of the measured round trip, which lost Hellos inflate."""
 SEED_PATIENCE = 3
 """After this many answers in a row that list the same fragments as missing, these are sent again."""
 
@@ -49,7 +52,11 @@ class SeedSender:
         self._messages: Iterator[Seed] | None = None
         self.missing: tuple[int, ...] = ()
         """The parts that the syncer lacks, if it has chosen this learner."""
-        self._repeats = 0
+        self._repeats = self._left_bytes = 0
+
+    @property
+    def left_bytes(self) -> int:
+        return self._left_bytes if self.sending else 0
 
     @property
     def sending(self) -> bool:
@@ -72,6 +79,8 @@ class SeedSender:
         if self.sending or in_flight:
             return False
         self._repeats = 0
+        sizes = [*(4 * fragment.length for fragment in plan.fragments), plan.layout.static_bytes]
+        self._left_bytes = sum(sizes[index] for index in missing if index < len(sizes))
         self._messages = self._parts(self._initial_model(plan), plan, missing, epoch)
         return True
 
@@ -80,6 +89,8 @@ class SeedSender:
         message = next(self._messages, None) if self._messages is not None else None
         if message is None:
             self._messages = None
+        else:
+            self._left_bytes -= len(message.payload)
         return message
 
     def _parts(self, model: InitialModel, plan: Plan, missing: Sequence[int], epoch: int) -> Iterator[Seed]:
@@ -107,21 +118,27 @@ class JoinRequest:
         self.me, self.mailbox, self.seed_sender = me, mailbox, SeedSender(me, initial_model)
         self.plan: Plan | None = None
         """The plan with which this process was admitted; it stays the same under later epochs."""
+        self.round_trip_seconds: float | None = None
+        """From the first Hello to the first answer."""
+        self._first_hello_at = math.inf
         self._due = 0.0
 
     def restart(self) -> None:
         """Another syncer process serves the run."""
         self.seed_sender.drop()
-        self._due = 0.0
+        self._due, self._first_hello_at, self.round_trip_seconds = 0.0, math.inf, None
 
     def hello(self, now: float) -> Iterator[Hello]:
         """The Hello, if it is due; at a lower rate while version 0 is being sent."""
         if now >= self._due:
             self._due = now + (2 * HELLO_SECONDS if self.seed_sender.missing else HELLO_SECONDS)
+            self._first_hello_at = min(self._first_hello_at, now)
             yield self.me.hello
 
-    def receive(self, welcome: Welcome, beat: Beat) -> Admitted | None:
+    def receive(self, welcome: Welcome, beat: Beat, now: float) -> Admitted | None:
         """Take the syncer's answer. Returns the run's parameters once admitted. Raises Refused or PeerLost."""
+        if self.round_trip_seconds is None and now >= self._first_hello_at:
+            self.round_trip_seconds = min(MAX_ROUND_TRIP_SECONDS, now - self._first_hello_at)
         if welcome.verdict == "wait":
             self.mailbox.note_wait(f"its turn ({welcome.reason})" if welcome.reason else "its turn")
         elif welcome.verdict == "refused":

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from ...common.log import get_logger
 from ...common.net.frames import split
-from ...common.net.messages import LAST_DELTA, Buffers, Call, Delta, Seed
+from ...common.net.messages import LAST_DELTA, Buffers, Call, Delta, Resend, Seed
 from ...common.tensors.codec import CODECS
 from ...common.tensors.flat_vectors import cast_through, holes
 from ...common.tensors.fragments import Fragment
@@ -101,8 +101,15 @@ class Outbox:
             if late and self.name not in self.calls[slot].received:
                 answer.sent_at = None
                 answer.wait_seconds = min(LONGEST_RESEND_SECONDS, 2 * answer.wait_seconds)
-                self.queue.extend(answer.deltas)
+                self.queue.append(answer.deltas[-1])  # the syncer replies with the chunks that it still lacks
                 log.info("delta_resent", fragment=answer.call.fragment, slot=slot)
+
+    def resend(self, request: Resend) -> None:
+        """Queue the chunks that the syncer lacks, unless they are queued already."""
+        if self.keeps(request.slot, request.attempt):
+            missing, queued = set(request.chunks), set(map(id, self.queue))
+            deltas = self._kept[request.slot].deltas
+            self.queue.extend(delta for delta in deltas if delta.chunk in missing and id(delta) not in queued)
 
     def wanted(self, call: Call) -> bool:
         """Whether the call is still open, in this attempt."""

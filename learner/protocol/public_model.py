@@ -6,6 +6,7 @@ lost chunk, a gap, a reset), is repaired by the same Fetch.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -14,7 +15,7 @@ from torch import Tensor
 
 from ...common.config import CHUNK_BYTES
 from ...common.errors import Malformed
-from ...common.net.messages import FETCH_WINDOW, Chunked, Keyframe, Update
+from ...common.net.messages import FETCH_WINDOW, Keyframe, Update
 from ...common.tensors.codec import CODECS, check_finite
 from ...common.tensors.digests import digest, model_hash, version_digest
 from ...common.tensors.fragments import Fragment, Plan
@@ -72,7 +73,9 @@ class GlobalModelCopy:
         )
         self._unsettled = {copy.index for copy in (*self._copies, self._static) if copy.wants_keyframe}
         """Fragments of which something is missing; only these are checked when requests are due."""
-        self._window = FetchWindow()
+        self.window = FetchWindow()
+        self._answered = -math.inf
+        """Time of the newest request that was answered. The syncer answers in order, so much older ones are lost."""
 
     # --- what is held ------------------------------------------------------------------------------------------------
     @property
@@ -86,8 +89,18 @@ class GlobalModelCopy:
         return static
 
     @property
-    def wants_keyframes(self) -> bool:
-        return any(copy.wants_keyframe for copy in self._incomplete())
+    def is_fetching(self) -> bool:
+        """Whether chunks are missing that come only on request."""
+        return any(copy.wants_keyframe or copy.withheld() for copy in self._incomplete())
+
+    @property
+    def missing_bytes(self) -> int:
+        return sum(copy.missing_bytes for copy in self._incomplete())
+
+    @property
+    def update_bytes(self) -> list[int]:
+        """Maximum size of an update of each fragment."""
+        return [copy.most_update_bytes for copy in self._copies]
 
     def fragments(self) -> list[PublicFragment]:
         """The fragments that are held, at any version: all of them if `complete`."""
@@ -128,16 +141,6 @@ class GlobalModelCopy:
             copy.updates.clear()
             self._want_keyframe(copy, copy.latest)
 
-    def want_final(self, versions: Sequence[int]) -> None:
-        """The run is over: fetch each fragment that is not held at its final version."""
-        if len(versions) != len(self._copies):
-            return
-        for copy, version in zip(self._copies, versions, strict=True):
-            copy.latest = max(copy.latest, version)
-            at = -1 if copy.held is None else copy.held.version
-            if at != version and not (copy.wants_keyframe and copy.floor == version):
-                self._want_keyframe(copy, version)
-
     # --- received payloads -------------------------------------------------------------------------------------------
     def take_update(self, message: Update, now: float) -> PublicFragment | None:
         """Take a chunk of an update. Returns the fragment's new public state if it changes. Raises Malformed."""
@@ -149,7 +152,9 @@ class GlobalModelCopy:
         if copy.held is not None and message.base_version < copy.held.version:
             return None
         copy.add_update(message)
-        self._note_chunk(copy, message, now, of_request=not copy.wants_keyframe)
+        self._note_chunk(copy, message, now)
+        if copy.held is None or copy.wants_keyframe or message.base_version == copy.held.version:
+            copy.quiet_since = now  # later updates must not hide a gap
         return self._advance(copy, now)
 
     def take_keyframe(self, message: Keyframe, now: float) -> PublicFragment | None:
@@ -160,17 +165,19 @@ class GlobalModelCopy:
             return None
         copy = self._copies[message.fragment] if message.fragment < len(self._copies) else self._static
         incoming = copy.add_keyframe(message)
-        if incoming is None:
-            return None
-        self._note_chunk(copy, message, now, of_request=True)
-        return self._finish_keyframe(copy, incoming, now) if incoming.complete else None
+        if message.version >= copy.floor:
+            self._note_chunk(copy, message, now)
+        return self._finish_keyframe(copy, incoming, now) if incoming is not None and incoming.complete else None
 
-    def _note_chunk(self, copy: FragmentCopy, message: Chunked, now: float, *, of_request: bool) -> None:
-        is_requested = of_request and message.chunk in copy.requested
-        if is_requested:
-            copy.requested.discard(message.chunk)
-        self._window.receive(len(message.payload), now, is_requested=is_requested)
-        copy.quiet_since = now
+    def _note_chunk(self, copy: FragmentCopy, message: Update | Keyframe, now: float) -> None:
+        requested_at = copy.requested.pop(
+            ("update" if isinstance(message, Update) else "keyframe", message.chunk), None
+        )
+        if requested_at is not None and message.KIND != Update.KIND:
+            self._answered = max(self._answered, requested_at)
+        # The withheld chunks of an update queue behind its broadcast chunks, so those restart the timeout too.
+        precedes = isinstance(message, Update) and bool(message.withheld and copy.requested)
+        self.window.receive(len(message.payload), now, is_requested=requested_at is not None or precedes)
 
     def _finish_keyframe(self, copy: FragmentCopy, incoming: Incoming[Keyframe], now: float) -> PublicFragment | None:
         content, first = incoming.assembly.payload, incoming.first
@@ -220,21 +227,24 @@ class GlobalModelCopy:
     def requests(self, now: float) -> Iterator[Request]:
         """The chunks to fetch now, as far as the window permits. Send each at once."""
         incomplete = self._incomplete()
-        under_way = sum(len(copy.requested) * copy.chunk_bytes for copy in incomplete)
-        if self._window.expires(under_way, now):
-            for copy in incomplete:
-                copy.expire_requests()
-            under_way = 0
+        timed_out = self.window.expires(_in_flight(incomplete), now)
+        for copy in incomplete:
+            copy.expire_requests(math.inf if timed_out else self._answered - RETRY_SECONDS)
+        under_way = _in_flight(incomplete)
         for copy in incomplete:
             size = copy.chunk_bytes
-            what, version, missing = copy.lacking(now, self._window.seconds(size))
-            count = min(FETCH_WINDOW, max(int(not under_way), self._window.room(under_way) // size))
-            chunks = tuple(sorted(missing - copy.requested)[:count])
+            what, version, missing = copy.lacking(now, self.window.seconds(size))
+            count = min(FETCH_WINDOW, max(int(not under_way), self.window.room(under_way) // size))
+            chunks = tuple(sorted(c for c in missing if (what, c) not in copy.requested)[:count]) if count else ()
             if chunks:
-                self._window.request(under_way, now)
+                self.window.request(under_way, now)
                 under_way += len(chunks) * size
-                copy.note_request(version, chunks)
+                copy.note_request(what, version, chunks, now)
                 yield Request(what, copy.index, version, chunks)
+
+    def is_withheld(self, request: Request) -> bool:
+        """Whether the request is for the rest of a large update, rather than for something that was lost."""
+        return request.what == "update" and request.chunks[0] in self._copies[request.fragment].withheld()
 
     def _want_keyframe(self, copy: FragmentCopy, floor: int) -> None:
         copy.want_keyframe(floor)
@@ -248,14 +258,19 @@ class GlobalModelCopy:
         return [copy for copy in copies if copy.index not in settled]
 
 
+def _in_flight(copies: Sequence[FragmentCopy]) -> int:
+    return sum(len(copy.requested) * copy.chunk_bytes for copy in copies)
+
+
 class FetchWindow:
     """Limits the bytes in flight, and decides when requested chunks count as lost.
 
     Both follow the measured rate, because repeated requests would fill a slow link with copies. Chunks count as lost
-    after max(1 s, 3 * bytes in flight / rate) without any arrival, and that timeout doubles each time.
+    after a round trip plus max(1 s, 3 * bytes in flight / rate) without any arrival; the second term doubles each time.
     """
 
     def __init__(self) -> None:
+        self.round_trip_seconds = 0.0
         self._rate = 0.0
         """Bytes a second; 0 = not measured yet."""
         self._since, self._bytes = 0.0, 0
@@ -266,7 +281,8 @@ class FetchWindow:
 
     def room(self, under_way: int) -> int:
         """Bytes that may be requested now."""
-        return min(MOST_BYTES, max(CHUNK_BYTES, int(self._rate * WINDOW_SECONDS))) - under_way
+        seconds = WINDOW_SECONDS + 3 * self.round_trip_seconds  # so that the window grows until it fills a long path
+        return min(MOST_BYTES, max(CHUNK_BYTES, int(self._rate * seconds))) - under_way
 
     def request(self, under_way: int, now: float) -> None:
         """Chunks are requested, in addition to those under way."""
@@ -293,7 +309,7 @@ class FetchWindow:
     def expires(self, under_way: int, now: float) -> bool:
         """Whether the chunks under way count as lost. The next ones get twice the time."""
         usual = max(RETRY_SECONDS, self.seconds(under_way) or under_way / FIRST_RATE)
-        if not under_way or now - self._quiet_since < usual * self._patience:
+        if not under_way or now - self._quiet_since < self.round_trip_seconds + usual * self._patience:
             return False
         self._patience = min(MOST_PATIENCE, 2 * self._patience)
         return True

@@ -153,6 +153,8 @@ class Mailbox:
         """Why the connection is rejected, or who does not answer, as a sentence; '' if neither is known."""
         self.broker_refuses = False
         """The broker is reachable but rejects the connection, so a restart would not help."""
+        self.slow_downlink = ""
+        """Why the join cannot keep up with the run's updates; empty if it can."""
         self.progress_at = 0.0
         """When a join, or the sending of final buffers, last made progress."""
         # written by the training thread

@@ -217,13 +217,6 @@ class GlobalModel:
             self._version_digests[fragment] = self._digests[fragment]
         return self._version_digests[fragment]
 
-    def finalize(self) -> None:
-        """Publish the final version of every fragment: Theta + e, rounded to f32, with zero residual."""
-        for fragment in range(self.plan.P):
-            public = self.public[fragment] + self.residual[fragment]
-            self.residual[fragment] = torch.zeros_like(public)
-            self._publish(fragment, self.versions[fragment] + 1, public, "")
-
     def replace_static(self, learner: str, moved: Iterable[int], static: bytes) -> None:
         """Replace the static tensors by values of a learner whose training changed `moved` (indices in the layout)."""
         self.static, self._static_digest = static, ""

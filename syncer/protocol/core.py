@@ -75,6 +75,8 @@ class SyncerCore:
         self.stall_monitor = StallMonitor()
         self.broker_problem = "it has not answered yet"
         """Why the broker does not forward messages, as a sentence; '' while it does. Set by the caller."""
+        self.bulk_blocked = False
+        """The bulk socket is full, so fetches wait and updates go first. Set by the caller."""
         self.ended = False
         """End was requested: nothing more will happen."""
         self._about: dict[str, Any] = {
@@ -166,11 +168,13 @@ class SyncerCore:
                 else:
                     coordinator.time_upload(message, now)
                     self._delta(message, coordinator)
+                    if (resend := self.store.deltas.resend_request(message)) is not None:
+                        self.actions.send(resend)
             case Fetch():
                 self.end_of_run.confirmations.record_request(message.who, real)
                 if coordinator is not None and message.epoch == self.epoch:
                     self.end_of_run.requested_at = now
-                    self.store.retransmissions.request(message, now)
+                    self.store.retransmissions.request(message)
             case Buffers():
                 if coordinator is None:
                     raise Malformed("early", "the run has no version 0 yet")
@@ -295,7 +299,7 @@ class SyncerCore:
                 self._end(diverged)
             return
         t = self.coordinator.commit(closed, result.digest, now, seconds)
-        for update in self.store.commit(closed, result, t):
+        for update in self.store.commit(closed, result, t, now):
             self.actions.send(update)
         for answer in closed.answers:
             self.rejections.accepted(answer.who, Delta.KIND)
@@ -326,8 +330,8 @@ class SyncerCore:
         due = [self._beat_at - real]
         if self.coordinator is not None and self.phase is not Phase.FINISHED:
             due.append(self.coordinator.rounds.next_deadline(now) - now)
-        if self.coordinator is not None and self.store.retransmissions.due_at is not None:
-            due.append(self.store.retransmissions.due_at - now)
+        if self.coordinator is not None and self.store.retransmissions.pending and not self.bulk_blocked:
+            return 0.0
         return max(0.0, min(due))
 
     def tick(self, now: float, real: float) -> None:
@@ -337,8 +341,9 @@ class SyncerCore:
         if self.coordinator is not None:
             if self.phase is not Phase.FINISHED:
                 self._tick_rounds(self.coordinator, now)
-            for message in self.store.retransmissions.due(now, self.coordinator.rounds.t):
-                self.actions.send(message)
+            if not self.bulk_blocked:
+                for message in self.store.retransmissions.next_batch(self.coordinator.rounds.t):
+                    self.actions.send(message)
         buffers = self.end_of_run.buffers
         buffers.select_source(now)
         # Learning-rate schedules stay at step 0 until a beat says that the clock has started.
@@ -361,7 +366,6 @@ class SyncerCore:
                 case Unmet(call):
                     self.actions.warn("drain_unmet", fragment=call.fragment, attempt=call.attempt)
                 case Drained():
-                    self.store.finalize()
                     self.save(phase=Phase.FINISHED)
         if coordinator.rounds.state != "running":
             self.end_of_run.confirmations.expect(member.who for member in coordinator.members.live())

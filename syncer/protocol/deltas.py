@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from ...common.errors import Malformed
 from ...common.net.frames import Assembly
-from ...common.net.messages import LAST_DELTA, Delta, Who
+from ...common.net.messages import LAST_DELTA, RESEND_CHUNKS, Delta, Resend, Who
 from ...common.tensors.codec import CODECS
 from ..model.global_model import GlobalModel
 from ..rounds.types import ClosedRound, Contribution
@@ -127,6 +127,21 @@ class DeltaAssembler:
         self._last = {name: each for name, each in self._last.items() if name == delta.name or name in live}
         payload = self._assemble(delta)
         return None if payload is None else self._decoded(Contribution.announced(delta), delta.codec, payload, live)
+
+    def resend_request(self, delta: Delta) -> Resend | None:
+        """Return a request for the missing chunks, if `delta` was the last chunk and did not complete its payload."""
+        known = self._assemblies.get((delta.who, delta.fragment))
+        if known is None or delta.chunk != delta.chunks - 1:
+            return None
+        return Resend(
+            run=delta.run,
+            name=delta.name,
+            incarnation=delta.incarnation,
+            epoch=delta.epoch,
+            slot=delta.slot,
+            attempt=delta.attempt,
+            chunks=tuple(sorted(known[1].missing)[:RESEND_CHUNKS]),
+        )
 
     def merged(self, closed: ClosedRound) -> None:
         """These answers were merged, and their call is closed: drop what belongs to it."""

@@ -53,38 +53,27 @@ class FragmentStore:
         weights = [token_weight(a.tokens, a.steps) for a in closed.answers]
         return self.model.merge(closed.call.fragment, [a.outer_gradient for a in closed.answers], weights)
 
-    def commit(self, closed: ClosedRound, result: MergeResult, t: int) -> list[Update]:
+    def commit(self, closed: ClosedRound, result: MergeResult, t: int, now: float) -> list[Update]:
         """Make `result` the current version at global step `t`, and return the messages that publish it."""
         settings, fragment = self.model.settings, closed.call.fragment
         self.model.commit(result)
         self.deltas.merged(closed)
         self._digests[fragment].append((result.version, result.digest))
         codec = self.model.plan.fragments[fragment].codec(settings.codec_down)
-        updates = [
-            Update(
-                run=settings.run,
-                epoch=self._epoch,
-                slot=closed.call.slot,
-                t=t,
-                fragment=fragment,
-                version=result.version,
-                base_version=result.base_version,
-                contributors=closed.contributors,
-                codec=codec,
-                digest=result.digest,
-                **part,
-            )
-            for part in split(result.payload)
-        ]
-        self.retransmissions.updates[fragment] = updates[0], result.payload
-        return updates
-
-    def finalize(self) -> None:
-        """Publish the final version of every fragment: Theta + e (error feedback)."""
-        self.model.finalize()
-        self.retransmissions.updates.clear()
-        for digests in self._digests:
-            digests.clear()
+        first = Update(
+            run=settings.run,
+            epoch=self._epoch,
+            slot=closed.call.slot,
+            t=t,
+            fragment=fragment,
+            version=result.version,
+            base_version=result.base_version,
+            contributors=closed.contributors,
+            codec=codec,
+            digest=result.digest,
+            **split(result.payload, [0])[0],
+        )
+        return self.retransmissions.publish(first, result.payload, now)
 
     def differs(self, alive: Alive) -> bool:
         """Whether the learner reports a different digest for a recent version."""

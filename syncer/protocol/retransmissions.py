@@ -1,56 +1,89 @@
-"""Retransmissions: requested chunks of updates and keyframes, gathered so that several learners share one answer."""
+"""Outgoing chunks: how much of an update is broadcast, and the chunks that individual learners fetch. No I/O."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
-from ...common.net.frames import split
-from ...common.net.messages import Chunked, Fetch, Keyframe, Update
+from ...common.net.frames import chunk_count, split
+from ...common.net.messages import Fetch, Keyframe, Repair, Update
 from ..model.global_model import GlobalModel
 
-GATHER_SECONDS = 0.1
-"""Time between two answers, in which requests are gathered. The first one is answered at once."""
+BURST_CHUNKS = 32
+"""Chunks that are broadcast at once, and per second. Together with a learner's fetch window they fit into half of the
+broker's queue, which is all that ZeroMQ guarantees: it frees queue space in halves."""
+MAX_REQUESTERS, MAX_PENDING_CHUNKS = 1024, 512
+"""Limits on the names with pending requests, and on the chunks for each name. Learners repeat a dropped request."""
+BATCH_CHUNKS = 16
+"""Chunks served per turn of the syncer's loop, so that requests cannot delay rounds."""
 
 
-@dataclass
 class Retransmissions:
-    """Requested chunks that were not sent yet. Memory: one set of chunk numbers for each fragment and kind."""
+    """Paces updates and serves fetches.
 
-    model: GlobalModel
-    epoch: int
-    due_at: float | None = None
-    """Time at which the gathered requests are answered; None without any."""
-    updates: dict[int, tuple[Update, memoryview]] = field(default_factory=dict)
-    """Fragment -> a chunk of the Update that made its version, and the whole payload."""
-    _answered_at: float = -math.inf
-    _requested: dict[tuple[str, int], set[int]] = field(default_factory=dict)
+    PUB/SUB has no backpressure, so only the start of a large update is broadcast, and each learner fetches the rest at
+    the rate of its own link. Requesters are served round-robin. Pending requests hold no payloads.
+    """
 
-    def request(self, fetch: Fetch, now: float) -> None:
-        if fetch.fragment <= self.model.plan.P:
-            self._requested.setdefault((fetch.what, fetch.fragment), set()).update(fetch.chunks)
-            self.due_at = max(now, self._answered_at + GATHER_SECONDS)
+    def __init__(self, model: GlobalModel, epoch: int) -> None:
+        self._model, self._epoch = model, epoch
+        self._updates: dict[int, tuple[Update, memoryview]] = {}
+        """Fragment -> the first chunk of its last update, and the whole payload."""
+        self._pending: dict[str, dict[tuple[str, int, int], None]] = {}
+        """Name -> ordered set of (what, fragment, chunk)."""
+        self._budget, self._budget_at = 0.0, -math.inf
 
-    def due(self, now: float, t: int) -> Iterator[Chunked]:
-        """The messages due at `now`, global step `t`: each requested chunk once, ordered by kind and fragment."""
-        if self.due_at is None or now < self.due_at:
-            return
-        requested, self._requested, self.due_at, self._answered_at = self._requested, {}, None, now
-        for (what, fragment), chunks in sorted(requested.items()):
-            if what != "update":
-                content = self.model.keyframe(fragment)
-                for part in split(content.payload, sorted(chunks)):
-                    yield Keyframe(
-                        run=self.model.settings.run,
-                        epoch=self.epoch,
-                        t=t,
-                        fragment=fragment,
-                        version=content.version,
-                        digest=content.digest,
-                        version_digest=content.version_digest,
-                        **part,
-                    )
-            elif fragment in self.updates:
-                update, payload = self.updates[fragment]
-                yield from (replace(update, **part) for part in split(payload, sorted(chunks)))
+    @property
+    def pending(self) -> bool:
+        return bool(self._pending)
+
+    def publish(self, first: Update, payload: memoryview, now: float) -> list[Update]:
+        """Keep an update for fetches, and return the chunks to broadcast. These always include `first`."""
+        self._budget = min(BURST_CHUNKS, self._budget + (now - self._budget_at) * BURST_CHUNKS)
+        others = chunk_count(len(payload)) - 1
+        sent = min(others, int(self._budget))
+        self._budget, self._budget_at = self._budget - sent, now
+        first = replace(first, withheld=others - sent)
+        self._updates[first.fragment] = first, payload
+        return [first, *(replace(first, **part) for part in split(payload, range(1, 1 + sent)))]
+
+    def request(self, fetch: Fetch) -> None:
+        """Queue the requested chunks, unless they are queued already or a limit is reached."""
+        has_room = fetch.name in self._pending or len(self._pending) < MAX_REQUESTERS
+        if has_room and fetch.chunks and fetch.fragment <= self._model.plan.P:
+            queue = self._pending.setdefault(fetch.name, {})
+            for chunk in fetch.chunks[: MAX_PENDING_CHUNKS - len(queue)]:
+                queue[fetch.what, fetch.fragment, chunk] = None
+
+    def next_batch(self, t: int) -> Iterator[Keyframe | Repair]:
+        """Yield the next requested chunks, at global step `t`."""
+        for _ in range(BATCH_CHUNKS):
+            if not self._pending:
+                return
+            name = next(iter(self._pending))
+            queue = self._pending.pop(name)
+            what, fragment, chunk = key = next(iter(queue))
+            del queue[key]
+            if queue:
+                self._pending[name] = queue
+            if what == "keyframe":
+                yield from self._keyframe(name, fragment, chunk, t)
+            elif fragment in self._updates:
+                update, payload = self._updates[fragment]
+                yield from (Repair(name=name, **(vars(update) | part)) for part in split(payload, [chunk]))
+
+    def _keyframe(self, name: str, fragment: int, chunk: int, t: int) -> Iterator[Keyframe]:
+        content = self._model.keyframe(fragment)
+        for part in split(content.payload, [chunk]):
+            yield Keyframe(
+                run=self._model.settings.run,
+                name=name,
+                epoch=self._epoch,
+                t=t,
+                fragment=fragment,
+                version=content.version,
+                digest=content.digest,
+                version_digest=content.version_digest,
+                **part,
+            )

@@ -193,6 +193,7 @@ def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str
         ),
         Update(**update, base_version=call.version, **part),
         Keyframe(
+            name="a",
             run=RUN,
             epoch=epoch,
             t=call.t,

@@ -14,8 +14,18 @@ from decoupled_diloco.simulator.failures import Stretch
 from decoupled_diloco.simulator.learner_lifetimes import StepStream
 from decoupled_diloco.simulator.network import NetworkPath
 
-UP, DOWN = ("hello", "alive", "goodbye", "delta", "fetch"), ("beat", "welcome", "call", "fragment", "keyframe")
-KINDS = [UP + DOWN, UP, DOWN, ("delta", "fragment", "keyframe"), ("alive", "beat"), *((kind,) for kind in UP + DOWN)]
+UP, DOWN = (
+    ("hello", "alive", "goodbye", "delta", "fetch"),
+    ("beat", "welcome", "call", "resend", "fragment", "repair", "keyframe"),
+)
+KINDS = [
+    UP + DOWN,
+    UP,
+    DOWN,
+    ("delta", "fragment", "repair", "keyframe"),
+    ("alive", "beat"),
+    *((kind,) for kind in UP + DOWN),
+]
 DURATIONS = [0.0, 0.2, 1.0, 2.5, 5.0, 12.0, 40.0]
 PAUSED_STEP = 3
 

@@ -33,6 +33,7 @@ class Source:
         content = self.public.numpy().data.cast("B")
         return [
             Keyframe(
+                name="a",
                 run="r",
                 epoch=epoch,
                 t=0,

@@ -186,7 +186,9 @@ def everything(keyed: KeyedBroker, plane: int) -> list[Socket]:
     for name in keyed.keys:
         key = keyed.keys[name]
         heard = (
-            ["call", "fragment", "keyframe"] if key.role != "syncer" else ["hello", "alive", "fetch", "delta", "seed"]
+            ["call", "fragment", f"keyframe/{key.name}"]
+            if key.role != "syncer"
+            else ["hello", "alive", "fetch", "delta", "seed"]
         )
         prefixes = [f"_/beat/{key.run}/", *(f"{key.run}/{kind}/" for kind in heard)]
         prefixes += [f"{key.run}/ping/{key.name}/"]

@@ -63,7 +63,12 @@ class ScriptedLearner:
         run_name = run.settings.run
         for topic in (beat_topic(run_name), prefix(run_name, "call"), prefix(run_name, "welcome", name)):
             self._downs[0].subscribe(topic)
-        for topic in (beat_topic(run_name), prefix(run_name, "fragment"), prefix(run_name, "keyframe")):
+        for topic in (
+            beat_topic(run_name),
+            prefix(run_name, "fragment"),
+            prefix(run_name, "keyframe", name),
+            prefix(run_name, "repair", name),
+        ):
             self._downs[1].subscribe(topic)
         self.heard: list[Message] = []
         self.steps = 0

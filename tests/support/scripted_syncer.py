@@ -24,6 +24,7 @@ from decoupled_diloco.common.net.messages import (
     Keyframe,
     Message,
     Plane,
+    Repair,
     Seed,
     Update,
     Welcome,
@@ -157,8 +158,6 @@ class ScriptedSyncer:
 
     def finish(self) -> None:
         with self._lock:
-            self.versions = [v + 1 for v in self.versions]
-            self.digests.clear()
             self.model_hash, self.state = model_hash(self.public), "finished"
 
     def new_epoch(self, epoch: int, versions: int) -> None:
@@ -303,7 +302,11 @@ class ScriptedSyncer:
         assert plan is not None
         if fetch.what == "update":
             updates = self.last.get(fetch.fragment, [])
-            return [u for u in updates if u.version == fetch.version and u.chunk in fetch.chunks]
+            return [
+                Repair(name=fetch.name, **vars(u))
+                for u in updates
+                if u.version == fetch.version and u.chunk in fetch.chunks
+            ]
         if fetch.fragment == plan.static_index:
             content: bytes | memoryview = self.static
             version, identity = 0, digest(self.static)
@@ -312,6 +315,7 @@ class ScriptedSyncer:
             version, identity = self.versions[fetch.fragment], self._version_digest(fetch.fragment)
         return [
             Keyframe(
+                name=fetch.name,
                 run=self.run,
                 epoch=self.epoch,
                 t=self.t,

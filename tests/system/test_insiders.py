@@ -78,8 +78,7 @@ class Meanwhile:
 # --- old messages ----------------------------------------------------------------------------------------------------
 def test_an_insider_that_repeats_what_the_syncer_said_is_not_delivered(run: KeyedRun, mallory: Insider) -> None:
     bulk = SubscribeSocket(mallory.context, mallory.address.bulk_out, hwm_messages=1000, key=mallory.key)
-    for kind in ("fragment", "keyframe"):
-        bulk.subscribe(prefix(RUN, kind))
+    bulk.subscribe(prefix(RUN, "fragment"))
     kept: list[Any] = []
 
     def heard_all() -> bool:

@@ -65,7 +65,7 @@ def test_an_observer_sees_the_public_model_move_and_end_and_says_nothing(address
             assert seen.beat.state == "running"
             syncer.finish()
             wait_for(lambda: seen.finished, "the observer holds the final model")
-            assert seen.load() == (6, 5)
+            assert seen.load() == (5, 4)
             assert seen.progress.fraction == 1.0
         assert {hello.role for hello in syncer.all_of(Hello)} == {"observer"}
         for kind in (Alive, Delta, Goodbye):

@@ -15,15 +15,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 GRANTS: dict[str, Grant] = {role: Grant(run="run", role=role, name="bob", public=role) for role in ROLES}
+ADDRESSED = ("welcome", "resend", "repair", "keyframe")
 SAID: dict[str, set[str]] = {
-    "syncer": {"beat", "call", "welcome", "fragment", "keyframe", "ping"},
+    "syncer": {"beat", "call", "fragment", "ping", *ADDRESSED},
     "learner": {"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "ping"},
     "observer": {"hello", "fetch", "ping"},
 }
 HEARD: dict[str, set[str]] = {
     "syncer": {"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "beat"},
-    "learner": {"beat", "call", "fragment", "keyframe"},
-    "observer": {"beat", "call", "fragment", "keyframe"},
+    "learner": {"beat", "call", "fragment"},
+    "observer": {"beat", "call", "fragment"},
 }
 
 
@@ -37,8 +38,8 @@ OBSERVER = hello("observer")
 
 def topic(kind: str, name: str, run: str = "run") -> bytes:
     parts = [run, kind]
-    named = ("hello", "welcome", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "ping")
-    parts += ["3"] if kind in ("call", "delta", "fragment", "keyframe", "seed", "buffers") else []
+    named = (*ADDRESSED, "hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "ping")
+    parts += ["3"] if kind in ("call", "delta", "fragment", "seed", "buffers") else []
     parts += [name] if kind in named else []
     return beat_topic(run) if kind == "beat" else ("/".join(parts) + "/").encode()
 
@@ -65,7 +66,7 @@ def test_a_role_says_its_own_kinds_on_their_plane_under_its_own_name_in_its_own_
     assert refusal(role, plane, topic(kind, "bob", run="ru")) != ""
     for other in ("eve", "bobby", "bo", "b-bob"):
         named = topic(kind, other) != topic(kind, "bob")
-        everybody = (role, kind) == ("syncer", "welcome")
+        everybody = kind in ADDRESSED
         assert (refusal(role, plane, topic(kind, other)) == "") is (may and (not named or everybody))
 
 
@@ -138,7 +139,7 @@ def test_a_role_hears_its_kinds_of_its_own_run(role: Role, kind: str) -> None:
     whole = beat_topic("run") if kind == "beat" else f"run/{kind}/".encode()
     assert admits(role, whole) is (kind in HEARD[role])
     assert admits(role, topic(kind, "bob")) is (
-        kind in HEARD[role] or kind == "ping" or (kind == "welcome" and role != "syncer")
+        kind in HEARD[role] or kind == "ping" or (kind in ADDRESSED and role != "syncer")
     )
     assert not admits(role, topic(kind, "bob", run="run1"))
 

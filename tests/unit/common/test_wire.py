@@ -120,6 +120,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "steps_from": COUNTS,
     "steps_to": COUNTS,
     "codec": st.sampled_from(CODEC_NAMES),
+    "withheld": st.integers(0, 2**22),
     "nonce": INCARNATIONS,
     "buffer_source": st.none() | st.tuples(NAMES, INCARNATIONS),
     "buffers_held": st.booleans(),
@@ -129,6 +130,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
 PARTICULAR: dict[tuple[str, str], st.SearchStrategy[Any]] = {
     ("call", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS)),
     ("fragment", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS, COUNTS, COUNTS)),
+    ("repair", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS, COUNTS, COUNTS)),
     ("goodbye", "reason"): st.sampled_from(["finished", "left", "stopped", "diverged", "failed"]),
     ("welcome", "reason"): text(1000),
     ("welcome", "received"): FRAGMENTS,

@@ -69,7 +69,15 @@ class Talk:
         [part] = split(content)
         identity = digest(VECTOR)
         message = Keyframe(
-            run="r", epoch=epoch, t=0, version=version, fragment=0, digest=identity, version_digest=identity, **part
+            name="me",
+            run="r",
+            epoch=epoch,
+            t=0,
+            version=version,
+            fragment=0,
+            digest=identity,
+            version_digest=identity,
+            **part,
         )
         self.hear(message, now)
 
@@ -122,8 +130,7 @@ def test_a_learner_that_stood_still_itself_is_no_orphan(joined: Talk) -> None:
 
 
 def test_the_end_is_acknowledged_each_second_whatever_comes_later(joined: Talk) -> None:
-    joined.hear(beat(state="finished", versions=(5,), model_hash=model_hash([VECTOR])), 101.0)
-    joined.keyframe(5, 101.1)
+    joined.hear(beat(state="finished", model_hash=model_hash([VECTOR])), 101.0)
     assert joined.core.phase is Phase.FINISHED
     assert Goodbye in joined.kinds(101.2)
     assert Goodbye not in joined.kinds(101.5)
@@ -149,8 +156,7 @@ def test_while_it_asks_under_a_new_epoch_a_learner_says_nothing_else(joined: Tal
 
 def test_a_learner_that_knows_the_end_tells_its_last_figures_says_goodbye_and_is_alive_no_more(joined: Talk) -> None:
     assert Alive in joined.kinds(101.3)
-    joined.hear(beat(state="finished", versions=(5,), model_hash=model_hash([VECTOR])), 101.4)
-    joined.keyframe(5, 101.5)
+    joined.hear(beat(state="finished", model_hash=model_hash([VECTOR])), 101.4)
     assert [joined.kinds(103.0 + second) for second in range(3)] == [[Alive, Goodbye], [Goodbye], [Goodbye]]
 
 

@@ -23,7 +23,7 @@ def test_a_joiner_asks_for_every_fragment_and_is_complete_when_all_are_here() ->
     assert not follower.complete
     follower.take_keyframe(sources[1].keyframe()[0], 0.1)
     assert follower.complete
-    assert not follower.wants_keyframes
+    assert not follower.is_fetching
     assert asked(follower, 9.0) == []
 
 
@@ -127,7 +127,9 @@ def test_the_static_part_is_fetched_too() -> None:
     follower.take_keyframe(Source(plan).keyframe()[0], 0.1)
     assert not follower.complete
     [part] = split(b"fives")
-    static = Keyframe(run="r", epoch=1, t=0, fragment=1, version=0, digest=digest(b"fives"), version_digest="", **part)
+    static = Keyframe(
+        name="a", run="r", epoch=1, t=0, fragment=1, version=0, digest=digest(b"fives"), version_digest="", **part
+    )
     follower.take_keyframe(static, 0.1)
     assert follower.complete
     assert follower.take_static() == b"fives"

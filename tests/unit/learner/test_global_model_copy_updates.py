@@ -132,7 +132,7 @@ def test_a_learner_that_is_more_than_one_version_behind_fetches_a_keyframe() -> 
     source.update()
     follower.note_versions((7,), 10.0)
     assert asked(follower, 10.0 + GAP_SECONDS) == [Request("keyframe", 0, 7, (0,))]
-    assert follower.wants_keyframes
+    assert follower.is_fetching
     moved = follower.take_keyframe(source.keyframe()[0], 12.0)
     assert moved is not None
     assert moved.version == 7
@@ -210,15 +210,11 @@ def test_a_reset_fetches_everything_although_the_versions_are_the_same() -> None
     assert follower.complete
 
 
-def test_at_the_end_each_fragment_that_differs_is_fetched_as_a_keyframe_at_once() -> None:
-    plan = plan_of(300, 200)
+def test_frequent_later_updates_do_not_hide_a_gap() -> None:
+    plan = plan_of(300)
     source = Source(plan)
     follower = joined(source, plan)
-    follower.want_final((6, 0))
-    follower.want_final((6, 0))
-    assert asked(follower, 0.1) == [Request("keyframe", 0, 6, (0,))]
-    source.version = 6
-    assert follower.take_keyframe(source.keyframe()[0], 0.2) is not None
-    follower.want_final((6, 0))
-    assert follower.complete
-    assert asked(follower, 9.9) == []
+    source.update()
+    for now in (10.0, 10.5, 11.0, 11.5):
+        follower.take_update(source.update()[0], now)
+    assert asked(follower, 11.5) == [Request("keyframe", 0, 10, (0,))]

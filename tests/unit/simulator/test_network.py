@@ -114,8 +114,8 @@ def test_what_is_still_on_the_line_is_not_requested_again(traffic: Traffic) -> N
     """A fragment takes longer here than the time after which a learner otherwise sees a gap."""
     counted(learner(), latency_seconds=0.3, answer_seconds=2.5)
     requests = [(r.what, r.fragment, r.version) for _, r in traffic.sent if isinstance(r, Fetch)]
-    assert {what for what, _, _ in requests} == {"keyframe"}, "for the join, and for the final model"
-    assert len(requests) == len(set(requests)) == 2 * SETTINGS.fragments
+    assert {what for what, _, _ in requests} == {"keyframe"}, "for the join; the final model needs none"
+    assert len(requests) == len(set(requests)) == SETTINGS.fragments
 
 
 # --- loss ------------------------------------------------------------------------------------------------------------

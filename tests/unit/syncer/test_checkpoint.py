@@ -129,7 +129,6 @@ def test_the_newest_checkpoint_is_resumed_and_everything_in_it_belongs_together(
     shutil.rmtree(checkpoints.directory / "checkpoint-000000000004")  # what was read does not depend on the files
     for twin in (state, restored.state):
         advance(twin, rounds=2, seed=99)
-        twin.finalize()
     assert restored.state.model_hash() == state.model_hash()
     assert same(restored.state.snapshot(), state.snapshot())
 

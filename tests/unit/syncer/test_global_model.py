@@ -94,7 +94,6 @@ def test_payloads_and_keyframes_are_read_only_and_never_change_after_they_were_h
                 for view in (merged.payload, state.keyframe(p)[1]):
                     assert (view.readonly, view.format, view.ndim) == (True, "B", 1)
                     handed_out.append((view, bytes(view)))
-        state.finalize()
         state.renumber([9] * PLAN.P)
         advance(state)
         assert all(view == copy for view, copy in handed_out)
@@ -108,7 +107,6 @@ def test_a_snapshot_stays_what_it_was_while_merges_continue(generator: torch.Gen
     assert all(len(group) == PLAN.P for group in groups)
     before = [tensor.clone() for group in groups for tensor in group]
     advance(state, rounds=3)
-    state.finalize()
     state.renumber([50, 50, 50])
     assert snapshot.versions == (2, 2, 2)
     after = [tensor for group in groups for tensor in group]
@@ -267,20 +265,13 @@ def test_a_snapshot_of_another_run_or_another_plan_is_refused() -> None:
 
 
 # --- finishing and numbering -----------------------------------------------------------------------------------------
-def test_the_final_version_is_theta_and_what_was_left_over() -> None:
+def test_the_model_hash_covers_the_keyframes() -> None:
     state = fresh(codec_down="int4")
     advance(state, rounds=3)
-    expected = [public + rest for public, rest in zip(state.public, state.residual, strict=True)]
-    before = state.model_hash()
-    state.finalize()
-    assert state.versions == [4, 4, 4]
-    assert all(torch.equal(public, want) for public, want in zip(state.public, expected, strict=True))
-    assert not any(rest.any() for rest in state.residual)
-    assert state.model_hash() != before
     running = hashlib.sha256()
     for p in range(PLAN.P):
         version, keyframe, keyframe_digest, _ = state.keyframe(p)
-        assert version == 4
+        assert version == 3
         assert keyframe_digest == blake3(keyframe).hexdigest()
         running.update(keyframe)
     assert state.model_hash() == running.hexdigest()
@@ -289,7 +280,6 @@ def test_the_final_version_is_theta_and_what_was_left_over() -> None:
 def test_the_static_part_is_a_keyframe_that_never_changes() -> None:
     state = fresh()
     advance(state, rounds=2)
-    state.finalize()
     version, raw, raw_digest, _ = state.keyframe(PLAN.static_index)
     assert (version, bytes(raw), raw_digest) == (0, STATIC, blake3(STATIC).hexdigest())
 

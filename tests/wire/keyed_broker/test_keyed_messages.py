@@ -45,7 +45,7 @@ FORGED: dict[str, tuple[str, int, Message]] = {
     "a learner welcomes": ("bob", CONTROL, welcome("eve")),
     "a learner welcomes itself": ("bob", CONTROL, welcome("bob")),
     "a learner publishes a fragment": ("bob", BULK, update()),
-    "a learner publishes a keyframe": ("bob", BULK, Keyframe(t=1, version=1, version_digest="", **PART)),
+    "a learner publishes a keyframe": ("bob", BULK, Keyframe(name="eve", t=1, version=1, version_digest="", **PART)),
     "a learner says hello as another": ("bob", CONTROL, hello("eve")),
     "a learner says hello as one whose name begins alike": ("bob", CONTROL, hello("bobby")),
     "a learner is alive as another": ("bob", CONTROL, alive("eve")),

@@ -20,7 +20,7 @@ def test_the_final_model_is_taken_and_acknowledged_with_its_hash(
 ) -> None:
     me.step()
     with syncer._lock:
-        syncer.put(vectors(3.0))
+        syncer.merge(0, vectors(3.0)[0])
         syncer.finish()
     wait_for(lambda: not me.step(), "the session says that the run is over")
     assert me.session.finished

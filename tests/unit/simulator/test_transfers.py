@@ -1,0 +1,162 @@
+"""Transfers between the real cores. Sizes and rates are scaled down by 1024, so a chunk has 1 KiB."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from decoupled_diloco.common.net import frames
+from decoupled_diloco.common.net.messages import Chunked, Delta, Fetch, Keyframe, Message, Plane, Update
+from decoupled_diloco.learner.net.connect import _lost
+from decoupled_diloco.learner.protocol import fragment_receiver, public_model
+from decoupled_diloco.simulator.learner_lifetimes import VirtualMember, steady
+from decoupled_diloco.simulator.network import Line, NetworkPath, VirtualLink
+from decoupled_diloco.simulator.settings import Machine
+from decoupled_diloco.simulator.virtual_run import VirtualRun
+from decoupled_diloco.syncer.protocol import coordinator
+from logged import logged
+from own_learners import OwnLearner, run_of
+from torch import nn
+
+SCALE = CHUNK = 1024
+
+
+@pytest.fixture(autouse=True)
+def _scaled(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (frames, fragment_receiver, public_model, coordinator):
+        monkeypatch.setattr(module, "CHUNK_BYTES", CHUNK)
+    for name in ("MOST_BYTES", "FIRST_RATE", "SLOWEST_RATE"):
+        monkeypatch.setattr(public_model, name, getattr(public_model, name) // SCALE)
+
+
+class Learner(OwnLearner):
+    def __init__(self, chunks: int) -> None:
+        model = nn.Linear(CHUNK // 4, chunks, bias=False)
+        super().__init__(model, torch.optim.SGD(model.parameters(), lr=0.01))
+
+    def train(self) -> int:
+        for parameter in self.model.parameters():
+            parameter.grad = torch.ones_like(parameter)
+        self.optimizer.step()
+        return 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recorded(NetworkPath):
+    """Records the chunks on every link, and drops the first one for which `loses` is true."""
+
+    loses: Callable[[Chunked], bool] = lambda _: False
+    lost: list[Chunked] = field(default_factory=list)
+    chunks: list[tuple[str, float, Chunked]] = field(default_factory=list)
+
+    def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
+        if isinstance(message, Chunked):
+            self.chunks.append((learner, now, message))
+            if not self.lost and self.loses(message):
+                self.lost.append(message)
+                return ()
+        return super().delays(message, learner, now)
+
+    def times(self, learner: str, kind: type[Chunked]) -> list[float]:
+        return [at for name, at, message in self.chunks if name == learner and isinstance(message, kind)]
+
+
+def run_on(path: NetworkPath, chunks: int, names: str = "ab", **settings: Any) -> VirtualRun:
+    """A run with one fragment of `chunks` chunks, and one learner per letter of `names`."""
+    settings = {"steps": 12, "sync_every": 6, "fragments": 1, "overlap": 1, "codec_down": "f32"} | settings
+    run = run_of({name: Learner(chunks) for name in names}, Learner(chunks).model, **settings)
+    run.path, run.horizon_seconds = path, 1000
+    return run
+
+
+def test_each_learner_downloads_the_model_once_and_a_lost_chunk_costs_one_chunk() -> None:
+    path = Recorded(loses=lambda m: isinstance(m, Update) and m.chunk == 3, machines={"b": Machine(rtt_ms=200)})
+    merges = run_on(path, 8).run().figures.merges
+    counts = [(len(path.times(name, Keyframe)), len(path.times(name, Update)) - 8 * merges) for name in "ab"]
+    assert counts == [(8, 1), (8, 0)]
+
+
+@pytest.mark.parametrize("lost", [3, 7])
+def test_a_lost_chunk_of_a_delta_costs_one_chunk(lost: int) -> None:
+    path = Recorded(loses=lambda m: isinstance(m, Delta) and m.chunk == lost)
+    merges = run_on(path, 8, "a", codec_up="f32").run().figures.merges
+    assert len(path.times("a", Delta)) - 8 * merges == 1
+
+
+def test_large_updates_fit_into_the_brokers_queue_and_fill_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
+    queued, send = [], Line.send
+
+    def measured(line: Line, now: float, size: int, plane: Plane) -> float:
+        done = send(line, now, size, plane)
+        queued.append((done - now) * line.megabit * 1e6 / 8 / CHUNK)
+        return done
+
+    monkeypatch.setattr(Line, "send", measured)
+    path = Recorded(machines={"a": Machine(down_mbit=1000 / SCALE)})
+    merges = run_on(path, 1434, "a", steps=20, sync_every=20).run().figures.merges
+    assert max(queued) < 128
+    sent = path.times("a", Update)
+    assert len(sent) == 1434 * merges
+    assert sent[1433] - sent[0] < 1434 * 2**20 * 8 / 1e9
+
+
+def test_a_round_trip_of_seconds_causes_no_duplicates_and_the_window_grows() -> None:
+    path = Recorded(latency_seconds=2.5)
+    run_on(path, 60, "a").run()
+    sent = path.times("a", Keyframe)
+    assert len(sent) == 60
+    assert sent[-1] - sent[0] <= 6 * 5.0
+
+
+@pytest.mark.parametrize("chunks", [16, 48], ids=["broadcast", "withheld"])
+@pytest.mark.parametrize("capacity", [0.7, 2.0])
+def test_a_join_progresses_only_if_the_downlink_is_faster_than_the_updates(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, chunks: int, capacity: float
+) -> None:
+    needed, errors, joined_at, wake = chunks * CHUNK * 8 / 6 / 1e6, [], [], VirtualLink.wake
+
+    def watched(link: VirtualLink) -> None:
+        if link.name == "b" and link.ended_at == math.inf:
+            if link.has_joined:
+                joined_at.append(link.now())
+            elif link.now() - max(10.0, link.mailbox.progress_at) > 15:
+                errors.append((link.now(), str(_lost(link.config, link.mailbox))))
+            if errors or joined_at:
+                link.abandon()
+        wake(link)
+
+    monkeypatch.setattr(VirtualLink, "wake", watched)
+    path = NetworkPath(machines={"b": Machine(down_mbit=capacity * needed)})
+    run = run_on(path, 4 * chunks, steps=90, codec_down="int8")
+    run.members = [run.members[0], VirtualMember("b", [(steady(1.0, begins=10.0), math.inf)])]
+    with logged(tmp_path) as events:
+        run.run()
+    if capacity > 1:
+        assert not errors
+        assert 10 + 15 < joined_at[0] < 90
+        first = events("downloading")[0]
+        left_mbit = 4 * chunks * CHUNK * 8 / 1e6 - 10 * first["mbit_per_second"]
+        assert first["seconds_left"] == pytest.approx(left_mbit / first["mbit_per_second"], abs=1)
+    else:
+        assert not joined_at
+        [(at, error)] = errors
+        assert at <= 10 + 15 + 1.5, "the start, the timeout, and the first measurement"
+        numbers = [float(number) for number in re.findall(r"[\d.]+", error)]
+        assert numbers == pytest.approx([capacity * needed, needed, 2 * 6 / capacity, 6], rel=0.15)
+
+
+def test_a_flood_of_fetches_is_bounded_and_delays_another_learner_by_one_chunk() -> None:
+    server, served = run_on(NetworkPath(), 1000).store.retransmissions, []
+    for name, chunk in [*(("a", chunk) for chunk in range(1000)), ("b", 0), ("b", 0)]:
+        server.request(
+            Fetch(run="run", name=name, incarnation=1, epoch=1, what="keyframe", fragment=0, version=0, chunks=(chunk,))
+        )
+    while server.pending:
+        served += [message.name for message in server.next_batch(0)]
+    assert served == ["a", "b", *["a"] * 511]
