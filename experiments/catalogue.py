@@ -287,6 +287,37 @@ def _warm(name: str) -> Suite:
     )
 
 
+def _wan(name: str) -> Suite:
+    """Equal wall time. A step takes one virtual second, and the thin uplink carries about half of the fragments."""
+    base = Cell(name="2 near", method="decoupled", steps=T, task=replace(SMALL, inner_lr=INNER_LR["Decoupled"][2]))
+    near = replace(base, name="4 near", learners=4)
+    far = replace(near, name="2 near, 2 far", cluster={"machines": "3:rtt_ms=8000 4:rtt_ms=8000"})
+    slow = replace(near, name="2 near, 2 3x slower", cluster={"machines": "3:slowdown=3 4:slowdown=3"})
+    thirds = {
+        "3x slower": "slowdown=3",
+        "10x slower": "slowdown=10",
+        "thin": "up_mbit=0.004",
+        "preempted": "life_steps=100",
+    }
+    added = [
+        replace(base, name=f"2 near, 1 {kind}", learners=3, cluster={"machines": f"3:{machine}"})
+        for kind, machine in thirds.items()
+    ]
+    return Suite(
+        name=name,
+        asks="Does a far, slow, thin or preempted learner improve the model that two near ones train in the same time?",
+        cells=(base, near, far, slow, *added),
+        contrasts=(
+            Contrast(cell=far.name, against=near.name, alone=base.name, equal="neither"),
+            *(Contrast(cell=cell.name, against=base.name, equal="neither") for cell in (near, far, slow)),
+            *(Contrast(cell=cell.name, against=base.name, within=0.003, equal="neither") for cell in added),
+        ),
+        seeds=16,
+        first_seed=100,
+        figures=("virtual_seconds", "useful_share"),
+    )
+
+
 def _rates_elsewhere(name: str) -> Suite:
     suites = (
         tuning_suites.gap("gap"),
@@ -313,6 +344,7 @@ SUITES: dict[str, Callable[[str], Suite]] = {
     "codecs": _codecs,
     "int4": _int4,
     "pace": _pace,
+    "wan": _wan,
     "failures": _failures,
     "absence": _absence,
     "scavenging": _scavenging,
