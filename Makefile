@@ -11,7 +11,7 @@ SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Each of the hundreds of processes that the tests start would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast check setup test-tools test-extras test-extras-smoke test-compose test-gpu test-search test-network test-fuzz test-bench test-wheel pins clean
+.PHONY: help run test test-fast check setup test-tools test-extras test-extras-smoke test-compose test-gpu test-search test-network test-fuzz test-bench test-wheel pins tapes clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -88,6 +88,9 @@ pins:            ## upgrade the versions in constraints.txt (with UPGRADE= only 
 	echo torch > "$$scratch/excludes.txt"; \
 	"$$scratch/bin/uv" pip compile pyproject.toml --quiet $(UPGRADE) --all-extras --universal --python-version 3.11 \
 		--excludes "$$scratch/excludes.txt" --no-annotate --custom-compile-command 'make pins' -o constraints.txt
+
+tapes: setup     ## record the kept tapes again, after an intended change to the rounds
+	$(BIN)/python tests/support/record_tapes.py
 
 clean:           ## remove .venv, build files and caches
 	rm -rf $(VENV) build *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

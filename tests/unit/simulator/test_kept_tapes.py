@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import tarfile
 from pathlib import Path
 
@@ -10,19 +11,8 @@ from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.simulator.replay import replay_decisions
 
 TAPES = Path(__file__).parents[2] / "tapes"
-EXPECTED = {
-    "cost-absent": (187, 84),
-    "cost-failures": (241, 120),
-    "cost-straggler": (169, 84),
-    "real-int8": (169, 84),
-    "real-kills": (514, 244),
-    "real-plain": (217, 96),
-    "real-resumed": (147, 73),
-    "virtual-absent": (165, 60),
-    "virtual-late": (137, 68),
-    "virtual-mix": (103, 51),
-}
-"""Decisions and merges of each run."""
+EXPECTED = json.loads((TAPES / "expected.json").read_text())
+"""Run -> file of each syncer -> [decisions, merges, whether the run finished]."""
 
 
 def unpacked(name: str, folder: Path) -> Path:
@@ -37,11 +27,6 @@ def test_every_tape_is_replayed() -> None:
 
 @pytest.mark.parametrize("name", EXPECTED)
 def test_the_same_decisions_are_taken(name: str, tmp_path: Path) -> None:
-    verdict = replay_decisions(read_journal(unpacked(name, tmp_path)))
-    assert (verdict.decisions, verdict.merges) == EXPECTED[name]
-    assert verdict.complete
-
-
-def test_both_parts_of_a_resumed_run_are_replayed(tmp_path: Path) -> None:
-    verdict = replay_decisions(read_journal(unpacked("real-resumed", tmp_path) / "syncer-1.jsonl"))
-    assert (verdict.decisions > 0, verdict.merges, verdict.complete) == (True, 47, False)
+    verdicts = {file.name: replay_decisions(read_journal(file)) for file in unpacked(name, tmp_path).iterdir()}
+    assert {file: [v.decisions, v.merges, v.complete] for file, v in verdicts.items()} == EXPECTED[name]
+    assert replay_decisions(read_journal(tmp_path)).complete
