@@ -73,7 +73,7 @@ def stall_reason(rounds: Rounds, rejections: Rejections, now: float) -> StallRea
         patience = STALL_SECONDS if able + stalled >= quorum else SURE_SECONDS
         return StallReason("quorum", _below_quorum(rounds, rejections, now), patience)
     calls = sorted(rounds.calls.values(), key=lambda call: call.slot)
-    if not calls or any(call.quorum_at is not None for call in calls):
+    if not calls or any(call.closes_at is not None for call in calls):
         return None
     usual = rounds.schedule.steps_between * rounds.members.typical_step_seconds() + rounds.attempt_seconds()
     patience = max(PATIENCE_SECONDS, PATIENCE_ROUNDS * usual)

@@ -247,7 +247,7 @@ class Rounds:
 
     def hopeless(self) -> bool:
         """Whether the present learners cannot complete any open call, so that a stop need not wait for one."""
-        return self.may_answer() < self.settings.quorum and all(call.quorum_at is None for call in self.calls.values())
+        return self.may_answer() < self.settings.quorum and all(call.closes_at is None for call in self.calls.values())
 
     # --- results of merges -------------------------------------------------------------------------------------------
     def merge_of(self, slot: int) -> ClosedRound:
@@ -315,10 +315,11 @@ class Rounds:
         if len({a.who[0] for a in counted}) >= self.settings.quorum:
             plan, answered = call.plan, {a.who for a in counted}
             complete = {m.who for m in self.members.awaited()} <= answered | plan.skipped | plan.optional
-            # Early deltas must not start the grace window before the other learners have had their turn.
-            is_early = now < call.begins_at or answered <= plan.leads.keys()
-            if call.quorum_at is None and (complete or not is_early or now >= call.begins_at + plan.response):
+            if call.quorum_at is None and (complete or not answered <= plan.leads.keys()):
                 self._quorum_met(call, now)
+            elif call.closes_at is None:
+                # Deltas that were called early must not start the grace window before the others are due.
+                call.closes_at = max(now, call.begins_at + plan.response) + self._grace_seconds()
             if complete or (call.closes_at is not None and now >= call.closes_at):
                 unreported = tuple(a for w, a in sorted(call.answers.items()) if a not in counted)
                 counted += [a for a in self.held[call.fragment].values() if a.who not in answered]
@@ -340,19 +341,18 @@ class Rounds:
         limit = self.settings.grace_seconds
         if call.attempt == 1 and not call.drains:
             self.xi_quorum.take(max(0.0, now - expected_from))
-        grace = (
-            limit
-            if call.drains
-            else grace_seconds(
-                tau=self.tau,
-                step=self.members.slowest_step_seconds(within=GRACE_SPREAD),
-                quorum=self.xi_quorum.value,
-                sync=self.xi_sync.value,
-                gamma=self.settings.gamma,
-                limit=limit,
-            )
+        grace = limit if call.drains else self._grace_seconds()
+        call.closes_at = min(max(now, expected_from) + grace, max(now, call.begins_at) + limit)
+
+    def _grace_seconds(self) -> float:
+        return grace_seconds(
+            tau=self.tau,
+            step=self.members.slowest_step_seconds(within=GRACE_SPREAD),
+            quorum=self.xi_quorum.value,
+            sync=self.xi_sync.value,
+            gamma=self.settings.gamma,
+            limit=self.settings.grace_seconds,
         )
-        call.closes_at = min(max(now, expected_from) + grace, now + limit)
 
     def _attempt_again(self, call: OpenCall, now: float, patience: float) -> Called:
         """Drop the answers, which are too old, and request new captures."""

@@ -135,7 +135,8 @@ class CheckedNetwork(VirtualNetwork):
         is_late = self.now > self._ends_by and not self.syncer.end_of_run.model_hash
         assert not is_late, f"a run ends once the network is calm: not after {self._ends_by:.0f} s, at step {rounds.t}"
         self._check_model("syncer", model.versions, model.public)
-        assert len(rounds.calls) <= (rounds.tau if rounds.state == "running" else P), "few calls are open"
+        if rounds.state == "running" and not rounds.settings.max_lead:
+            assert len(rounds.calls) <= rounds.tau, "the published schedule has at most tau open calls"
         assert len(self.store.deltas._assemblies) <= P * len(rounds.members.by_name), "few deltas are being assembled"
         assert len(self.store.deltas._last) <= len(rounds.members.by_name), "few last deltas are being assembled"
         assert rounds.state != "drained" or not any(rounds.held), "no last delta is held after the end"

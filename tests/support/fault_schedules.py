@@ -121,6 +121,7 @@ def any_schedule(random: Random) -> Schedule:
         adopt=random.choice(["overwrite", "rebase", "mix"]),
         codec_up=random.choice(codecs),
         codec_down=random.choice(codecs),
+        max_lead=random.choice([0.5, 0.0, 0.9]),
     )
     return Schedule(
         settings=settings,
