@@ -164,6 +164,7 @@ def test_a_role_hears_its_kinds_of_its_own_run(role: Role, kind: str) -> None:
         b"run/welcome/bob",
         b"run/welcome/eve/",
         b"run/welcome/bobby/",
+        *(f"run/{kind}/{name}".encode() for kind in ("keyframe", "repair", "resend") for name in ("", "eve/")),
         b"run/ping/",
         b"run/ping/eve/",
         b"run/ping/bob",
