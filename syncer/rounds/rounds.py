@@ -221,9 +221,6 @@ class Rounds:
         calls = [call for call in self.calls.values() if call.merge is None]
         times = [c.retry_at(usual) if c.closes_at is None else c.closes_at for c in calls]
         times += [at for call in calls for at in call.deferred.values()]
-        times += [
-            at for c in calls if c.answers and c.quorum_at is None and (at := c.begins_at + c.plan.response) > now
-        ]
         times.append(now + 1.0)
         opens_at = self._opens_at(now)
         if opens_at is not None:

@@ -95,7 +95,7 @@ def test_payloads_take_their_length_on_the_line_one_after_the_other_and_then_the
         free, expected = 0.0, []
         for at, message in traffic.sent:
             if isinstance(message, direction):
-                free = max(free, at) + run.path.seconds(run.size_of(message))
+                free = max(free, at) + 8e-6 * run.size_of(message) / run.path.megabit
                 expected.append(free + 0.3)
         found = times(traffic.arrived, *direction)
         assert len(found) >= 12

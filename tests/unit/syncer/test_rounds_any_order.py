@@ -23,12 +23,15 @@ class AnyOrder(RuleBasedStateMachine):
 
     @initialize(
         quorum=st.integers(1, 3),
+        max_lead=st.sampled_from([0.0, 0.5]),
         tau=st.integers(1, 3),
         grace=st.sampled_from([0.0, 1.0, 50.0]),
         steps=st.integers(1, 40),
     )
-    def begin(self, quorum: int, tau: int, grace: float, steps: int) -> None:
-        made = RunSettings(steps=steps, sync_every=P, fragments=P, overlap=tau, quorum=quorum, grace_seconds=grace)
+    def begin(self, quorum: int, tau: int, grace: float, steps: int, max_lead: float) -> None:
+        made = RunSettings(
+            steps=steps, sync_every=P, fragments=P, overlap=tau, quorum=quorum, grace_seconds=grace, max_lead=max_lead
+        )
         self.h = RoundsDriver(Rounds(made, SIZES, epoch=1))
         self.incarnations = 0
         self.recorded: list[Contribution] = []
@@ -170,7 +173,7 @@ class AnyOrder(RuleBasedStateMachine):
         rounds = self.h.rounds
         assert all(call.fragment == p for p, call in rounds.calls.items())
         regular = [c for c in rounds.calls.values() if not c.drains]
-        assert len(regular) <= rounds.tau
+        assert rounds.settings.max_lead or len(regular) <= rounds.tau
         assert all(new >= old for new, old in zip(rounds.versions, self.highest, strict=True))
         self.highest = list(rounds.versions)
         assert rounds.step(self.h.now) <= rounds.settings.steps

@@ -111,9 +111,9 @@ def test_what_is_sent_is_the_model_as_it_was_at_its_capture(broker: str, syncer:
     talk = talk_of(me.session)
     gate, encode = threading.Event(), talk.answer
 
-    def late(fragment: Any, capture: Any) -> None:
+    def late(fragment: Any, capture: Any, now: float) -> None:
         assert gate.wait(30)
-        encode(fragment, capture)
+        encode(fragment, capture, now)
 
     talk.answer = late  # type: ignore[method-assign]
     syncer.call(0, slot=0)
