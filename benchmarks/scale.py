@@ -99,6 +99,7 @@ def _measure(parameters: int, learners: int) -> dict[str, Any]:
             *("--init", zeros),
             *("--steps", 10**9),
             *("--checkpoint-every", 0),
+            *("--max-lead", 0),
             *("--quorum", learners),
             *("--fragments", FRAGMENTS),
             *("--sync-every", FRAGMENTS),

@@ -37,6 +37,8 @@ class ScriptedLearner:
         self._answers: dict[int, Iterator[Delta]] = {}
         """Fragment -> what is left to send of the answer to its newest call."""
         self._unsent: Delta | None = None
+        self._started_at = time.monotonic()
+        """The reported steps follow the clock, because the syncer checks step times against them."""
         self.has_joined = False
 
     def answer(self, call: Call, chunks: list[dict[str, Any]]) -> None:
@@ -81,7 +83,7 @@ class ScriptedLearner:
             Alive(
                 **self._me,
                 epoch=epoch,
-                local_steps=self._steps,
+                local_steps=1 + int((time.monotonic() - self._started_at) / self._step_seconds),
                 tokens=self._steps,
                 step_seconds=self._step_seconds,
                 last_step_age_seconds=0.0,

@@ -83,7 +83,7 @@ class Traffic:
     down_a_second: float
     """Beats, on both planes."""
     keyframes: float
-    """The whole model in f32, sent at a join and at the end of a run."""
+    """The whole model in f32, sent at a join."""
 
     def up(self, *, rounds: float, seconds: float) -> float:
         return rounds * self.up_a_round + seconds * self.up_a_second

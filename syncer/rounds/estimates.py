@@ -87,7 +87,9 @@ class LinkEstimate:
         began_at = called_at + self.rtt_seconds + waited_seconds
         if self._uploads:
             began_at = max(began_at, self._uploads[-1].ended_at)
-        self._uploads.append(_Upload(slot, min(began_at, now), now, max(1.0, share * parameters), size))
+        # No codec needs 8 bytes per parameter, so a forged total size cannot make the share arbitrarily small.
+        arrived = max(1.0, share * parameters, min(parameters, size / 8))
+        self._uploads.append(_Upload(slot, min(began_at, now), now, arrived, size))
         self._pending = {s: call for s, call in self._pending.items() if s > slot or (s == slot and share < 1)}
         samples = [(upload.ended_at - upload.began_at, upload.parameters) for upload in self._uploads]
         self.seconds_per_parameter = weighted_median((seconds / size, size) for seconds, size in samples)
@@ -115,13 +117,14 @@ class StepRate:
     def is_measured(self) -> bool:
         return len(self._intervals) >= 3
 
-    def credible(self, reported_seconds: float) -> float:
+    def credible(self, reported_seconds: float, now: float) -> float:
         """The reported step time, or the counted one if the counters contradict the report.
 
         The check uses the widest recent bounds, because a pause or a delayed heartbeat distorts a single interval.
         """
-        if not self.is_measured:
-            return reported_seconds
+        if not self.is_measured:  # a counter that does not advance is evidence, too
+            idle = now - self._last[0] - BEAT_SECONDS if self._last and self._last[1] else 0.0
+            return max(reported_seconds, idle / STEP_TIME_TOLERANCE)
         low = min(seconds / (steps + 1) for seconds, steps in self._intervals)
         high = max((seconds + BEAT_SECONDS) / steps for seconds, steps in self._intervals)
         if low / STEP_TIME_TOLERANCE <= reported_seconds <= high * STEP_TIME_TOLERANCE:

@@ -40,7 +40,7 @@ class RoundPlan:
     """Deltas are expected between `transit` and `response` after the round begins."""
     leads: dict[Who, float] = field(default_factory=dict)
     horizon: float = 0.0
-    """How long before it begins the next round should open."""
+    """The most that any learner needs beyond `transit`. The next round opens this long before it begins."""
     skipped: set[Who] = field(default_factory=set)
     """Learners that are not called, because their links cannot deliver this fragment in time."""
     optional: set[Who] = field(default_factory=set)
@@ -48,7 +48,14 @@ class RoundPlan:
 
 
 def plan_round(
-    settings: RunSettings, sizes: Sequence[int], members: Sequence[Member], *, slot: int, step: float, begins_at: float
+    settings: RunSettings,
+    sizes: Sequence[int],
+    members: Sequence[Member],
+    *,
+    slot: int,
+    step: float,
+    begins_at: float,
+    max_stretch: float,
 ) -> RoundPlan:
     """Plan a round.
 
@@ -59,6 +66,7 @@ def plan_round(
         slot: The round's slot.
         step: Seconds per global step.
         begins_at: When the round begins.
+        max_stretch: Upper limit of the plan's stretch.
 
     """
     P, size = len(sizes), sizes[slot % len(sizes)]
@@ -71,7 +79,7 @@ def plan_round(
     # If every round needs every learner, the limit on open rounds already paces the run.
     has_spares = len(members) > settings.quorum
     if has_spares:
-        cycle = max(cycle, *(seconds for seconds in uploads if seconds <= similar))
+        cycle = min(max_stretch * cycle, max(cycle, *(seconds for seconds in uploads if seconds <= similar)))
     longest, resolution = settings.max_lead * cycle, RESOLUTION_STEPS * step
     responses = [member.link.transit_seconds(size) + STEP_MARGIN * member.credible_step_seconds for member in members]
     quickest = members[responses.index(min(responses))]
@@ -119,6 +127,7 @@ def plan_last_round(
         expected = _needed(arrivals, compute_weights(members), settings.quorum)
         plan.response, deadline = expected - now, expected + patience
         plan.skipped = {member.who for member, at in zip(members, arrivals, strict=True) if at > deadline}
+        plan.horizon = min(deadline, max(arrivals)) - now
     return plan
 
 

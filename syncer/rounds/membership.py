@@ -12,7 +12,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import reduce
-from statistics import median_low
+from statistics import median_high, median_low
 from typing import Any, Literal
 
 from ...common.config import BEAT_SECONDS, SILENT_BEATS
@@ -95,7 +95,8 @@ PACE_FACTOR, SPARE_STEPS = 2, 2
 """Since its last report a learner can credibly have worked at this factor of its pace, plus this number of steps."""
 MAX_WEIGHT = 16
 """In the run's clock, a learner counts for at most this many median learners."""
-STEP_SECONDS_FLOOR = 1e-6
+STEP_SECONDS_FLOOR, UNCONFIRMED_STEP_SECONDS, MAX_RTT_SECONDS = 1e-6, 1e-3, 30.0
+"""Limits of plausible reports."""
 REMEMBERED = 256
 """Maximum number of names that left or were lost and are still listed; the oldest are forgotten first."""
 
@@ -173,17 +174,12 @@ class Member:
 
 
 def compute_weights(members: Sequence[Member]) -> list[float]:
-    """Each awaited member's tokens per second, capped at MAX_WEIGHT times the median, or at the median itself until
-    its step time has been checked.
-    """
+    """Each awaited member's tokens per second, capped at MAX_WEIGHT times the median."""
     rates = [
         max(1, m.tokens) / max(1, m.alive.local_steps if m.alive else 0) / m.credible_step_seconds for m in members
     ]
     median = median_low(rates) if rates else 0.0
-    return [
-        min(rate, median * (MAX_WEIGHT if m.step_rate.is_measured else 1))
-        for m, rate in zip(members, rates, strict=True)
-    ]
+    return [min(rate, MAX_WEIGHT * median) for rate in rates]
 
 
 @dataclass
@@ -248,8 +244,8 @@ class Membership:
         self.counters.report(alive)
         ema = alive.step_seconds
         member.step_rate.record(alive.local_steps, now)
-        member.credible_step_seconds = max(STEP_SECONDS_FLOOR, member.step_rate.credible(ema))
-        if alive.echo is not None and alive.echo <= now:
+        member.credible_step_seconds = max(STEP_SECONDS_FLOOR, member.step_rate.credible(ema, now))
+        if alive.echo is not None and 0 <= now - alive.echo <= MAX_RTT_SECONDS:
             member.link.record_rtt(now - alive.echo)
         stalled = ema > 0 and alive.last_step_age_seconds > max(STALL_FACTOR * ema, SILENCE_SECONDS)
         member.state = "stalled" if stalled else "live"
@@ -282,7 +278,12 @@ class Membership:
     def typical_step_seconds(self) -> float:
         """Median step time of the awaited members, weighted by token rate; 0 while there are none."""
         members = self.awaited()
-        return weighted_median(zip((m.credible_step_seconds for m in members), compute_weights(members), strict=True))
+        # Until its counter has confirmed it, a step time can speed up the clock only so far.
+        floor = min(
+            median_high([m.credible_step_seconds for m in members] or [0.0]) / MAX_WEIGHT, UNCONFIRMED_STEP_SECONDS
+        )
+        steps = (max(m.credible_step_seconds, 0.0 if m.step_rate.is_measured else floor) for m in members)
+        return weighted_median(zip(steps, compute_weights(members), strict=True))
 
     def slowest_step_seconds(self, *, within: float) -> float:
         """The largest step EMA among awaited members, of those at most `within` times the typical one."""

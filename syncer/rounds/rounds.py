@@ -42,7 +42,7 @@ DRAIN_SECONDS, DRAIN_ATTEMPTS = 30.0, 4
 """Time, and number of usual attempts, for which the last calls of a run may stay below the quorum before they are given
 up: the longer of the two."""
 CLOCK_SLEW = 2.0
-"""Largest factor by which the length of a global step changes in one second."""
+"""Largest factor by which the length of a global step changes in one second, and the stretch in one round."""
 HORIZON_GROWTH = 0.05
 """Share of an interval by which a round may be postponed to make room for longer lead times."""
 MAX_HELD_INT4, MAX_HELD_DECODED = 16, 2
@@ -71,7 +71,7 @@ class Rounds:
         self.contributors: list[tuple[Who, ...]] = [()] * P
         self.calls: dict[int, OpenCall] = {}
         self.held: list[dict[str, Contribution]] = [{} for _ in range(P)]
-        """Last deltas by fragment and name. One per name, so that rejoining cannot multiply a learner's weight."""
+        """Last deltas by fragment and name. One per name, so that a learner cannot fill this by rejoining."""
         self.state: RoundState = "running"
         self.slot = 0
         """The next slot to open."""
@@ -298,24 +298,27 @@ class Rounds:
             attempt=call.attempt,
             contributors=self.contributors[call.fragment],
             received=tuple(sorted({name for name, _ in call.answers})),
-            transit_seconds=min(
-                MAX_SECONDS, call.plan.response if call.drains else call.plan.transit + call.plan.horizon
-            ),
+            transit_seconds=min(MAX_SECONDS, call.plan.transit + call.plan.horizon),
             deferred=tuple(sorted({name for name, _ in call.deferred.keys() - call.answers.keys()})),
         )
 
     # --- decisions ---------------------------------------------------------------------------------------------------
     def _settle(self, call: OpenCall, now: float) -> Iterator[Action]:
+        called = {m.who for m in self.members.awaited()} - call.plan.skipped
+        if len(called | call.answers.keys()) < self.settings.quorum:  # learners that the plan relied on are gone
+            call.plan, call.deferred = RoundPlan(), dict.fromkeys(call.deferred, now)
         if call.release(now):
             yield Called(call)
         counted = [a for _, a in sorted(call.answers.items()) if self.counts(a)]
         if len({a.who[0] for a in counted}) >= self.settings.quorum:
             plan, answered = call.plan, {a.who for a in counted}
-            complete = {m.who for m in self.members.awaited()} <= answered | plan.skipped | plan.optional
+            complete = called <= answered | plan.optional
             if call.quorum_at is None and (complete or not answered <= plan.leads.keys()):
                 self._quorum_met(call, now)
             elif call.closes_at is None:
                 # Deltas that were called early must not start the grace window before the others are due.
+                if self.xi_quorum.value is None:  # or the window would stay at its limit if they never answer
+                    self.xi_quorum.take(0.0)
                 call.closes_at = max(now, call.begins_at + plan.response) + self._grace_seconds()
             if complete or (call.closes_at is not None and now >= call.closes_at):
                 unreported = tuple(a for w, a in sorted(call.answers.items()) if a not in counted)
@@ -378,6 +381,8 @@ class Rounds:
         if self.state != "running" or self.paused or self.may_answer() < self.settings.quorum:
             return None
         horizon, interval = self._plan.horizon, self._interval()
+        if not interval:  # no report has set the clock yet
+            return None
         overlap = self.tau + round((horizon + self._plan.transit) / interval)
         room = max(self.tau, most_calls(self.schedule.P, len(self.members.by_name)))
         if len(self.calls) >= min(overlap, room) or self.schedule.fragment_of(self.slot) in self.calls:
@@ -401,7 +406,13 @@ class Rounds:
             begins_at = max(begins_at, self._slot_at + self._interval())
         members = self.members.awaited()
         plan = plan_round(
-            self.settings, self.sizes, members, slot=self.slot, step=self._step_seconds, begins_at=begins_at
+            self.settings,
+            self.sizes,
+            members,
+            slot=self.slot,
+            step=self._step_seconds,
+            begins_at=begins_at,
+            max_stretch=CLOCK_SLEW * self._plan.stretch,
         )
         self._slot_at, self._horizon, self._plan = begins_at, begins_at - now, plan
         call = self._open(fragment, t, plan, begins_at, now)

@@ -22,7 +22,7 @@ from ...common.errors import Malformed, SettingError
 from ...common.files import WRITING, sync
 from .tensor_file import read_tensors, write_tensors
 
-FORMAT = 2
+FORMAT = 3
 """Increase it when the content of a checkpoint or its meaning changes. Other formats are refused."""
 TENSORS, STATE, MANIFEST = "tensors.safetensors", "state.json", "manifest.json"
 REMOVING = ".removing-"

@@ -154,13 +154,13 @@ def test_an_insider_that_repeats_its_own_answer_is_counted_once(run: KeyedRun, m
     bulk.subscribe(prefix(RUN, "fragment"))
     wait_for(merged, "an answer of hers is merged", 60)
     bulk.close()
-    times = run.merged_with("mallory")
     for _ in range(3):
         for frames in sent:
             mallory.publish(frames, Plane.BULK)
         tell()
         run.wait_for_merges(2, "all go on")
-    assert run.merged_with("mallory") <= times + 1, "one that was open may have been taken meanwhile"
+    fragments = [row["fragment"] for row in run.events("merged") if "mallory" in row["learners"].split(",")]
+    assert len(fragments) == len(set(fragments)) > 0, "all her answers cover the same tokens"
     rows = [row for row in run.events("rejected") if row["learner"] == "mallory"]
     assert {row["reason"] for row in rows} & {"late", "overlap", "duplicate", "attempt"}, rows
 

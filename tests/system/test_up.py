@@ -70,7 +70,18 @@ def test_the_ledger_of_a_finished_run_agrees_to_the_token(finished: Run) -> None
     assert figures["tokens_reported"] == sum(row["tokens_reported"] for row in figures["learners"])
     assert [row["name"] for row in figures["learners"]] == ["learner-1", "learner-2"]
     for row in figures["learners"]:
-        assert set(row) == {"name", "local_steps", "tokens_reported", "tokens_merged", "stall_share"}
+        assert set(row) == {
+            "name",
+            "local_steps",
+            "tokens_reported",
+            "tokens_merged",
+            "stall_share",
+            "merged_share",
+            "rtt_ms",
+            "uplink_mbit",
+        }
+        assert row["merged_share"] == pytest.approx(row["tokens_merged"] / max(1, row["tokens_reported"]), abs=1e-4)
+        assert row["rtt_ms"] > 0
         assert row["tokens_reported"] % TOKENS_A_STEP == 0
 
 

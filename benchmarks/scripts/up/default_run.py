@@ -20,13 +20,13 @@ KEYFRAME_BYTES, BLOCK, SCALE_BYTES = 4, 128, 2
 
 def planned_bytes(run: Measured) -> float:
     """Planned bytes of one learner with int4 both ways: half a byte per parameter and its share of scales,
-    up and down, in each merge; the whole model in f32 when it joins and when the run ends.
+    up and down, in each merge; the whole model in f32 when it joins.
     """
     merges = run.figures["merges"]
     state = json.loads(next(run.folder.glob("global/version-0/state.json")).read_text())
     parameters = sum(_numel(row[1]) for row in state["layout"] if row[3] == "trainable")
     share = parameters / state["P"] * (0.5 + SCALE_BYTES / BLOCK)
-    return float(merges * 2 * share + 2 * KEYFRAME_BYTES * parameters)
+    return float(merges * 2 * share + KEYFRAME_BYTES * parameters)
 
 
 def _numel(shape: list[int]) -> int:

@@ -55,9 +55,24 @@ def test_goodput_counts_only_the_learners_that_were_asked_for() -> None:
 
 def test_the_stall_share_is_of_each_learner_and_of_all() -> None:
     told = status(learners=[learner("a"), learner("b", session_seconds=3.0)]).results()
+    unmeasured = dict.fromkeys(("merged_share", "rtt_ms", "uplink_mbit"))
     assert told["learners"] == [
-        {"name": "a", "local_steps": 50, "tokens_reported": 500, "tokens_merged": 400, "stall_share": 0.01},
-        {"name": "b", "local_steps": 50, "tokens_reported": 500, "tokens_merged": 400, "stall_share": 0.03},
+        {
+            "name": "a",
+            "local_steps": 50,
+            "tokens_reported": 500,
+            "tokens_merged": 400,
+            "stall_share": 0.01,
+            **unmeasured,
+        },
+        {
+            "name": "b",
+            "local_steps": 50,
+            "tokens_reported": 500,
+            "tokens_merged": 400,
+            "stall_share": 0.03,
+            **unmeasured,
+        },
     ]
     assert told["stall_share"] == 0.02
 

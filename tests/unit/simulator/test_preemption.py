@@ -44,7 +44,7 @@ def cluster(machines: str, steps: int, drops: int = 0) -> tuple[VirtualRun, Reco
 @pytest.mark.parametrize("drops", [0, 10])
 def test_a_preempted_learner_loses_no_more_than_one_that_stays(drops: int) -> None:
     virtual, path = cluster("3:life_steps=100", 360, drops)
-    stays, _, preempted = (each.tokens_lost / each.tokens_reported for each in virtual.run().learners)
+    stays, _, preempted = ((each.tokens_lost or 0) / (each.tokens_reported or 0) for each in virtual.run().learners)
     assert preempted < stays + 0.01
     assert len({delta.incarnation for _, delta in path.last}) == 3
     steps = [delta.steps_to - delta.steps_from for _, delta in path.last[:20]]
@@ -56,7 +56,7 @@ def test_the_upload_ends_with_the_notice_and_delays_no_other_learner() -> None:
     outcome = virtual.run()
     assert path.goodbyes[0] - path.last[0][0] == pytest.approx(25, abs=0.3)
     assert outcome.virtual_seconds < 1.01 * cluster("", 300)[0].run().virtual_seconds
-    assert outcome.learners[2].tokens_reported > 150_000, "its successor waited for the name"
+    assert (outcome.learners[2].tokens_reported or 0) > 150_000, "its successor waited for the name"
 
 
 def test_a_kill_during_the_last_deltas_keeps_those_that_arrived() -> None:
@@ -64,7 +64,8 @@ def test_a_kill_during_the_last_deltas_keeps_those_that_arrived() -> None:
         virtual, _ = cluster("3:life_steps=50,up_mbit=2", 100)
         virtual.members = [*virtual.members[:2], replace(virtual.members[2], incarnations=[(steady(0.2), killed_at)])]
         leaver = virtual.run().learners[2]
-        assert leaver.tokens_merged + leaver.tokens_lost == leaver.tokens_reported == 50_000
+        assert leaver.tokens_merged is not None
+        assert leaver.tokens_merged + (leaver.tokens_lost or 0) == leaver.tokens_reported == 50_000
         return leaver.tokens_merged
 
     virtual, path = cluster("3:life_steps=50,up_mbit=2", 100)

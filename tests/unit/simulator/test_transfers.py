@@ -69,15 +69,21 @@ class Recorded(NetworkPath):
 
 def run_on(path: NetworkPath, chunks: int, names: str = "ab", **settings: Any) -> VirtualRun:
     """A run with one fragment of `chunks` chunks, and one learner per letter of `names`."""
-    settings = {"steps": 12, "sync_every": 6, "fragments": 1, "overlap": 1, "codec_down": "f32"} | settings
-    run = run_of({name: Learner(chunks) for name in names}, Learner(chunks).model, **settings)
+    chosen: dict[str, Any] = {
+        "steps": 12,
+        "sync_every": 6,
+        "fragments": 1,
+        "overlap": 1,
+        "codec_down": "f32",
+    } | settings
+    run = run_of({name: Learner(chunks) for name in names}, Learner(chunks).model, **chosen)
     run.path, run.horizon_seconds = path, 1000
     return run
 
 
 def test_each_learner_downloads_the_model_once_and_a_lost_chunk_costs_one_chunk() -> None:
     path = Recorded(loses=lambda m: isinstance(m, Update) and m.chunk == 3, machines={"b": Machine(rtt_ms=200)})
-    merges = run_on(path, 8).run().figures.merges
+    merges = run_on(path, 8).run().figures.merges or 0
     counts = [(len(path.times(name, Keyframe)), len(path.times(name, Update)) - 8 * merges) for name in "ab"]
     assert counts == [(8, 1), (8, 0)]
 
@@ -85,7 +91,7 @@ def test_each_learner_downloads_the_model_once_and_a_lost_chunk_costs_one_chunk(
 @pytest.mark.parametrize("lost", [3, 7])
 def test_a_lost_chunk_of_a_delta_costs_one_chunk(lost: int) -> None:
     path = Recorded(loses=lambda m: isinstance(m, Delta) and m.chunk == lost)
-    merges = run_on(path, 8, "a", codec_up="f32").run().figures.merges
+    merges = run_on(path, 8, "a", codec_up="f32").run().figures.merges or 0
     assert len(path.times("a", Delta)) - 8 * merges == 1
 
 
@@ -99,7 +105,7 @@ def test_large_updates_fit_into_the_brokers_queue_and_fill_the_link(monkeypatch:
 
     monkeypatch.setattr(Line, "send", measured)
     path = Recorded(machines={"a": Machine(down_mbit=1000 / SCALE)})
-    merges = run_on(path, 1434, "a", steps=20, sync_every=20).run().figures.merges
+    merges = run_on(path, 1434, "a", steps=20, sync_every=20).run().figures.merges or 0
     assert max(queued) < 128
     sent = path.times("a", Update)
     assert len(sent) == 1434 * merges

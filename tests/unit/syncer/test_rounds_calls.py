@@ -162,3 +162,19 @@ def test_while_too_few_are_here_captures_are_made_anew_at_the_usual_pace() -> No
         h.step(h.workers["w0"])
         seen.append(len(of(h.tick(1.0), Called)))
     assert sum(seen[10:]) >= 9
+
+
+def test_a_stalled_learner_that_says_hello_again_opens_no_round_without_a_clock() -> None:
+    h = driven(0)
+    h.hear(h.join("w0", 1), age=100.0)
+    h.rounds.join("w0", 1, h.now)
+    assert h.tick() == []
+
+
+def test_a_skipped_learner_is_called_when_the_others_leave() -> None:
+    h = driven(2)
+    h.rounds.members.by_name["w1"].link.record_call(-1, h.now + 1000, 1)  # its uplink is busy
+    h.tick()
+    assert h.rounds.wire_calls()[0].deferred == ("w1",)
+    h.rounds.left(h.workers["w0"].who, 2, 20)
+    assert [h.rounds.wire_call(called.call).deferred for called in of(h.tick(), Called)] == [()]
