@@ -29,13 +29,13 @@ VIRTUAL = {
 
 def record_real(place: Path) -> Path:
     """Two learners. One of them and then the broker are killed, and the run is stopped and resumed."""
-    with Run(place, "--tape") as run:
+    with Run(place, "--tape", steps=600) as run:
         run.wait_until_training()
         for victim in ("learner-2", "broker"):
             run.kill(victim)
             run.wait_for_versions(2, f"after the kill of {victim}")
         run.interrupt(60)
-    with Run(place, "--tape", "--steps", str(run.folder.summary()["t"] + 96), resumes=True) as resumed:
+    with Run(place, "--tape", resumes=True) as resumed:
         assert resumed.wait(300) == 0, resumed.output
     return run.folder.path / "tape"
 
