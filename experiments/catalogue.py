@@ -157,7 +157,7 @@ def _int4(name: str) -> Suite:
 
 
 def _pace(name: str) -> Suite:
-    """arXiv 2604.21428, Table 5; all merge the same tokens."""
+    """arXiv 2604.21428, Table 5, with the published schedule; all merge the same tokens."""
     half = {"cluster": {"slowest": 2.0, "stragglers": 1}, "equal_tokens": True}
     spread = {"cluster": {"slowest": 1.7}, "equal_tokens": True}
     rows: dict[str, dict[str, Any]] = {
@@ -170,6 +170,7 @@ def _pace(name: str) -> Suite:
         "up to 1.7 times as slow, K=1, gamma 0.2": {**spread, "settings": {"gamma": 0.2}},
         "up to 1.7 times as slow, K=1, no grace": {**spread, "settings": {"grace_seconds": 0.0}},
     }
+    rows = {row: fields | {"settings": {**fields.get("settings", {}), "max_lead": 0.0}} for row, fields in rows.items()}
     made = varied(
         name,
         "How long should rounds wait when learners differ in speed?",

@@ -216,7 +216,7 @@ class LearnerCore:
         if not self._joined and self._join_progress is not None and self._contact.beat is not None:
             if self._join_progress.advances(message, self._contact.beat, now):
                 self.mailbox.note_progress(now)
-            self.mailbox.slow_downlink = self._join_progress.problem
+            self.mailbox.note_slow_downlink(self._join_progress.problem)
         if isinstance(message, Update):
             public = public_model.take_update(message, now)
         else:

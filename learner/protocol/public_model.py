@@ -165,6 +165,9 @@ class GlobalModelCopy:
             return None
         copy = self._copies[message.fragment] if message.fragment < len(self._copies) else self._static
         incoming = copy.add_keyframe(message)
+        for other in self._incomplete():
+            if not other.wants_keyframe and not other.updates:  # its update may only be queued behind the keyframes
+                other.quiet_since = now
         if message.version >= copy.floor:
             self._note_chunk(copy, message, now)
         return self._finish_keyframe(copy, incoming, now) if incoming is not None and incoming.complete else None

@@ -191,6 +191,9 @@ class Mailbox:
     def note_progress(self, now: float) -> None:
         self.progress_at = now
 
+    def note_slow_downlink(self, problem: str) -> None:
+        self.slow_downlink = problem
+
     def note_refusal(self, sentence: str, *, by_broker: bool = False) -> None:
         self.broker_refuses, self.refusal = by_broker, sentence
 

@@ -115,7 +115,7 @@ class StepRate:
 
     @property
     def is_measured(self) -> bool:
-        return len(self._intervals) >= 3
+        return bool(self._intervals)
 
     def credible(self, reported_seconds: float, now: float) -> float:
         """The reported step time, or the counted one if the counters contradict the report.
@@ -123,7 +123,7 @@ class StepRate:
         The check uses the widest recent bounds, because a pause or a delayed heartbeat distorts a single interval.
         """
         if not self.is_measured:  # a counter that does not advance is evidence, too
-            idle = now - self._last[0] - BEAT_SECONDS if self._last and self._last[1] else 0.0
+            idle = now - self._last[0] - BEAT_SECONDS if self._last else 0.0
             return max(reported_seconds, idle / STEP_TIME_TOLERANCE)
         low = min(seconds / (steps + 1) for seconds, steps in self._intervals)
         high = max((seconds + BEAT_SECONDS) / steps for seconds, steps in self._intervals)

@@ -243,7 +243,8 @@ class Membership:
         member.leaving |= alive.leaving
         self.counters.report(alive)
         ema = alive.step_seconds
-        member.step_rate.record(alive.local_steps, now)
+        if ema:  # the first step may include compilation
+            member.step_rate.record(alive.local_steps, now)
         member.credible_step_seconds = max(STEP_SECONDS_FLOOR, member.step_rate.credible(ema, now))
         if alive.echo is not None and 0 <= now - alive.echo <= MAX_RTT_SECONDS:
             member.link.record_rtt(now - alive.echo)

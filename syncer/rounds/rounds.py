@@ -86,6 +86,8 @@ class Rounds:
         self._horizon = 0.0
         """How long before its beginning the newest round opened."""
         self._step_seconds = self._clock_set_at = 0.0
+        self._clock_settles_at = math.inf
+        """Until then the clock may jump, because the first reports have not been checked yet."""
         self._drain_at: float | None = None
         self._drained: set[int] = set()
         self._crowded = False
@@ -210,7 +212,7 @@ class Rounds:
 
     def _set_clock(self, now: float) -> None:
         target, current = self.members.typical_step_seconds(), self._step_seconds
-        if target and self._slot_at is not None:
+        if target and now >= self._clock_settles_at:
             factor = CLOCK_SLEW ** min(now - self._clock_set_at, SILENCE_SECONDS)
             target = min(max(target, current / factor), current * factor)
         self._step_seconds, self._clock_set_at = target or current, now
@@ -414,6 +416,7 @@ class Rounds:
             begins_at=begins_at,
             max_stretch=CLOCK_SLEW * self._plan.stretch,
         )
+        self._clock_settles_at = min(self._clock_settles_at, now + SILENCE_SECONDS)
         self._slot_at, self._horizon, self._plan = begins_at, begins_at - now, plan
         call = self._open(fragment, t, plan, begins_at, now)
         self.step(now)

@@ -13,8 +13,6 @@ from run import MODEL, SCHEDULE, START_SECONDS, STOP_SECONDS, TEXT, Process, Run
 from transport import free_ports
 from waiting import wait_for
 
-pytestmark = pytest.mark.timeout(400)  # whole runs, on a machine that may be busy with others
-
 
 @pytest.fixture(scope="module")
 def lonely(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:

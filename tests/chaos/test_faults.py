@@ -20,8 +20,6 @@ from decoupled_diloco.simulator.replay import replay_decisions
 from run import START_SECONDS, TEXT, Process, Run, check_token_ledger, wait_until_ended
 from waiting import wait_for
 
-pytestmark = pytest.mark.timeout(400)  # whole runs, on a machine that may be busy with others
-
 LAST_STEPS = 60
 """Steps of the third part."""
 

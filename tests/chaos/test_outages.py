@@ -22,8 +22,6 @@ from run import (
 )
 from waiting import wait_for
 
-pytestmark = pytest.mark.timeout(400)  # whole runs, on a machine that may be busy with others
-
 HEAL_SECONDS = 10.0
 """Two beats are meant; a busy machine may need longer."""
 

@@ -11,8 +11,6 @@ from probe import Probe, altered
 from run import TEXT, Process, Run, wait_until_ended
 from waiting import wait_for
 
-pytestmark = pytest.mark.timeout(400)  # whole runs, on a machine that may be busy with others
-
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:

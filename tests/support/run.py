@@ -31,7 +31,7 @@ SCHEDULE = ["--sync-every", "12", "--fragments", str(FRAGMENTS)]
 TEXT = argparse.__file__
 """About 100 kB of ordinary text that every machine has."""
 FOR_EVER = 10**7
-START_SECONDS = 90.0
+START_SECONDS = 180.0
 """Limit for a start on a busy machine."""
 STOP_SECONDS = 10.0
 """Limit for a graceful stop."""

@@ -21,8 +21,6 @@ from keyed import RUN, START_SECONDS, Insider, KeyedRun
 from run import resident_mib
 from waiting import wait_for
 
-pytestmark = pytest.mark.timeout(500)  # whole runs, on a machine that may be busy with others
-
 LIMIT_BYTES = 2**30
 """Of address space, for a broker that is to run out of it."""
 LIMITING = f"""

@@ -55,7 +55,7 @@ def test_the_example_trains_in_a_project_that_has_a_common_of_its_own(
     settings = ["--broker", address, "--run", "mine", "--own-model", "--steps", STEPS, "--quorum", "2"]
     syncer = started(stack, tmp_path, *DILOCO, "--log-level", "warning", "syncer", *settings)
     learners = [started(stack, tmp_path, sys.executable, "train.py") for _ in range(2)]
-    told = [learner.communicate()[0] for learner in learners]
+    told = [learner.communicate(timeout=400)[0] for learner in learners]
     for learner, said in zip(learners, told, strict=True):
         assert learner.returncode == 0, said
         assert re.search(r": loss \d+\.\d\d$", said.strip()), said

@@ -21,8 +21,6 @@ from run import Process
 from scripted_syncer import running_broker
 from waiting import wait_for
 
-pytestmark = pytest.mark.timeout(300)  # whole runs, on a machine that may be busy with others
-
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Process]]:

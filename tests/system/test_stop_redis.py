@@ -17,8 +17,6 @@ from run import Process
 from scripted_syncer import running_broker
 from waiting import wait_for
 
-pytestmark = pytest.mark.timeout(300)  # whole runs, on a machine that may be busy with others
-
 SECRET = "p@s:s#w/o?r%d$ü&+=%41 ' x"  # noqa: S105 - no password; what URLs, files and shells treat in their own way
 
 

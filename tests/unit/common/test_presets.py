@@ -18,7 +18,7 @@ from decoupled_diloco.compose.local.preflight import syncer_config
 @pytest.mark.parametrize("name", PRESETS)
 def test_a_preset_s_settings_go_together(name: Any) -> None:
     settings = RunSettings(**preset(name, learners=3))
-    assert settings.quorum == (1 if name == "decoupled" else 3)
+    assert settings.quorum == (1 if name in ("decoupled", "paper") else 3)
     assert (settings == RunSettings()) == (name == "decoupled")
 
 

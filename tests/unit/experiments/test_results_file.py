@@ -104,7 +104,7 @@ def test_what_is_trained_already_is_not_trained_again_and_other_settings_are_oth
 
 def test_virtual_runs_of_another_network_are_trained_again_and_in_no_table(tmp_path: Path) -> None:
     before = {name: value for name, value in row(OURS, 0, 9.0).items() if name != "network"}
-    rows = [before, row(THEIRS, 0, 2.0), row(OURS, 1, 8.0) | {"network": 3}]
+    rows = [before, row(THEIRS, 0, 2.0), row(OURS, 1, 8.0) | {"network": 2}]
     (tmp_path / "pair.jsonl").write_text("".join(json.dumps(each) + "\n" for each in rows))
     results = ResultsFile(tmp_path, PAIR, "text")
     assert [(cell.name, seed) for cell, seed in results.missing(2)] == [("ours", 0), ("ours", 1), ("theirs", 1)]

@@ -167,7 +167,7 @@ def test_the_picture_fits_into_eighty_columns() -> None:
     assert len(shown) == 7, "bar, figures, heading, three learners and their sum"
     row = ["validation loss 2.500 nats/byte", "tokens/s 123,456", "merges 123,456", "faults 12"]
     assert shown[1].rstrip() == "   ".join(row)
-    assert shown[-1].split() == ["all", "-", "1.0", "GB", "-"]
+    assert shown[-1].split() == ["all", "1.0", "GB", "-"]
 
 
 @pytest.mark.parametrize(

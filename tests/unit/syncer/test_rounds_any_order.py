@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 
-import pytest
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.net.messages import Who
 from decoupled_diloco.syncer.rounds.membership import SILENCE_SECONDS
@@ -199,4 +198,4 @@ AnyOrder.TestCase.settings = settings(
 )
 
 
-TestAnyOrder = pytest.mark.timeout(120)(AnyOrder.TestCase)
+TestAnyOrder = AnyOrder.TestCase

@@ -17,7 +17,7 @@ def test_the_first_call_waits_until_every_welcomed_learner_has_done_one_timed_st
     assert not of(h.tick(5.0), Called)
     late.step_seconds = 1.0
     for worker in h.workers.values():
-        h.hear(worker)
+        h.step(worker, 5)
     assert len(of(h.tick(), Called)) == 1
 
 
@@ -46,8 +46,10 @@ def test_every_fragment_is_called_every_H_steps() -> None:
 
 def test_the_clock_changes_gradually() -> None:
     h = driven(1)
-    h.open_one()
-    h.workers["w0"].step_seconds = 100.0
+    for _ in range(5):
+        h.tick(1.0)
+        h.step(h.workers["w0"])
+    h.workers["w0"].step_seconds = 3.5
     h.tick(1.0)
     h.hear(h.workers["w0"])
     assert h.rounds.step_seconds == 2.0
