@@ -9,7 +9,7 @@ from ..common.net.messages import Call, Delta
 from ..common.tensors.fragments import Fragment
 from ..learner.model.static_tensor_changes import StaticChanges
 from ..learner.net.link import SessionLink
-from ..learner.protocol.public_model import GlobalModelCopy, Request
+from ..learner.protocol.public_model import PublicModel, Request
 from ..learner.state.counters import Counters
 from ..learner.state.mailbox import Arrival, Capture, Joined, TrainingStatus, UnmergedWork
 from ..learner.state.timing import StepTimer
@@ -25,7 +25,7 @@ NO_VALUES: dict[str, Any] = {"size": 0, "chunk": 0, "chunks": 1, "crc": 0, "payl
 class CountingCore(VirtualCore):
     """A learner's core whose deltas have no values."""
 
-    def new_model(self, *arguments: Any) -> GlobalModelCopy:
+    def new_model(self, *arguments: Any) -> PublicModel:
         return CountingCopy(self.line, self.vectors, *arguments)
 
     def encode(self, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:

@@ -22,7 +22,7 @@ from ..common.errors import DilocoError, MergeFailed
 from ..common.net.messages import Beat, Message, Plane, Who
 from ..learner.protocol.core import LearnerCore
 from ..learner.protocol.heartbeat import ByteCounts
-from ..learner.protocol.public_model import GlobalModelCopy
+from ..learner.protocol.public_model import PublicModel
 from ..learner.state.identity import Identity
 from ..learner.state.mailbox import Joined, Mailbox, PublicFragment
 from ..syncer.model.global_model import MergeResult
@@ -309,11 +309,11 @@ class VirtualCore(LearnerCore):
         super().__init__(*arguments)
         self.vectors, self.line = vectors, line
 
-    def new_model(self, *arguments: Any) -> GlobalModelCopy:
+    def new_model(self, *arguments: Any) -> PublicModel:
         return SharedCopy(self.vectors, *arguments)
 
 
-class SharedCopy(GlobalModelCopy):
+class SharedCopy(PublicModel):
     """Takes vectors that another learner of this process has decoded, or the syncer has encoded."""
 
     def __init__(self, vectors: OrderedDict[str, Tensor], *arguments: Any) -> None:

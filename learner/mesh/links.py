@@ -17,7 +17,7 @@ from ...common.tensors.fragments import Fragment, Plan
 from ..net.link import Link
 from ..protocol.core import LearnerCore
 from ..protocol.join import InitialModelOf
-from ..protocol.public_model import GlobalModelCopy
+from ..protocol.public_model import PublicModel
 from ..state.identity import Identity
 from ..state.mailbox import Capture, Mailbox, PublicFragment
 from .mailboxes import RankZeroMailbox
@@ -91,11 +91,11 @@ class MeshCore(LearnerCore):
             log.warning("rank_silent", learner=self.me.name, rank=rank, seconds=round(seconds, 1), sentence=sentence)
         yield from super().tick(now, **more)
 
-    def new_model(self, plan: Plan, codec_down: str, epoch: int, static_bytes: int) -> GlobalModelCopy:
+    def new_model(self, plan: Plan, codec_down: str, epoch: int, static_bytes: int) -> PublicModel:
         return ShardedModelCopy(self, plan, codec_down, epoch, static_bytes)
 
 
-class ShardedModelCopy(GlobalModelCopy):
+class ShardedModelCopy(PublicModel):
     """The public model, of which this process holds its shards. Unlike its base class it does blocking I/O: each
     method exchanges shards with the other processes.
     """

@@ -30,10 +30,10 @@ from ...common.net.messages import (
 from ...common.tensors.fragments import Fragment, Plan
 from ..state.identity import Identity
 from ..state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
-from .heartbeat import ByteCounts, Departure, Reports
+from .heartbeat import ByteCounts, Departure, Heartbeats
 from .join import Admitted, InitialModelOf, JoinRequest
 from .outbox import EncodedDelta, Outbox, encode_answer
-from .public_model import GlobalModelCopy
+from .public_model import PublicModel
 from .syncer_contact import SyncerContact, other_version
 from .transfers import JoinProgress, TransferLog
 
@@ -63,7 +63,7 @@ class LearnerCore:
         self.join_request = JoinRequest(me, mailbox, initial_model)
         self.phase = Phase.JOINING
         self.epoch = self._syncer = -1
-        self.public_model: GlobalModelCopy | None = None
+        self.public_model: PublicModel | None = None
         """None until welcomed under this epoch."""
         self.outbox = Outbox(me)
         self.rejected: Counter[str] = Counter()
@@ -72,7 +72,7 @@ class LearnerCore:
         """Nothing more is to be sent; the link may close."""
         self._contact = SyncerContact(config, me, mailbox)
         self._departure = Departure(me, mailbox, self._contact, self.outbox)
-        self._reports = Reports(me, mailbox, self._contact)
+        self._heartbeats = Heartbeats(me, mailbox, self._contact)
         self._admitted: Admitted | None = None
         self._bulk_path_open = False
         """A beat came on the bulk plane."""
@@ -193,7 +193,7 @@ class LearnerCore:
         elif beat is not None and (self.phase is Phase.JOINING or welcome.verdict == "refused"):
             admitted = self.join_request.receive(welcome, beat, now)
             if admitted is not None:
-                self._reports.begin(is_member=self.me.role == "learner" and welcome.verdict == "welcome")
+                self._heartbeats.begin(is_member=self.me.role == "learner" and welcome.verdict == "welcome")
                 self._follow(admitted, beat, now)
 
     def _follow(self, admitted: Admitted, beat: Beat, now: float) -> None:
@@ -207,12 +207,12 @@ class LearnerCore:
         self.public_model.window.round_trip_seconds = self.join_request.round_trip_seconds or 0.0
         self._join_progress = JoinProgress(self.public_model.update_bytes, admitted.settings.sync_every, beat, now)
 
-    def new_model(self, plan: Plan, codec_down: str, epoch: int, static_bytes: int) -> GlobalModelCopy:
+    def new_model(self, plan: Plan, codec_down: str, epoch: int, static_bytes: int) -> PublicModel:
         """An empty copy of the global model."""
-        return GlobalModelCopy(plan, codec_down, epoch, static_bytes, self.me.public_device)
+        return PublicModel(plan, codec_down, epoch, static_bytes, self.me.public_device)
 
     # --- the public model --------------------------------------------------------------------------------------------
-    def _on_fragment(self, message: Update | Keyframe, public_model: GlobalModelCopy, now: float) -> None:
+    def _on_fragment(self, message: Update | Keyframe, public_model: PublicModel, now: float) -> None:
         if not self._joined and self._join_progress is not None and self._contact.beat is not None:
             if self._join_progress.advances(message, self._contact.beat, now):
                 self.mailbox.note_progress(now)
@@ -231,7 +231,7 @@ class LearnerCore:
     def _arrival(self, fragment: int, public: PublicFragment) -> Arrival:
         return Arrival(fragment, self.epoch, public, public.part_of(self.me.who))
 
-    def _complete_fetch(self, public_model: GlobalModelCopy) -> None:
+    def _complete_fetch(self, public_model: PublicModel) -> None:
         """Every fragment is here: the join is complete, or the whole model is handed over again."""
         fragments = tuple(public_model.fragments())
         self._fetching_all = False
@@ -295,7 +295,7 @@ class LearnerCore:
         if self.phase is Phase.JOINING:
             yield from self._hellos(now, bulk_proven=bulk_proven)
         elif self.phase is Phase.FOLLOWING and self.public_model is not None:
-            yield from self._reports.due(self.public_model, traffic, now)
+            yield from self._heartbeats.due(self.public_model, traffic, now)
             self._download.update(self.public_model.missing_bytes, now)
             for request in self.public_model.requests(now):
                 if not (self._fetching_all or self.public_model.is_withheld(request)):
@@ -307,7 +307,7 @@ class LearnerCore:
         goodbye = self._departure.due_goodbye(self._final_hash, now)
         if goodbye is not None:
             if self.public_model is not None:
-                yield from self._reports.last(self.public_model, traffic, now)
+                yield from self._heartbeats.last(self.public_model, traffic, now)
             yield goodbye
 
     def heartbeat(self, now: float, traffic: ByteCounts) -> Message | None:
@@ -319,7 +319,7 @@ class LearnerCore:
         if self.over:
             return None
         if self.phase is Phase.FOLLOWING and model is not None:
-            return self._reports.current(model, traffic, now)
+            return self._heartbeats.current(model, traffic, now)
         return self.me.hello if self.join_request.seed_sender.sending else None
 
     def _check_contact(self, now: float, *, proven: bool) -> None:
@@ -365,7 +365,7 @@ class LearnerCore:
             self.outbox.queue.extend(deltas)
         else:
             self.outbox.keep(EncodedDelta(capture.call, deltas), now)
-            self._reports.note_answer()
+            self._heartbeats.note_answer()
 
     def encode(self, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:
         """The capture's delta in chunks. Malformed if a value is not finite."""

@@ -40,7 +40,7 @@ class Incoming(Generic[Payload]):
 
 
 @dataclass
-class FragmentCopy:
+class FragmentReceiver:
     """State of one fragment, or of the static part, which has no updates."""
 
     index: int

@@ -20,7 +20,7 @@ from ..state.mailbox import Capture, Mailbox, TrainingStatus
 from ..state.timing import StepTimes
 from .last_deltas import LastDeltas
 from .outbox import LONGEST_RESEND_SECONDS, RESEND_SECONDS, Outbox
-from .public_model import GlobalModelCopy
+from .public_model import PublicModel
 from .syncer_contact import SyncerContact
 
 log = get_logger("learner")
@@ -48,7 +48,7 @@ class ByteCounts:
     gaps: int = 0
 
 
-class Reports:
+class Heartbeats:
     """The Alive messages of one process: one each second, and a last one."""
 
     def __init__(self, me: Identity, mailbox: Mailbox, contact: SyncerContact) -> None:
@@ -67,7 +67,7 @@ class Reports:
         if not self._has_reported_speed:
             self._due = 0.0
 
-    def due(self, model: GlobalModelCopy, traffic: ByteCounts, now: float) -> Iterator[Alive]:
+    def due(self, model: PublicModel, traffic: ByteCounts, now: float) -> Iterator[Alive]:
         if not self._is_member:
             return
         status = self._mailbox.status
@@ -79,17 +79,17 @@ class Reports:
             self._due = now + ALIVE_SECONDS
             yield self._alive(model, traffic, now)
 
-    def current(self, model: GlobalModelCopy, traffic: ByteCounts, now: float) -> Alive | None:
+    def current(self, model: PublicModel, traffic: ByteCounts, now: float) -> Alive | None:
         """Return a member's report, whether or not one is due. Changes no state."""
         return self._alive(model, traffic, now) if self._is_member else None
 
-    def last(self, model: GlobalModelCopy, traffic: ByteCounts, now: float) -> Iterator[Alive]:
+    def last(self, model: PublicModel, traffic: ByteCounts, now: float) -> Iterator[Alive]:
         """Once, when the learner leaves or holds the final model: its whole traffic and time."""
         if self._is_member and not self._has_reported_end:
             self._has_reported_end = True
             yield self._alive(model, traffic, now)
 
-    def _alive(self, model: GlobalModelCopy, traffic: ByteCounts, now: float) -> Alive:
+    def _alive(self, model: PublicModel, traffic: ByteCounts, now: float) -> Alive:
         before_join = TrainingStatus(Counts(), StepTimes(now, now), None, model.epoch, (0,) * model.plan.P)
         counts, times, loss, epoch, versions = self._mailbox.status or before_join
         fragments = model.fragments()

@@ -20,7 +20,7 @@ from ...common.tensors.codec import CODECS, check_finite
 from ...common.tensors.digests import digest, model_hash, version_digest
 from ...common.tensors.fragments import Fragment, Plan
 from ..state.mailbox import PublicFragment
-from .fragment_receiver import FragmentCopy, Incoming
+from .fragment_receiver import FragmentReceiver, Incoming
 
 RETRY_SECONDS = 1.0
 """Chunks never count as lost before this time."""
@@ -49,7 +49,7 @@ class Request:
     chunks: tuple[int, ...]
 
 
-class GlobalModelCopy:
+class PublicModel:
     """The public model as one process holds it, under one epoch. At first nothing is held and everything is wanted.
 
     static_bytes: size of the static part, which is then fetched too; 0 = there is none, or it is held already.
@@ -67,8 +67,8 @@ class GlobalModelCopy:
         self._device = device
         self.plan, self.epoch = plan, epoch
         self.static: bytes | None = None if static_bytes else b""
-        self._copies = [FragmentCopy(f.index, f.length * 4, f, CODECS[f.codec(codec_down)]) for f in plan.fragments]
-        self._static = FragmentCopy(
+        self._copies = [FragmentReceiver(f.index, f.length * 4, f, CODECS[f.codec(codec_down)]) for f in plan.fragments]
+        self._static = FragmentReceiver(
             plan.static_index, static_bytes, None, CODECS["f32"], wants_keyframe=bool(static_bytes)
         )
         self._unsettled = {copy.index for copy in (*self._copies, self._static) if copy.wants_keyframe}
@@ -127,7 +127,7 @@ class GlobalModelCopy:
         if fragment < len(self._copies):
             self._note_version(self._copies[fragment], version, now)
 
-    def _note_version(self, copy: FragmentCopy, version: int, now: float) -> None:
+    def _note_version(self, copy: FragmentReceiver, version: int, now: float) -> None:
         if version > copy.latest:
             if not copy.behind:
                 copy.quiet_since = now
@@ -172,7 +172,7 @@ class GlobalModelCopy:
             self._note_chunk(copy, message, now)
         return self._finish_keyframe(copy, incoming, now) if incoming is not None and incoming.complete else None
 
-    def _note_chunk(self, copy: FragmentCopy, message: Update | Keyframe, now: float) -> None:
+    def _note_chunk(self, copy: FragmentReceiver, message: Update | Keyframe, now: float) -> None:
         requested_at = copy.requested.pop(
             ("update" if isinstance(message, Update) else "keyframe", message.chunk), None
         )
@@ -182,7 +182,9 @@ class GlobalModelCopy:
         precedes = isinstance(message, Update) and bool(message.withheld and copy.requested)
         self.window.receive(len(message.payload), now, is_requested=requested_at is not None or precedes)
 
-    def _finish_keyframe(self, copy: FragmentCopy, incoming: Incoming[Keyframe], now: float) -> PublicFragment | None:
+    def _finish_keyframe(
+        self, copy: FragmentReceiver, incoming: Incoming[Keyframe], now: float
+    ) -> PublicFragment | None:
         content, first = incoming.assembly.payload, incoming.first
         copy.keyframe = None
         if digest(content) != first.digest:
@@ -203,7 +205,7 @@ class GlobalModelCopy:
         copy.hold(PublicFragment(first.version, vector, first.version_digest), now)
         return self._advance(copy, now) or copy.held
 
-    def _advance(self, copy: FragmentCopy, now: float) -> PublicFragment | None:
+    def _advance(self, copy: FragmentReceiver, now: float) -> PublicFragment | None:
         """Apply the complete updates that follow the held version. Returns the newest state if there were any."""
         moved: PublicFragment | None = None
         while copy.held is not None and (incoming := copy.pop_update()) is not None:
@@ -249,11 +251,11 @@ class GlobalModelCopy:
         """Whether the request is for the rest of a large update, rather than for something that was lost."""
         return request.what == "update" and request.chunks[0] in self._copies[request.fragment].withheld()
 
-    def _want_keyframe(self, copy: FragmentCopy, floor: int) -> None:
+    def _want_keyframe(self, copy: FragmentReceiver, floor: int) -> None:
         copy.want_keyframe(floor)
         self._unsettled.add(copy.index)
 
-    def _incomplete(self) -> list[FragmentCopy]:
+    def _incomplete(self) -> list[FragmentReceiver]:
         """Copies of which something is missing, in order of the fragments."""
         copies = [self._copies[p] if p < len(self._copies) else self._static for p in sorted(self._unsettled)]
         settled = {c.index for c in copies if not c.wants_keyframe and (c.held is None or not c.behind)}
@@ -261,7 +263,7 @@ class GlobalModelCopy:
         return [copy for copy in copies if copy.index not in settled]
 
 
-def _in_flight(copies: Sequence[FragmentCopy]) -> int:
+def _in_flight(copies: Sequence[FragmentReceiver]) -> int:
     return sum(len(copy.requested) * copy.chunk_bytes for copy in copies)
 
 

@@ -9,7 +9,7 @@ from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.digests import digest, version_digest
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, Plan, TensorSpec
-from decoupled_diloco.learner.protocol.public_model import GlobalModelCopy, Request
+from decoupled_diloco.learner.protocol.public_model import PublicModel, Request
 from torch import Tensor
 
 CHUNK = 2**20 // 4
@@ -68,15 +68,15 @@ class Source:
         ]
 
 
-def follower_of(plan: Plan, codec: str = "f32") -> GlobalModelCopy:
-    return GlobalModelCopy(plan, codec, epoch=1)
+def follower_of(plan: Plan, codec: str = "f32") -> PublicModel:
+    return PublicModel(plan, codec, epoch=1)
 
 
-def held(follower: GlobalModelCopy, fragment: int = 0) -> tuple[int, Tensor]:
+def held(follower: PublicModel, fragment: int = 0) -> tuple[int, Tensor]:
     public = follower._copies[fragment].held
     assert public is not None
     return public.version, public.vector
 
 
-def asked(follower: GlobalModelCopy, now: float) -> list[Request]:
+def asked(follower: PublicModel, now: float) -> list[Request]:
     return list(follower.requests(now))

@@ -17,7 +17,7 @@ from decoupled_diloco.common.net.messages import Keyframe
 from decoupled_diloco.common.tensors.codec import CODECS, Codec
 from decoupled_diloco.common.tensors.fragments import ALIGN
 from decoupled_diloco.learner.protocol.fragment_receiver import GAP_SECONDS
-from decoupled_diloco.learner.protocol.public_model import GlobalModelCopy, Request
+from decoupled_diloco.learner.protocol.public_model import PublicModel, Request
 from fragment_source import CHUNK, Source, asked, plan_of
 from syncer_run import syncer_run
 
@@ -48,7 +48,7 @@ def test_a_syncer_merges_its_deltas_and_a_learner_s_copy_follows_its_updates(tmp
     with syncer_run(tmp_path, codec_up=codec.name, codec_down=codec.name) as run:
         a = run.learner("a")
         a.join()
-        held = GlobalModelCopy(run.plan, codec.name, a.epoch)
+        held = PublicModel(run.plan, codec.name, a.epoch)
         for fragment in range(run.plan.P):
             held.take_keyframe(a.fetch("keyframe", fragment, kind=Keyframe), 0.0)
         call = a.call()
@@ -62,7 +62,7 @@ def test_a_syncer_merges_its_deltas_and_a_learner_s_copy_follows_its_updates(tmp
 
 def test_a_lost_update_of_fewer_chunks_than_it_could_have_is_fetched(codec: Codec) -> None:
     plan = plan_of(4 * CHUNK)
-    source, held = Source(plan, codec=codec.name), GlobalModelCopy(plan, codec.name, epoch=1)
+    source, held = Source(plan, codec=codec.name), PublicModel(plan, codec.name, epoch=1)
     for chunk in source.keyframe():
         held.take_keyframe(chunk, 0.0)
     (update,) = source.update()

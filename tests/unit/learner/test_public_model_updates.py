@@ -10,12 +10,12 @@ from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.fragments import Plan
 from decoupled_diloco.learner.protocol.fragment_receiver import GAP_SECONDS, UPDATE_TRIES
-from decoupled_diloco.learner.protocol.public_model import GlobalModelCopy, Request
+from decoupled_diloco.learner.protocol.public_model import PublicModel, Request
 from decoupled_diloco.learner.state.mailbox import PublicFragment
 from fragment_source import CHUNK, Source, asked, follower_of, held, plan_of
 
 
-def joined(source: Source, plan: Plan, now: float = 0.0) -> GlobalModelCopy:
+def joined(source: Source, plan: Plan, now: float = 0.0) -> PublicModel:
     """A follower that holds all that the source has; the other fragments are at version 0 of zeros."""
     follower = follower_of(plan, source.codec)
     list(follower.requests(now))

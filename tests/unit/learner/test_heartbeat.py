@@ -18,8 +18,8 @@ from decoupled_diloco.common.net.messages import MAX_COUNT, MAX_LOSS, Alive, Goo
 from decoupled_diloco.common.tensors.fragments import Layout
 from decoupled_diloco.learner.checks.training_checks import LossWatch
 from decoupled_diloco.learner.model.layout import inventory
-from decoupled_diloco.learner.protocol.heartbeat import ByteCounts, Reports, goodbye
-from decoupled_diloco.learner.protocol.public_model import GlobalModelCopy
+from decoupled_diloco.learner.protocol.heartbeat import ByteCounts, Heartbeats, goodbye
+from decoupled_diloco.learner.protocol.public_model import PublicModel
 from decoupled_diloco.learner.protocol.syncer_contact import SyncerContact
 from decoupled_diloco.learner.state.counters import Counts
 from decoupled_diloco.learner.state.identity import Identity, identify, layout_to_send
@@ -61,10 +61,10 @@ def told(counters: TrainingStatus | None, traffic: ByteCounts = ByteCounts(), no
     """An alive as the syncer reads it: it decodes, or the test fails."""
     mailbox, held = Mailbox(), [PublicFragment(4, torch.zeros(128), "ab" * 32, ())]
     mailbox.status = counters
-    reports = Reports(ME, mailbox, SyncerContact(LearnerConfig(name=ME.name), ME, mailbox))
+    reports = Heartbeats(ME, mailbox, SyncerContact(LearnerConfig(name=ME.name), ME, mailbox))
     reports.begin(is_member=True)
     model = SimpleNamespace(epoch=1, plan=SimpleNamespace(P=1), fragments=lambda: held)
-    [said] = reports.last(cast("GlobalModelCopy", model), traffic, now)
+    [said] = reports.last(cast("PublicModel", model), traffic, now)
     message = decode(encode(said))
     assert isinstance(message, Alive)
     return message

@@ -7,7 +7,7 @@ import torch
 from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import Keyframe
 from decoupled_diloco.common.tensors.digests import digest
-from decoupled_diloco.learner.protocol.public_model import RETRY_SECONDS, GlobalModelCopy, Request
+from decoupled_diloco.learner.protocol.public_model import RETRY_SECONDS, PublicModel, Request
 from fragment_source import CHUNK, Source, asked, follower_of, held, plan_of
 
 BIG = 20 * CHUNK
@@ -122,7 +122,7 @@ def test_a_keyframe_older_than_what_was_asked_for_is_of_no_use() -> None:
 
 def test_the_static_part_is_fetched_too() -> None:
     plan = plan_of(300)
-    follower = GlobalModelCopy(plan, "f32", epoch=1, static_bytes=5)
+    follower = PublicModel(plan, "f32", epoch=1, static_bytes=5)
     assert asked(follower, 0.0)[-1] == Request("keyframe", 1, 0, (0,))
     follower.take_keyframe(Source(plan).keyframe()[0], 0.1)
     assert not follower.complete
