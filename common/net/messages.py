@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 from ..config import CODEC_NAMES, MAX_FRAGMENTS, NAME_PATTERN
 from ..errors import Malformed
 
-PROTOCOL = 6
+PROTOCOL = 7
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
