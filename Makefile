@@ -43,7 +43,7 @@ test-tools: setup ## run the tests that need a C++ compiler, redis-cli or a priv
 	$(BIN)/pytest -m tools
 
 $(EXTRAS): $(DONE)
-	$(BIN)/$(INSTALL) --editable '.[huggingface,lightning]' pytorch-lightning
+	$(BIN)/$(INSTALL) --editable '.[huggingface,lightning,test-extras]'
 	@touch $(EXTRAS)
 
 test-extras: $(EXTRAS) ## install the libraries that the adapters are for, and test the adapters with them
