@@ -21,6 +21,7 @@ from ..common.log import get_logger
 from ..common.net.messages import Call
 from ..common.process.signals import on_first_sigterm
 from ..common.tensors.fragments import MergeKind, Plan
+from .arguments import resolve_target, with_leading_address
 from .checks.owner import Owner
 from .checks.step_checks import StepChecks
 from .checks.training_checks import AdoptionCheck, LossWatch, heal_moments, moments_of
@@ -60,12 +61,13 @@ GRACE_SECONDS = 3.0
 """Time that closing may take beyond the wait for answers: the sockets' linger time."""
 
 
+@with_leading_address
 @outside_inference_mode
 def join(
-    address: str,
     model: nn.Module,
     optimizer: Optimizers,
     *,
+    address: str | None = None,
     name: str | None = None,
     run: str = "",
     masters: Mapping[str, Tensor] | None = None,
@@ -88,19 +90,21 @@ def join(
     join() and then step(), with its own token count.
 
     Args:
-        address: The broker's address, tcp://HOST:PORT.
         model: The module to train, with at most 100,000 tensors.
         optimizer: The optimizer, or a sequence of optimizers. Their groups must contain exactly the trainable
             parameters. An optimizer that is created later for the same parameters is detected. If None, every call
             to step() counts as a step.
-        name: The learner's name, [a-z0-9-]. Defaults to the key's name, the host name and four random characters.
-        run: The run's name. Defaults to the key's run, or else to the only run on the broker.
+        address: The broker's address, tcp://HOST:PORT. Defaults to DILOCO_BROKER, which `diloco up -- COMMAND` sets.
+            It may also be passed first: `join(address, model, optimizer)`.
+        name: The learner's name, [a-z0-9-]. Defaults to DILOCO_NAME, or else to the key's name, the host name and
+            four random characters.
+        run: The run's name. Defaults to DILOCO_RUN, the key's run, or else the only run on the broker.
         masters: Maps the name of a bf16 or f16 parameter to the f32 tensor that the optimizer updates in its place.
         merge: Maps a parameter name to "rda" or "mean". Defaults to "mean" for embeddings and "rda" otherwise.
         buffers: With "local", each learner keeps its own buffers. With "mean", all learners adopt the weighted mean
             of each persistent f32, bf16 or f16 buffer, such as BatchNorm statistics. Must be the same on all learners.
         data_hash: SHA-256 of the dataset, if the run checks it.
-        key: Path to a key file, if the broker requires one (see `diloco keys new`).
+        key: Path to a key file, if the broker requires one (see `diloco keys new`). Defaults to DILOCO_KEY.
         join_timeout_seconds: How long to wait without progress before raising PeerLost.
         orphan_timeout_seconds: How long to train without a syncer heartbeat before step() raises Orphaned.
         leave_on_sigterm: If True, SIGTERM makes the next step() return False, so that the loop ends and close()
@@ -123,7 +127,7 @@ def join(
 
     Example::
 
-        with decoupled_diloco.join("tcp://10.0.0.5:5550", model, optimizer) as session:
+        with decoupled_diloco.join(model, optimizer) as session:
             for inputs, targets in batches:
                 lr = peak * decay(session.progress.fraction) * session.ramp
                 loss = train_one_step(model, optimizer, inputs, targets, lr)
@@ -133,6 +137,7 @@ def join(
     """
     mesh = find_mesh(join_timeout_seconds)
     try:
+        address, run, name, key = resolve_target(address, run, name, key)
         if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
             raise SettingError("only the main thread can handle signals; call join() there or omit leave_on_sigterm")
         entries = inventory(model, optimizer, masters, merge, buffers)

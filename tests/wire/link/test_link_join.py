@@ -6,13 +6,14 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.common.errors import PeerLost, Refused
+from decoupled_diloco.common.errors import PeerLost, Refused, SettingError
 from decoupled_diloco.common.net.messages import Alive, Fetch, Goodbye, Hello, Keyframe, Message, Seed
 from decoupled_diloco.learner.net import connect as joining
 from decoupled_diloco.learner.net.connect import await_joined
 from decoupled_diloco.learner.net.link import Link
+from decoupled_diloco.learner.session import join
 from decoupled_diloco.learner.state.mailbox import Joined
-from link_trainer import Trainer, in_thread, settings, trainer, vectors
+from link_trainer import Model, Trainer, in_thread, settings, trainer, vectors
 from scripted_syncer import ScriptedSyncer
 from waiting import wait_for
 
@@ -89,6 +90,25 @@ def test_a_learner_that_must_wait_asks_again_until_it_is_welcome(broker: str, sy
     hellos = syncer.all_of(Hello)
     assert len(hellos) == 3
     assert len({hello.incarnation for hello in hellos}) == 1
+
+
+def test_missing_arguments_come_from_the_environment(
+    broker: str, syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DILOCO_BROKER", "")
+    with pytest.raises(SettingError, match=r"diloco up -- COMMAND.*DILOCO_BROKER"):
+        join(Model(), None)
+    monkeypatch.setenv("DILOCO_BROKER", broker)
+    monkeypatch.setenv("DILOCO_NAME", "from-outside")
+    session = join(None, Model(), None)
+    session.close("stopped")
+    assert (session.name, session.run) == ("from-outside", "r")
+    monkeypatch.setenv("DILOCO_RUN", "other")
+    with pytest.raises(PeerLost, match=r"^mine waited .* at tcp://127.0.0.1:1 \(run other\)"):
+        join(Model(), None, address="tcp://127.0.0.1:1", name="mine", join_timeout_seconds=0.1)
+    monkeypatch.setenv("DILOCO_KEY", "/missing.key")
+    with pytest.raises(SettingError, match=r"/missing\.key cannot be read"):
+        join(Model(), optimizer=None)
 
 
 def test_a_refusal_is_raised_with_the_syncers_reason(broker: str, syncer: ScriptedSyncer) -> None:
