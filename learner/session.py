@@ -34,6 +34,7 @@ from .model.optimizer_groups import Optimizers, as_list
 from .model.static_tensor_changes import StaticTensorWatch, own_statistics
 from .net.connect import connect
 from .net.link import SessionLink
+from .open_sessions import open_sessions
 from .protocol.heartbeat import HURRY_SECONDS
 from .state.counters import Counters, token_count
 from .state.mailbox import Boundary, Joined, TrainingStatus
@@ -89,6 +90,9 @@ def join(
     The processes of an initialized torch.distributed group form one learner (see docs/mesh.md): each process calls
     join() and then step(), with its own token count.
 
+    An open session of this thread with the same model or name is closed first. In a notebook, a session is also closed
+    if the cell that joined fails, is interrupted, or joins again (see docs/running.md).
+
     Args:
         model: The module to train, with at most 100,000 tensors.
         optimizer: The optimizer, or a sequence of optimizers. Their groups must contain exactly the trainable
@@ -137,12 +141,13 @@ def join(
     """
     mesh = find_mesh(join_timeout_seconds)
     try:
-        address, run, name, key = resolve_target(address, run, name, key)
+        target = resolve_target(address, run, name, key)
         if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
             raise SettingError("only the main thread can handle signals; call join() there or omit leave_on_sigterm")
         entries = inventory(model, optimizer, masters, merge, buffers)
     except DilocoError as error:
         raise error if mesh is None else mesh.refuse(error) from None
+    address, run, name, key = target = open_sessions.make_room(model, target, is_named=name is not None)
     link, joined = (connect if mesh is None else mesh.connect)(
         entries,
         address,
@@ -166,6 +171,7 @@ def join(
         if common is not None:
             raise common from error.__cause__
         raise
+    open_sessions.add(session, session._abandon, model, target)  # noqa: SLF001
     if (live := live_buffers(entries)) and (mesh is None or mesh.rank == 0):
         log.info("buffers_stay_local", buffers=len(live), first=live[0], sentence=_LOCAL_BUFFERS)
     if leave_on_sigterm:
@@ -203,6 +209,7 @@ class Session:
         self._losses = LossWatch()
         self._without_moments = joined.t > 0 and not any(moments_of(o) for o in as_list(optimizer))
         self._closed = self._swapped = self._resetting = False
+        self._abandoned_because = ""
         self._reset_at: int | None = None
         adoption = AdoptionCheck(max(local_model.sources(self.plan.fragments[0]), key=Tensor.numel))
         own = () if self._mailbox.final else own_statistics(local_model)
@@ -250,6 +257,8 @@ class Session:
                 thread.
         """
         self._owner.check("step()")
+        if self._abandoned_because:
+            raise DilocoError(f"session of {self.name} was closed, since {self._abandoned_because}; call join() again")
         if self._closed or self._swapped:
             raise DilocoError(
                 f"session of {self.name}: step() after close(); call join() again to continue"
@@ -348,7 +357,9 @@ class Session:
             self._local_model.show([fragment.vector for fragment in public])
             yield tuple(fragment.version for fragment in public)
         finally:
-            if self._owner.here:  # a process forked inside the block may share the parameters' memory
+            # A process forked inside the block may share the parameters' memory. The block of an abandoned session
+            # may exit as late as its garbage collection, when the model belongs to a new session.
+            if self._owner.here and not self._abandoned_because:
                 hiding = self._link.now()
                 self._local_model.put_back(kept)
                 self._checks.steps.disregard_writes()
@@ -371,6 +382,7 @@ class Session:
         if self._closed or not self._owner.here:
             return
         self._closed = True
+        open_sessions.discard(self)
         self._checks.optimizers.close()
         now = self._link.now()
         deadline = now + HURRY_SECONDS
@@ -433,6 +445,12 @@ class Session:
         return answered
 
     # --- failures ----------------------------------------------------------------------------------------------------
+    def _abandon(self, why: str) -> None:
+        """Leave without an upload, because the program may have stopped mid-step or changed the model since."""
+        log.info("session_closed", learner=self.name, sentence=why)
+        self._abandoned_because = why
+        self.close("stopped")
+
     def _on_nonfinite(self) -> None:
         """Request a reset from the global model; raise Diverged if the last one was only a short time ago."""
         now = self._counters.now.steps

@@ -181,7 +181,8 @@ class LearnerCore:
             if self.phase is Phase.JOINING:
                 self.mailbox.note_wait(f"its Hello to be accepted ({welcome.reason})")
             return
-        self.mailbox.note_progress(now)
+        if not self.join_request.is_stalled(welcome):
+            self.mailbox.note_progress(now)
         beat = self._contact.beat
         if welcome.verdict == "reset":
             if self.phase is Phase.FOLLOWING:

@@ -122,6 +122,7 @@ class JoinRequest:
         """From the first Hello to the first answer."""
         self._first_hello_at = math.inf
         self._due = 0.0
+        self._wait_reason: str | None = None
 
     def restart(self) -> None:
         """Another syncer process serves the run."""
@@ -135,11 +136,19 @@ class JoinRequest:
             self._first_hello_at = min(self._first_hello_at, now)
             yield self.me.hello
 
+    def is_stalled(self, welcome: Welcome) -> bool:
+        """Whether the syncer repeats its reason for a wait, which must not restart the join timeout.
+
+        An observer waits for the run's first learner for as long as the syncer answers.
+        """
+        return self.me.role == "learner" and welcome.verdict == "wait" and welcome.reason == self._wait_reason
+
     def receive(self, welcome: Welcome, beat: Beat, now: float) -> Admitted | None:
         """Take the syncer's answer. Returns the run's parameters once admitted. Raises Refused or PeerLost."""
         if self.round_trip_seconds is None and now >= self._first_hello_at:
             self.round_trip_seconds = min(MAX_ROUND_TRIP_SECONDS, now - self._first_hello_at)
         if welcome.verdict == "wait":
+            self._wait_reason = welcome.reason
             self.mailbox.note_wait(f"its turn ({welcome.reason})" if welcome.reason else "its turn")
         elif welcome.verdict == "refused":
             raise Refused(f"run {self.me.run} rejects {self.me.name}: {welcome.reason}")

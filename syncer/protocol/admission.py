@@ -230,7 +230,9 @@ class Admission:
                 return Reply("refused", str(wrong))
             self.seeding = SeedAssembly(hello.who, plan, now)
         if self.seeding.who != hello.who:
-            return Reply("wait", f"{self.seeding.who[0]} is sending version 0")
+            # The count changes the reason, which restarts the waiting learner's timeout.
+            left = sum(len(part.missing) for part in self.seeding.parts)
+            return Reply("wait", f"{self.seeding.who[0]} is sending version 0, {left} chunks left")
         self.seeding.heard_at = now
         return Reply("seed", missing=self.seeding.missing)
 

@@ -22,6 +22,9 @@ from ..rounds.membership import SILENCE_SECONDS
 
 STALL_SECONDS = 8.0
 """A selected learner that sends no new chunk for this long is replaced, even if it sends other messages."""
+UNDECIDED_SECONDS = 30.0
+"""How long to wait for a training thread to report its buffers. That of an idle notebook never does, and learners that
+join after the end wait for the buffers."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,6 +50,7 @@ class FinalBuffers:
     """A learner reported that some of its static tensors have changed."""
     _offers: dict[Who, tuple[int | None, float]] = field(default_factory=dict)
     """(number of tensors, time of its last message); None = its training thread has not reported it yet."""
+    _undecided_since: dict[Who, float] = field(default_factory=dict)
     _rejected: set[Who] = field(default_factory=set)
     _failed: dict[Who, str] = field(default_factory=dict)
     _assembly: Assembly | None = None
@@ -65,7 +69,8 @@ class FinalBuffers:
 
     def offer(self, who: Who, tensors: int | None, now: float) -> None:
         """A learner that holds the final model reports how many of its static tensors have changed."""
-        if tensors == 0 or who in self._rejected:
+        is_idle = tensors is None and now - self._undecided_since.setdefault(who, now) >= UNDECIDED_SECONDS
+        if tensors == 0 or is_idle or who in self._rejected:
             self._offers.pop(who, None)
             return
         self.offered |= tensors is not None

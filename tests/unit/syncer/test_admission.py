@@ -188,3 +188,13 @@ def test_what_follows_a_layout_is_malformed() -> None:
     for odd in (packed + b"x", packed[:-1], zlib.compress(ROWS + b"\x91"), zlib.compress(ROWS + b"\xc0")):
         with pytest.raises(Malformed, match="layout"):
             unpack_layout(odd)
+
+
+def test_a_waiting_learner_sees_the_progress_of_version_0() -> None:
+    made, model = admission(), layout(2**19)
+    made.reply(hello("first", model), Membership(), 0.0)
+    before = made.reply(hello("second", model), Membership(), 0.1)
+    assert made.reply(hello("second", model), Membership(), 0.2) == before
+    made.seed(seed("first", bytes(2**21)), 0.3)
+    after = made.reply(hello("second", model), Membership(), 0.4)
+    assert (after.verdict, after.reason != before.reason) == ("wait", True)

@@ -15,7 +15,7 @@ from decoupled_diloco.common.net.messages import Buffers
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
 from decoupled_diloco.common.tensors.static_tensor_format import pack
-from decoupled_diloco.syncer.protocol.final_buffers import STALL_SECONDS, FinalBuffers, check
+from decoupled_diloco.syncer.protocol.final_buffers import STALL_SECONDS, UNDECIDED_SECONDS, FinalBuffers, check
 from decoupled_diloco.syncer.rounds.membership import SILENCE_SECONDS
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from states import LAYOUT, PLAN, STATIC, advance, fresh, seeded, settings
@@ -48,6 +48,15 @@ def offers(*names: str) -> FinalBuffers:
         made.offer((name, 1), 2, 100.0)
     made.select_source(100.0)
     return made
+
+
+def test_an_idle_learner_is_not_awaited_forever() -> None:
+    made = FinalBuffers()
+    settled = []
+    for now in (0.0, UNDECIDED_SECONDS - 1, UNDECIDED_SECONDS, UNDECIDED_SECONDS + 1):
+        made.offer(("idle", 1), None, now)
+        settled.append(made.settled)
+    assert settled == [False, False, True, True]
 
 
 def test_the_first_learner_that_offers_some_is_asked_and_stays_the_one() -> None:

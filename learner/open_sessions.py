@@ -1,0 +1,103 @@
+"""The open sessions of this process, and the closing of those that their program has abandoned.
+
+A session outlives an interrupted notebook cell, because its network thread keeps running. It would keep its name and
+its model's memory, and delay the end of the run. A session counts as abandoned when
+
+* the cell that joined fails or is interrupted,
+* that cell runs again and joins again, or
+* the same thread joins again with one of its trainable parameters, or under its name.
+
+A session that an earlier cell joined survives an interrupt, so that a cell with only the training loop can be rerun.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+
+from torch import nn
+
+from .arguments import Target
+
+
+@dataclass(kw_only=True)
+class _Entry:
+    abandon: Callable[[str], None]
+    model: nn.Module
+    target: Target
+    thread: threading.Thread
+    cell: str | None = None
+    """The notebook cell that joined, once it has completed."""
+
+
+class OpenSessions:
+    """Only the thread that joined closes a session: another thread cannot know whether it is still in use."""
+
+    def __init__(self) -> None:
+        self._entries: dict[object, _Entry] = {}
+        self._shell: Any = None
+        self._cell = ""
+        os.register_at_fork(after_in_child=self._entries.clear)
+
+    def make_room(self, model: nn.Module, target: Target, *, is_named: bool) -> Target:
+        """Close the sessions that a new one replaces, and return the new one's target.
+
+        Unless the caller chose the name (`is_named`), it is numbered if an open session has it: DILOCO_NAME is the
+        same for all sessions of a process.
+        """
+        for entry in self._of_this_thread():
+            if entry.cell == self._cell:
+                entry.abandon("its cell was run again")
+            elif _trainable(entry.model) & _trainable(model):
+                entry.abandon("its model joined again")
+            elif is_named and entry.target == target:
+                entry.abandon("another model joined under its name")
+        taken = {entry.target for entry in self._entries.copy().values()}
+        if is_named or target.name is None or target not in taken:
+            return target
+        numbered = (target._replace(name=f"{target.name}-{number}") for number in count(2))
+        return next(candidate for candidate in numbered if candidate not in taken)
+
+    def add(self, session: object, abandon: Callable[[str], None], model: nn.Module, target: Target) -> None:
+        """Track a new session. `abandon` closes it, and takes the reason."""
+        self._entries[session] = _Entry(abandon=abandon, model=model, target=target, thread=threading.current_thread())
+        shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
+        if shell is not None and shell is not self._shell:
+            self._shell = shell
+            shell.events.register("pre_run_cell", self._before_cell)
+            shell.events.register("post_run_cell", self._after_cell)
+
+    def discard(self, session: object) -> None:
+        self._entries.pop(session, None)
+
+    def _of_this_thread(self) -> list[_Entry]:
+        return [entry for entry in self._entries.copy().values() if entry.thread is threading.current_thread()]
+
+    def _before_cell(self, info: Any) -> None:
+        self._cell = _cell_identity(info)
+
+    def _after_cell(self, result: Any) -> None:
+        for entry in self._of_this_thread():
+            if entry.cell is not None:
+                continue
+            if result is not None and result.success:  # None if the kernel cancelled the cell
+                entry.cell = _cell_identity(result.info)
+            else:
+                entry.abandon("its cell failed or was interrupted")
+
+
+def _cell_identity(info: Any) -> str:
+    """The cell's ID, which survives edits, or its source if the front end sends no ID."""
+    return str(getattr(info, "cell_id", None) or info.raw_cell)
+
+
+def _trainable(model: nn.Module) -> set[int]:
+    return {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
+
+
+open_sessions = OpenSessions()
