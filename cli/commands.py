@@ -80,7 +80,8 @@ def _open_log(context: click.Context, process: str, config: Any, **more: Any) ->
     get_logger(process).info("settings", **effective_settings(config, **more), from_environment=variables)
 
 
-@group.command()
+@group.command(context_settings={"allow_interspersed_args": False})
+@click.argument("command", metavar="[-- COMMAND]", nargs=-1)
 @options_of(RunSettings, defaults={"run": "date and time"})
 @options_of(TaskSettings)
 @options_of(HuggingFaceFiles)
@@ -91,6 +92,13 @@ def up(context: click.Context, /, **_options: Any) -> int:
 
     Starts Redis, broker, syncer, evaluator and learners, and restarts them until the last step. The first Ctrl-C
     finishes the open round, saves and exits; the second kills everything. `--resume NAME` continues a stopped run.
+
+    With a COMMAND, the learners are copies of it, each with its own GPUs. The script calls join(model, optimizer) or
+    uses DilocoCallback(), which find the run through the environment. {learner} in COMMAND becomes the copy's name.
+
+    Example: diloco up --learners 2 -- python train.py
+
+    Example: diloco up --learners 0 --host 0.0.0.0
 
     Example: diloco up --learners 4 --steps 1000 --data my-text.txt
     """

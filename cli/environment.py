@@ -16,7 +16,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from ..common.config import ENV_PREFIX, variable
+from ..common.config import COPY_VARIABLE, ENV_PREFIX, variable
 from ..common.errors import DilocoError
 from ..common.printable import printable
 
@@ -104,7 +104,7 @@ def _name_variables(ctx: click.Context, sentence: str) -> str:
 
 def unknown_variables(group: click.Group, environment: Mapping[str, str]) -> str:
     """A sentence about variables that no command reads, with suggestions; '' if there are none."""
-    known = COMPOSE_ONLY | _variables(group)
+    known = COMPOSE_ONLY | {COPY_VARIABLE} | _variables(group)
     unknown = []
     for name in sorted(environment):
         if name.startswith(ENV_PREFIX) and name not in known:

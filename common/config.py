@@ -76,6 +76,8 @@ no values, so they are DiLoCo's (arXiv 2311.08105). Streaming DiLoCo sends fragm
 DiLoCo also sends the whole model at once. These two keep the default outer step and adoption (docs/results.md).
 """
 ENV_PREFIX = "DILOCO_"
+COPY_VARIABLE = "DILOCO_COPY"
+"""The number, from 1, of a copy that `diloco up -- COMMAND` has started."""
 
 
 def check_name(what: str, name: str) -> str:

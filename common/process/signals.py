@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from types import FrameType
-from typing import Any
+from typing import Any, NoReturn
 
 _STOP = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 STOP_EXIT_CODES = frozenset(128 + number for number in _STOP)
@@ -88,6 +88,16 @@ def _watch(parent: int) -> None:
     while os.getppid() == parent:
         time.sleep(1)
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+def execute(command: list[str]) -> NoReturn:
+    """Replace this process by `command`, which must not inherit the signals that Python ignores."""
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(number, signal.SIG_DFL)
+    try:
+        os.execvp(command[0], command)  # noqa: S606 without a shell on purpose
+    except OSError as error:
+        sys.exit(f"cannot execute {command[0]}: {error.strerror}")
 
 
 if __name__ == "__main__":

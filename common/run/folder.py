@@ -2,6 +2,8 @@
 
 settings.json        the run's settings, the hash of its text, and the options of `diloco up` (this file makes it a run)
 run.json             ports, process ids and faults of the current or last `diloco up`
+command.json         the command of `diloco up -- COMMAND`, for --resume
+keys/, learner.key   secret keys of `diloco up --host`: of the local processes, and for remote learners
 up.lock              locked by that `diloco up` while it runs
 global/              written by the syncer: version 0 and checkpoints
 logs/NAME.jsonl      one JSON line per event; logs/NAME.err: the process's stderr
@@ -71,6 +73,10 @@ class RunFolder:
         return self.path / "model.safetensors"
 
     @property
+    def keys(self) -> Path:
+        return self.path / "keys"
+
+    @property
     def version_zero(self) -> Path:
         """Folder of the initial global model, written by the syncer before the first merge."""
         return self.path / "global" / "version-0"
@@ -84,8 +90,9 @@ class RunFolder:
     @property
     def how_to_continue(self) -> str:
         """The command that continues this run, for messages."""
-        own_model = self.setup().task is None
-        return "the `diloco syncer` command that started it" if own_model else f"`diloco up --resume {self.name}`"
+        setup = self.setup()
+        by_hand = setup.task is None and setup.local is None
+        return "the `diloco syncer` command that started it" if by_hand else f"`diloco up --resume {self.name}`"
 
     def log(self, process: str) -> Path:
         return self.path / "logs" / f"{process}.jsonl"

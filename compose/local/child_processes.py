@@ -10,7 +10,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -97,6 +97,9 @@ class Child:
     def describe_exit(self) -> str:
         return self.reason or (f"killed by signal {-self.code}" if self.code < 0 else f"exit code {self.code}")
 
+    def describe_restart(self) -> str:
+        return f"it is restarted in {max(0.0, (self.restart_at or 0.0) - time.monotonic()):.1f} s"
+
     def schedule_restart(self, now: float) -> None:
         """Schedule a restart after a delay that doubles each time, until the child has run for `_SETTLED_SECONDS`."""
         self.restart_at = now + self._delay
@@ -161,18 +164,26 @@ class ChildProcesses:
                 os.killpg(pid, number)
 
 
-def spawn(command: list[str], stderr: Path, threads: int, **more: str) -> subprocess.Popen[bytes]:
+def spawn(
+    command: list[str], stderr: Path, threads: int, more: Mapping[str, str] | None = None, cwd: Path | None = None
+) -> subprocess.Popen[bytes]:
     """Start a child in its own session; its output is appended to the file `stderr`.
 
     `threads` limits the threads of numeric libraries. `more` is added to its environment, which holds no other option
     of `diloco`: all of them are in `command`. LimitReached if the system allows no more processes or files.
     """
     limits = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), str(threads))
-    environment = without_options(os.environ) | {"PYTHONFAULTHANDLER": "1", **limits, **more}
+    environment = without_options(os.environ) | {"PYTHONFAULTHANDLER": "1", **limits, **(more or {})}
     try:
         with stderr.open("ab") as file:
             return subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment, start_new_session=True
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=file,
+                env=environment,
+                cwd=cwd,
+                start_new_session=True,
             )
     except OSError as error:
         if not (reason := limit_of(error)):

@@ -17,10 +17,14 @@ class UpConfig(Settings):
     preset: PresetName = "decoupled"
     """Group of settings; explicit options take precedence. decoupled: the defaults. streaming: a merge waits for all
     learners. diloco: it waits for all learners, and merges the whole model at once."""
-    learners: int = setting(2, at_least=1)
-    """Number of learner processes. Further ones may join at any time with `diloco learner`."""
+    learners: int = setting(2, at_least=0)
+    """Number of learners on this machine. Further ones may join at any time. 0 = a hub that only others join."""
+    host: str | None = None
+    """Address on which the broker accepts learners from other machines, such as 0.0.0.0. They need the key file that
+    is created for them. Without it: this machine only, without keys."""
     device: str = "cpu"
-    """Device on which learners compute: cpu, cuda (the visible GPUs, round-robin), or cuda:N (all on that GPU)."""
+    """Device on which learners compute: cpu, cuda (the visible GPUs, round-robin), or cuda:N (all on that GPU).
+    With a COMMAND the default is cuda, which divides the visible GPUs, if any, among its copies."""
     threads: int = setting(0, at_least=0)
     """CPU threads per learner. 0 = the number of cores, divided by the number of learners."""
     eval_every: float = setting(15.0, above=0)
@@ -54,9 +58,14 @@ class UpConfig(Settings):
         if self.resume is not None and self.directory is not None:
             raise SettingError("--resume already names the run's folder; omit --dir")
 
+    @property
+    def is_hub(self) -> bool:
+        """Whether learners that are started elsewhere are expected."""
+        return self.host is not None or not self.learners
+
     def check(self, settings: RunSettings) -> None:
         """SettingError if this configuration and the run's settings contradict each other."""
-        if settings.quorum > self.learners:
+        if settings.quorum > self.learners and not self.is_hub:
             raise SettingError(
                 f"--quorum {settings.quorum} is more than --learners {self.learners}: nothing would ever be merged; "
                 "lower --quorum or raise --learners"
@@ -64,7 +73,7 @@ class UpConfig(Settings):
 
     def remembered(self) -> dict[str, Any]:
         """Plain values for settings.json, with which --resume continues."""
-        names = ("learners", "device", "threads", "eval_every", "evaluator", "tape")
+        names = ("learners", "host", "device", "threads", "eval_every", "evaluator", "tape")
         paths = {"data": self.data, "init": self.init}
         absolute = {name: None if path is None else str(path.absolute()) for name, path in paths.items()}
         return {name: getattr(self, name) for name in names} | absolute

@@ -7,7 +7,6 @@ Linux it never outlives its parent process, however that ends.
 from __future__ import annotations
 
 import os
-import random
 import shutil
 import subprocess
 import sys
@@ -23,12 +22,10 @@ from ...common.errors import DilocoError, SettingError
 from ...common.process import signals
 from ...common.registry.client import connect
 from .child_processes import last_line, spawn
-from .ports import taken_port
+from .ports import free_port, taken_port
 
 READY_SECONDS = 10.0
 STOP_SECONDS = 1.0
-_PORTS = range(20_000, 32_000)
-"""Below the ephemeral range: while the server restarts, a reconnecting client might otherwise be given its port."""
 _SERVERS = ("redis-server", "valkey-server")
 
 
@@ -81,7 +78,7 @@ class EmbeddedRedis:
         self.directory.mkdir(parents=True, exist_ok=True)
         wanted = self.port
         for _ in range(1 if wanted else 5):  # another process may take a free port before the server binds it
-            self.port = wanted or _free_port()
+            self.port = wanted or free_port()
             if not taken_port(self.port):
                 self._child = self._launch()
                 if self._wait_until_it_answers():
@@ -120,7 +117,7 @@ class EmbeddedRedis:
         command += ["--bind", "127.0.0.1", "--port", str(self.port), "--save", "", "--appendonly", "no"]
         command += ["--daemonize", "no", "--dir", str(self.directory), *self._options]
         # the server refuses to start under a locale that is not installed
-        return spawn(command, self.directory / "store.log", 1, LC_ALL="C")
+        return spawn(command, self.directory / "store.log", 1, {"LC_ALL": "C"})
 
     def _wait_until_it_answers(self) -> bool:
         """False if the child has exited, or another server answers on its port."""
@@ -141,10 +138,3 @@ def _pid_at(port: int) -> int | None:
         return -1
     except (redis.RedisError, OSError):
         return None
-
-
-def _free_port() -> int:
-    for port in random.sample(_PORTS, 200):
-        if not taken_port(port):
-            return port
-    raise SettingError(f"no free port found on 127.0.0.1 from {_PORTS.start} to {_PORTS.stop - 1}; give --redis-port")

@@ -1,12 +1,15 @@
-"""Free TCP ports on loopback; the broker needs four consecutive ones."""
+"""Free TCP ports; the broker needs four consecutive ones."""
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
+import random
 import re
 import socket
 import tempfile
+from collections import deque
 
 from ...common.config import DEFAULT_PORT
 from ...common.errors import SettingError
@@ -15,22 +18,35 @@ BROKER_PORTS = 4
 """Number of consecutive ports."""
 _TRIES = 500
 _LAST_PORT = 65_535
+_RANDOM_PORTS = range(20_000, 32_000)
+"""Below the ephemeral range: until a server binds its port, a connecting client might otherwise be given that port."""
+LOOPBACK = "127.0.0.1"
+_handed_out: deque[int] = deque(maxlen=1000)
 
 
-def broker_port(wanted: int) -> int:
+def free_port() -> int:
+    """A random free port on loopback, which this process has not handed out recently."""
+    for port in random.sample(_RANDOM_PORTS, 200):
+        if port not in _handed_out and not taken_port(port):
+            _handed_out.append(port)
+            return port
+    raise SettingError(f"no free port found on {LOOPBACK} from {_RANDOM_PORTS.start} to {_RANDOM_PORTS.stop - 1}")
+
+
+def broker_port(wanted: int, host: str = LOOPBACK) -> int:
     """First of four consecutive free ports: `wanted` itself, or if that is 0 the first such port from 5550 on.
 
     SettingError if `wanted` or one of the next three is in use.
     """
     if wanted:
-        if taken := taken_port(wanted, BROKER_PORTS):
+        if taken := taken_port(wanted, BROKER_PORTS, host):
             raise SettingError(
-                f"port {taken} on 127.0.0.1 is taken; the broker needs {wanted} to {wanted + BROKER_PORTS - 1}: "
+                f"port {taken} on {host} is taken; the broker needs {wanted} to {wanted + BROKER_PORTS - 1}: "
                 "choose another --broker-port, or omit it to have free ports chosen"
             )
         return wanted
     for first in range(DEFAULT_PORT, DEFAULT_PORT + _TRIES * BROKER_PORTS, BROKER_PORTS):
-        if not taken_port(first, BROKER_PORTS) and _claim(first):
+        if not taken_port(first, BROKER_PORTS, host) and _claim(first):
             return first
     raise SettingError(f"no four consecutive free ports found from {DEFAULT_PORT} on; give --broker-port")
 
@@ -54,23 +70,30 @@ def _claim(first: int) -> bool:
     return True  # the handle stays open on purpose
 
 
-def port_of(url: object) -> int:
-    """Port of an address on 127.0.0.1, such as tcp://127.0.0.1:5550 or redis://127.0.0.1:6379/0; 0 for any other text.
+def port_of(url: object, host: str = LOOPBACK) -> int:
+    """Port of an address on `host`, such as tcp://127.0.0.1:5550 or redis://127.0.0.1:6379/0; 0 for any other text.
 
     >>> port_of("tcp://127.0.0.1:5550"), port_of("redis://far:6379/0")
     (5550, 0)
     """
-    found = re.fullmatch(r"[a-z]+://127\.0\.0\.1:(\d{1,5})(/.*)?", str(url))
+    found = re.fullmatch(rf"[a-z]+://\[?{re.escape(host)}\]?:(\d{{1,5}})(/.*)?", str(url))
     return int(found[1]) if found and int(found[1]) <= _LAST_PORT else 0
 
 
-def taken_port(first: int, count: int = 1) -> int:
-    """The first of `count` ports on 127.0.0.1, from `first` on, that cannot be bound; 0 if all can."""
+def taken_port(first: int, count: int = 1, host: str = LOOPBACK) -> int:
+    """The first of `count` ports on `host`, from `first` on, that cannot be bound; 0 if all can.
+
+    SettingError if `host` is not an address of this machine.
+    """
     for port in range(first, first + count):
-        with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a port in TIME_WAIT may be bound again
             try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
+                probe.bind((host, port))
+            except (OSError, TypeError) as error:  # TypeError: a name that cannot be encoded
+                if getattr(error, "errno", None) not in (errno.EADDRINUSE, errno.EACCES):
+                    raise SettingError(
+                        f"--host {host} is not an address of this machine ({error}); 0.0.0.0 listens on all of them"
+                    ) from error
                 return port
     return 0

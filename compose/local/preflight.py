@@ -17,8 +17,10 @@ from ...common.registry.client import check_redis
 from ...common.run.folder import RUNS, RunFolder, Setup, find_run
 from ...common.run.huggingface_files import NO_FILES, HuggingFaceFiles
 from ...common.tensors.fragmentation import balanced_plan
+from .command import Command
 from .config import UpConfig
-from .ports import BROKER_PORTS, broker_port, port_of, taken_port
+from .hub import local_host
+from .ports import BROKER_PORTS, LOOPBACK, broker_port, port_of, taken_port
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,6 +35,8 @@ class Prepared:
     """The folder was created by this command."""
     lock: IO[bytes]
     """Held until this `diloco up` exits."""
+    command: Command | None = None
+    """What the learners execute; None for the built-in learner."""
 
 
 def prepare(given: Mapping[str, Any]) -> Prepared:
@@ -43,11 +47,45 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
     config = UpConfig.of(given)
     if config.resume is not None:
         return _resume(config.resume, given)
-    setup = new_setup({"run": new_name(), **given}, config.learners, config.remembered())
+    command = _given_command(given, config)
+    own_model = command is not None or not (config.learners or _task_options(given))
+    if own_model:
+        config = replace(config, evaluator=False, device=given.get("device", "cuda"))
+    learners = given.get("quorum") if config.is_hub else config.learners
+    setup = new_setup({"run": new_name(), **given, "own_model": own_model}, learners, config.remembered())
     config.check(setup.settings)
     config = _with_ports(config, setup.settings.run, {})
     folder = RunFolder.create(config.directory or RUNS / setup.settings.run, setup, HuggingFaceFiles.of(given))
-    return Prepared(folder=folder, setup=setup, config=config, fresh=True, lock=_lock(folder))
+    return Prepared(folder=folder, setup=setup, config=config, fresh=True, lock=_lock(folder), command=command)
+
+
+def _task_options(given: Mapping[str, Any]) -> list[str]:
+    """The given options that only the built-in learner has a use for."""
+    return [flag(name) for name in (*TaskSettings.types(), *HuggingFaceFiles.types(), "data") if name in given]
+
+
+def _given_command(given: Mapping[str, Any], config: UpConfig) -> Command | None:
+    if not given.get("command"):
+        return None
+    command = Command(given["command"], Path.cwd())
+    if options := _task_options(given):
+        raise SettingError(f"{options[0]} is for the built-in learner; put your script's options after its command")
+    if not config.learners:
+        raise SettingError("--learners 0 starts no copy of the command; raise --learners, or omit the command")
+    return command
+
+
+def _resumed_command(folder: RunFolder, given: Mapping[str, Any], config: UpConfig) -> Command | None:
+    command = _given_command(given, config)
+    if folder.setup().task is not None:
+        if command is not None:
+            raise SettingError(f"{folder.name} is trained by the built-in learner; omit the command")
+    elif config.learners and (command := command or Command.load(folder)) is None:
+        raise SettingError(
+            f"the learners of {folder.name} bring their own model; add `-- COMMAND` to start them here, or "
+            "--learners 0 if they are started elsewhere"
+        )
+    return command
 
 
 def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
@@ -55,26 +93,27 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
     with ExitStack() as stack:
         lock = stack.enter_context(_lock(folder))
         setup = continued_setup(folder, given)
-        if setup.task is None:
-            raise SettingError(
-                f"the learners of {folder.name} bring their own model; continue it with {folder.how_to_continue}"
-            )
-        remembered = dict(setup.local or {})
+        remembered = dict(setup.local or ({} if setup.task else {"device": "cuda"}))
         for name in ("data", "init"):
             remembered[name] = Path(remembered[name]) if remembered.get(name) else None
         config = UpConfig.of({**remembered, **given})
         config.check(setup.settings)
+        command = _resumed_command(folder, given, config)
         summary = folder.summary()
         if summary.get("state") == "finished" and setup.settings.steps <= summary.get("t", 0):
             raise SettingError(
                 f"{folder.name} has finished its {summary['t']} steps; give a higher --steps to continue it, "
                 f"or show it with `diloco report {folder.name}`"
             )
-        check_text(folder, setup, config.data)
+        if setup.task is None:
+            config = replace(config, evaluator=False)
+            setup = replace(setup, local=config.remembered())
+        else:
+            check_text(folder, setup, config.data)
         config = _with_ports(config, setup.settings.run, folder.run_map())
         folder.write_setup(setup)
         stack.pop_all()
-    return Prepared(folder=folder, setup=setup, config=config, fresh=False, lock=lock)
+    return Prepared(folder=folder, setup=setup, config=config, fresh=False, lock=lock, command=command)
 
 
 def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -> SyncerConfig:
@@ -134,7 +173,7 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
     if given.get("own_model"):
         if "data" in given:
             raise SettingError("learners of --own-model have their own text; omit --data")
-        return Setup(settings=settings, task=None)
+        return Setup(settings=settings, task=None, local=local)
     data_hash = _hash_text(given.get("data"), task, model_files)
     if settings.fragments:
         from ...learner.model.layout import layout_of
@@ -192,8 +231,9 @@ def _with_ports(config: UpConfig, run: str, former: Mapping[str, Any]) -> UpConf
 
     SettingError if a given port is taken or the given Redis is unsuitable.
     """
-    broker, store = port_of(former.get("broker")), port_of(former.get("redis"))
-    if not config.broker_port and broker and not taken_port(broker, BROKER_PORTS):
+    host = config.host or LOOPBACK
+    broker, store = port_of(former.get("broker"), local_host(host)), port_of(former.get("redis"))
+    if not config.broker_port and broker and not taken_port(broker, BROKER_PORTS, host):
         config = replace(config, broker_port=broker)
     if config.redis is not None:
         check_redis(config.redis, run)
@@ -201,7 +241,7 @@ def _with_ports(config: UpConfig, run: str, former: Mapping[str, Any]) -> UpConf
         config = replace(config, redis_port=store)
     elif config.redis_port and taken_port(config.redis_port):
         raise SettingError(f"port {config.redis_port} on 127.0.0.1 is taken; choose another --redis-port, or omit it")
-    return replace(config, broker_port=broker_port(config.broker_port))
+    return replace(config, broker_port=broker_port(config.broker_port, host))
 
 
 def _lock(folder: RunFolder) -> IO[bytes]:

@@ -13,12 +13,14 @@ from contextlib import suppress
 from ...common.config import flag, variable
 from ...common.errors import PERMANENT_EXIT_CODES, DilocoError, Diverged, SaveFailed, SettingError
 from ...common.log import get_logger
+from ...common.net.sockets import Address
 from ...common.process.limits import usable_cores
 from ...common.process.signals import STOP_EXIT_CODES
 from ...common.registry.client import redact_url
 from ...common.run.journal import FOLDER
 from .child_processes import Child, ChildProcesses, last_line, spawn
 from .embedded_redis import EmbeddedRedis
+from .hub import REMOTE, key_file, local_host
 from .preflight import Prepared
 
 log = get_logger("up")
@@ -49,16 +51,22 @@ def learner_devices(device: str, learners: int) -> list[str]:
 class Supervisor:
     """The processes of one run."""
 
+    learners_stop_seconds = _LEARNERS_STOP_SECONDS
+
     def __init__(self, prepared: Prepared) -> None:
         self.prepared, self.folder = prepared, prepared.folder
         self.processes = ChildProcesses()
         self.learners = [f"learner-{number}" for number in range(1, prepared.config.learners + 1)]
-        self.broker = f"tcp://127.0.0.1:{prepared.config.broker_port}"
+        self.broker = str(Address(local_host(prepared.config.host), prepared.config.broker_port))
         self.redis = prepared.config.redis or ""
         """URL of Redis; "" until the embedded one has started."""
         inputs = vars(self.folder.model_files) | {"data": prepared.config.data}
         self.inputs = [word for name, path in inputs.items() if path is not None for word in (flag(name), str(path))]
         """Options of learners and evaluator that name the run's files on this machine."""
+        self.notes: list[str] = []
+        """Shown at the start."""
+        self.failure = ""
+        """Why `diloco up` fails even if the run finishes."""
         self.faults = 0
         self.finished = False
         """The syncer has exited and the run is finished."""
@@ -74,6 +82,11 @@ class Supervisor:
         """Whether the run has a version 0, and can be continued."""
         return self.folder.version_zero.exists()
 
+    @property
+    def is_done(self) -> bool:
+        """Whether only `finish` is left to do."""
+        return self.finished
+
     # --- start -------------------------------------------------------------------------------------------------------
     def start(self) -> None:
         """Start all processes; the learners before the evaluator, since training begins with them."""
@@ -82,19 +95,36 @@ class Supervisor:
             store = EmbeddedRedis(self.folder.path / "logs", config.redis_port)
             self.processes.add("store", store.start)
             self.redis = store.url
-        self._add("broker", ["--port", str(config.broker_port)])
-        tape = ["--tape", str(self.folder.path / FOLDER)] if config.tape else []
+        public = []
+        if config.host is not None:
+            for name in (REMOTE, "syncer", "evaluator", *self.learners):  # before the broker reads their grants
+                key_file(self.folder, name)
+            public = ["--host", config.host, "--keys", str(self.folder.keys)]
+        self._add("broker", ["--port", str(config.broker_port), *public])
         init = [] if config.init is None else ["--init", str(config.init)]
-        self._add("syncer", ["--dir", str(self.folder.path), "--broker", self.broker, *init, *tape])
-        run = ["--run", self.prepared.setup.settings.run]
+        self._add("syncer", ["--dir", str(self.folder.path), "--broker", self.broker, *init, *self._tape_options])
+        if self.learners:
+            self._start_learners()
+        if config.evaluator:
+            run = ["--run", self.prepared.setup.settings.run]
+            where = ["--dir", str(self.folder.path), "--eval-every", str(config.eval_every)]
+            self._add("evaluator", ["--broker", self.broker, *run, *where, *self.inputs])
+        self.write_run_map()
+
+    def _start_learners(self) -> None:
+        config, run, tape = self.prepared.config, ["--run", self.prepared.setup.settings.run], self._tape_options
         threads = config.threads or max(1, usable_cores() // config.learners)
         for name, device in zip(self.learners, learner_devices(config.device, config.learners), strict=True):
             where = ["--device", device, "--threads", str(threads), "--dir", str(self.folder.path)]
             self._add(name, ["--broker", self.broker, *run, "--name", name, *where, *self.inputs, *tape], threads)
-        if config.evaluator:
-            where = ["--dir", str(self.folder.path), "--eval-every", str(config.eval_every)]
-            self._add("evaluator", ["--broker", self.broker, *run, *where, *self.inputs])
-        self.write_run_map()
+
+    @property
+    def _tape_options(self) -> list[str]:
+        return ["--tape", str(self.folder.path / FOLDER)] if self.prepared.config.tape else []
+
+    def _key_variable(self, name: str) -> dict[str, str]:
+        has_key = self.prepared.config.host is not None and name != "broker"
+        return {variable("key"): str(key_file(self.folder, name))} if has_key else {}
 
     def _add(self, name: str, arguments: list[str], threads: int = 1) -> None:
         kind = "learner" if name in self.learners else name
@@ -104,7 +134,7 @@ class Supervisor:
 
         def launch() -> subprocess.Popen[bytes]:
             self._joins_before[name] = self._joins(name)
-            return spawn(command, self.folder.stderr(name), threads, **environment)
+            return spawn(command, self.folder.stderr(name), threads, environment | self._key_variable(name))
 
         self.processes.add(name, launch, (lambda: self._has_joined(name)) if kind == "learner" else None)
 
@@ -152,14 +182,14 @@ class Supervisor:
             self._count_fault(child)
             if child.name in self._given_up:
                 return f"{child.name} failed and is not restarted: {self._last_error(child.name)}"
-            return f"{child.name} died ({child.describe_exit()}); {_restart_delay(child)}"
+            return f"{child.name} died ({child.describe_exit()}); {child.describe_restart()}"
         if child.name == "syncer" and self.folder.summary().get("state") == "finished":
             self.finished = True
             return ""
         log.info("process_ended", name=child.name)
         if child.code == 0 and child.name in ("store", "broker", "syncer"):  # Redis exits with 0 at SIGTERM
             child.schedule_restart(time.monotonic())
-        return "" if child.restart_at is None else f"{child.name} was stopped; {_restart_delay(child)}"
+        return "" if child.restart_at is None else f"{child.name} was stopped; {child.describe_restart()}"
 
     def _count_fault(self, child: Child) -> None:
         self.faults += 1
@@ -220,7 +250,7 @@ class Supervisor:
     def stop(self) -> None:
         """Stop the syncer, which first finishes its round and saves; then learners; then the rest."""
         killed = self.processes.stop(["syncer"], time.monotonic() + _SYNCER_STOP_SECONDS)
-        killed += self.processes.stop([*self.learners, "evaluator"], time.monotonic() + _LEARNERS_STOP_SECONDS)
+        killed += self.processes.stop([*self.learners, "evaluator"], time.monotonic() + self.learners_stop_seconds)
         killed += self.processes.stop(["broker", "store"], time.monotonic() + _REST_STOP_SECONDS)
         if killed:
             log.warning("processes_killed", names=killed)
@@ -239,7 +269,3 @@ class Supervisor:
 
 def _has_failed(code: int) -> bool:
     return code != 0 and code not in STOP_EXIT_CODES
-
-
-def _restart_delay(child: Child) -> str:
-    return f"it is restarted in {max(0.0, (child.restart_at or 0.0) - time.monotonic()):.1f} s"

@@ -9,6 +9,9 @@ from collections.abc import Mapping
 from contextlib import closing, suppress
 from typing import Any
 
+from rich.text import Text
+
+from ...common.config import variable
 from ...common.errors import DilocoError, SettingError
 from ...common.log import configure, get_logger
 from ...common.printable import json_line
@@ -16,10 +19,13 @@ from ...common.process.signals import stop_exit_code
 from ...common.process.stdio import deliver, make_stdout_expendable
 from ...common.registry.client import redis_advice
 from ...common.registry.keys import RedisKeys
+from ...common.run.folder import display_path
 from ...monitor.console_without_markup import PlainConsole
 from ...monitor.read_status import RunSource, read_summary
 from ...monitor.watch import Display, open_display
+from .command_supervisor import CommandSupervisor
 from .final_report import judge_final, show_results
+from .hub import REMOTE, key_file, public_address
 from .ports import port_of
 from .preflight import Prepared, prepare
 from .signals import StopRequest
@@ -44,7 +50,7 @@ def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
         prepared = prepare(given)
         with prepared.lock:
             _begin_log(prepared, logging)
-            supervisor = Supervisor(prepared)
+            supervisor = _supervisor_of(prepared, console)
             stop_request.on_second = supervisor.processes.kill_now
             stop_request.second_message = f"killed; {_how_to_continue(supervisor)}"
             try:
@@ -56,7 +62,17 @@ def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
             finally:
                 supervisor.processes.kill()
             _show(supervisor, stop_request, console)
-    return 0 if supervisor.finished else stop_exit_code()
+    if not supervisor.is_done:
+        return stop_exit_code()
+    if supervisor.failure:
+        raise DilocoError(f"the run has finished and its model is saved, but {supervisor.failure}")
+    return 0
+
+
+def _supervisor_of(prepared: Prepared, console: PlainConsole) -> Supervisor:
+    if prepared.command is None:
+        return Supervisor(prepared)
+    return CommandSupervisor(prepared, prepared.command, lambda lines: console.print(Text(lines), soft_wrap=True))
 
 
 def _begin_log(prepared: Prepared, logging: Mapping[str, Any]) -> None:
@@ -74,8 +90,9 @@ def _serve(supervisor: Supervisor, stop_request: StopRequest, console: PlainCons
     _print_start(supervisor, console)
     with closing(open_display(console)) as display:
         _supervise(supervisor, stop_request, display)
-        if supervisor.finished:
-            display.note("all steps are done; evaluating the final model")
+        if supervisor.is_done:
+            if supervisor.prepared.config.evaluator:
+                display.note("all steps are done; evaluating the final model")
             supervisor.finish(is_interrupted=lambda: stop_request.requested)
         else:
             display.note("stopping: finishing the open round and saving (Ctrl-C again kills the run)")
@@ -86,22 +103,39 @@ def _serve(supervisor: Supervisor, stop_request: StopRequest, console: PlainCons
 def _print_start(supervisor: Supervisor, console: PlainConsole) -> None:
     settings, folder = supervisor.prepared.setup.settings, supervisor.folder
     lines = [f"run {settings.run} in {folder.name}, broker {supervisor.broker}"]
-    lines += [f"  join:         {shlex.join(['diloco', 'learner', '--broker', supervisor.broker, *supervisor.inputs])}"]
+    lines += _how_to_join(supervisor)
     if supervisor.prepared.config.redis is None:
         lines += [f"  inspect:      redis-cli -p {port_of(supervisor.redis)} HGETALL {RedisKeys(settings.run).run}"]
     if folder.name.startswith("runs/"):
         lines += [f"  status:       diloco status {shlex.quote(folder.path.name)}"]
-    lines += [f"  note:         {sentence}" for sentence in (*settings.advice(), *redis_advice(supervisor.redis))]
+    notes = (*supervisor.notes, *settings.advice(), *redis_advice(supervisor.redis))
+    lines += [f"  note:         {sentence}" for sentence in notes]
     for line in lines:
         console.print(line, soft_wrap=True)
     log.info("run_started", run=settings.run, broker=supervisor.broker, pids=supervisor.processes.running())
+
+
+def _how_to_join(supervisor: Supervisor) -> list[str]:
+    """Lines with the command that adds a learner. A user's command is not repeated, since it may contain secrets."""
+    config, options, lines = supervisor.prepared.config, {"broker": supervisor.broker}, []
+    if config.host is not None:
+        key, port = display_path(key_file(supervisor.folder, REMOTE)), config.broker_port
+        options = {"broker": public_address(config.host, port), "key": key}
+        lines += [f"  key:          copy the secret file {key} to each machine; open TCP ports {port}-{port + 3} here"]
+    if supervisor.prepared.setup.task is not None:
+        words = [word for name, value in options.items() for word in (f"--{name}", value)]
+        return [f"  join:         {shlex.join(['diloco', 'learner', *words, *supervisor.inputs])}", *lines]
+    if not config.learners:
+        lines += ["  note:         learners bring their own script; for `diloco learner`, add --model or --task text"]
+    variables = " ".join(f"{variable(name)}={shlex.quote(value)}" for name, value in options.items())
+    return [f"  join:         {variables} python train.py", *lines]
 
 
 def _supervise(supervisor: Supervisor, stop_request: StopRequest, display: Display) -> None:
     """Restart processes and show progress until the run finishes or a stop is requested."""
     source = RunSource(supervisor.prepared.setup.settings.run, supervisor.redis, supervisor.folder)
     now, shown_at = source.read(), 0.0
-    while not (supervisor.finished or stop_request.requested):
+    while not (supervisor.is_done or stop_request.requested):
         for sentence in supervisor.check_processes(merged=bool(now.figures.merges)):
             display.note(sentence)
         if time.monotonic() - shown_at >= _DISPLAY_SECONDS:
@@ -130,7 +164,7 @@ def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConso
         final = read_summary(folder)
     elif supervisor.finished:
         console.print(f"finished; show its results with: diloco report {shlex.quote(folder.name)}", soft_wrap=True)
-    elif _remove_if_never_started(supervisor):
+    elif config.host is None and _remove_if_never_started(supervisor):  # a key may have been handed out already
         console.print("stopped before any training; its folder is removed")
     else:
         console.print(f"stopped at step {final.figures.step or 0}; {_how_to_continue(supervisor)}", soft_wrap=True)

@@ -52,7 +52,10 @@ class EndOfRun:
     def hello(self, hello: Hello, real: float) -> Reply:
         """The answer to a Hello after the end."""
         if hello.role == "learner":
+            was_expected = self.confirmations.is_expected(hello.who)
             self.confirmations.expect([hello.who])
+            if self.confirmations.is_expected(hello.who) and not was_expected:
+                self._actions.event("joined_after_end", learner=hello.name)
             self.confirmations.record_request(hello.who, real)
         return Reply("finished") if self.buffers.settled else Reply("wait", "the final buffers are being received")
 
@@ -126,14 +129,14 @@ class Confirmations:
         """Wait for these learners; each replaces an earlier incarnation of its name."""
         for name, incarnation in learners:
             has_room = name in self._expected or len(self._expected) < MAX_EXPECTED
-            if has_room and not self._is_expected((name, incarnation)):
+            if has_room and not self.is_expected((name, incarnation)):
                 self._expected[name] = (incarnation, "")
 
     def record_goodbye(self, who: Who, reason: str, model_hash: str, final_hash: str) -> None:
         """A Goodbye arrived. It confirms if the expected incarnation finished with the final model; `final_hash` is ''
         before there is one.
         """
-        if not self._is_expected(who):
+        if not self.is_expected(who):
             return
         if reason == "finished" and final_hash and model_hash == final_hash:
             del self._expected[who[0]]
@@ -142,7 +145,7 @@ class Confirmations:
 
     def record_request(self, who: Who, now: float) -> None:
         """A Hello or Fetch arrived: a learner that still fetches the final model is not silent."""
-        if self._is_expected(who):
+        if self.is_expected(who):
             self._expected[who[0]] = (who[1], "")
             self.requested_at = now
 
@@ -152,7 +155,7 @@ class Confirmations:
         """
         return now - max(finished_at, self.requested_at) >= wait_seconds or now - finished_at >= most_seconds
 
-    def _is_expected(self, who: Who) -> bool:
+    def is_expected(self, who: Who) -> bool:
         return who[0] in self._expected and self._expected[who[0]][0] == who[1]
 
 

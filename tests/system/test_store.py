@@ -12,6 +12,7 @@ import redis
 from decoupled_diloco.common.errors import DilocoError, SettingError
 from decoupled_diloco.compose.local import embedded_redis as store_module
 from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis, find_server
+from decoupled_diloco.compose.local.ports import free_port
 from waiting import wait_for
 
 HOLDER = """
@@ -76,10 +77,10 @@ def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
 def test_a_free_port_that_another_process_takes_first_is_exchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real = store_module._free_port
+    real = free_port
     with socket.create_server(("127.0.0.1", 0)) as other:
         ports = iter([other.getsockname()[1]])
-        monkeypatch.setattr(store_module, "_free_port", lambda: next(ports, None) or real())
+        monkeypatch.setattr(store_module, "free_port", lambda: next(ports, None) or real())
         with EmbeddedRedis(tmp_path) as store:
             assert store.running
 

@@ -129,7 +129,6 @@ def test_an_unknown_command_is_named(refuse: Refuse) -> None:
 @pytest.mark.parametrize(
     "option",
     [
-        "--learners",
         "--steps",
         "--quorum",
         "--sync-every",
@@ -150,6 +149,11 @@ def test_counts_of_zero_and_below_are_refused(refuse: Refuse, option: str, value
     ("arguments", "named"),
     [
         (["--quorum", "3", "--learners", "2"], ["--quorum 3", "--learners 2"]),
+        (["--learners", "-1"], ["--learners"]),
+        (["--learners", "0", "--", "true"], ["--learners 0", "command"]),
+        (["--layers", "1", "--", "true"], ["--layers", "built-in"]),
+        (["mine.py", "--lr", "1"], ["diloco up -- python mine.py"]),
+        (["--learners", "0", "--host", "192.0.2.1"], ["--host 192.0.2.1 is not an address"]),
         (["--grace-seconds", "-1"], ["--grace-seconds"]),
         (["--grace-seconds", "nan"], ["--grace-seconds"]),
         (["--fragments", "30", "--sync-every", "24"], ["--fragments 30", "--sync-every 24"]),

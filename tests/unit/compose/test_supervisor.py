@@ -26,7 +26,7 @@ def supervisor(tmp_path: Path) -> Iterator[Supervisor]:
     """A run with two learners, of which nothing is started yet."""
     folder = RunFolder(tmp_path / "runs" / "a")
     (folder.path / "logs").mkdir(parents=True)
-    config = SimpleNamespace(learners=2, broker_port=1, redis=None, data=None)
+    config = SimpleNamespace(learners=2, host=None, broker_port=1, redis=None, data=None)
     setup = SimpleNamespace(settings=SimpleNamespace(run="a", quorum=1))
     supervisor = Supervisor(cast("Any", SimpleNamespace(folder=folder, config=config, setup=setup)))
     yield supervisor

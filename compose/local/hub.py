@@ -1,0 +1,39 @@
+"""Addresses and keys of `diloco up --host`, whose broker accepts learners from other machines."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from pathlib import Path
+
+from ...common.errors import SettingError
+from ...common.net.auth_keys import Role, new_key, revoke
+from ...common.net.sockets import Address
+from ...common.run.folder import RunFolder
+from .ports import LOOPBACK
+
+REMOTE = "remote"
+"""Name of the key that remote learners share."""
+_LOOPBACK_OF = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104 only compared
+
+
+def local_host(host: str | None) -> str:
+    """The host at which the processes of this machine reach the broker."""
+    return _LOOPBACK_OF.get(host, host) if host else LOOPBACK
+
+
+def public_address(host: str, port: int) -> str:
+    """The broker's address for other machines."""
+    return str(Address(socket.gethostname() if host in _LOOPBACK_OF else host, port))
+
+
+def key_file(folder: RunFolder, name: str) -> Path:
+    """The key file of a process, created on first use. A resumed run keeps its keys, and a revoked key stays so."""
+    path = folder.path / "learner.key" if name == REMOTE else folder.keys / f"{name}.key"
+    if not path.exists():
+        run = folder.setup().settings.run
+        role: Role = "syncer" if name == "syncer" else "observer" if name == "evaluator" else "learner"
+        with suppress(SettingError):  # there is a grant only if its key file was removed
+            revoke(folder.keys, role=role, run=run, name=name)
+        new_key(folder.keys, role=role, run=run, name=name).save(path)
+    return path

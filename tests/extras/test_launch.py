@@ -1,0 +1,71 @@
+"""`diloco up -- COMMAND` with all its processes. These tests start too many interpreters for `make test`."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+from decoupled_diloco.common.run.folder import RunFolder
+from run import START_SECONDS, Process, wait_until_ended
+from safetensors.torch import load_file
+from transport import free_ports
+from waiting import wait_for
+
+pytestmark = [pytest.mark.extras, pytest.mark.timeout(900)]
+
+SCRIPT = """
+import os, time, torch, decoupled_diloco
+
+def pause(where):
+    print(f"{where} {os.getpid()}")
+    while os.path.exists(f"{os.environ['DILOCO_NAME']}.{where}"):
+        time.sleep(0.05)
+
+model = torch.nn.Linear(4, 1)
+if "RANK" in os.environ:
+    torch.distributed.init_process_group("gloo")
+    print(f"world {torch.distributed.get_world_size()}")
+pause("loading")
+with decoupled_diloco.join(model, None, join_timeout_seconds=300) as session:
+    pause("training")
+    while session.step(tokens=1, loss=0.25):
+        model.bias.data += 0.01
+        time.sleep(0.02)
+pause("saving")
+print("final", session.finished, model.bias.item())
+if os.environ["DILOCO_COPY"] == "2":
+    raise OSError("the disk is full")
+"""
+
+
+def test_copies_are_interrupted_resumed_and_awaited(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    folder = RunFolder(tmp_path / "runs" / "it")
+    pauses = [tmp_path / f"learner-{number}.training" for number in (1, 2)]
+    for pause in pauses:
+        pause.touch()
+    options = ["--run", "it", "--steps", "24", "--device", "cpu", "--broker-port", str(free_ports())]
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_ports()}"]
+    with Process(tmp_path, "up", *options, "--host", "127.0.0.1", "--", *torchrun, "train.py") as up:
+        up.wait_for_output("[learner-1] training", 2 * START_SECONDS)
+        up.wait_for_output("[learner-2] training")
+        assert up.interrupt(120) == 130, up.output
+    assert "continue with: diloco up --resume runs/it" in up.output
+    assert up.output.count("world 2") == 4
+    workers = [int(pid) for pid in re.findall(r"loading (\d+)", up.output)]
+    assert len(workers) == 4
+    wait_until_ended(workers)
+
+    saving, loading = pauses[0].rename(tmp_path / "learner-1.saving"), pauses[1].rename(tmp_path / "learner-2.loading")
+    with Process(tmp_path, "up", "--resume", "it", "--", sys.executable, "train.py") as up:
+        up.wait_for_output("the run has finished; waiting for learner-1, learner-2 to exit", 2 * START_SECONDS)
+        loading.unlink()
+        up.wait_for_output("[learner-2] OSError: the disk is full")
+        wait_for(lambda: "syncer" not in folder.run_map()["processes"], "the syncer exits for good", START_SECONDS)
+        saving.unlink()
+        assert up.wait(120) == 1, up.output
+    assert re.findall(r"final (.*)", up.output) == [f"True {load_file(folder.model)['bias'].item()}"] * 2
+    assert "its model is saved, but learner-2 failed (exit code 1)" in up.error_sentence
+    assert re.search(r"steps +24", up.output)
