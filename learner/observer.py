@@ -13,6 +13,7 @@ from ..common.errors import DilocoError
 from ..common.net.messages import Beat
 from ..common.tensors.fragments import Plan
 from .checks.owner import Owner
+from .model.base import with_base
 from .model.layout import BufferChoice, inventory
 from .model.local_model import LocalModel, outside_inference_mode
 from .net.connect import connect
@@ -28,12 +29,13 @@ class Observer:
 
     Args:
         address: The broker's address, tcp://HOST:PORT.
-        model: A module with the same layout as the run's model. The constructor writes its frozen parameters and
-            buffers; afterwards only `load` modifies it.
+        model: A module with the same layout and base model as the run's. The constructor writes its small frozen
+            parameters and its buffers; afterwards only `load` modifies it.
         run: The run's name, as in `join`.
         name: The observer's name, as in `join`.
         key: Path to a key file with the observer or learner role, if the broker requires one.
         buffers: The value that the run's learners pass to `join`.
+        send_frozen: The value that the run's learners pass to `join`.
         join_timeout_seconds: How long to wait without progress before raising PeerLost.
 
     Raises:
@@ -58,10 +60,11 @@ class Observer:
         name: str | None = None,
         key: Path | str | None = None,
         buffers: BufferChoice = "local",
+        send_frozen: bool = False,
         join_timeout_seconds: float = 60.0,
     ) -> None:
         self._link, joined = connect(
-            inventory(model, buffers=buffers),
+            with_base(model, inventory(model, buffers=buffers), send_frozen=send_frozen),
             address,
             run=run,
             name=name,

@@ -22,12 +22,14 @@ from ..common.net.messages import Call
 from ..common.process.signals import on_first_sigterm
 from ..common.tensors.fragments import MergeKind, Plan
 from .arguments import resolve_target, with_leading_address
+from .checks.loaded_weights import LoadedWeights
 from .checks.owner import Owner
 from .checks.step_checks import StepChecks
 from .checks.training_checks import AdoptionCheck, LossWatch, heal_moments, moments_of
 from .exchange import ModelExchange
 from .journal import LearnerJournal
 from .mesh.join import find_mesh
+from .model.base import provenance_of, with_base
 from .model.layout import BufferChoice, inventory, live_buffers
 from .model.local_model import LocalModel, outside_inference_mode
 from .model.optimizer_groups import Optimizers, as_list
@@ -49,6 +51,10 @@ FORGIVEN_AFTER_STEPS = 100
 _REPLACED = (
     "these frozen parameters and buffers held other values and now hold the run's; load values that only this learner "
     "is to have, such as an EMA teacher, after join()"
+)
+_DISCARDED = (
+    "this model appears to have held loaded or trained weights, and join() replaced them with the run's. That is "
+    "expected when a learner resumes; to train from your weights instead, start a new run with this learner first"
 )
 _LOCAL_BUFFERS = (
     "buffers are not merged: each learner keeps its own, and the final model gets those of one learner; "
@@ -74,6 +80,8 @@ def join(
     masters: Mapping[str, Tensor] | None = None,
     merge: Mapping[str, MergeKind] | None = None,
     buffers: BufferChoice = "local",
+    send_frozen: bool = False,
+    base: str | None = None,
     data_hash: str = "",
     key: Path | str | None = None,
     join_timeout_seconds: float = 60.0,
@@ -107,6 +115,10 @@ def join(
         merge: Maps a parameter name to "rda" or "mean". Defaults to "mean" for embeddings and "rda" otherwise.
         buffers: With "local", each learner keeps its own buffers. With "mean", all learners adopt the weighted mean
             of each persistent f32, bf16 or f16 buffer, such as BatchNorm statistics. Must be the same on all learners.
+        send_frozen: By default, each learner loads the large frozen parameters (the base model) itself, and the run
+            only compares their hashes. If True, the first learner sends them to the run, which passes them on and
+            includes them in its model file. Must be the same on all learners.
+        base: The base model's hub name or path, recorded in the model file. Defaults to the model's `name_or_path`.
         data_hash: SHA-256 of the dataset, if the run checks it.
         key: Path to a key file, if the broker requires one (see `diloco keys new`). Defaults to DILOCO_KEY.
         join_timeout_seconds: How long to wait without progress before raising PeerLost.
@@ -144,10 +156,11 @@ def join(
         target = resolve_target(address, run, name, key)
         if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
             raise SettingError("only the main thread can handle signals; call join() there or omit leave_on_sigterm")
-        entries = inventory(model, optimizer, masters, merge, buffers)
+        entries = with_base(model, inventory(model, optimizer, masters, merge, buffers), send_frozen=send_frozen)
     except DilocoError as error:
         raise error if mesh is None else mesh.refuse(error) from None
     address, run, name, key = target = open_sessions.make_room(model, target, is_named=name is not None)
+    loaded = LoadedWeights(model, entries, in_mesh=mesh is not None)
     link, joined = (connect if mesh is None else mesh.connect)(
         entries,
         address,
@@ -155,6 +168,7 @@ def join(
         name=name,
         key=key,
         initial_model=lambda plan: LocalModel(model, plan, masters),
+        provenance=provenance_of(model, base, loaded.id),
         data_hash=data_hash,
         public_device=public_device,
         join_timeout_seconds=join_timeout_seconds,
@@ -172,6 +186,10 @@ def join(
             raise common from error.__cause__
         raise
     open_sessions.add(session, session._abandon, model, target)  # noqa: SLF001
+    # A late joiner that has loaded the checkpoint from which the run began loses nothing.
+    is_superseded = any(session.versions) and loaded.id == joined.weights_id
+    if (mesh is None or mesh.rank == 0) and not is_superseded and (first := loaded.first_replaced()):
+        log.warning("weights_replaced", learner=session.name, first=first, sentence=_DISCARDED)
     if (live := live_buffers(entries)) and (mesh is None or mesh.rank == 0):
         log.info("buffers_stay_local", buffers=len(live), first=live[0], sentence=_LOCAL_BUFFERS)
     if leave_on_sigterm:
@@ -216,7 +234,11 @@ class Session:
         if own:
             log.info("statistics_kept", learner=self.name, buffers=len(own), first=own[0])
         if replaced := self._exchange.begin(joined, own):
-            log.info("static_from_run", learner=self.name, tensors=len(replaced), first=replaced[0], sentence=_REPLACED)
+            # Beside a matching base, other frozen parameters were loaded too. Without one, they may be random.
+            frozen = {spec.name for spec in self.plan.layout.static if spec.kind == "frozen"}
+            is_pretrained = self.plan.layout.base or link.me.layout.provenance.base
+            report = log.warning if is_pretrained and replaced[0] in frozen else log.info
+            report("static_from_run", learner=self.name, tensors=len(replaced), first=replaced[0], sentence=_REPLACED)
         self._static_tensors = StaticTensorWatch(local_model)
         self._checks = StepChecks(
             self.name, local_model, optimizer, self._link.now(), in_mid_run=joined.t > 0, adoption=adoption
@@ -423,6 +445,7 @@ class Session:
             self._exchange.conclude(pending.final)
             self.finished = True
             self._restore_sigterm()
+            self._checks.check_base()
             self._mailbox.offer_static(self._static_tensors.changes())
             self._link.wake()
         return self.finished

@@ -8,8 +8,9 @@ from dataclasses import dataclass, field, fields
 from enum import Enum
 from typing import Any, ClassVar
 
-from ..config import CODEC_NAMES, MAX_FRAGMENTS, NAME_PATTERN
+from ..config import CODEC_NAMES, MAX_FRAGMENTS, MAX_TENSORS, NAME_PATTERN
 from ..errors import Malformed
+from ..tensors.fragments import Provenance
 
 PROTOCOL = 7
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
@@ -281,6 +282,11 @@ class Hello(Identified, kind="hello"):
     device: str = _f(_text(64), default="")
     host: str = _f(_text(255), default="")
     pid: int = _f(_whole(0, 2**31), default=0)
+    base: str = _f(_text(1024), default="")
+    base_revision: str = _f(_digest, default="")
+    adapter_config: str = _f(_text(Provenance.MAX_CONFIG_LENGTH), default="")
+    weights_id: str = _f(_digest, default="")
+    """These four are the model's Provenance."""
     bulk_proven: bool = _f(_flag)
     """The sender has read the broker's subscription on its bulk socket, so that deltas will not be lost silently."""
     payload: bytes | memoryview = b""
@@ -303,6 +309,15 @@ class Welcome(Identified, kind="welcome"):
     fragments: int = _f(_whole(0, MAX_FRAGMENTS), default=0)
     """P, the number of fragments."""
     plan_digest: str = _f(_digest, default="")
+    static_dtypes: str = _f(_text(MAX_TENSORS), default="")
+    """The dtypes in which the run sends static tensors (`Layout.static_dtypes`); empty = the receiver's own."""
+    static_digest: str = _f(_text(16), default="")
+    unmerged: tuple[tuple[int, int, str], ...] = _f(
+        _list(_tuple(_fragment, _version, _text(16)), MAX_FRAGMENTS), default=()
+    )
+    """(fragment, version, first 16 hex digits of its digest) of the fragments that the receiver may already have."""
+    weights_id: str = _f(_digest, default="")
+    """From the Hello of the learner that sent version 0."""
     missing: tuple[int, ...] = _f(_list(_fragment, MAX_FRAGMENTS), default=())
     """With verdict seed: fragments that are not complete yet (P = the static tensors)."""
     received: int = _f(_fragment, default=0)

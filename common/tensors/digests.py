@@ -8,16 +8,22 @@ instructions for it. That of the final model is SHA-256, which users have tools 
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Iterable
 
+import numpy as np
+import torch
 from blake3 import blake3
 from torch import Tensor
 
+from .base_digest import HASH_BYTES, BaseDigest
 from .codec import Buffer
 from .flat_vectors import bytes_of
 
 FULL_DIGEST_EVERY = 16
 """Versions; see `version_digest`."""
+CHUNK_ELEMENTS = 2**17
+"""A base tensor is converted and hashed in chunks that stay in the cache."""
 
 
 def digest(vector: Buffer) -> str:
@@ -44,6 +50,31 @@ def model_hash(vectors: Iterable[Tensor]) -> str:
     for vector in vectors:
         running.update(_bytes_of(vector))
     return running.hexdigest()
+
+
+def base_digest(tensor: Tensor) -> BaseDigest:
+    """The digest of a dense tensor on any device."""
+    values = tensor.detach().as_subclass(Tensor).reshape(-1).cpu()
+    if not values.is_floating_point() or values.itemsize == 1 or not len(values):
+        return BaseDigest(blake3(bytes_of(values) if len(values) else b"").hexdigest(HASH_BYTES))
+    hashes = {dtype: blake3() for dtype in (torch.bfloat16, torch.float16, torch.float32)}
+    lossless, signs, squares = list(hashes), blake3(), 0.0
+    for chunk in values.split(CHUNK_ELEMENTS):  # type: ignore[no-untyped-call]
+        wide = chunk.float()
+        for dtype in (torch.bfloat16, torch.float16):
+            rounded = chunk if chunk.dtype == dtype else wide.to(dtype)
+            hashes[dtype].update(bytes_of(rounded))
+            if rounded is not chunk and dtype in lossless and not np.array_equal(rounded.float().numpy(), wide.numpy()):
+                lossless.remove(dtype)
+        if lossless[0] == torch.float32:  # the 16-bit hashes cover all earlier chunks exactly
+            hashes[torch.float32].update(bytes_of(wide))
+        signs.update(np.packbits(np.signbit(wide.numpy())).data)
+        squares += float(torch.linalg.vector_norm(wide)) ** 2
+    bf16, f16 = (hashes[dtype].hexdigest(HASH_BYTES) for dtype in (torch.bfloat16, torch.float16))
+    hashes[torch.float32].update((bf16 + f16).encode())
+    rms = math.sqrt(squares / len(values)) if math.isfinite(squares) else 0.0
+    exact = hashes[lossless[0]].hexdigest(HASH_BYTES)
+    return BaseDigest(exact, bf16, f16, signs.hexdigest(HASH_BYTES), rms, fits_f16=torch.float16 in lossless)
 
 
 def _bytes_of(vector: Buffer) -> memoryview:

@@ -9,13 +9,14 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import zip_longest
-from typing import Literal, get_args
+from typing import ClassVar, Literal, get_args
 
 from ..config import MAX_TENSORS
 from ..errors import Malformed
+from .base_digest import BaseDigest
 
 ALIGN = 128
 """Elements. The quantizer's block size, and the alignment of each tensor inside its fragment's flat vector."""
@@ -38,8 +39,13 @@ DTYPES = {
 """Bytes per element of each dtype permitted in a layout."""
 
 TRAINABLE_DTYPES = ("float32", "bfloat16", "float16")
+DTYPE_LETTERS = {"float32": "f", "bfloat16": "b", "float16": "h"}
+"""The dtypes in which learners may differ for a tensor that is not merged, and their codes in a Welcome."""
 
-Kind = Literal["trainable", "frozen", "buffer", "averaged"]
+QUANTIZATION_STATE = "<quantization state>"
+"""Last part of the name of a base tensor that stands for a module's state outside its parameters and buffers."""
+
+Kind = Literal["trainable", "frozen", "buffer", "averaged", "base"]
 MERGED_KINDS = ("trainable", "averaged")
 MergeKind = Literal["rda", "mean"]
 
@@ -53,11 +59,28 @@ class TensorSpec:
     dtype: str
     kind: Kind = "trainable"
     """frozen and buffer (persistent buffers) are static: the run sends them once to each joining learner. averaged: a
-    persistent buffer of which the run keeps the learners' weighted mean."""
+    persistent buffer of which the run keeps the learners' weighted mean. base: a large or quantized frozen tensor,
+    which is never sent."""
     merge: MergeKind = "rda"
     """mean for embeddings and tensors tied to one (arXiv 2604.21428, section 3: Avg on the embedding component, RDA on
     all else)."""
     tied: tuple[str, ...] = ()
+    digest: BaseDigest | None = None
+    """Identifies the values of a base tensor."""
+
+    @property
+    def structure(self) -> TensorSpec:
+        """The part of this spec that must be equal on all learners."""
+        if self.kind in MERGED_KINDS:
+            return self
+        return replace(self, dtype="float32" if self.dtype in DTYPE_LETTERS else self.dtype, digest=None)
+
+    def has_values(self, digest: BaseDigest | None) -> bool:
+        """Whether this base tensor has the values that `digest` identifies, up to rounding."""
+        return self.digest.matches(digest) if self.digest and digest else self.digest == digest
+
+    def to_wire(self) -> list[object]:
+        return [self.name, list(self.shape), self.dtype, self.kind, self.merge, list(self.tied), *(self.digest or ())]
 
     @property
     def numel(self) -> int:
@@ -76,11 +99,31 @@ class TensorSpec:
         return f"{self.name} {list(self.shape)} {self.dtype} {self.kind}"
 
 
+@dataclass(frozen=True, kw_only=True)
+class Provenance:
+    """Where a model came from, according to its learner. A run keeps that of its first learner. Empty if unknown."""
+
+    MAX_CONFIG_LENGTH: ClassVar[int] = 2**15
+
+    base: str = ""
+    """Hub name or path of the pretrained model."""
+    base_revision: str = ""
+    adapter_config: str = ""
+    """The configuration of its peft adapter, as JSON."""
+    weights_id: str = ""
+    """Identifies the checkpoint from which the trainable weights were loaded."""
+
+    def describe_base(self) -> str:
+        revision = f" (revision {self.base_revision})" if self.base_revision else ""
+        return f"{self.base}{revision}" if self.base else "the frozen weights of the run's first learner"
+
+
 @dataclass(frozen=True)
 class Layout:
     """All tensors of a model, in the model's own order."""
 
     tensors: tuple[TensorSpec, ...]
+    provenance: Provenance = field(default=Provenance(), compare=False)
 
     @cached_property
     def trainable(self) -> tuple[TensorSpec, ...]:
@@ -97,6 +140,25 @@ class Layout:
         """The static tensors: frozen parameters and persistent buffers, in layout order."""
         return tuple(t for t in self.tensors if t.kind in ("frozen", "buffer"))
 
+    @cached_property
+    def base(self) -> tuple[TensorSpec, ...]:
+        """The tensors that each learner loads itself."""
+        return tuple(t for t in self.tensors if t.kind == "base")
+
+    @cached_property
+    def static_dtypes(self) -> str:
+        """One letter for each static tensor whose dtype may differ between learners."""
+        return "".join(DTYPE_LETTERS.get(t.dtype, "") for t in self.static)
+
+    def with_static_dtypes(self, letters: str) -> Layout:
+        """This layout with the run's `static_dtypes`, in which static tensors are sent. Raises Malformed."""
+        dtype_of = {letter: dtype for dtype, letter in DTYPE_LETTERS.items()}
+        if len(letters) != len(self.static_dtypes) or not set(letters) <= dtype_of.keys():
+            raise Malformed("layout", "the dtypes of the static tensors")
+        pairs = zip((t for t in self.static if t.dtype in DTYPE_LETTERS), letters, strict=True)
+        cast = {t.name: replace(t, dtype=dtype_of[letter]) for t, letter in pairs}
+        return replace(self, tensors=tuple(cast.get(t.name, t) for t in self.tensors))
+
     @property
     def static_bytes(self) -> int:
         return sum(t.bytes for t in self.static)
@@ -107,24 +169,32 @@ class Layout:
 
     @cached_property
     def fingerprint(self) -> str:
-        """sha256 (hex) over names, shapes, dtypes, kinds, merge kinds and ties, in order."""
-        return hashlib.sha256(json.dumps(self.to_wire(), separators=(",", ":")).encode()).hexdigest()
+        """sha256 (hex) over the structure of each tensor, in order."""
+        rows = [t.structure.to_wire() for t in self.tensors]
+        return hashlib.sha256(json.dumps(rows, separators=(",", ":")).encode()).hexdigest()
 
     def difference(self, other: Layout, own_name: str = "the run", other_name: str = "yours") -> str:
         """The first difference as a sentence, '' if there is none. *_name: what the two models are called in it."""
         names, other_names = ({tensor.name for tensor in layout.tensors} for layout in (self, other))
-        for mine, theirs in zip_longest(self.tensors, other.tensors):
+        pairs = zip_longest(self.tensors, other.tensors)
+        # Which frozen tensors are sent depends on all the others, so any other difference is the likelier cause.
+        for mine, theirs in sorted(pairs, key=lambda pair: _differ_in_sending(*pair)):
             if theirs is None or (mine and mine.name not in other_names and theirs.name in names):
                 return f"{other_name} lacks {mine.describe()}"
             if mine is None or (mine.name in other_names and theirs.name not in names):
                 return f"{own_name} has no {theirs.describe()}"
-            if mine != theirs:
+            if mine.structure != theirs.structure:
                 return f"{own_name} has {mine.describe()}, {other_name} has {theirs.describe()}{_hint(mine, theirs)}"
         return ""
 
+    def base_difference(self, other: Layout) -> str:
+        """The name of the first base tensor of both layouts whose values differ, '' if there is none."""
+        digests = {t.name: t.digest for t in other.base}
+        return next((t.name for t in self.base if t.name in digests and not t.has_values(digests[t.name])), "")
+
     def to_wire(self) -> list[list[object]]:
         """Plain lists, as in a Hello and in a checkpoint's manifest."""
-        return [[t.name, list(t.shape), t.dtype, t.kind, t.merge, list(t.tied)] for t in self.tensors]
+        return [t.to_wire() for t in self.tensors]
 
     @staticmethod
     def from_wire(rows: object) -> Layout:
@@ -151,9 +221,9 @@ MAX_ELEMENTS = 2**40
 
 def tensor_from_wire(row: object) -> TensorSpec:
     """The tensor in one row of a layout; Malformed if any value is invalid."""
-    if not isinstance(row, list) or len(row) != 6:
+    if not isinstance(row, list) or len(row) < 6 or (len(row) > 6 and row[3] != "base"):
         raise Malformed("layout", "a tensor is not six values")
-    name, shape, dtype, kind, merge, tied = row
+    name, shape, dtype, kind, merge, tied, *hashes = row
     names = [name, *tied] if isinstance(tied, list) else [None]
     if not all(isinstance(n, str) and 0 < len(n) <= 512 and n.isprintable() for n in names):
         raise Malformed("layout", "a tensor's name")
@@ -161,13 +231,16 @@ def tensor_from_wire(row: object) -> TensorSpec:
         raise Malformed("layout", f"shape of {name}")
     if not all(type(n) is int and 0 <= n <= MAX_ELEMENTS for n in shape) or math.prod(shape) > MAX_ELEMENTS:
         raise Malformed("layout", f"shape of {name}")
-    if not isinstance(dtype, str) or dtype not in DTYPES:
+    if not isinstance(dtype, str) or not (dtype in DTYPES or (kind == "base" and dtype.isidentifier())):
         raise Malformed("layout", f"dtype of {name}")
     if kind not in get_args(Kind) or merge not in ("rda", "mean"):
         raise Malformed("layout", f"kind or merge kind of {name}")
     if kind in MERGED_KINDS and dtype not in TRAINABLE_DTYPES:
         raise Malformed("layout", f"{name} is {kind} and {dtype}")
-    return TensorSpec(name=name, shape=tuple(shape), dtype=dtype, kind=kind, merge=merge, tied=tuple(tied))
+    digest = BaseDigest.from_wire(hashes) if hashes else None
+    return TensorSpec(
+        name=name, shape=tuple(shape), dtype=dtype, kind=kind, merge=merge, tied=tuple(tied), digest=digest
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -260,6 +333,12 @@ WRAPPER_NAMES = frozenset({"module", "_orig_mod", "_fsdp_wrapped_module", "_chec
 """Names under which torch's wrappers hold the wrapped module."""
 
 
+def _differ_in_sending(mine: TensorSpec | None, theirs: TensorSpec | None) -> bool:
+    if mine is None or theirs is None or {mine.kind, theirs.kind} not in ({"base", "frozen"}, {"base", "buffer"}):
+        return False
+    return replace(mine.structure, kind=theirs.kind) == theirs.structure
+
+
 def _hint(mine: TensorSpec, theirs: TensorSpec) -> str:
     """What else to say of a tensor of the run and the joiner's."""
     if mine.describe() == theirs.describe():
@@ -268,8 +347,15 @@ def _hint(mine: TensorSpec, theirs: TensorSpec) -> str:
         return " (all learners need the same names in the same order)"
     if {mine.kind, theirs.kind} == {"buffer", "averaged"}:
         return " (another choice of buffers= in join())"
-    if {mine.kind, theirs.kind} == {"trainable", "frozen"}:
+    if {mine.kind, theirs.kind} in ({"trainable", "frozen"}, {"trainable", "base"}):
         return " (freeze the same parameters in all learners)"
+    if _differ_in_sending(mine, theirs):
+        return f" (all learners must pass send_frozen={mine.kind != 'base'} to join(), as the first one did)"
+    is_lora = "lora_A" in mine.name or "lora_embedding_A" in mine.name
+    if is_lora and mine.shape and theirs.shape and mine.shape[0] != theirs.shape[0]:
+        return f" (the LoRA rank must be {mine.shape[0]}, not {theirs.shape[0]})"
+    if mine.kind == theirs.kind == "base":
+        return " (load the same base model, with the same quantization)"
     if replace(theirs, dtype=mine.dtype) != mine:
         return ""
     if mine.dtype == "float32" and mine.kind == "trainable":

@@ -9,6 +9,7 @@ import torch
 
 from ...common.errors import SettingError
 from ...common.log import get_logger
+from ..model.base import BaseWatch
 from ..model.local_model import LocalModel
 from ..model.optimizer_groups import Optimizers, TrainedTensors, unstepped
 from ..model.shards import in_mesh
@@ -66,6 +67,7 @@ class StepChecks:
         self._learner, self._trained, self._adoption = learner, trained, adoption
         self._in_mesh = local_model.in_mesh
         self._model = ModelCheck(local_model.model, entries)
+        self._base, self._stepped = BaseWatch(local_model.plan.layout, entries), 0
         self._looked_at = now
         self._rates = LearningRateCheck() if in_mid_run and self.optimizers.watches else None
         self._warned: set[str] = set()
@@ -98,7 +100,15 @@ class StepChecks:
                 self._check_rate(rate_of(self.optimizers.all))
             if self._adoption is not None:
                 self._check(self._adoption)
+            self._stepped += 1
+            if self._stepped.bit_count() == 1:  # at steps 1, 2, 4, 8, ..., because it waits for the device
+                self.check_base()
         return counted
+
+    def check_base(self) -> None:
+        """Warn once if the script has changed a base tensor."""
+        if "base_changed" not in self._warned and (name := self._base.first_change()):
+            self._warn("base_changed", _BASE_CHANGED.format(name))
 
     def _check(self, adoption: AdoptionCheck) -> None:
         """Raises SettingError if the optimizer undoes what was adopted."""
@@ -148,6 +158,10 @@ class StepChecks:
             log.warning(event, learner=self._learner, sentence=sentence)
 
 
+_BASE_CHANGED = (
+    "the frozen tensor {} changed after join(), but the run does not store large frozen tensors, so its model file "
+    "will lack the new values; save them in your script, or start a new run with join(send_frozen=True)"
+)
 _OVER = "the run is over, and each further step is undone; end the loop when session.step() returns False"
 _LOCAL_RATE = (
     "the learning rate falls, and session.progress was never read: a schedule that counts this learner's own steps "

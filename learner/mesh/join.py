@@ -15,7 +15,8 @@ import torch
 from ...common.config import LearnerConfig, RunSettings, TaskSettings
 from ...common.errors import DilocoError, PeerLost, SettingError
 from ...common.net.frames import pack_layout, unpack_layout
-from ...common.tensors.fragments import Plan
+from ...common.tensors.fragments import Plan, Provenance
+from ..model.base import hash_base
 from ..model.shards import Shard, Shards, in_mesh, local_plan, shards_of
 from ..model.tensors import Entry
 from ..net.connect import connect
@@ -66,6 +67,7 @@ class Mesh:
         initial_model: LocalModelOf,
         data_hash: str,
         public_device: torch.device | str,
+        provenance: Provenance,
         **more: Any,
     ) -> tuple[SessionLink, Joined]:
         """Join with the shards in `entries`; arguments and errors as of `connect` for one process. The plan in the
@@ -82,9 +84,13 @@ class Mesh:
         except DilocoError as error:
             raise self.refuse(error) from None
         same = {"address": address, "run": run, "name": name or "", "data_hash": data_hash}
-        options = {"run": run, "name": name, "key": key, "data_hash": data_hash, **more}
+        options = {"run": run, "name": name, "key": key, "data_hash": data_hash, "provenance": provenance, **more}
         try:
             reports = self._compare({"same": same, "layout": pack_layout(layout), "shards": shards})
+            if layout.base:  # only now, because ranks with different models would hang in the gathers
+                hash_base(entries)
+                layout = layout_to_send(entries)
+                self._compare({"same": same, "layout": pack_layout(layout), "shards": shards})
             if self.rank == 0:
                 shards_by_rank = [_shards(report["shards"]) for report in reports]
                 return self._lead(entries, address, shards_by_rank, initial_model, options)
@@ -181,10 +187,17 @@ def _difference(reports: Sequence[Mapping[str, Any]]) -> SettingError | None:
                     f"rank {rank} of this learner calls join() with {argument}={value!r} and rank 0 with "
                     f"{first['same'][argument]!r}; all processes of one learner must give the same"
                 )
-        if difference := layout.difference(unpack_layout(report["layout"]), "rank 0", f"rank {rank}"):
+        other = unpack_layout(report["layout"])
+        if difference := layout.difference(other, "rank 0", f"rank {rank}"):
             return SettingError(
                 f"rank {rank} of this learner has another model than rank 0 ({difference}); all must build the same "
                 "one, with its parameters in the same order"
+            )
+        dtypes = (a.name for a, b in zip(layout.tensors, other.tensors, strict=True) if a.dtype != b.dtype)
+        if name := next(dtypes, "") or layout.base_difference(other):
+            return SettingError(
+                f"rank {rank} of this learner differs from rank 0 in the frozen tensor {name}; load the same base "
+                "model, in the same dtype, on all ranks"
             )
     by_rank = [_shards(report["shards"]) for report in reports]
     for spec in layout.tensors:

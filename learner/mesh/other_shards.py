@@ -35,7 +35,7 @@ class OtherShards:
 
     def begin(self, plan: Plan) -> None:
         """The run's plan, which the other processes derive from the same layout."""
-        self._tell("begin", plan.P)
+        self._tell("begin", plan.P, plan.layout.static_dtypes)
 
     def initial(self, fragment: Fragment, own: Tensor) -> Tensor:
         """The whole vector of a fragment of the model itself, before it is trained. own: this process's part."""

@@ -91,8 +91,8 @@ class ShardKeeper:
         finally:
             self._stream.close()
 
-    def _begin(self, fragments: int) -> None:
-        self.plan = balanced_plan(self._me.layout, fragments)
+    def _begin(self, fragments: int, static_dtypes: str) -> None:
+        self.plan = balanced_plan(self._me.layout.with_static_dtypes(static_dtypes), fragments)
 
     @cached_property
     def _model(self) -> LocalModel:

@@ -16,9 +16,10 @@ from torch.nn.parameter import is_lazy
 
 from ...common.errors import SettingError
 from ...common.tensors.fragments import DTYPES, MERGED_KINDS, TRAINABLE_DTYPES, Layout, MergeKind, strip_wrappers
+from .base import hash_base, with_base
 from .optimizer_groups import Optimizers, as_list, check_groups
 from .shards import in_mesh
-from .tensors import Entry, entries_of, own_part
+from .tensors import Entry, entries_of, is_opaque, is_wrapper, own_part
 
 Masters = Mapping[str, Tensor] | None
 Merge = Mapping[str, MergeKind] | None
@@ -71,12 +72,14 @@ def layout_of(
     buffers: BufferChoice = "local",
 ) -> Layout:
     """The layout of the model; arguments and errors as of `inventory`."""
-    return Layout(tuple(entry.spec() for entry in inventory(model, optimizer, masters, merge, buffers)))
+    entries = with_base(model, inventory(model, optimizer, masters, merge, buffers))
+    hash_base(entries)
+    return Layout(tuple(entry.spec() for entry in entries))
 
 
 def live_buffers(entries: Iterable[Entry]) -> list[str]:
     """Names of local floating-point buffers: the model may change them while it trains (running statistics)."""
-    return [e.name for e in entries if e.kind == "buffer" and e.tensor.is_floating_point()]
+    return [e.name for e in entries if e.kind == "buffer" and not e.is_base and e.tensor.is_floating_point()]
 
 
 def _check_sharding(model: nn.Module) -> None:
@@ -98,8 +101,8 @@ def _check_tensors(entries: Iterable[Entry]) -> None:
             raise SettingError(f"{entry.name} has no values yet; initialize the model before it joins")
         if tensor.layout is not torch.strided:
             raise SettingError(f"{entry.name} is a {tensor.layout} tensor; only dense tensors are supported")
-        if dtype not in DTYPES or (entry.kind == "trainable" and dtype not in TRAINABLE_DTYPES):
-            allowed = TRAINABLE_DTYPES if entry.kind == "trainable" else tuple(DTYPES)
+        allowed = TRAINABLE_DTYPES if entry.kind == "trainable" else tuple(DTYPES)
+        if dtype not in allowed and (entry.kind == "trainable" or not is_opaque(tensor)):
             raise SettingError(f"{entry.name} is {entry.kind} and {dtype}; supported are {', '.join(allowed)}")
         for name in entry.names:
             if name in seen:
@@ -141,6 +144,7 @@ def _check_memory(entries: Sequence[Entry]) -> None:
     """Each tensor must be writable in place, and each trained one without changing another."""
     rows = [(e.name, own_part(e.tensor), e.kind in MERGED_KINDS) for e in entries]
     rows += [(f"the master of {e.name}", own_part(e.master), True) for e in entries if e.master is not None]
+    rows = [row for row in rows if not is_wrapper(row[1])]  # these have no memory of their own
     for name, tensor, _ in rows:
         if overlaps_itself(tensor):
             raise SettingError(

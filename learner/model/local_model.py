@@ -14,6 +14,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from ...common.errors import Malformed
+from ...common.tensors.digests import base_digest
 from ...common.tensors.flat_vectors import bytes_of, copy_all, new_vector, rows_of, views
 from ...common.tensors.fragments import MERGED_KINDS, Fragment, Plan
 from ...common.tensors.static_tensor_format import static_tensors
@@ -52,6 +53,10 @@ def cuda_event(device: torch.device) -> torch.cuda.Event:
 
 def _cuda_events(tensors: Sequence[Tensor]) -> tuple[torch.cuda.Event, ...]:
     return tuple(cuda_event(device) for device in {tensor.device for tensor in tensors if tensor.is_cuda})
+
+
+def _same_values(own: Tensor, other: Tensor) -> bool:
+    return torch.equal(own, other) if own.dtype == other.dtype else base_digest(own).matches(base_digest(other))
 
 
 class LocalModel:
@@ -220,7 +225,7 @@ class LocalModel:
         for name, values in static_tensors(self.plan.layout, content):
             if name not in keep:
                 tensor = own_part(self._entries[name].tensor)
-                if not torch.equal(tensor.cpu(), values):
+                if not _same_values(tensor.cpu(), values):
                     replaced.append(name)
                 with self._writable():
                     tensor.copy_(values)
@@ -256,20 +261,22 @@ class LocalModel:
                         rows_of(span, own_part(entry.tensor)).copy_(view)
 
     def save(self, path: Path) -> None:
-        """All tensors as a safetensors file; a tied tensor has its first name, and the metadata has the others.
+        """Save all but the base tensors as safetensors; a tied tensor has its first name, the metadata the others.
 
         In a mesh all processes must call this. Together they write a folder for torch.distributed.checkpoint.
         """
+        base = {spec.name for spec in self.plan.layout.base}
+        entries = [entry for entry in self.all_entries if entry.name not in base]
         if self.in_mesh:
             from torch.distributed.checkpoint.api import CheckpointException  # noqa: PLC0415 it takes a second
             from torch.distributed.checkpoint.state_dict_saver import save  # noqa: PLC0415
 
             try:
-                save({name: e.source for e in self.all_entries for name in e.names}, checkpoint_id=path)
+                save({name: e.source for e in entries for name in e.names}, checkpoint_id=path)
             except CheckpointException as error:
                 rank, (why, _) = next(iter(error.failures.items()))
                 raise OSError(f"rank {rank}: {why}") from error
             return
-        tensors = {e.name: e.source.detach().cpu().contiguous().clone() for e in self.all_entries}
-        tied = {name: e.name for e in self.all_entries for name in e.names[1:]}
+        tensors = {e.name: e.source.detach().cpu().contiguous().clone() for e in entries}
+        tied = {name: e.name for e in entries for name in e.names[1:]}
         save_file(tensors, path, metadata={"format": "pt", **tied})

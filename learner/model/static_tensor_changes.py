@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 
-from ...common.tensors.flat_vectors import bytes_of
+from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of
 from ...common.tensors.static_tensor_format import pack
 from .local_model import LocalModel
 
@@ -44,7 +44,7 @@ class StaticTensorWatch:
         layout, tensors = self._local_model.plan.layout, self._local_model.static_tensors()
         shapes = {entry.name: entry.tensor.shape for entry in self._local_model.all_entries}
         values = {
-            i: bytes(bytes_of(tensor))
+            i: bytes(bytes_of(tensor.to(DTYPE_OF[spec.dtype])))
             for i, (spec, tensor, before) in enumerate(zip(layout.static, tensors, self._before, strict=True))
             if shapes[spec.name] == spec.shape and _checksum(tensor) != before
         }

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from ...common.tensors.base_digest import BaseDigest
 from ...common.tensors.fragments import MERGED_KINDS, Kind, MergeKind, TensorSpec
 
 WRAPPERS = (
@@ -42,6 +43,9 @@ class Entry:
     """The same names including the parts that wrappers insert, as in the model that was passed."""
     objects: list[Tensor] = field(default_factory=list)
     """Every parameter or buffer object with these names: several if two objects are views of the same memory."""
+    is_base: bool = False
+    """The run compares it by `digest` instead of sending it (see base.py)."""
+    digest: BaseDigest | None = None
 
     @property
     def name(self) -> str:
@@ -62,9 +66,10 @@ class Entry:
             name=self.name,
             shape=tuple(self.tensor.shape),
             dtype=str(self.source.dtype).removeprefix("torch."),
-            kind=self.kind,
+            kind="base" if self.is_base else self.kind,
             merge=self.merge if self.kind in MERGED_KINDS else "rda",
             tied=tuple(self.names[1:]),
+            digest=self.digest,
         )
 
 
@@ -78,7 +83,7 @@ def entries_of(model: nn.Module) -> list[Entry]:
         key: Any = id(tensor)
         if not is_lazy(tensor) and tensor.layout is torch.strided and not tensor.is_meta:
             part = own_part(tensor)
-            if part.numel():
+            if part.numel() and not is_wrapper(part):
                 key = (part.device, part.data_ptr(), part.shape, part.stride(), part.dtype)
         entry = entries.setdefault(key, Entry(names=[], tensor=tensor, kind=kind))
         if name not in entry.names:
@@ -107,7 +112,7 @@ def named_tensors(model: nn.Module) -> Iterator[_Named]:
     """Each parameter and persistent buffer, once for each of its names."""
     modules = dict(model.named_modules(remove_duplicate=False))
     shards_again(modules.values())
-    own = _own_paths(modules)
+    own = own_paths(modules)
     embeddings = {id(m.weight) for m in modules.values() if isinstance(m, nn.Embedding | nn.EmbeddingBag)}
     for path, module in modules.items():
         for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
@@ -119,7 +124,7 @@ def named_tensors(model: nn.Module) -> Iterator[_Named]:
                 yield _Named(_join(own[path], name), _join(path, name), buffer, "buffer")
 
 
-def _own_paths(modules: Mapping[str, nn.Module]) -> dict[str, str]:
+def own_paths(modules: Mapping[str, nn.Module]) -> dict[str, str]:
     """Path -> the same path in the model without its wrappers. Parents precede their children."""
     wrappers = [
         (getattr(sys.modules[place], name), attribute)
@@ -149,6 +154,17 @@ def own_part(tensor: Tensor) -> Tensor:
     with torch.no_grad():
         shard: Tensor = tensor.to_local()
         return shard
+
+
+def is_wrapper(tensor: Tensor) -> bool:
+    """Whether it is a subclass that keeps its data in other tensors, as those of torchao do."""
+    return hasattr(tensor, "__tensor_flatten__")
+
+
+def is_opaque(tensor: Tensor) -> bool:
+    """Whether it is quantized in a form that the run can compare, but not send."""
+    is_float8 = tensor.is_floating_point() and tensor.itemsize == 1
+    return is_float8 or getattr(tensor, "quant_state", None) is not None or is_wrapper(own_part(tensor))
 
 
 def shards_again(modules: Iterable[Any]) -> None:

@@ -16,7 +16,9 @@ import torch
 from ...common.config import LearnerConfig
 from ...common.errors import PeerLost, Refused
 from ...common.log import get_logger
+from ...common.tensors.fragments import Provenance
 from ...common.tensors.kernels import load_kernels
+from ..model.base import hash_base
 from ..model.tensors import Entry
 from ..protocol.heartbeat import HURRY_SECONDS
 from ..protocol.join import InitialModelOf
@@ -41,6 +43,7 @@ def connect(
     initial_model: InitialModelOf | None = None,
     data_hash: str = "",
     public_device: torch.device | str = "cpu",
+    provenance: Provenance | None = None,
     make_link: Callable[[LearnerConfig, Identity, InitialModelOf | None], Link] = Link,
     **more: Any,
 ) -> tuple[Link, Joined]:
@@ -49,7 +52,9 @@ def connect(
     Without `run` or `name` it uses the key's; without a key, the only run at `address` and a name made from the host
     name. Raises SettingError, Refused, PeerLost, LimitReached.
     """
-    layout, file = layout_to_send(entries), None if key is None else Path(key)
+    hash_base(entries)
+    layout = replace(layout_to_send(entries), provenance=provenance or Provenance())
+    file = None if key is None else Path(key)
     own = resolve_name(run, name, file, *(("learner",) if initial_model else ("observer", "learner")))
     config = LearnerConfig(broker=address, key=file, run=own["run"], name=own["name"], **more)
     if not config.run:

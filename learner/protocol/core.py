@@ -31,7 +31,7 @@ from ...common.tensors.fragments import Fragment, Plan
 from ..state.identity import Identity
 from ..state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
 from .heartbeat import ByteCounts, Departure, Heartbeats
-from .join import Admitted, InitialModelOf, JoinRequest
+from .join import Admitted, InitialModelOf, JoinRequest, OwnParts
 from .outbox import EncodedDelta, Outbox, encode_answer
 from .public_model import PublicModel
 from .syncer_contact import SyncerContact, other_version
@@ -82,6 +82,10 @@ class LearnerCore:
         """The mailbox has the result of the join."""
         self._join_progress: JoinProgress | None = None
         self._download, self._upload = TransferLog("downloading"), TransferLog("uploading")
+        self._initial_model = initial_model
+        self._own_parts: OwnParts | None = None
+        """Set while the learner's own model is compared with the run's; nothing is fetched meanwhile."""
+        self._weights_id = ""
         self._mismatches = 0
         self._final_hash = ""
 
@@ -101,6 +105,7 @@ class LearnerCore:
                 self.outbox.resend(message)
             elif isinstance(message, Update | Keyframe) and self.public_model is not None:
                 self._on_fragment(message, self.public_model, now)
+            self._take_own_parts(now)
         except Malformed as error:
             self.reject(error)
         except DilocoError as failure:
@@ -143,7 +148,7 @@ class LearnerCore:
         self._join_again()
 
     def _join_again(self) -> None:
-        self.phase, self.public_model = Phase.JOINING, None
+        self.phase, self.public_model, self._own_parts = Phase.JOINING, None, None
         self._drop_work()
         self.join_request.restart()
 
@@ -195,9 +200,9 @@ class LearnerCore:
             admitted = self.join_request.receive(welcome, beat, now)
             if admitted is not None:
                 self._heartbeats.begin(is_member=self.me.role == "learner" and welcome.verdict == "welcome")
-                self._follow(admitted, beat, now)
+                self._follow(admitted, welcome, beat, now)
 
-    def _follow(self, admitted: Admitted, beat: Beat, now: float) -> None:
+    def _follow(self, admitted: Admitted, welcome: Welcome, beat: Beat, now: float) -> None:
         """Fetch the whole public model, and follow it from then on."""
         plan, self._admitted = admitted.plan, admitted
         static_bytes = 0 if self._joined else plan.layout.static_bytes
@@ -207,6 +212,21 @@ class LearnerCore:
         self.public_model.note_versions(beat.versions, now)
         self.public_model.window.round_trip_seconds = self.join_request.round_trip_seconds or 0.0
         self._join_progress = JoinProgress(self.public_model.update_bytes, admitted.settings.sync_every, beat, now)
+        self._weights_id = welcome.weights_id
+        # Once the model trains, this thread must not read it.
+        if self._initial_model is not None and not self._joined and welcome.static_digest:
+            self._own_parts = OwnParts(self.me, plan, welcome, self._initial_model(plan))
+
+    def _take_own_parts(self, now: float) -> None:
+        if self._own_parts is None or self.public_model is None:
+            return
+        self.mailbox.note_progress(now)
+        for part in self._own_parts.compare():
+            self.public_model.take_content(*part, now)
+        if self.public_model.complete:
+            self._complete_fetch(self.public_model)
+        elif not self._own_parts.pending:
+            self._own_parts = None
 
     def new_model(self, plan: Plan, codec_down: str, epoch: int, static_bytes: int) -> PublicModel:
         """An empty copy of the global model."""
@@ -235,7 +255,7 @@ class LearnerCore:
     def _complete_fetch(self, public_model: PublicModel) -> None:
         """Every fragment is here: the join is complete, or the whole model is handed over again."""
         fragments = tuple(public_model.fragments())
-        self._fetching_all = False
+        self._fetching_all, self._own_parts = False, None
         self._conclude()
         if self._fetching_all:
             return  # the final model did not match its hash and is fetched again
@@ -244,7 +264,9 @@ class LearnerCore:
             self.mailbox.deliver([self._arrival(p, public) for p, public in enumerate(fragments)], reset=True)
         elif beat is not None and self._admitted is not None:
             self._joined = True
-            joined = Joined(*self._admitted, self.epoch, beat.t, fragments, public_model.take_static())
+            joined = Joined(
+                *self._admitted, self.epoch, beat.t, fragments, public_model.take_static(), self._weights_id
+            )
             self.mailbox.post_joined(joined)
         self._publish_calls()
 
@@ -298,7 +320,7 @@ class LearnerCore:
         elif self.phase is Phase.FOLLOWING and self.public_model is not None:
             yield from self._heartbeats.due(self.public_model, traffic, now)
             self._download.update(self.public_model.missing_bytes, now)
-            for request in self.public_model.requests(now):
+            for request in () if self._own_parts else self.public_model.requests(now):
                 if not (self._fetching_all or self.public_model.is_withheld(request)):
                     log.info("gap", fragment=request.fragment, version=request.version, fetches=request.what)
                 yield Fetch(**self.me.sender, epoch=self.epoch, **vars(request))

@@ -26,6 +26,8 @@ log = get_logger("learner")
 HELLO_SECONDS = 0.5
 MAX_ROUND_TRIP_SECONDS = 10.0
 """Limit of the measured round trip, which lost Hellos inflate."""
+COMPARED_BYTES = 2**30
+"""Compared between two received messages, so that the join of a large model keeps reporting progress."""
 SEED_PATIENCE = 3
 """After this many answers in a row that list the same fragments as missing, these are sent again."""
 
@@ -41,7 +43,7 @@ class InitialModel(Protocol):
 
 
 InitialModelOf: TypeAlias = Callable[[Plan], InitialModel]
-"""Called with the run's plan, once the syncer has chosen this learner to send version 0."""
+"""Called with the run's plan, to send version 0 or to find out which parts need no download."""
 
 
 class SeedSender:
@@ -97,10 +99,35 @@ class SeedSender:
         for index in missing:
             if index > plan.static_index:
                 continue
-            static = index == plan.static_index
-            content = model.static_bytes() if static else model.vector(plan.fragments[index]).numpy().data.cast("B")
+            content = _content(model, plan, index)
             fields = self._me.sender | {"fragment": index, "digest": digest(content)}
             yield from (Seed(**fields, epoch=epoch, **part) for part in split(content))
+
+
+class OwnParts:
+    """Finds the parts of the run's model that a joining learner already has, so that it does not download them."""
+
+    def __init__(self, me: Identity, plan: Plan, welcome: Welcome, model: InitialModel) -> None:
+        self._plan, self._model = plan, model
+        self.pending = {p: (version, prefix) for p, version, prefix in welcome.unmerged if p < plan.P}
+        if plan.layout.static_bytes and plan.layout.static_dtypes == me.layout.static_dtypes:
+            self.pending[plan.static_index] = 0, welcome.static_digest
+
+    def compare(self) -> Iterator[tuple[int, int, memoryview, str]]:
+        """Compare the next pending parts. Yields the index, version, content and digest of those that match."""
+        size = 0
+        while self.pending and size < COMPARED_BYTES:
+            index, (version, prefix) = self.pending.popitem()
+            content = _content(self._model, self._plan, index)
+            size += len(content)
+            if (own := digest(content))[:16] == prefix:
+                yield index, version, content, own
+
+
+def _content(model: InitialModel, plan: Plan, index: int) -> memoryview:
+    if index == plan.static_index:
+        return memoryview(model.static_bytes())
+    return model.vector(plan.fragments[index]).numpy().data.cast("B")
 
 
 class Admitted(NamedTuple):
@@ -169,7 +196,8 @@ class JoinRequest:
 
     def _plan_of(self, welcome: Welcome) -> Plan:
         """The plan of the welcome. Raises Refused if this side derives or uses a different one."""
-        plan = balanced_plan(self.me.layout, welcome.fragments)
+        layout = self.me.layout.with_static_dtypes(welcome.static_dtypes) if welcome.static_dtypes else self.me.layout
+        plan = balanced_plan(layout, welcome.fragments)
         if plan.digest != welcome.plan_digest or (self.plan is not None and self.plan.digest != plan.digest):
             raise Refused(
                 f"run {self.me.run} splits the model into {welcome.fragments} fragments differently from "

@@ -190,6 +190,13 @@ class PublicModel:
         if digest(content) != first.digest:
             copy.forget_requests()
             raise Malformed("digest", f"keyframe {first.version} of fragment {copy.index}")
+        return self.take_content(copy.index, first.version, content, first.version_digest, now)
+
+    def take_content(
+        self, index: int, version: int, content: memoryview, identity: str, now: float
+    ) -> PublicFragment | None:
+        """Take a whole fragment, or the static part, whose digest was verified. identity: its version digest."""
+        copy = self._copies[index] if index < len(self._copies) else self._static
         if copy.fragment is None:
             self.static = bytes(content)
             copy.wants_keyframe = False
@@ -199,10 +206,10 @@ class PublicModel:
             check_finite(vector)
         except Malformed as wrong:
             copy.forget_requests()
-            raise Malformed("nonfinite", f"keyframe {first.version} of fragment {copy.index}") from wrong
+            raise Malformed("nonfinite", f"keyframe {version} of fragment {copy.index}") from wrong
         copy.wants_keyframe = False
-        vector = self.hold(copy.fragment, vector, first.version_digest)
-        copy.hold(PublicFragment(first.version, vector, first.version_digest), now)
+        vector = self.hold(copy.fragment, vector, identity)
+        copy.hold(PublicFragment(version, vector, identity), now)
         return self._advance(copy, now) or copy.held
 
     def _advance(self, copy: FragmentReceiver, now: float) -> PublicFragment | None:

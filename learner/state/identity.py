@@ -7,7 +7,7 @@ import random
 import re
 import socket
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import cached_property
 from typing import Any, Literal
 
@@ -57,6 +57,7 @@ class Identity:
             device=self.device,
             host=self.host,
             pid=self.pid,
+            **asdict(self.layout.provenance),
             bulk_proven=True,
             payload=pack_layout(self.layout),
         )

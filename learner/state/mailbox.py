@@ -54,6 +54,8 @@ class Joined:
     """The public model, by fragment."""
     static: bytes
     """Values of the static tensors, in layout order."""
+    weights_id: str = ""
+    """Identifies the checkpoint from which version 0 was loaded (see checks/loaded_weights.py)."""
 
 
 @dataclass(frozen=True)

@@ -217,6 +217,14 @@ class GlobalModel:
             self._version_digests[fragment] = self._digests[fragment]
         return self._version_digests[fragment]
 
+    def unmerged(self) -> list[tuple[int, int, str]]:
+        """(fragment, version, digest) of the versions that their content alone identifies, such as version 0."""
+        return [
+            (p, version, self._digests[p])
+            for p, version in enumerate(self.versions)
+            if self.version_digest(p) == self._digests[p]
+        ]
+
     def replace_static(self, learner: str, moved: Iterable[int], static: bytes) -> None:
         """Replace the static tensors by values of a learner whose training changed `moved` (indices in the layout)."""
         self.static, self._static_digest = static, ""

@@ -8,9 +8,9 @@ layout is refused, and the same layout fetches the run's values.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, replace
 from functools import lru_cache
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
@@ -23,7 +23,7 @@ from ...common.printable import printable
 from ...common.process.limits import usable_memory_bytes
 from ...common.tensors.digests import digest
 from ...common.tensors.fragmentation import balanced_plan, default_fragments
-from ...common.tensors.fragments import Layout, Plan
+from ...common.tensors.fragments import Layout, Plan, Provenance
 from ..model.global_model import GlobalModel
 from ..rounds.journal import Join
 from ..rounds.membership import SILENCE_SECONDS, Membership
@@ -68,7 +68,9 @@ def layout_of(hello: Hello) -> Layout:
     layout = _layout_in(bytes(hello.payload))
     if layout.fingerprint != hello.fingerprint:
         raise Malformed("layout", "the fingerprint does not match the layout")
-    return layout
+    if any(spec.digest is None for spec in layout.base):
+        raise Malformed("layout", "a base tensor has no digest")
+    return replace(layout, provenance=Provenance(**{f.name: getattr(hello, f.name) for f in fields(Provenance)}))
 
 
 @lru_cache(maxsize=2)
@@ -131,8 +133,8 @@ class Admission:
             self._join(hello, coordinator, now)
         return reply
 
-    def welcome(self, who: Who, reply: Reply) -> None:
-        """Send a Welcome with this answer."""
+    def welcome(self, who: Who, reply: Reply, model: GlobalModel | None = None) -> None:
+        """Send a Welcome with this answer, and with a description of `model` if the receiver is to fetch it."""
         plan = self.plan or (self.seeding.plan if self.seeding else None)
         self._actions.send(
             Welcome(
@@ -146,8 +148,17 @@ class Admission:
                 plan_digest=plan.digest if plan else "",
                 missing=reply.missing,
                 received=reply.received,
+                **(self._describe(model) if model else {}),
             )
         )
+
+    def _describe(self, model: GlobalModel) -> dict[str, Any]:
+        return {
+            "static_dtypes": model.plan.layout.static_dtypes,
+            "static_digest": model.keyframe(model.plan.static_index).digest[:16],
+            "unmerged": tuple((p, version, content[:16]) for p, version, content in model.unmerged()),
+            "weights_id": "" if self._config.init else model.plan.layout.provenance.weights_id,
+        }
 
     def answer_stranger(self, alive: Alive, members: Membership) -> None:
         """A learner that was silent for too long is no longer a member; without an answer it would train in vain."""
@@ -201,9 +212,8 @@ class Admission:
         """The answer to `hello`; Malformed if its layout is invalid."""
         if self.plan is None:
             return self._before_seed(hello, now)
-        if hello.fingerprint != self.plan.layout.fingerprint:
-            difference = self.plan.layout.difference(layout_of(hello))
-            return Reply("refused", f"your model differs from the run's: {difference}; build the same model")
+        if difference := _difference(self.plan.layout, hello):
+            return Reply("refused", difference)
         if finished:
             return Reply("finished") if hello.role == "observer" else _admit(hello, members, now, "finished")
         if not hello.bulk_proven:
@@ -251,6 +261,19 @@ class Admission:
             self._actions.event("joined", learner=hello.name, incarnation=hello.incarnation, host=hello.host)
             if self._config.data_hash and hello.data_hash not in ("", self._config.data_hash):
                 self._actions.warn("data_differs", learner=hello.name)
+
+
+def _difference(layout: Layout, hello: Hello) -> str:
+    """Why the model in `hello` cannot join a run with `layout`; '' if it can."""
+    if hello.fingerprint != layout.fingerprint:
+        return f"your model differs from the run's: {layout.difference(layout_of(hello))}; build the same model"
+    if layout.base and (name := layout.base_difference(layout_of(hello))):
+        return (
+            f"your base model differs from the run's, first in the frozen tensor {name}; load "
+            f"{layout.provenance.describe_base()}, or start a new run in which all learners pass send_frozen=True to "
+            "join() and so receive the first learner's frozen weights (unless they are quantized)"
+        )
+    return ""
 
 
 def _admit(hello: Hello, members: Membership, now: float, welcome: Verdict) -> Reply:

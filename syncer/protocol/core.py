@@ -211,7 +211,8 @@ class SyncerCore:
         if reply is not None and reply.verdict == "finished":
             reply = self.end_of_run.hello(hello, real)
         if reply is not None:
-            self.admission.welcome(hello.who, reply)
+            is_admitted = reply.verdict in ("welcome", "finished")
+            self.admission.welcome(hello.who, reply, self.store.model if is_admitted else None)
 
     def _alive(self, alive: Alive, coordinator: Coordinator, now: float) -> None:
         members = coordinator.members

@@ -15,7 +15,7 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +26,7 @@ from ...common.config import RunSettings
 from ...common.errors import DirectoryInUse, Malformed, SettingError
 from ...common.files import WRITING, write_text
 from ...common.run.folder import CHECKPOINT
-from ...common.tensors.fragments import Layout
+from ...common.tensors.fragments import Layout, Provenance
 from ...common.tensors.static_tensor_format import replaced
 from ..model.global_model import GlobalModel, Snapshot
 from ..protocol.admission import plan_for
@@ -157,6 +157,7 @@ class Checkpoints(_OwnedDirectory):
         if model.static:
             tensors["static"] = _raw(model.static)
         state = {"run": model.settings.run, "plan_digest": plan.digest, "layout": plan.layout.to_wire(), "P": plan.P}
+        state["provenance"] = asdict(plan.layout.provenance)
         try:
             self.check_owned()
             atomic_folder.write_folder(self.directory / VERSION_ZERO, tensors, state)
@@ -253,6 +254,7 @@ class Checkpoints(_OwnedDirectory):
             )
             vectors = [tensors[f"public.{p}"] for p in range(state["P"])] if newest is None else []
             layout, run, plan_digest = Layout.from_wire(state["layout"]), state["run"], state["plan_digest"]
+            layout = replace(layout, provenance=Provenance(**state.get("provenance", {})))
         except (Malformed, KeyError) as error:
             raise SettingError(
                 f"version 0 in {self.directory} is damaged ({error}); restore it from a copy, "

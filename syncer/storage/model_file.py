@@ -4,37 +4,52 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from ...common.errors import SettingError
+from ...common.errors import Malformed, SettingError
 from ...common.files import replacing
+from ...common.tensors.digests import base_digest
 from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of, rows_of, views
-from ...common.tensors.fragments import MERGED_KINDS, WRAPPER_NAMES, Plan, TensorSpec, strip_wrappers
+from ...common.tensors.fragments import (
+    DTYPE_LETTERS,
+    MERGED_KINDS,
+    QUANTIZATION_STATE,
+    WRAPPER_NAMES,
+    Layout,
+    Plan,
+    Provenance,
+    TensorSpec,
+    strip_wrappers,
+    tensor_from_wire,
+)
 from ...common.tensors.static_tensor_format import static_tensors
 from ..model.global_model import GlobalModel
 from .tensor_file import write_tensors
 
+_PROVENANCE = ("base", "base_revision", "adapter_config")
+
 
 def save_model(model: GlobalModel, path: Path) -> None:
-    """Write every tensor of the model, in its own dtype and shape, to `path` atomically. SettingError, naming the path,
-    if that fails.
+    """Write all but the base tensors, in their own dtypes and shapes, to `path` atomically. SettingError, naming the
+    path, if that fails.
 
     Trained tensors come from public Theta, static ones from version 0 or the final buffers. Tied tensors are written
     under each of their names, so that `load_state_dict` accepts the result of `load_file`; safetensors' `load_model`
     needs strict=False then (it expects each group under one name). The metadata entry `tied` is a JSON list of the
-    groups.
+    groups. `missing` is a JSON list of the base tensors' names, and `base_tensors` has their digests. `base`,
+    `base_revision` and `adapter_config` are the model's Provenance. These five entries are omitted if empty.
     """
     layout = model.plan.layout
     static, trained = dict(static_tensors(layout, model.static)), defaultdict(list)
     for part, vector in zip(model.plan.fragments, model.public, strict=True):
         for span, view in zip(part.spans, views(part, vector), strict=True):
             trained[span.tensor.name].append((span, view))
-    specs = {name: spec for spec in layout.tensors for name in (spec.name, *spec.tied)}
+    specs = {name: spec for spec in layout.tensors if spec.kind != "base" for name in (spec.name, *spec.tied)}
     forms = {name: (DTYPE_OF[spec.dtype], spec.shape) for name, spec in specs.items()}
 
     def tensor(name: str) -> Tensor:
@@ -46,13 +61,31 @@ def save_model(model: GlobalModel, path: Path) -> None:
             rows_of(span, whole).copy_(view)
         return whole
 
-    tied = [[spec.name, *spec.tied] for spec in layout.tensors if spec.tied]
+    tied = [[spec.name, *spec.tied] for spec in layout.tensors if spec.tied and spec.name in specs]
     metadata = {"format": "pt", "run": model.settings.run, "tied": json.dumps(tied)}
+    metadata |= {key: value for key in _PROVENANCE if (value := getattr(layout.provenance, key))}
+    if layout.base:
+        missing = [name for spec in layout.base for name in (spec.name, *spec.tied) if QUANTIZATION_STATE not in name]
+        metadata |= {"missing": json.dumps(missing), "base_tensors": json.dumps(Layout(layout.base).to_wire())}
     try:
         with replacing(path) as aside:
             write_tensors(aside, forms, tensor, metadata)
     except OSError as error:
         raise SettingError(f"cannot write the model to {path}: {error}") from error
+
+
+def read_base(path: Path) -> Layout:
+    """The base tensors that a model file lacks (none if it is complete), with its provenance. Raises SettingError.
+
+    The provenance is a learner's claim: do not use it with the user's credentials, or to import code.
+    """
+    try:
+        with safe_open(path, framework="pt") as file:
+            metadata = file.metadata() or {}
+        tensors = tuple(map(tensor_from_wire, json.loads(metadata.get("base_tensors", "[]"))))
+    except (OSError, SafetensorError, Malformed, ValueError, TypeError) as error:
+        raise SettingError(f"cannot read {path}: {error}") from error
+    return Layout(tensors, Provenance(**{key: metadata.get(key, "") for key in _PROVENANCE}))
 
 
 def check_model_file(path: Path) -> None:
@@ -66,15 +99,18 @@ def read_model(plan: Plan, path: Path) -> tuple[list[Tensor], bytes]:
 
     A tied tensor may have any of its names, a trained one any floating dtype. Names that the layout does not have and
     the prefixes of a wrapper in which the model was saved are ignored. SettingError names the file and the first wrong
-    tensor. No more than one tensor is in memory beside the result.
+    tensor. No more than one tensor is in memory beside the result. Base tensors may be absent; if the file has them or
+    their digests, they must match the learner's.
     """
     places = _places_of(path)
     names, members = _names_in_file(plan, list(places)), defaultdict(list)
     for spec in plan.layout.tensors:
         name = next((names[n] for n in (spec.name, *spec.tied) if n in names), None)
-        if name is None:
+        if name is not None:
+            members[places[name]].append((spec, name))
+        elif spec.kind != "base":
             raise SettingError(f"{path} has no {spec.describe()}; give a file of the same model")
-        members[places[name]].append((spec, name))
+    _check_base(plan.layout, members, path)
     vectors = [torch.zeros(part.length, dtype=torch.float32, device="cpu") for part in plan.fragments]
     targets = defaultdict(list)
     for part, vector in zip(plan.fragments, vectors, strict=True):
@@ -84,7 +120,7 @@ def read_model(plan: Plan, path: Path) -> tuple[list[Tensor], bytes]:
     try:
         for place, wanted in members.items():
             with safe_open(place, framework="pt") as file:
-                for spec, name in wanted:
+                for spec, name in (pair for pair in wanted if pair[0].kind != "base"):
                     tensor = _checked(spec, file.get_tensor(name), path)
                     if spec.kind != "trainable" and spec.numel:
                         static[spec.name] = bytes(bytes_of(tensor))
@@ -93,6 +129,24 @@ def read_model(plan: Plan, path: Path) -> tuple[list[Tensor], bytes]:
     except (OSError, SafetensorError) as error:
         raise SettingError(f"cannot read {path}: {error}") from error
     return vectors, b"".join(static[spec.name] for spec in plan.layout.static if spec.numel)
+
+
+def _check_base(layout: Layout, members: Mapping[Path, Sequence[tuple[TensorSpec, str]]], path: Path) -> None:
+    """Raise SettingError if the files belong to a different base model than the learner's."""
+    for place, wanted in members.items():
+        differing = (spec.name for spec, name in wanted if spec.digest and _differs(spec, place, name))
+        if first := layout.base_difference(read_base(place)) or next(differing, ""):
+            raise SettingError(
+                f"{path} has a different base model than this learner, first in the frozen tensor {first}; load the "
+                "same weights before join(), or pass send_frozen=True to receive those that the file contains"
+            )
+
+
+def _differs(spec: TensorSpec, place: Path, name: str) -> bool:
+    with safe_open(place, framework="pt") as file:  # for each tensor, because mapped pages count as memory
+        found = base_digest(file.get_tensor(name))
+    is_quantized_since = found.signs and spec.digest and not spec.digest.signs
+    return not (is_quantized_since or spec.has_values(found))
 
 
 def _places_of(path: Path) -> dict[str, Path]:
@@ -148,7 +202,7 @@ def _checked(spec: TensorSpec, tensor: Tensor, path: Path) -> Tensor:
     """`tensor` in the layout's dtype. SettingError if it does not match the layout, or is not finite."""
     actual = f"{list(tensor.shape)} {str(tensor.dtype).removeprefix('torch.')}"
     is_merged = spec.kind in MERGED_KINDS
-    fits = tensor.dtype.is_floating_point if is_merged else tensor.dtype == DTYPE_OF[spec.dtype]
+    fits = tensor.dtype.is_floating_point if spec.dtype in DTYPE_LETTERS else tensor.dtype == DTYPE_OF[spec.dtype]
     if tuple(tensor.shape) != spec.shape or not fits:
         raise SettingError(
             f"{path} has {spec.name} {actual}, the model {spec.describe()}; give a file of the same model"

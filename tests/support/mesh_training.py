@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,7 @@ from link_trainer import settings
 from mesh_models import SIZE, Model, OddModel, made_on_meta, sharded
 from scripted_rounds import Rounds
 from scripted_syncer import ScriptedSyncer, running_broker
+from syncer_run import syncer_run
 from torch import Tensor, nn
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.device_mesh import init_device_mesh
@@ -309,6 +310,31 @@ def finished_run() -> tuple[bool, dict[str, Tensor]]:
     return ends, state_of(model)
 
 
+def with_base(scale: float = 1.0, dtype: torch.dtype = torch.float32) -> Model:
+    """A model with a large frozen layer. `scale` changes only the last row, which rank 0 does not hold if sharded."""
+    model = Model()
+    model.frozen = nn.Linear(600, 601).requires_grad_(requires_grad=False).to(dtype)
+    model.frozen.weight[-1] *= scale
+    return model
+
+
+def frozen_base(folder: str) -> list[str]:
+    """The outcomes of joining one real run with differently sharded, rounded and changed copies of a base."""
+    with ExitStack() as stack:
+        place = [None if RANK else stack.enter_context(syncer_run(Path(folder) / "base", run="r")).address]
+        dist.broadcast_object_list(place)
+
+        def outcome(model: nn.Module) -> str:
+            return error_of(lambda: decoupled_diloco.join(str(place[0]), model, None, run="r").close())
+
+        rounded = sharded(with_base(dtype=torch.bfloat16), "fsdp")
+        before = state_of(rounded)
+        models = sharded(with_base(), "fsdp"), with_base(), rounded, sharded(with_base(2), "fsdp"), with_base(1 + RANK)
+        outcomes = [outcome(model) for model in models]
+        torch.testing.assert_close(state_of(rounded), before, rtol=0, atol=0)
+        return outcomes
+
+
 def orphaned(folder: str) -> tuple[str, nn.Module]:
     """The syncer falls silent: the error, and the model."""
     model = sharded(Model(), "fsdp")
@@ -339,6 +365,7 @@ def orphaned_and_saved(folder: str) -> tuple[str, bool]:
 
 SCENARIOS: dict[str, Callable[[], Any]] = {
     "another-epoch": another_epoch,
+    "frozen-base": lambda: frozen_base(sys.argv[1]),
     "preempted": preempted,
     "finished-run": finished_run,
     "orphaned": lambda: orphaned_and_saved(sys.argv[1]),

@@ -140,6 +140,13 @@ def test_a_loss_that_is_not_finite_in_one_process_resets_all(found: Found) -> No
     assert found("nonfinite") == ["DilocoError: resetting: True"] * SIZE
 
 
+def test_a_base_is_compared_as_a_whole_however_it_is_sharded(found: Found) -> None:
+    for *accepted, changed, uneven in found("frozen-base"):
+        assert accepted == ["no error"] * 3
+        assert "your base model differs from the run's, first in the frozen tensor frozen.weight" in changed
+        assert "rank 1 of this learner differs from rank 0 in the frozen tensor frozen.weight" in uneven
+
+
 def test_a_mesh_follows_another_syncer_process(found: Found) -> None:
     assert found("another-epoch") == [True] * SIZE
 

@@ -1,0 +1,56 @@
+"""Digest of a base tensor, and a comparison that accepts one checkpoint in different floating-point dtypes.
+
+No single hash can do that. Rounding f32 to bf16 directly and through f16 gives different results (double rounding), and
+f16 loses small values that bf16 keeps. So a digest holds one hash for each precision.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from ..errors import Malformed
+
+HASH_BYTES = 6
+"""Enough to detect mistakes, and small enough for a Hello. A dishonest learner could claim any digest anyway."""
+BF16_ERROR, F16_SUBNORMAL_ERROR = 2**-7, 2**-24
+"""Twice the relative rounding error of bf16, and twice the absolute rounding error of an f16 subnormal."""
+
+
+class BaseDigest(NamedTuple):
+    """Hashes of one tensor. Integer and quantized tensors have only `exact`."""
+
+    exact: str
+    """Hash of the values in the first of bf16, f16 and f32 that represents all of them exactly."""
+    bf16: str = ""
+    f16: str = ""
+    """Hashes of the values rounded to these dtypes."""
+    signs: str = ""
+    """Hash of the sign bits, which no rounding changes."""
+    rms: float = 0.0
+    """Root mean square of the values."""
+    fits_f16: bool = False
+    """Whether f16 represents all values exactly."""
+
+    def matches(self, other: BaseDigest) -> bool:
+        """Whether the tensors are equal, one is a rounding of the other, or both are roundings of a third."""
+        return self._is_rounding_of(other) or other._is_rounding_of(self)
+
+    def _is_rounding_of(self, other: BaseDigest) -> bool:
+        if self.exact in (other.exact, other.bf16) or (self.fits_f16 and self.f16 == other.f16):
+            return True
+        if self.exact != self.bf16 or other.exact != other.f16:
+            return False
+        # Neither the bf16 nor the f16 copy of an f32 checkpoint determines the other. But fine-tuning flips the signs
+        # of weights near zero, even if it moves them by less than the rounding error of a typical weight.
+        is_same_scale = math.isclose(self.rms, other.rms, rel_tol=BF16_ERROR, abs_tol=F16_SUBNORMAL_ERROR)
+        return is_same_scale and self.signs == other.signs
+
+    @staticmethod
+    def from_wire(row: list[object]) -> BaseDigest:
+        """Parse a digest. Raises Malformed."""
+        match row:
+            case [str(exact), str(bf16), str(f16), str(signs), float(rms), bool(fits_f16)] if exact:
+                if math.isfinite(rms) and all(len(each) <= 2 * HASH_BYTES for each in (exact, bf16, f16, signs)):
+                    return BaseDigest(exact, bf16, f16, signs, rms, fits_f16)
+        raise Malformed("layout", "the digest of a base tensor")

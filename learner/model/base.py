@@ -1,0 +1,161 @@
+"""Base tensors: large or quantized frozen tensors, which each learner loads itself and the run only compares."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
+from typing import Any
+
+import torch
+from blake3 import blake3
+from torch import Tensor, nn
+
+from ...common.tensors.digests import base_digest
+from ...common.tensors.flat_vectors import bytes_of
+from ...common.tensors.fragments import QUANTIZATION_STATE, Layout, Provenance
+from .tensors import Entry, is_opaque, is_wrapper, own_part, own_paths
+
+SENT_ELEMENTS = 2**18
+"""Frozen parameters are sent, smallest first, up to this total. Not in bytes, so that the dtype does not matter."""
+SAMPLE_ELEMENTS = 61
+
+
+def with_base(model: nn.Module, entries: Sequence[Entry], *, send_frozen: bool = False) -> list[Entry]:
+    """Mark the base tensors among `entries`. Returns `entries`, plus one for each module with quantization state."""
+    untrained = [entry for entry in entries if entry.kind in ("frozen", "buffer")]
+    counts = Counter(entry.tensor.numel() for entry in untrained if entry.kind == "frozen")
+    sizes = sorted(counts)
+    totals = dict(zip(sizes, accumulate(size * counts[size] for size in sizes), strict=True))
+    for entry in untrained:
+        entry.is_base = entry.kind == "frozen" and not send_frozen and totals[entry.tensor.numel()] > SENT_ELEMENTS
+
+    entry_of = {id(tensor): entry for entry in untrained for tensor in entry.objects}
+    states, paths = [], own_paths(dict(model.named_modules(remove_duplicate=False)))
+    for path, module in model.named_modules():
+        tensors = dict(module.named_parameters(recurse=False)) | dict(module.named_buffers(recurse=False))
+        own = {name: entry_of[id(tensor)] for name, tensor in tensors.items() if id(tensor) in entry_of}
+        has_opaque = any(is_opaque(entry.tensor) for entry in own.values()) or "_packed_params" in vars(module)
+        is_quantized = has_opaque or any(_is_integer_weight(name, entry.tensor) for name, entry in own.items())
+        if not (is_quantized or any(entry.is_base for entry in own.values())):
+            continue
+        state = _hidden_state(module, tensors)
+        if is_quantized and (has_opaque or state or not send_frozen):
+            for entry in own.values():  # however small: one model's scales do not fit another's integers
+                entry.is_base = True
+        if state:
+            name = f"{paths[path]}.{QUANTIZATION_STATE}".lstrip(".")
+            states.append(Entry(names=[name], tensor=_summary(state), kind="frozen", is_base=True))
+    return [*entries, *states]
+
+
+def _is_integer_weight(name: str, tensor: Tensor) -> bool:
+    """Whether it looks like a quantized matrix. GPTQ and AWQ register theirs as a buffer named qweight."""
+    return "weight" in name and tensor.ndim > 1 and not tensor.is_floating_point() and tensor.dtype != torch.bool
+
+
+def _hidden_state(module: nn.Module, tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+    """The state that gives a module's weights their meaning, but is in no parameter or buffer."""
+    # Not from the state dict, where bitsandbytes mixes it with the dtype in which the model was loaded.
+    state = {name: found for name, tensor in tensors.items() if (found := getattr(tensor, "quant_state", None))}
+    if state:
+        return state
+    try:
+        module._save_to_state_dict(state, "", keep_vars=True)  # type: ignore[no-untyped-call]  # noqa: SLF001
+    except NotImplementedError:  # the 8-bit embedding of bitsandbytes
+        return {name: getattr(tensor, "SCB", None) for name, tensor in tensors.items()}
+    if any(parameter.requires_grad for parameter in module.parameters()):
+        state.pop("_extra_state", None)  # training may change it
+    known = {id(tensor) for tensor in tensors.values()}
+    return {name: value for name, value in state.items() if name not in tensors and id(value) not in known}
+
+
+def _summary(value: object) -> Tensor:
+    """A hash of the tensors, numbers and strings in `value`, as a tensor of bytes."""
+    return torch.tensor(list(blake3(repr(list(_leaves(value))).encode()).digest()), dtype=torch.uint8, device="cpu")
+
+
+def _leaves(value: Any, depth: int = 8) -> Iterator[object]:
+    """Dtypes and devices are skipped, since they may differ between learners. `depth` cuts reference cycles."""
+    children: Sequence[object] = ()
+    if isinstance(value, Tensor):
+        tensor: Any = _gathered(value)
+        if is_wrapper(tensor):
+            names, context = tensor.__tensor_flatten__()
+            children = [*(getattr(tensor, name) for name in names), context]
+        else:
+            yield base_digest(tensor.dequantize() if tensor.is_quantized else tensor).exact
+    elif isinstance(value, int | float | str | bytes):
+        yield value
+    elif isinstance(value, list | tuple):
+        children = value
+    else:
+        items = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
+        children = [items[key] for key in sorted(items, key=str) if not str(key).startswith("__")]
+    for child in children if depth else ():
+        yield from _leaves(child, depth - 1)
+
+
+def _gathered(tensor: Any) -> Tensor:
+    if hasattr(tensor, "device_mesh"):
+        tensor = tensor.to(tensor.device_mesh.device_type).full_tensor()  # FSDP2 may have offloaded the shards
+    whole: Tensor = tensor
+    return whole
+
+
+@torch.no_grad()
+def hash_base(entries: Sequence[Entry]) -> None:
+    """Compute the missing digests. Sharded tensors are gathered one at a time, so all ranks must call this."""
+    for entry in entries:
+        if entry.is_base and entry.digest is None:
+            tensor = _gathered(entry.tensor)
+            entry.digest = base_digest(_summary(tensor) if is_wrapper(tensor) else tensor)
+
+
+def provenance_of(model: nn.Module, base: str | None, weights_id: str) -> Provenance:
+    """Read what transformers and peft record about the model, or about the modules that it wraps."""
+    named = [module for module in model.modules() if vars(module).get("name_or_path")]
+    named.sort(key=lambda module: all(parameter.requires_grad for parameter in module.parameters()))
+    name = str(named[0].name_or_path) if named else ""
+    revision = getattr(getattr(named[0], "config", None), "_commit_hash", None) if named else None
+    adapters: dict[str, Any] = next(filter(None, (vars(module).get("peft_config") for module in model.modules())), {})
+    adapters = adapters or getattr(model, "peft_config", None) or {}
+    configs = [config.to_dict() for config in adapters.values()] if isinstance(adapters, dict) else []
+    config = json.dumps(configs[0], default=_to_json) if len(configs) == 1 else ""
+    return Provenance(
+        base=name if base is None else str(base),
+        base_revision=str(revision or "") if base in (None, name) else "",
+        adapter_config=config if len(config) <= Provenance.MAX_CONFIG_LENGTH else "",
+        weights_id=weights_id,
+    )
+
+
+def _to_json(value: object) -> object:
+    return sorted(value) if isinstance(value, set) else str(value)
+
+
+class BaseWatch:
+    """Detects base tensors that change after the join, such as an EMA teacher, from a sample of each.
+
+    Version counters would miss writes through `.data`, which is how most scripts update a teacher.
+    """
+
+    def __init__(self, layout: Layout, entries: Sequence[Entry]) -> None:
+        names = {spec.name for spec in layout.base}
+        # Kernels may repack quantized weights in the first forward pass.
+        self._entries = [
+            e for e in entries if e.name in names and e.tensor.is_floating_point() and not is_opaque(e.tensor)
+        ]
+        self._before = [_sample(entry) for entry in self._entries]
+
+    def first_change(self) -> str | None:
+        """The name of the first tensor that has changed, if any. Waits for the device."""
+        pairs = zip(self._entries, self._before, strict=True)
+        return next((entry.name for entry, before in pairs if _sample(entry) != before), None)
+
+
+def _sample(entry: Entry) -> bytes:
+    values = own_part(entry.tensor).reshape(-1)
+    sample = values[:: len(values) // SAMPLE_ELEMENTS + 1]
+    return bytes(bytes_of(sample.clone(memory_format=torch.contiguous_format))) if len(sample) else b""
