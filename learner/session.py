@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Self
+from typing import Self, cast
 
 import torch
 from torch import Tensor, nn
@@ -28,7 +28,10 @@ from .checks.step_checks import StepChecks
 from .checks.training_checks import AdoptionCheck, LossWatch, heal_moments, moments_of
 from .exchange import ModelExchange
 from .journal import LearnerJournal
-from .mesh.join import find_mesh
+from .mesh.join import Mesh
+from .mesh.mailboxes import MeshMailbox
+from .mesh.topology import DataSplit, data_split, learner_group
+from .mesh.uneven_inputs import on_inputs_exhausted
 from .model.base import provenance_of, with_base
 from .model.layout import BufferChoice, inventory, live_buffers
 from .model.local_model import LocalModel, outside_inference_mode
@@ -91,6 +94,7 @@ def join(
     directory: Path | str | None = None,
     tape: Path | str | None = None,
     public_device: torch.device | str = "cpu",
+    process_group: torch.distributed.ProcessGroup | None = None,
 ) -> Session:
     """Join a run and load its global weights into `model`.
 
@@ -131,6 +135,7 @@ def join(
         tape: Directory for this learner's event tape (see docs/tapes.md). By default, no tape is written.
         public_device: Where to keep the copy of the global model: "cpu", or the model's CUDA device. On the device it
             takes 4 bytes per parameter, and only encoded differences cross the bus.
+        process_group: The ranks that form this learner. Defaults to all ranks of torch.distributed.
 
     Returns:
         The session. Use it as a context manager, or call its close() method.
@@ -151,12 +156,14 @@ def join(
                     break
         # the model holds the final global weights
     """
-    mesh = find_mesh(join_timeout_seconds)
+    group = learner_group(process_group)
+    mesh = None if group is None else Mesh(group, join_timeout_seconds)
     try:
         target = resolve_target(address, run, name, key)
         if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
             raise SettingError("only the main thread can handle signals; call join() there or omit leave_on_sigterm")
         entries = with_base(model, inventory(model, optimizer, masters, merge, buffers), send_frozen=send_frozen)
+        split = data_split(model, group)
     except DilocoError as error:
         raise error if mesh is None else mesh.refuse(error) from None
     address, run, name, key = target = open_sessions.make_room(model, target, is_named=name is not None)
@@ -190,6 +197,8 @@ def join(
     is_superseded = any(session.versions) and loaded.id == joined.weights_id
     if (mesh is None or mesh.rank == 0) and not is_superseded and (first := loaded.first_replaced()):
         log.warning("weights_replaced", learner=session.name, first=first, sentence=_DISCARDED)
+    if group is not None:
+        session._span(group, split)  # noqa: SLF001
     if (live := live_buffers(entries)) and (mesh is None or mesh.rank == 0):
         log.info("buffers_stay_local", buffers=len(live), first=live[0], sentence=_LOCAL_BUFFERS)
     if leave_on_sigterm:
@@ -206,7 +215,10 @@ class Session:
         name: The learner's name.
         run: The run's name.
         settings: The run's settings, as sent by the syncer.
-        data_seed: A seed from 0 to 2^32 - 1 for the order of this learner's training data. Random at each join.
+        data_seed: A seed from 0 to 2^32 - 1 for the order of this learner's training data. Random at each join,
+            and the same on all ranks of the learner.
+        data_rank: Which of the learner's batches this process trains on. Tensor-parallel ranks have the same value.
+        data_world_size: The number of different batches that the learner's ranks train on in one step.
         preempted: Whether step() returned False because of SIGTERM (see `leave_on_sigterm`).
         finished: Whether the run has finished and the model holds the final global weights.
     """
@@ -217,6 +229,8 @@ class Session:
         self.settings: RunSettings = joined.settings
         self.task: TaskSettings | None = joined.task
         self.data_seed = link.me.incarnation % 2**32
+        self.data_rank, self.data_world_size = 0, 1
+        self._group: torch.distributed.ProcessGroup | None = None
         self.finished = self.preempted = False
         self._restore_sigterm: Callable[[], None] = lambda: None
         self._owner = Owner(f"session of {self.name}")
@@ -467,6 +481,25 @@ class Session:
             self._link.wake()
         return answered
 
+    # --- in a mesh ---------------------------------------------------------------------------------------------------
+    def _span(self, group: torch.distributed.ProcessGroup, split: DataSplit) -> None:
+        self._group, (self.data_rank, self.data_world_size) = group, split
+        cast("MeshMailbox", self._mailbox).ranks_per_batch = sharing = group.size() // split.size
+        if sharing > 1 and group.rank() == 0:
+            log.info("tensor_parallel", learner=self.name, batches=split.size, ranks_per_batch=sharing)
+        on_inputs_exhausted(self, group, Session._mirror_steps)
+
+    def _mirror_steps(self) -> None:
+        """Count the steps of the ranks that still have data. The training thread waits in model.join() meanwhile."""
+        if self._closed or self.finished or self._group is None:
+            return
+        for tokens in cast("MeshMailbox", self._mailbox).mirror(self._group.size()):
+            if tokens is not None:
+                self._timer.enter(self._link.now())
+                self._counters.count(tokens)
+                self._report_status()
+                self._journal.boundary(self._counters.now, ())
+
     # --- failures ----------------------------------------------------------------------------------------------------
     def _abandon(self, why: str) -> None:
         """Leave without an upload, because the program may have stopped mid-step or changed the model since."""
@@ -489,10 +522,10 @@ class Session:
 
     def _fail(self, failure: DilocoError) -> None:
         if isinstance(failure, Orphaned):
-            ending = "" if self._local_model.in_mesh else ".safetensors"
+            ending = ".safetensors" if self._group is None else ""
             path = (self._link.config.directory or Path()) / f"{self.run}-{self.name}-orphan{ending}"
             try:
-                self._local_model.save(path)
+                self._local_model.save(path, self._group)
             except OSError as wrong:
                 raise Orphaned(f"{failure}; saving to {path} failed as well: {wrong}") from wrong
             raise Orphaned(f"{failure}; its parameters are in {path}")

@@ -65,7 +65,7 @@ class StepChecks:
             ]
         )
         self._learner, self._trained, self._adoption = learner, trained, adoption
-        self._in_mesh = local_model.in_mesh
+        self._in_mesh = in_mesh()
         self._model = ModelCheck(local_model.model, entries)
         self._base, self._stepped = BaseWatch(local_model.plan.layout, entries), 0
         self._looked_at = now

@@ -44,7 +44,7 @@ class LossWatch:
             if loss.is_cuda:
                 if len(self._pending) < PENDING_LOSSES:
                     host = torch.empty((), dtype=loss.dtype, device="cpu", pin_memory=True)
-                    host.copy_(loss, non_blocking=True)
+                    host.copy_(own_part(loss), non_blocking=True)
                     self._pending.append((cuda_event(loss.device), host))
                 return finite
         return finite if loss is None else self._note(_number(loss)) and finite

@@ -17,7 +17,7 @@ from ...common.errors import DilocoError, PeerLost, SettingError
 from ...common.net.frames import pack_layout, unpack_layout
 from ...common.tensors.fragments import Plan, Provenance
 from ..model.base import hash_base
-from ..model.shards import Shard, Shards, in_mesh, local_plan, shards_of
+from ..model.shards import Shard, Shards, local_plan, shards_of
 from ..model.tensors import Entry
 from ..net.connect import connect
 from ..net.link import SessionLink
@@ -29,22 +29,15 @@ from .other_shards import LocalModelOf, OtherShards, ShardedInitialModel
 from .rendezvous import rendezvous
 from .shard_keeper import ShardKeeper
 from .shared_errors import common_error, packed, unpacked
-from .streams import Stream
-
-
-def find_mesh(timeout_seconds: float) -> Mesh | None:
-    """The other processes with which this one trains one model, or None if it trains alone. Each must call this.
-
-    Raises PeerLost if one does not within `timeout_seconds`.
-    """
-    return Mesh(torch.distributed.get_rank(), *rendezvous(timeout_seconds)) if in_mesh() else None
 
 
 class Mesh:
     """The processes of one learner while they join."""
 
-    def __init__(self, rank: int, training: list[Stream], background: list[Stream]) -> None:
-        self.rank, self._training, self._background = rank, training, background
+    def __init__(self, group: torch.distributed.ProcessGroup, timeout_seconds: float) -> None:
+        """Connect the ranks of `group`. Raises PeerLost unless all of them call this within `timeout_seconds`."""
+        self.rank, self._leader = group.rank(), torch.distributed.get_global_rank(group, 0)
+        self._training, self._background = rendezvous(group, timeout_seconds)
 
     def refuse(self, error: DilocoError) -> DilocoError:
         """This process cannot join. Returns the error that all of them raise."""
@@ -80,7 +73,7 @@ class Mesh:
                 )
             # Made here, so that all hear of a wrong option before rank 0 joins.
             config = LearnerConfig(broker=address, run=run, name=name or "learner", **(more | {"tape": None}))
-            layout, shards = layout_to_send(entries), shards_of(entries)
+            layout, shards = layout_to_send(entries), shards_of(entries, self._leader)
         except DilocoError as error:
             raise self.refuse(error) from None
         same = {"address": address, "run": run, "name": name or "", "data_hash": data_hash}
@@ -212,4 +205,4 @@ def _difference(reports: Sequence[Mapping[str, Any]]) -> SettingError | None:
 
 
 def _shards(rows: Mapping[str, Any]) -> Shards:
-    return {name: Shard(tuple(start), tuple(shape), is_source) for name, (start, shape, is_source) in rows.items()}
+    return {name: Shard(*row) for name, row in rows.items()}

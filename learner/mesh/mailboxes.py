@@ -8,7 +8,7 @@ but none waits for the network: rank 0 reads its decision from the mailbox.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -16,6 +16,7 @@ from typing import Any
 from torch import Tensor
 
 from ...common.errors import DilocoError, PeerLost
+from ...common.log import get_logger
 from ...common.net.messages import LAST_DELTA, Call
 from ..protocol.heartbeat import LEAVE_SECONDS
 from ..state.counters import Counts
@@ -24,6 +25,8 @@ from ..state.timing import Progress
 from .other_shards import OtherShards
 from .shared_errors import common_error, packed, unpacked
 from .streams import Stream
+
+log = get_logger("learner")
 
 STEP_SECONDS = 1800.0
 """Longest time that a process waits for the others at a boundary, as torch's collectives do by default."""
@@ -37,6 +40,8 @@ class MeshMailbox(Mailbox):
     def __init__(self, training: Sequence[Stream]) -> None:
         """training: to the training threads of the other processes, or to that of rank 0."""
         super().__init__()
+        self.ranks_per_batch = 1
+        """How many ranks train on the same batch, and so report the same tokens."""
         self._training = training
         self._in_exchange = False
         self._progress = Progress(0.0, 0)
@@ -69,6 +74,17 @@ class MeshMailbox(Mailbox):
             newest = {arrival.fragment: arrival.public for arrival in boundary.arrivals}
             self._shown = boundary.final or tuple(newest.get(p, public) for p, public in enumerate(self._shown))
         return boundary
+
+    def mirror(self, ranks: int) -> Iterator[int | None]:
+        """Attend boundaries without data until all `ranks` have run out. Yields the learner's tokens at each."""
+        report = {"tokens": None, "finite": True, "exhausted": True}
+        try:
+            while len((boundary := self._exchange(report, STEP_SECONDS)).exhausted) < ranks:
+                yield boundary.tokens
+        except BaseException:
+            for stream in self._training:  # otherwise ranks that handle the error would wait for this one
+                stream.close()
+            raise
 
     def _exchange(self, report: Mapping[str, Any], timeout_seconds: float) -> Boundary:
         if self._in_exchange:  # a signal handler calls the session, or has raised an exception
@@ -106,12 +122,13 @@ class RankZeroMailbox(MeshMailbox):
         self._taken: dict[int, list[str]] = {}
         """Digests of the versions of each fragment that a process may be adopting."""
         self._calls_sent: tuple[Call, ...] = ()
+        self._uneven_steps = self._sync_every = 0
 
     # --- for the network thread --------------------------------------------------------------------------------------
     def post_joined(self, joined: Joined) -> None:
         with self._changed:
             self._taken = {p: [public.digest] for p, public in enumerate(joined.public)}
-        self._shown = joined.public
+        self._shown, self._sync_every = joined.public, joined.settings.sync_every
         joined = replace(joined, static=self._shards.hold_static(joined.plan, joined.static))
         if self.final is not None:  # it joined a finished run
             self._shards.close()
@@ -130,8 +147,7 @@ class RankZeroMailbox(MeshMailbox):
 
     # --- for the training thread -------------------------------------------------------------------------------------
     def _agree(self, report: Mapping[str, Any], timeout_seconds: float) -> Boundary:
-        boundary = self._take()
-        decision = self._decision(boundary)  # made while the others' reports are on their way
+        self.awaited_since = time.monotonic()
         try:
             reports = [report]
             for rank, other in enumerate(self._training, 1):
@@ -140,16 +156,18 @@ class RankZeroMailbox(MeshMailbox):
             if (error := common_error(reports)) is not None:
                 raise error
             counted = [report["tokens"] for report in reports if report["tokens"] is not None]
-            boundary = boundary._replace(
-                tokens=sum(counted) if counted else None,
-                nonfinite=boundary.nonfinite or not all(report["finite"] for report in reports),
-                preempted=any(report.get("preempted") for report in reports),
-            )
-            decision |= {"tokens": boundary.tokens, "nonfinite": boundary.nonfinite, "preempted": boundary.preempted}
+            if not all(report["finite"] for report in reports):
+                self.report_nonfinite()
+            if exhausted := tuple(rank for rank, report in enumerate(reports) if report.get("exhausted")):
+                boundary = self._postpone(exhausted, stepped=bool(counted))
+            else:
+                boundary = self._take()._replace(preempted=any(report.get("preempted") for report in reports))
+            boundary = boundary._replace(tokens=-(-sum(counted) // self.ranks_per_batch) if counted else None)
+            self._progress = Mailbox.progress(self, time.monotonic())
+            decision = self._decision(boundary)
             for other in self._training:
                 other.send(decision)
         except DilocoError as error:
-            self._put_back(boundary)
             for other in self._training:
                 with suppress(PeerLost):
                     other.send({"error": packed(error)})
@@ -163,24 +181,28 @@ class RankZeroMailbox(MeshMailbox):
         return boundary
 
     def _take(self) -> Boundary:
-        """What waits."""
+        """Take the pending updates and calls."""
         with self._changed:
             boundary = Mailbox.boundary(self)
             for arrival in boundary.arrivals:
                 self._taken[arrival.fragment].append(arrival.public.digest)
-        self.awaited_since = time.monotonic()
-        self._progress = Mailbox.progress(self, self.awaited_since)
+        self._uneven_steps = 0
         return boundary
 
-    def _put_back(self, boundary: Boundary) -> None:
-        """The training script may handle the error and go on."""
-        with self._changed:
-            self._arrivals = {arrival.fragment: arrival for arrival in boundary.arrivals} | self._arrivals
-            self._reset |= boundary.reset
-            self._nonfinite |= boundary.nonfinite
+    def _postpone(self, exhausted: tuple[int, ...], *, stepped: bool) -> Boundary:
+        """Leave everything in the mailbox until DDP has given the exhausted ranks the current weights."""
+        self._uneven_steps += stepped
+        if stepped and self._uneven_steps == self._sync_every:
+            sentence = (
+                f"rank {', '.join(map(str, exhausted))} of this learner ran out of data {self._uneven_steps} steps "
+                "ago; nothing is merged until all ranks leave model.join(), so split the data more evenly"
+            )
+            log.warning("uneven_inputs", sentence=sentence)
+        return Boundary((), (), reset=False, nonfinite=False, final=None, failure=None, exhausted=exhausted)
 
     def _decision(self, boundary: Boundary) -> Decision:
         decision: Decision = {"progress": [self._progress.exact, self._progress.steps]}
+        decision |= {name: getattr(boundary, name) for name in ("tokens", "nonfinite", "preempted", "exhausted")}
         if boundary.arrivals:
             decision["arrivals"] = [
                 [a.fragment, a.epoch, a.public.version, a.public.digest, a.own] for a in boundary.arrivals
@@ -269,6 +291,7 @@ class OtherRankMailbox(MeshMailbox):
             failure and unpacked(failure),
             decision["tokens"],
             decision["preempted"],
+            exhausted=decision["exhausted"],
         )
 
     def _fragments(self, public: Sequence[tuple[int, str]]) -> tuple[PublicFragment, ...]:

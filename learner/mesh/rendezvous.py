@@ -8,6 +8,7 @@ store of torch.distributed.
 from __future__ import annotations
 
 import hmac
+import ipaddress
 import os
 import secrets
 import socket
@@ -19,7 +20,7 @@ from multiprocessing.connection import wait
 from typing import Any, TypeAlias
 
 import msgpack
-import torch
+import torch.distributed as dist
 
 from ...common.errors import DilocoError, PeerLost
 from .shared_errors import packed
@@ -40,22 +41,23 @@ connect.
 """
 
 Address: TypeAlias = bytes | tuple[str, int]
-"""Of a Unix socket, or host and port."""
+"""Of a Unix socket, or host and port. An empty host stands for MASTER_ADDR."""
 
 
-def rendezvous(timeout_seconds: float) -> list[list[Stream]]:
-    """Connect the processes of torch.distributed; all of them must call this. Returns the streams of the training
+def rendezvous(group: dist.ProcessGroup, timeout_seconds: float) -> list[list[Stream]]:
+    """Connect the processes of `group`; all of them must call this. Returns the streams of the training
     threads and those of the background threads: rank 0 has one to each other process, by rank, the others have one to
     rank 0.
 
     Raises PeerLost if a process does not call it in time or cannot connect.
     """
-    rank, size = torch.distributed.get_rank(), torch.distributed.get_world_size()
-    store = torch.distributed.distributed_c10d._get_default_store()  # noqa: SLF001 - torch has no public way to it
+    rank, size, members = group.rank(), group.size(), dist.get_process_group_ranks(group)
+    # Torch has no public accessor for the store. Sibling groups can have the same name, and then share its keys.
+    store = dist.PrefixStore(str(members[0]), dist.distributed_c10d._get_process_group_store(group))  # noqa: SLF001
     if rank:
-        return _connect(store, rank, timeout_seconds)
+        return _connect(store, rank, size, timeout_seconds)
     token, found = secrets.token_bytes(TOKEN_BYTES), dict[tuple[int, int], Stream]()
-    server, address = _listen(size)
+    server, address = _listen(members)
     for other in range(1, size):
         store.delete_key(f"{KEY}/{other}")  # of an earlier join
     with server:
@@ -66,7 +68,7 @@ def rendezvous(timeout_seconds: float) -> list[list[Stream]]:
                 break
         store.delete_key(KEY)
     if missing := [r for r in range(1, size) if (r, STREAMS - 1) not in found]:
-        error = _why_missing(store, missing, timeout_seconds)
+        error = _why_missing(store, missing, size, timeout_seconds)
         for stream in found.values():
             with suppress(PeerLost):
                 stream.send({"error": packed(error)})
@@ -75,13 +77,11 @@ def rendezvous(timeout_seconds: float) -> list[list[Stream]]:
 
 
 # --- rank 0 ----------------------------------------------------------------------------------------------------------
-def _listen(size: int) -> tuple[socket.socket, Address]:
+def _listen(members: Sequence[int]) -> tuple[socket.socket, Address]:
     """A socket that listens for the other processes, and its address: only on this host, if all of them run here."""
-    is_one_host = os.environ.get("LOCAL_WORLD_SIZE") == str(size) or os.environ.get("MASTER_ADDR") in (
-        "localhost",
-        "127.0.0.1",
-        "::1",
-    )
+    size, first = len(members), members[0] - int(os.environ.get("LOCAL_RANK", "0"))
+    here = range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", "0")))
+    is_one_host = set(members) <= set(here) or os.environ.get("MASTER_ADDR") in ("localhost", "127.0.0.1", "::1")
     if is_one_host and sys.platform == "linux":
         server = socket.socket(socket.AF_UNIX)  # a message takes half as long as by TCP
         server.bind("")  # Linux chooses a name, which is no file
@@ -93,7 +93,21 @@ def _listen(size: int) -> tuple[socket.socket, Address]:
         server = socket.create_server(("", 0), family=socket.AF_INET6, backlog=STREAMS * size, dualstack_ipv6=True)
     else:
         server = socket.create_server(("", 0), backlog=STREAMS * size)
-    return server, ("127.0.0.1" if is_one_host else socket.gethostname(), server.getsockname()[1])
+    return server, ("127.0.0.1" if is_one_host else _own_host(members[0]), server.getsockname()[1])
+
+
+def _own_host(global_rank: int) -> str:
+    """The address at which the job's other hosts reach this one; '' if that is MASTER_ADDR."""
+    if (master := os.environ.get("MASTER_ADDR")) is not None:
+        if global_rank == 0:
+            return ""
+        with suppress(OSError):
+            family, kind, _, _, address = socket.getaddrinfo(master, 1, type=socket.SOCK_DGRAM)[0]
+            with socket.socket(family, kind) as probe:
+                probe.connect(address)  # selects the interface, and sends nothing
+                host: str = probe.getsockname()[0]
+            return "" if ipaddress.ip_address(host).is_loopback else host
+    return socket.gethostname()
 
 
 def _accept(
@@ -118,15 +132,15 @@ def _accept(
                 caller.close()
 
 
-def _why_missing(store: Any, missing: Sequence[int], timeout_seconds: float) -> DilocoError:
+def _why_missing(store: Any, missing: Sequence[int], size: int, timeout_seconds: float) -> DilocoError:
     for rank in missing:
         if store.check([f"{KEY}/{rank}"]):
             return _cannot_connect(rank, store.get(f"{KEY}/{rank}").decode())
-    return _did_not_call(", ".join(map(str, missing)), timeout_seconds)
+    return _did_not_call(", ".join(map(str, missing)), size, timeout_seconds)
 
 
 # --- the others ------------------------------------------------------------------------------------------------------
-def _connect(store: Any, rank: int, timeout_seconds: float) -> list[list[Stream]]:
+def _connect(store: Any, rank: int, size: int, timeout_seconds: float) -> list[list[Stream]]:
     deadline, problem = time.monotonic() + timeout_seconds, ""
     while (left := deadline - time.monotonic()) > 0:
         if store.check([KEY]):
@@ -141,7 +155,7 @@ def _connect(store: Any, rank: int, timeout_seconds: float) -> list[list[Stream]
                     store.delete_key(f"{KEY}/{rank}")
                 return streams
         time.sleep(LOOK_SECONDS)
-    raise _cannot_connect(rank, problem) if problem else _did_not_call("0", timeout_seconds)
+    raise _cannot_connect(rank, problem) if problem else _did_not_call("0", size, timeout_seconds)
 
 
 def _stream(address: Address, token: bytes, rank: int, number: int, timeout_seconds: float) -> Stream:
@@ -157,7 +171,7 @@ def _stream(address: Address, token: bytes, rank: int, number: int, timeout_seco
 def _reachable(address: tuple[str, int]) -> tuple[str, int]:
     """The same, by the name by which the processes have found one another before."""
     host, port = address
-    return (host if host == "127.0.0.1" else os.environ.get("MASTER_ADDR", host)), port
+    return host or os.environ.get("MASTER_ADDR", ""), port
 
 
 def _text_of(address: Address) -> str:
@@ -171,8 +185,8 @@ def _cannot_connect(rank: int, problem: str) -> PeerLost:
     )
 
 
-def _did_not_call(ranks: str, seconds: float) -> PeerLost:
+def _did_not_call(ranks: str, size: int, seconds: float) -> PeerLost:
     return PeerLost(
-        f"{torch.distributed.get_world_size()} processes of torch.distributed are one learner, and rank {ranks} did "
-        f"not call join() within {seconds:g} s; call it in each process"
+        f"{size} processes of torch.distributed are one learner, and rank {ranks} did "
+        f"not call join() within {seconds:g} s; call it in each process, or pass join(process_group=...)"
     )

@@ -19,7 +19,7 @@ from ...common.tensors.flat_vectors import bytes_of, copy_all, new_vector, rows_
 from ...common.tensors.fragments import MERGED_KINDS, Fragment, Plan
 from ...common.tensors.static_tensor_format import static_tensors
 from .layout import inventory
-from .shards import in_mesh
+from .shards import without_strides
 from .tensors import Entry, own_part, shards_again
 
 P = ParamSpec("P")
@@ -78,8 +78,6 @@ class LocalModel:
         self.model, self.plan, self.public_device = model, plan, public_device
         self.all_entries = inventory(model, masters=masters)
         """Trained and static tensors, in the model's order."""
-        self.in_mesh = in_mesh()
-        """Other processes train this model, too."""
         self._entries = {entry.name: entry for entry in self.all_entries}
         for spec in plan.layout.averaged:
             self._entries[spec.name].kind = "averaged"
@@ -260,23 +258,24 @@ class LocalModel:
                     for span, entry, view in zip(fragment.spans, self.entries(fragment), tensors, strict=True):
                         rows_of(span, own_part(entry.tensor)).copy_(view)
 
-    def save(self, path: Path) -> None:
+    def save(self, path: Path, group: torch.distributed.ProcessGroup | None = None) -> None:
         """Save all but the base tensors as safetensors; a tied tensor has its first name, the metadata the others.
 
-        In a mesh all processes must call this. Together they write a folder for torch.distributed.checkpoint.
+        With a `group`, all its ranks must call this. Together they write a folder for torch.distributed.checkpoint.
         """
         base = {spec.name for spec in self.plan.layout.base}
         entries = [entry for entry in self.all_entries if entry.name not in base]
-        if self.in_mesh:
+        if group is not None:
             from torch.distributed.checkpoint.api import CheckpointException  # noqa: PLC0415 it takes a second
             from torch.distributed.checkpoint.state_dict_saver import save  # noqa: PLC0415
 
+            state = {name: without_strides(e) for e in entries for name in e.names}
             try:
-                save({name: e.source for e in entries for name in e.names}, checkpoint_id=path)
+                save(state, checkpoint_id=path, process_group=group)
             except CheckpointException as error:
                 rank, (why, _) = next(iter(error.failures.items()))
                 raise OSError(f"rank {rank}: {why}") from error
             return
-        tensors = {e.name: e.source.detach().cpu().contiguous().clone() for e in entries}
+        tensors = {e.name: own_part(e.source).cpu().contiguous().clone() for e in entries}
         tied = {name: e.name for e in entries for name in e.names[1:]}
         save_file(tensors, path, metadata={"format": "pt", **tied})

@@ -5,9 +5,10 @@ Sharded tensors are torch's DTensors. Each process holds all other tensors whole
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterable, Mapping
+import operator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import accumulate, product
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
@@ -18,15 +19,31 @@ from ...common.tensors.flat_vectors import copy_all, new_vector, views
 from ...common.tensors.fragments import Fragment, Layout, Plan, TensorSpan, TensorSpec
 from .tensors import Entry, own_part
 
+Ranges: TypeAlias = tuple[tuple[int, int], ...]
+"""Indices in one dimension of a tensor, as ascending (start, stop) pairs."""
+
 
 class Shard(NamedTuple):
     """The part of one tensor that a process holds."""
 
-    start: tuple[int, ...]
-    """Index of its first element in each dimension."""
-    shape: tuple[int, ...]
+    ranges: tuple[Ranges, ...]
+    """By dimension. Only interleaved shards, such as those of a fused projection, have several ranges in one."""
     is_source: bool
     """Other processes may hold the same part; a capture reads that of this one."""
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return tuple(map(_length, self.ranges))
+
+    def blocks(self, rows: range | None = None) -> Iterator[tuple[tuple[slice, ...], tuple[slice, ...]]]:
+        """Each rectangular block, as its index in the whole tensor and its index in the shard.
+
+        rows: index only these rows of the whole tensor, and the shard's part of them.
+        """
+        ranges = self.ranges if rows is None else (_within(self.ranges[0], rows), *self.ranges[1:])
+        whole = [[slice(*pair) for pair in each] for each in ranges]
+        local = [[slice(_length(each[:i]), _length(each[: i + 1])) for i in range(len(each))] for each in ranges]
+        return zip(product(*whole), product(*local), strict=True)
 
 
 Shards: TypeAlias = Mapping[str, Shard]
@@ -34,48 +51,104 @@ Shards: TypeAlias = Mapping[str, Shard]
 
 
 def in_mesh() -> bool:
-    """Whether this process trains one model together with the others of torch.distributed."""
+    """Whether torch.distributed is initialized with several processes."""
     distributed = torch.distributed
     return distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1
 
 
-def shards_of(entries: Iterable[Entry]) -> dict[str, Shard]:
-    """The shards that this process holds. Raises SettingError for a tensor that is cut in another way than torch.chunk
-    cuts one.
+def shards_of(entries: Iterable[Entry], leader: int = 0) -> dict[str, Shard]:
+    """The shards that this process holds. Raises SettingError for an unsupported placement.
+
+    leader: the global rank of the learner's rank 0.
     """
-    return {entry.name: _shard_of(entry) for entry in entries if hasattr(entry.tensor, "device_mesh")}
+    return {entry.name: _shard_of(entry, leader) for entry in entries if hasattr(entry.tensor, "device_mesh")}
 
 
-def _shard_of(entry: Entry) -> Shard:
+class Cut(NamedTuple):
+    """How one dimension of a device mesh shards one dimension of a tensor."""
+
+    size: int
+    place: int
+    split_factor: int = 1
+
+
+def _shard_of(entry: Entry, leader: int) -> Shard:
     tensor: Any = entry.tensor
-    kinds: Any = sys.modules["torch.distributed.tensor"]  # loaded, since this is a DTensor; loading it takes a second
-    start, shape, is_source = [0] * tensor.ndim, list(tensor.shape), True
-    for size, place, placement in zip(
-        tensor.device_mesh.shape, tensor.device_mesh.get_coordinate() or (), tensor.placements, strict=False
-    ):
-        if type(placement) is kinds.Replicate:
+    mesh, is_supported = tensor.device_mesh, True
+    is_source = leader in mesh.mesh  # a tensor on a submesh has a replica on each parallel submesh
+    cuts: list[list[Cut]] = [[] for _ in tensor.shape]
+    for size, place, placement in zip(mesh.shape, mesh.get_coordinate() or (), tensor.placements, strict=False):
+        if placement.is_replicate():
             is_source = is_source and place == 0
-        elif type(placement) is kinds.Shard:
-            whole, length = shape[placement.dim], -(-shape[placement.dim] // size)
-            start[placement.dim] += min(whole, place * length)
-            shape[placement.dim] = max(0, min(length, whole - place * length))
+        elif type(placement).__name__ in ("Shard", "_StridedShard"):
+            cuts[placement.dim].append(Cut(size, place, getattr(placement, "split_factor", 1)))
         else:
-            shape = []
-            break
-    if tuple(shape) != tuple(own_part(tensor).shape):
+            is_supported = False
+    shard = Shard(tuple(map(held_ranges, tensor.shape, cuts)), is_source)
+    if not is_supported or shard.shape != tuple(own_part(tensor).shape):
         raise SettingError(
             f"{entry.name} is cut in a way that is not supported ({', '.join(map(str, tensor.placements))}); use "
-            "placements of Shard and Replicate only, as DDP, fully_shard and HSDP do without tensor parallelism"
+            "placements of Shard and Replicate only, as fully_shard and parallelize_module do"
         )
-    return Shard(tuple(start), tuple(shape), is_source)
+    return shard
 
 
-def _rows(span: TensorSpan, shard: Shard) -> tuple[int, int]:
-    """The rows of the whole tensor that are both in the span and in the shard, as (start, stop)."""
-    held = range(shard.start[0], shard.start[0] + shard.shape[0])
-    wanted = span.rows or range(span.tensor.shape[0])
-    start = min(max(held.start, wanted.start), wanted.stop)
-    return start, max(start, min(held.stop, wanted.stop))
+def held_ranges(length: int, cuts: Sequence[Cut]) -> Ranges:
+    """The indices that remain of a dimension after `cuts`, which are in the order of the mesh's dimensions.
+
+    A split factor has two meanings. FSDP2 uses it to say that it shards what later mesh dimensions have already split
+    into that many parts. Otherwise the tensor consists of that many fused parts, each of which is sharded.
+    """
+    ordered: list[Cut] = []
+    for cut in reversed(cuts):
+        parts = list(accumulate((later.size for later in ordered), operator.mul, initial=1))
+        if cut.split_factor in parts:
+            ordered.insert(parts.index(cut.split_factor), Cut(cut.size, cut.place))
+        else:
+            ordered.insert(0, cut)
+    held: Ranges = ((0, length),)
+    for size, place, fused in ordered:
+        held = tuple(pair for part in range(fused) for pair in _chunk(_chunk(held, fused, part), size, place))
+    return held
+
+
+def _chunk(ranges: Ranges, chunks: int, index: int) -> Ranges:
+    """One chunk of the indices, as torch.chunk splits them."""
+    length = -(-_length(ranges) // chunks)
+    skipped, found = index * length, []
+    for start, stop in ranges:
+        found.append((max(start, start + skipped), min(stop, start + skipped + length)))
+        skipped -= stop - start
+    return tuple((start, stop) for start, stop in found if start < stop)
+
+
+def _within(ranges: Ranges, rows: range) -> Ranges:
+    """The indices that are in `rows`, relative to its start."""
+    clipped = ((max(start, rows.start), min(stop, rows.stop)) for start, stop in ranges)
+    return tuple((start - rows.start, stop - rows.start) for start, stop in clipped if start < stop)
+
+
+def _length(ranges: Ranges) -> int:
+    return sum(stop - start for start, stop in ranges)
+
+
+def without_strides(entry: Entry) -> Tensor:
+    """The entry's values with plain Shard placements. For a strided shard, all ranks of its mesh must call this.
+
+    torch.distributed.checkpoint would save an interleaved shard as one block, which permutes the tensor.
+    """
+    from torch.distributed import tensor as dtensor  # noqa: PLC0415 it takes a second
+
+    tensor: Any = entry.source
+    if not any(hasattr(placement, "split_factor") for placement in getattr(tensor, "placements", ())):
+        return entry.source
+    mesh, local = tensor.device_mesh, own_part(tensor)
+    whole = torch.zeros(tensor.shape, dtype=local.dtype, device=mesh.device_type)
+    for in_whole, in_shard in _shard_of(entry, 0).blocks():
+        whole[in_whole] = local[in_shard]
+    summed = [each if each.is_replicate() else dtensor.Partial() for each in tensor.placements]
+    plain = [each if each.is_replicate() else dtensor.Shard(each.dim) for each in tensor.placements]
+    return dtensor.distribute_tensor(dtensor.DTensor.from_local(whole, mesh, summed).full_tensor(), mesh, plain)
 
 
 def local_plan(plan: Plan, shards: Shards) -> Plan:
@@ -98,25 +171,22 @@ def local_fragment(fragment: Fragment, shards: Shards) -> Fragment:
     for span in fragment.spans:
         rows = span.rows
         if rows is not None and (shard := shards.get(span.tensor.name)) is not None:
-            start, stop = _rows(span, shard)
-            rows = range(start - shard.start[0], stop - shard.start[0]) if stop > start else range(0)
+            rows = range(*(_length(_within(shard.ranges[0], range(end))) for end in (rows.start, rows.stop)))
         offset = spans[-1].stop if spans else 0
         spans.append(TensorSpan(tensor=_local(span.tensor, shards), offset=offset, rows=rows))
     return Fragment(fragment.index, tuple(spans), spans[-1].stop)
 
 
-def _pieces(fragment: Fragment, shards: Shards, vector: Tensor) -> list[Tensor]:
-    """The same part inside the fragment's whole vector, a view for each span."""
-    found = []
-    for span, view in zip(fragment.spans, views(fragment, vector), strict=True):
-        piece = view
-        if (shard := shards.get(span.tensor.name)) is not None:
-            start, stop = _rows(span, shard)
-            piece = piece.narrow(0, start - (span.rows.start if span.rows else 0), stop - start)
-            for dim in range(1, len(shard.shape)):
-                piece = piece.narrow(dim, shard.start[dim], shard.shape[dim])
-        found.append(piece)
-    return found
+def _pieces(fragment: Fragment, shards: Shards, vector: Tensor, part: Tensor) -> tuple[list[Tensor], list[Tensor]]:
+    """Views of the same blocks in the fragment's whole vector and in the local fragment's vector."""
+    of_vector, of_part = [], []
+    local_views = views(local_fragment(fragment, shards), part)
+    for span, whole, local in zip(fragment.spans, views(fragment, vector), local_views, strict=True):
+        shard = shards.get(span.tensor.name)
+        for in_whole, in_shard in [((), ())] if shard is None else shard.blocks(span.rows):
+            of_vector.append(whole[in_whole])
+            of_part.append(local[in_shard])
+    return of_vector, of_part
 
 
 def static_fragments(layout: Layout) -> list[Fragment]:
@@ -131,14 +201,15 @@ def read_shard(fragment: Fragment, shards: Shards, vector: Tensor) -> Tensor:
     if local is fragment:
         return vector
     part = new_vector(local.length, vector.dtype)
-    copy_all(views(local, part), _pieces(fragment, shards, vector))
+    of_vector, of_part = _pieces(fragment, shards, vector, part)
+    copy_all(of_part, of_vector)
     return part
 
 
 @torch.no_grad()
 def write_shard(fragment: Fragment, shards: Shards, part: Tensor, vector: Tensor) -> None:
     """Copy a local fragment's vector to its place in the whole one."""
-    copy_all(_pieces(fragment, shards, vector), views(local_fragment(fragment, shards), part))
+    copy_all(*_pieces(fragment, shards, vector, part))
 
 
 def is_needed(fragment: Fragment, shards: Shards, *, is_rank_zero: bool) -> bool:

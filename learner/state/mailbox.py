@@ -123,6 +123,8 @@ class Boundary(NamedTuple):
     """Of the inner step that the learner has made; None = none."""
     preempted: bool = False
     """A process of this learner has received a preemption notice."""
+    exhausted: tuple[int, ...] = ()
+    """Ranks that have run out of data under DDP's model.join(). Their weights are stale, so nothing is exchanged."""
 
 
 class Mailbox:

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 
 SIZE = int(os.environ.get("WORLD_SIZE", "1"))
@@ -54,6 +55,9 @@ class OddModel(Model):
 def sharded(model: nn.Module, how: str) -> nn.Module:
     if how == "ddp":
         return DistributedDataParallel(model)
+    if how == "tp":
+        plan = {"block.0": ColwiseParallel(use_local_output=False), "block.2": RowwiseParallel()}
+        return parallelize_module(model, init_device_mesh("cpu", (SIZE,)), plan)
     if how in ("fsdp", "hsdp"):
         shape, names = ((SIZE,), ("shards",)) if how == "fsdp" else ((2, SIZE // 2), ("copies", "shards"))
         mesh = init_device_mesh("cpu", shape, mesh_dim_names=names)

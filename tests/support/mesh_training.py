@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from tempfile import mkdtemp
 from typing import Any
 
 import decoupled_diloco
@@ -22,6 +23,7 @@ from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.net.messages import LAST_DELTA
 from decoupled_diloco.learner.model.local_model import LocalModel
 from link_trainer import settings
+from logged import logged
 from mesh_models import SIZE, Model, OddModel, made_on_meta, sharded
 from scripted_rounds import Rounds
 from scripted_syncer import ScriptedSyncer, running_broker
@@ -40,11 +42,11 @@ NOWHERE = "tcp://127.0.0.1:9"
 """No broker is there: a join that gets so far fails for another reason than the expected one."""
 
 
-def batches() -> Iterator[Tensor]:
+def batches(rank: int = RANK, size: int = SIZE) -> Iterator[Tensor]:
     """This process's part of each batch."""
     made = torch.Generator().manual_seed(1)
     while True:
-        yield torch.randint(0, 33, (ROWS, 9), generator=made).chunk(SIZE)[RANK].to(DEVICE)
+        yield torch.randint(0, 33, (ROWS, 9), generator=made).chunk(size)[rank].to(DEVICE)
 
 
 def state_of(model: nn.Module) -> dict[str, Tensor]:
@@ -63,13 +65,13 @@ def whole(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
 def run(**more: Any) -> Iterator[tuple[str, ScriptedSyncer | None]]:
     """The run's address, and its syncer in rank 0."""
     place: list[Any] = [None]
-    if RANK:
+    if dist.is_initialized() and dist.get_rank():
         dist.broadcast_object_list(place)
         yield place[0], None
         return
     with running_broker() as address, ScriptedSyncer(address, settings(**more)) as syncer:
         syncer.verdict = syncer.seed_first
-        if SIZE > 1:
+        if dist.is_initialized():
             dist.broadcast_object_list([address])
         yield address, syncer
 
@@ -77,8 +79,8 @@ def run(**more: Any) -> Iterator[tuple[str, ScriptedSyncer | None]]:
 class Exactness:
     """Compares what the syncer gets and publishes with the whole model, bit for bit."""
 
-    def __init__(self, rounds: Rounds, syncer: ScriptedSyncer) -> None:
-        self._rounds, self.syncer = rounds, syncer
+    def __init__(self, rounds: Rounds, syncer: ScriptedSyncer, plain: nn.Module) -> None:
+        self._rounds, self.syncer, self._plain = rounds, syncer, plain
         self.captures: list[bool] = []
         self.adoptions: list[bool] = []
         self._expected = Tensor()
@@ -88,7 +90,7 @@ class Exactness:
             self.captures.append(torch.equal(self._rounds.delta, self._expected))
 
     def after_step(self, state: dict[str, Tensor]) -> None:
-        model = Model()
+        model = self._plain
         model.load_state_dict(state)
         assert self.syncer.plan is not None
         fragment = self.syncer.plan.fragments[(self._rounds.steps - 1) // 2 % 2]
@@ -103,12 +105,23 @@ def train(how: str, steps: int = STEPS) -> dict[str, Any]:
     """Train through rounds with a scripted syncer."""
     model = made_on_meta() if how == "meta" else sharded(Model().to(DEVICE), how)
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=1e-3)
+    return train_model(model, optimizer, steps, Model(), state_of)
+
+
+def train_model(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    steps: int,
+    plain: nn.Module,
+    gather: Callable[[nn.Module], dict[str, Tensor]],
+) -> dict[str, Any]:
+    """plain: the same model without shards."""
     found: dict[str, Any] = {"progress": []}
     with run() as (address, syncer):
         rounds = Rounds(syncer, steps) if syncer else None
-        exact = Exactness(rounds, syncer) if rounds and syncer else None
+        exact = Exactness(rounds, syncer, plain) if rounds and syncer else None
         with decoupled_diloco.join(address, model, optimizer, name="me") as session:
-            for rows in batches():
+            for rows in batches(session.data_rank, session.data_world_size):
                 if rounds and exact:
                     rounds.before(session)
                     exact.before_step()
@@ -117,11 +130,12 @@ def train(how: str, steps: int = STEPS) -> dict[str, Any]:
                 if not session.step(tokens=rows.numel()):
                     break
                 found["progress"].append(session.progress.exact)
-                state = state_of(model)
+                state = gather(model)
                 if exact:
                     exact.after_step(state)
         found |= {"steps": session.local_steps, "tokens": session.tokens, "versions": session.versions}
-        found |= {"model": state_of(model), "exact": exact and (exact.captures, exact.adoptions)}
+        found["data"] = (session.data_seed, session.data_rank, session.data_world_size)
+        found |= {"model": gather(model), "exact": exact and (exact.captures, exact.adoptions)}
     return found
 
 
@@ -295,6 +309,37 @@ def preempted() -> tuple[bool, list[bool]]:
     return ends, exact
 
 
+def uneven_inputs(short: int) -> dict[str, Any]:
+    """Rank `short` has one step of data per epoch, and the other three. Each step accumulates two backward passes."""
+    inner, gathered, data = Model(), Model(), batches()
+    model = DistributedDataParallel(inner)
+    optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
+    found: dict[str, Any] = {}
+    with (
+        run(sync_every=2) as (address, syncer),
+        logged(Path(mkdtemp(dir=sys.argv[1]))) as events,
+        decoupled_diloco.join(address, model if short else inner, optimizer, name="me") as session,
+    ):
+        rounds = Rounds(syncer, 2) if syncer else None
+        for epoch in range(4):
+            with model.join():
+                for step in range(1 if short == RANK else 3):
+                    model(next(data)).mean().backward()
+                    step_on(model, optimizer, next(data))
+                    if not session.step(10):
+                        break
+                    if step == 0 and epoch == 1:
+                        gathered.load_state_dict(state_of(model))
+                    if step == 0 and rounds:  # a call, a merge and the final model arrive while a rank has no data
+                        rounds.before(session)
+            found[f"epoch {epoch}"] = (session.local_steps, session.tokens, session.versions, session.finished)
+        if syncer and syncer.plan and rounds:
+            before, after = (LocalModel(m, syncer.plan).vector(syncer.plan.fragments[0]) for m in (Model(), gathered))
+            found["exact"] = torch.equal(rounds.delta, before.double() - after.double())
+    warnings = [line["sentence"] for line in events("uneven_inputs")]
+    return found | {"model": state_of(model), "warnings": warnings}
+
+
 def finished_run() -> tuple[bool, dict[str, Tensor]]:
     """A mesh joins a run that is over: whether its first step ends the training, and the model that it then holds."""
     with run() as (address, syncer):
@@ -373,6 +418,9 @@ SCENARIOS: dict[str, Callable[[], Any]] = {
     "ddp": lambda: train("ddp"),
     "fsdp": lambda: train("fsdp"),
     "hsdp": lambda: train("hsdp"),
+    "tp": lambda: train("tp", 4),
+    "rank-0-exhausted": lambda: uneven_inputs(0),
+    "rank-1-exhausted": lambda: uneven_inputs(1),
     "meta": lambda: train("meta", 6),
     "odd-ddp": lambda: train_odd("ddp"),
     "odd-fsdp": lambda: train_odd("fsdp"),

@@ -32,6 +32,6 @@ def run_ranks(script: ModuleType, folder: Path, *arguments: str) -> None:
             process.wait()
 
 
-def results(folder: Path, name: str) -> list[Any]:
+def results(folder: Path, name: str, size: int = SIZE) -> list[Any]:
     """What each process has saved under this name."""
-    return [torch.load(folder / f"{name}-{rank}.pt") for rank in range(SIZE)]
+    return [torch.load(folder / f"{name}-{rank}.pt") for rank in range(size)]

@@ -50,6 +50,24 @@ def test_a_model_that_was_sharded_before_it_had_values_is_trained_as_well(found:
     assert all(torch.equal(values, second["model"][name]) for name, values in first["model"].items())
 
 
+def test_tensor_parallel_ranks_count_their_shared_batch_once(found: Found) -> None:
+    """tests/extras/test_mesh_layouts.py has the layouts that need more ranks."""
+    first, second = found("tp")
+    assert first["exact"] == ([True] * 2, [True] * 2)
+    assert first["tokens"] == second["tokens"] == 5 * next(mesh_training.batches()).numel()
+
+
+@pytest.mark.parametrize("short", [0, 1])
+def test_ranks_with_uneven_data_train_under_the_join_context_of_ddp(found: Found, short: int) -> None:
+    first, second = found(f"rank-{short}-exhausted")
+    expected = [(3, 40, (0, 0), False), (6, 80, (0, 0), False), (9, 120, (1, 0), False), (10, 140, (1, 0), True)]
+    for part in (first, second):
+        assert [part[f"epoch {epoch}"] for epoch in range(4)] == expected
+    assert first["exact"], "the delta includes the steps that one rank took alone"
+    assert all(torch.equal(values, second["model"][name]) for name, values in first["model"].items())
+    assert first["warnings"][0].startswith(f"rank {short} of this learner ran out of data 2 steps ago")
+
+
 def test_all_processes_read_the_same_progress_at_the_same_step(found: Found) -> None:
     first, second = (part["progress"] for part in found("fsdp"))
     assert first == second

@@ -1,0 +1,76 @@
+"""Tensor parallelism and process groups on four and eight gloo ranks: the scenarios of mesh_layouts.py."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import mesh_layouts
+import pytest
+import torch
+from mesh_layouts import LAYOUTS, SCENARIOS, STEPS
+from mesh_training import batches
+from ranks import results
+from torch.testing import assert_close
+
+pytestmark = pytest.mark.extras
+Found = Callable[[str], list[Any]]
+
+
+@pytest.fixture(scope="module")
+def found(tmp_path_factory: pytest.TempPathFactory) -> Found:
+    folder = tmp_path_factory.mktemp("layouts")
+    subprocess.run([sys.executable, mesh_layouts.__file__, str(folder)], check=True)
+    return lambda name: results(folder, name, SCENARIOS[name][0])
+
+
+@pytest.fixture(scope="module")
+def alone() -> dict[str, Any]:
+    return mesh_layouts.train(None)
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_layout_trains_and_counts_as_one_process_does(found: Found, alone: dict[str, Any], layout: str) -> None:
+    for part in found(layout):
+        for fact in ("steps", "tokens", "versions"):
+            assert part[fact] == alone[fact], fact
+        assert_close(part["model"], alone["model"], rtol=0, atol=1e-6)
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_captures_and_adoptions_equal_the_full_tensors_bit_for_bit(found: Found, layout: str) -> None:
+    captures, adoptions = found(layout)[0]["exact"]
+    assert captures == adoptions == [True] * (STEPS // 2)
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_ranks_that_share_a_batch_have_the_same_seed_and_data_rank(found: Found, layout: str) -> None:
+    replicas, shards, columns = LAYOUTS[layout]
+    data = [part["data"] for part in found(layout)]
+    assert data == [(data[0][0], rank // columns, replicas * shards) for rank in range(len(data))]
+
+
+def test_process_groups_of_one_job_are_separate_learners_with_one_final_model(found: Found) -> None:
+    parts = found("three-learners")
+    assert "process_group must be a process group that contains this process" in parts.pop(3)["error"]
+    names = [part["name"] for part in parts]
+    assert [names.index(name) for name in names] == [0, 1, 1, 3, 3, 3, 3]
+    for part in parts:
+        assert part["tokens"] == next(batches()).numel()
+        assert_close(part["model"], parts[0]["model"], rtol=0, atol=0)
+        assert not torch.equal(part["model"]["fused.weight"], part["before"]["fused.weight"])
+
+
+def test_strided_shards_of_a_process_group_are_saved_in_the_right_order(found: Found) -> None:
+    part = found("three-learners")[4]
+    assert_close(dict(part["saved"]), part["model"], rtol=0, atol=0)
+
+
+def test_a_model_that_spans_different_ranks_than_the_learner_is_refused(found: Found) -> None:
+    for ddp, tp, wider, hidden in found("wrong-groups"):
+        assert "global ranks [0, 1], but the learner consists of [0, 1, 2, 3]; pass the group" in ddp
+        assert tp == ddp
+        assert "global ranks [0, 1, 2, 3], but the learner consists of [" in wider
+        assert "hides the shards of a tensor-parallel model; use fully_shard" in hidden
