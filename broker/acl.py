@@ -53,7 +53,7 @@ SAYS: Mapping[Role, frozenset[str]] = {
 }
 """Kinds that each role publishes, of its own run."""
 HEARS: Mapping[Role, tuple[str, ...]] = {
-    "syncer": ("hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers"),
+    "syncer": ("hello", "alive", "goodbye", "stop", "fetch", "delta", "seed", "buffers"),
     "learner": ("call", "fragment"),
     "observer": ("call", "fragment"),
 }
@@ -94,6 +94,8 @@ class Rule:
         run, name = grant.run, grant.name
         own = f"{name}(?:-[a-z0-9-]{{0,{39 - len(name)}}})?" if len(name) < 40 else name
         kinds = {kind: NAME if kind in ADDRESSED_KINDS else own for kind in SAYS[grant.role]}
+        if grant.can_stop:
+            kinds["stop"] = own
         readable = [beat_topic(run), *(prefix(run, kind) for kind in HEARS[grant.role])]
         for kind in ("ping",) if grant.role == "syncer" else ("ping", *sorted(ADDRESSED_KINDS)):
             readable += [prefix(run, kind, name), prefix(run, kind) + f"{name}-".encode()]

@@ -125,7 +125,7 @@ def broker(context: click.Context, /, **options: Any) -> int:
 
 
 @group.command()
-@options_of(SyncerConfig, "broker", "redis", "init", "key", "threads", "tape", "stop_redis")
+@options_of(SyncerConfig, "broker", "redis", "init", "key", "threads", "tape", "stop_redis", "learners")
 @options_of(UpConfig, "directory", "data", "preset")
 @click.option(
     "--own-model",
@@ -155,7 +155,7 @@ def syncer(context: click.Context, /, **_options: Any) -> int:
 
 @group.command()
 @click.option("--name", help="This learner's name, unique in the run. Without it: made from key and host name.")
-@options_of(LearnerConfig, leave_out=("name",))
+@options_of(LearnerConfig, leave_out=("name", "length"))
 @click.option("--task", default="", help="Name of the run's task, to join no other run. Without it: the run's own.")
 @options_of(HuggingFaceFiles)
 @options_of(UpConfig, "data", "device")
@@ -238,6 +238,27 @@ def ping(broker: str, key: Path | None, run: str, timeout_seconds: float, *, bea
     from ..monitor.broker_ping import ping as send
 
     echo(send(broker, key=key, run=run, wants_beat=beat, timeout_seconds=timeout_seconds))
+
+
+@group.command()
+@click.argument("run")
+@click.option("--broker", help="Address of the broker. Without it: that of the run's `diloco up`, or the default one.")
+@click.option("--key", type=PATH, help="The syncer's key file, or one that was created with --may-stop.")
+@click.option(
+    "--timeout", "timeout_seconds", default=10.0, show_default=True, help="Seconds to wait for a silent syncer."
+)
+def stop(run: str, broker: str | None, key: Path | None, timeout_seconds: float) -> None:
+    """Finish a run early.
+
+    RUN is its name or folder. The syncer merges the remaining work and saves the final model, and every learner
+    receives that model. To pause a run instead, press Ctrl-C in its terminal.
+
+    Example: diloco stop my-run
+    """
+    from ..monitor.stop_run import locate, stop_run
+
+    beat = stop_run(*locate(run, broker, key), timeout_seconds)
+    echo(f"run {beat.run} finished at step {beat.t} of {beat.steps}; final model {beat.model_hash[:16]}")
 
 
 @group.command()

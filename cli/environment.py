@@ -104,7 +104,7 @@ def _name_variables(ctx: click.Context, sentence: str) -> str:
 
 def unknown_variables(group: click.Group, environment: Mapping[str, str]) -> str:
     """A sentence about variables that no command reads, with suggestions; '' if there are none."""
-    known = COMPOSE_ONLY | {COPY_VARIABLE} | _variables(group)
+    known = COMPOSE_ONLY | {COPY_VARIABLE, variable("may_stop")} | _variables(group)
     unknown = []
     for name in sorted(environment):
         if name.startswith(ENV_PREFIX) and name not in known:

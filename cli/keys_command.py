@@ -54,7 +54,13 @@ def keys(context: click.Context) -> None:
     type=PATH,
     help="Key file to write, or - for standard output. Without it: RUN.ROLE.NAME.key in the working directory.",
 )
-def new(keys: Path, out: Path | None, **grant: Any) -> None:
+@click.option(
+    "--may-stop",
+    "grant_stop",  # a learner's DILOCO_MAY_STOP must not add the right to new keys
+    is_flag=True,
+    help="Allow the holder to end the run, by early stopping or `diloco stop`. A syncer's key always may.",
+)
+def new(keys: Path, out: Path | None, *, grant_stop: bool, **grant: Any) -> None:
     """Create a key for a client.
 
     Any client that has the key file is authenticated by it: transfer it over a secure channel. A running broker accepts
@@ -67,7 +73,7 @@ def new(keys: Path, out: Path | None, **grant: Any) -> None:
     path = out or Path("{run}.{role}.{name}.key".format(**grant))
     if path != _STDOUT and path.exists():
         raise SettingError(f"{path} already exists and is not changed; choose another --out, or remove the file")
-    key = new_key(keys, **grant)
+    key = new_key(keys, may_stop=grant_stop, **grant)
     try:
         if path == _STDOUT:
             deliver(key.text())
@@ -90,7 +96,7 @@ def list_keys(keys: Path) -> None:
     from ..common.net.auth_keys import KeyRing
 
     for grant in KeyRing(keys).grants:
-        echo(f"{grant.run:<20} {grant.role:<10} {grant.name}".rstrip())
+        echo(f"{grant.run:<20} {grant.role:<10} {grant.name}{'  (may stop the run)' * grant.may_stop}")
 
 
 @keys.command()

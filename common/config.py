@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, NamedTuple, Self, TypeVar, get_args, get_origin, get_type_hints
 
 from .errors import Malformed, SettingError
 
@@ -25,6 +25,7 @@ MESSAGE_BYTES = CHUNK_BYTES + 2**16
 """Maximum bytes of any message: a chunk and its header."""
 MAX_FRAGMENTS = 16_384
 """Maximum number of fragments of a plan: an Alive, which is one message, holds 35 bytes for each."""
+MAX_STEPS = 2**40
 MAX_TENSORS = 100_000
 """Maximum number of tensors of a model."""
 BEAT_SECONDS = 1.0
@@ -178,8 +179,9 @@ class RunSettings(Settings):
     """Name of the run, used in message topics, Redis keys and the run's folder: lower-case letters, digits, dashes."""
     seed: int = setting(0, at_least=0, at_most=2**53 - 1)
     """Random seed of the initial model, of each learner's batches, and of the validation windows."""
-    steps: int = setting(432, at_least=1, at_most=2**40)
-    """T: length of the run in global steps. A global step lasts as long as a typical learner's inner step."""
+    steps: int = setting(432, at_least=1, at_most=MAX_STEPS)
+    """T: length of the run in global steps. A global step lasts as long as a typical learner's inner step. Without
+    it, a run of your own scripts takes the length that its first learner declares."""
     quorum: int = setting(1, at_least=1, at_most=10_000)
     """K: number of learners whose answers a merge needs at least. It is never lowered automatically."""
     grace_seconds: float = setting(10.0, at_least=0, at_most=86_400)
@@ -235,6 +237,33 @@ class RunSettings(Settings):
     def resolved_overlap(self, fragments: int) -> int:
         """tau for a plan of `fragments` fragments: 1 if there is only one."""
         return 1 if fragments == 1 else min(self.overlap, fragments - 1)
+
+
+class ScriptLength(NamedTuple):
+    """The length of a training script when it runs alone. 0 means unknown."""
+
+    steps: int = 0
+    epochs_per_step: float = 0.0
+    in_epochs: bool = False
+    """The script gives its length in epochs."""
+    shared_data: bool = True
+
+    @property
+    def is_divided(self) -> bool:
+        """Whether more learners need fewer global steps."""
+        return self.in_epochs and self.shared_data
+
+    def global_steps(self, learners: int) -> int:
+        return -(-self.steps // learners) if self.is_divided else self.steps
+
+    def passes_per_step(self, learners: int) -> float:
+        return self.epochs_per_step * (learners if self.shared_data else 1)
+
+    def describe(self, steps: int, learners: int) -> str:
+        """Describe a run of this script that has `steps` global steps and starts with `learners` learners."""
+        passes, data = steps * self.passes_per_step(learners), "the" if self.shared_data else "a learner's own"
+        text = f"the run has {steps} global steps and started with {learners} learner{'s' * (learners > 1)}"
+        return f"{text}: {passes:.3g} passes over {data} data" if passes else text
 
 
 def check_schedule(sync_every: int, fragments: int, overlap: int) -> None:
@@ -331,6 +360,11 @@ class SyncerConfig(Settings):
     that of the first learner."""
     data_hash: str = ""
     """SHA-256 of the run's text; each learner's must be equal."""
+    open_length: bool = False
+    """The first learner may replace `settings.steps`, which is only the default."""
+    learners: int = setting(0, at_least=0, at_most=10_000)
+    """Number of learners to wait for (60 s at most) before scripts that declare a length start training. Epochs over
+    shared data are divided among those that are present. 0 = unknown."""
     listen_seconds: float = 3.0
     """Seconds for which it listens for other syncers and higher versions before it chooses its epoch."""
     stop_seconds: float = 4.0
@@ -376,6 +410,8 @@ class LearnerConfig(Settings):
     """Key file, created by `diloco keys new`, for a broker with keys. It also names the run."""
     tape: Path | None = None
     """Folder for an event tape of this learner, for `diloco replay`. Without it: no tape."""
+    length: ScriptLength | None = None
+    """The length that the script has passed to join()."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

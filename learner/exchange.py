@@ -48,9 +48,9 @@ class ModelExchange:
             self.local_model.overwrite(fragment, public.vector)
         self.public = list(final)
 
-    def answer(self, calls: Sequence[Call]) -> list[Call]:
+    def answer(self, calls: Sequence[Call], *, is_idle: bool = False) -> list[Call]:
         """Capture the fragment of each call that may be answered now. Returns these calls."""
-        wanted = [call for call in calls if self.counters.may_answer(call)]
+        wanted = [call for call in calls if self.counters.may_answer(call, is_idle=is_idle)]
         for call in wanted:
             capture = self._capture(call)
             if self.settings.adopt == "rebase":

@@ -1,7 +1,7 @@
 """Public API of a training script: join(), and the Session whose step() is called after each optimizer step.
 
 At each step boundary the training thread counts, adopts the fragments that have arrived, and copies those called for.
-It never waits for the network.
+It waits for the network only after its last step.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from ..common.config import RunSettings, TaskSettings
 from ..common.errors import DilocoError, Diverged, Orphaned, SettingError
 from ..common.log import get_logger
-from ..common.net.messages import Call
+from ..common.net.messages import FINGERPRINTED_BATCHES, Call
 from ..common.process.signals import on_first_sigterm
 from ..common.tensors.fragments import MergeKind, Plan
 from .arguments import resolve_target, with_leading_address
@@ -28,6 +28,7 @@ from .checks.step_checks import StepChecks
 from .checks.training_checks import AdoptionCheck, LossWatch, heal_moments, moments_of
 from .exchange import ModelExchange
 from .journal import LearnerJournal
+from .length import announce_length, fingerprint, script_length
 from .mesh.join import Mesh
 from .mesh.mailboxes import MeshMailbox
 from .mesh.topology import DataSplit, data_split, learner_group
@@ -64,9 +65,15 @@ _LOCAL_BUFFERS = (
     "join(buffers='mean') averages them"
 )
 _EARLY = (
-    "training has ended before the run, so this model is this learner's own and not the run's; train until "
-    "session.step() returns False (with a Trainer: raise max_steps or max_epochs)"
+    "left before the run finished, so the model holds local weights; to get the final model, train until "
+    "session.step() returns False, or call session.finish() when the data runs out"
 )
+_NO_RIGHT = (
+    "this learner may not end the run, which continues; end it with `diloco stop {run}`, or grant the right with "
+    "`diloco keys new --may-stop` (on a broker without keys, set DILOCO_MAY_STOP=1 for this learner)"
+)
+IDLE_SECONDS = 0.02
+"""Interval at which a learner that waits for the final model answers calls."""
 GRACE_SECONDS = 3.0
 """Time that closing may take beyond the wait for answers: the sockets' linger time."""
 
@@ -85,6 +92,10 @@ def join(
     buffers: BufferChoice = "local",
     send_frozen: bool = False,
     base: str | None = None,
+    steps: int | None = None,
+    epochs: float | None = None,
+    steps_per_epoch: float | None = None,
+    shared_data: bool = True,
     data_hash: str = "",
     key: Path | str | None = None,
     join_timeout_seconds: float = 60.0,
@@ -123,6 +134,12 @@ def join(
             only compares their hashes. If True, the first learner sends them to the run, which passes them on and
             includes them in its model file. Must be the same on all learners.
         base: The base model's hub name or path, recorded in the model file. Defaults to the model's `name_or_path`.
+        steps: The number of optimizer steps that the script would take alone. A run without --steps takes its length
+            from its first learner; `session.progress.steps` is the length that applies. See docs/run-length.md.
+        epochs: The number of epochs in `steps`. Pass it only if the script's length is given in epochs.
+        steps_per_epoch: Optimizer steps in one epoch. Used to report passes over the data, and with `epochs` in place
+            of `steps`.
+        shared_data: Whether all learners draw from one dataset. If True, `epochs` counts their passes together.
         data_hash: SHA-256 of the dataset, if the run checks it.
         key: Path to a key file, if the broker requires one (see `diloco keys new`). Defaults to DILOCO_KEY.
         join_timeout_seconds: How long to wait without progress before raising PeerLost.
@@ -162,6 +179,7 @@ def join(
         target = resolve_target(address, run, name, key)
         if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
             raise SettingError("only the main thread can handle signals; call join() there or omit leave_on_sigterm")
+        length = script_length(steps, epochs, steps_per_epoch, shared_data=shared_data)
         entries = with_base(model, inventory(model, optimizer, masters, merge, buffers), send_frozen=send_frozen)
         split = data_split(model, group)
     except DilocoError as error:
@@ -177,6 +195,7 @@ def join(
         initial_model=lambda plan: LocalModel(model, plan, masters),
         provenance=provenance_of(model, base, loaded.id),
         data_hash=data_hash,
+        length=length,
         public_device=public_device,
         join_timeout_seconds=join_timeout_seconds,
         orphan_timeout_seconds=orphan_timeout_seconds,
@@ -201,6 +220,8 @@ def join(
         session._span(group, split)  # noqa: SLF001
     if (live := live_buffers(entries)) and (mesh is None or mesh.rank == 0):
         log.info("buffers_stay_local", buffers=len(live), first=live[0], sentence=_LOCAL_BUFFERS)
+    if link.mailbox.beat is not None:  # in a mesh, only on rank 0
+        announce_length(session.name, length, link.mailbox.beat)
     if leave_on_sigterm:
         session._restore_sigterm = on_first_sigterm(lambda: link.mailbox.preempt(link.now()))  # noqa: SLF001
     return session
@@ -219,6 +240,7 @@ class Session:
             and the same on all ranks of the learner.
         data_rank: Which of the learner's batches this process trains on. Tensor-parallel ranks have the same value.
         data_world_size: The number of different batches that the learner's ranks train on in one step.
+        may_stop: Whether this learner has the right to end the run (see stop_run()).
         preempted: Whether step() returned False because of SIGTERM (see `leave_on_sigterm`).
         finished: Whether the run has finished and the model holds the final global weights.
     """
@@ -239,6 +261,7 @@ class Session:
         self._counters = Counters(link.me.who, joined.plan.P)
         self._exchange = ModelExchange(link.mailbox, joined, local_model, self._counters)
         self._losses = LossWatch()
+        self._batches: tuple[int, ...] = ()
         self._without_moments = joined.t > 0 and not any(moments_of(o) for o in as_list(optimizer))
         self._closed = self._swapped = self._resetting = False
         self._abandoned_because = ""
@@ -258,6 +281,7 @@ class Session:
             self.name, local_model, optimizer, self._link.now(), in_mid_run=joined.t > 0, adoption=adoption
         )
         pending = self._mailbox.boundary()  # merges since the welcome
+        self.may_stop = pending.may_stop
         if not self._conclude(pending):
             self._adopt(pending)
             self._journal.boundary(self._counters.now, pending.arrivals, reset=pending.reset)
@@ -268,7 +292,7 @@ class Session:
 
     # --- public ---------------------------------------------------------------------------------------------------
     @outside_inference_mode
-    def step(self, tokens: int, loss: float | Tensor | None = None) -> bool:
+    def step(self, tokens: int, loss: float | Tensor | None = None, *, batch: Tensor | None = None) -> bool:
         """Record an optimizer step and exchange fragments with the run. Call it after each optimizer step.
 
         A call without an optimizer step since the last one (a micro-batch, or a step that a gradient scaler skipped)
@@ -278,10 +302,13 @@ class Session:
             tokens: The number of tokens (or samples) trained on since the last call, 0 or more.
             loss: The step's loss, as a float or a one-element tensor. It is reported to the run and used to detect
                 divergence early. A tensor on an accelerator is read asynchronously.
+            batch: A tensor that identifies the batch, such as the input ids. Checksums of the first 32 batches go to
+                the syncer, which reports learners and restarts that repeat each other.
 
         Returns:
             True while the run continues. False once it has finished; the model then holds the final global weights.
             With `leave_on_sigterm`, also False after SIGTERM; `preempted` is then True.
+            If the run's first learner declared a length, the last call blocks until the final weights arrive.
 
         Raises:
             SettingError: An argument is invalid, or the set of trained parameters changed after join().
@@ -292,15 +319,7 @@ class Session:
             DilocoError: The session is closed, its network thread failed, or the caller is a different process or
                 thread.
         """
-        self._owner.check("step()")
-        if self._abandoned_because:
-            raise DilocoError(f"session of {self.name} was closed, since {self._abandoned_because}; call join() again")
-        if self._closed or self._swapped:
-            raise DilocoError(
-                f"session of {self.name}: step() after close(); call join() again to continue"
-                if self._closed
-                else f"session of {self.name}: step() inside global_weights(); leave that block first"
-            )
+        self._check_open("step()")
         if self.finished:  # at the join, or the loop went on: undo what it has trained since
             self._exchange.conclude(self._exchange.public)
             self._checks.called_after_end()
@@ -308,29 +327,60 @@ class Session:
         now = self._link.now()
         try:
             self._owner.check_thread("step()")
+            if batch is not None and len(self._batches) < FINGERPRINTED_BATCHES:
+                self._batches += (fingerprint(batch),)
             before = self._counters.now.tokens + self._checks.steps.pending.count
             counted = self._checks.begin_call(token_count(tokens, before), now)
             finite = self._losses.take(loss)
         except DilocoError as error:
             raise self._mailbox.refuse(error) from None
         self._timer.enter(now, stepped=counted is not None)
-        pending, was_resetting = self._mailbox.boundary(counted, finite=finite), self._resetting
-        if pending.tokens is not None:
-            self._counters.count(pending.tokens)
-        if pending.failure is not None:
-            self._fail(pending.failure)
-        if not self._conclude(pending):
-            self._adopt(pending)
-            if pending.nonfinite and not was_resetting:
-                self._on_nonfinite()
-            self._report_status()
-            answered = self._answer(pending.calls)
-            if pending.tokens is not None or pending.arrivals or answered:
-                self._journal.boundary(self._counters.now, pending.arrivals, reset=pending.reset, answered=answered)
-        self._checks.steps.end_call()
+        pending = self._mailbox.boundary(counted, finite=finite)
+        self._take(pending)
+        if self.local_steps == 2 and self._link.me.length and self._link.me.length.steps:
+            self._link.wake()  # report the first step time now: a short run may be over before the next heartbeat
         self._timer.leave(self._link.now())
-        self.preempted = pending.preempted and not self.finished
+        if pending.is_over:
+            self._await_end(has_data=True)
         return not (self.finished or self.preempted)
+
+    @outside_inference_mode
+    def finish(self) -> bool:
+        """Report that this learner is out of data, wait for the end of the run, and load the final global weights.
+
+        The remaining work is merged meanwhile. The run ends early once all of its learners are out of data. Returns at
+        once if step() has returned False, so it is safe to call after any training loop. Raises the errors of step().
+
+        Returns:
+            True if the model holds the final weights; False if the learner was preempted first.
+        """
+        self._check_open("finish()")
+        self._owner.check_thread("finish()")
+        if self.finished:
+            self._exchange.conclude(self._exchange.public)
+        elif not self.preempted:
+            log.info("waiting_for_final_model", learner=self.name, local_steps=self.local_steps)
+            self._await_end(has_data=False)
+        return self.finished
+
+    def stop_run(self) -> bool:
+        """End the run for all learners, for example to stop early, and load the final global weights.
+
+        This needs a key that was created with --may-stop or, on a broker without keys, DILOCO_MAY_STOP=1. `diloco up`
+        grants the right to its first learner. Raises the errors of step().
+
+        Returns:
+            True if the model holds the final weights. False if this learner lacks the right or was preempted; call
+            close() to leave the run.
+        """
+        self._check_open("stop_run()")
+        if not (self.finished or self.preempted):
+            if not self.may_stop:
+                log.warning("stop_not_allowed", learner=self.name, sentence=_NO_RIGHT.format(run=self.run))
+                return False
+            if self._mailbox.preempted_at is None:
+                self._mailbox.request_stop()
+        return self.finish()
 
     @property
     def progress(self) -> Progress:
@@ -453,6 +503,46 @@ class Session:
             self.close("diverged" if isinstance(error, Diverged) else "failed")
 
     # --- at a step boundary ------------------------------------------------------------------------------------------
+    def _check_open(self, call: str) -> None:
+        self._owner.check(call)
+        if self._abandoned_because:
+            raise DilocoError(f"session of {self.name} was closed, since {self._abandoned_because}; call join() again")
+        if self._closed:
+            raise DilocoError(f"session of {self.name}: {call} after close(); call join() again to continue")
+        if self._swapped:
+            raise DilocoError(f"session of {self.name}: {call} inside global_weights(); leave that block first")
+
+    def _take(self, pending: Boundary, *, is_idle: bool = False) -> None:
+        """Count the step, adopt what has arrived, and answer the calls."""
+        was_resetting = self._resetting
+        if pending.tokens is not None:
+            self._counters.count(pending.tokens)
+        if pending.failure is not None:
+            self._fail(pending.failure)
+        if not self._conclude(pending):
+            self._adopt(pending)
+            if pending.nonfinite and not was_resetting:
+                self._on_nonfinite()
+            self._report_status(is_idle=is_idle)
+            answered = self._answer(pending.calls, is_idle=is_idle)
+            if pending.tokens is not None or pending.arrivals or answered:
+                self._journal.boundary(self._counters.now, pending.arrivals, reset=pending.reset, answered=answered)
+        self._checks.steps.end_call()
+        self.preempted = pending.preempted and not self.finished
+
+    def _await_end(self, *, has_data: bool) -> None:
+        """Answer calls without training. With `has_data`, return if the run needs more steps after a rollback."""
+        began, is_idle = self._link.now(), True
+        try:
+            while is_idle and not (self.finished or self.preempted):
+                pending = self._mailbox.boundary()
+                is_idle = (pending.is_over or not has_data) and not pending.preempted
+                self._take(pending, is_idle=is_idle and pending.tokens is None)
+                self._link.wake()
+                self._mailbox.idle(IDLE_SECONDS)
+        finally:
+            self._timer.leave_out(self._link.now() - began)
+
     def _conclude(self, pending: Boundary) -> bool:
         """Take the final model, if it has arrived; whether it has."""
         if pending.final is not None:
@@ -475,8 +565,8 @@ class Session:
             self._losses.forget_pending()
             log.warning("reset", learner=self.name, local_steps=self.local_steps, moments_cleared=healed)
 
-    def _answer(self, calls: tuple[Call, ...]) -> list[Call]:
-        answered = self._exchange.answer(calls) if calls and not self._resetting else []
+    def _answer(self, calls: tuple[Call, ...], *, is_idle: bool = False) -> list[Call]:
+        answered = self._exchange.answer(calls, is_idle=is_idle) if calls and not self._resetting else []
         if answered:
             self._link.wake()
         return answered
@@ -531,8 +621,11 @@ class Session:
             raise Orphaned(f"{failure}; its parameters are in {path}")
         raise failure
 
-    def _report_status(self) -> None:
+    def _report_status(self, *, is_idle: bool = False) -> None:
         counters, epoch = self._counters, self._exchange.epoch
+        remaining = counters.unmerged() if is_idle else None
         self._mailbox.post_status(
-            TrainingStatus(counters.now, self._timer.times, self._losses.value, epoch, counters.versions)
+            TrainingStatus(
+                counters.now, self._timer.times, self._losses.value, epoch, counters.versions, remaining, self._batches
+            )
         )

@@ -90,7 +90,8 @@ class RunStatus:
         """Problems to show: why nothing new could be read, the run is blocked, nothing is saved, or work is lost."""
         failing = self.saving if self.figures.save_error else ""
         lost = [printable(row.lost_reason) for row in self.learners if row.lost_reason and row.state == "live"]
-        return [sentence for sentence in (self.trouble, self.blocked, failing, *lost[:NOTES]) if sentence]
+        early = self.figures.ended_early and f"ended early: {printable(self.figures.ended_early)}"
+        return [sentence for sentence in (self.trouble, early, self.blocked, failing, *lost[:NOTES]) if sentence]
 
     @property
     def val_loss(self) -> float | None:

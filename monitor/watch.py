@@ -90,13 +90,19 @@ def follow(source: RunSource) -> None:
         display.show(status)
 
 
+def _position(status: RunStatus) -> str:
+    figures = status.figures
+    passes = f" ({figures.passes_total:.3g} passes in total)" if figures.passes_total else ""
+    return f"step {figures.step}/{figures.steps_total}{passes}"
+
+
 def line(status: RunStatus) -> str:
     """The run as one plain line."""
     figures = status.figures
     if not figures.steps_total:
         return f"{figures.run} is starting"
     parts = [
-        f"{figures.run} {figures.state} step {figures.step}/{figures.steps_total}",
+        f"{figures.run} {figures.state} {_position(status)}",
         f"loss {_number(status.val_loss, '.3f')} nats/byte",
         f"{_number(status.tokens_per_second, ',.0f')} tokens/s",
         f"{sum(row.state in ('live', 'stalled') for row in status.learners)} live",
@@ -115,7 +121,7 @@ def dashboard(status: RunStatus) -> RenderableType:
     bar.add_row(
         styled(figures.run, "bold"),
         ProgressBar(total=figures.steps_total, completed=figures.step or 0, width=20),
-        f"step {figures.step}/{figures.steps_total}",
+        _position(status),
         styled(figures.state, "cyan"),
         "" if figures.state in OVER else f"{duration(status.seconds_left)} left",
     )

@@ -20,6 +20,7 @@ from ..common.errors import DilocoError, MergeFailed, SaveFailed, SettingError, 
 from ..common.net.messages import Plane
 from ..common.process.limits import usable_cores
 from ..common.registry.client import redis_advice
+from ..common.run.folder import RunFolder
 from ..common.tensors.kernels import load_kernels
 from .epoch_discovery import EpochDiscovery
 from .final_results import export, warn_buffers, warn_unconfirmed
@@ -103,7 +104,8 @@ class Syncer:
             for warning in restored.warnings:
                 telemetry.warn("checkpoint_damaged", sentence=warning)
             t = self._serve(core, restored.state, restored.bookkeeping)
-            if restored.bookkeeping and restored.bookkeeping["phase"] == "finished" and t >= config.settings.steps:
+            is_over = t >= config.settings.steps or core.phase is Phase.DRAINING
+            if restored.bookkeeping and restored.bookkeeping["phase"] == "finished" and is_over:
                 core.finish(time.monotonic(), is_resumed=True)
         if start.undone:
             telemetry.warn("rolled_back", merges=start.undone, epoch=start.epoch, step=t)
@@ -198,6 +200,8 @@ class Syncer:
                     self.checkpoints.write_version_zero(model)
                     self._serve(core, model)
                     telemetry.event("seeded", source=source, fragments=model.plan.P, parameters=model.plan.parameters)
+                case actions.StoreLength(steps):
+                    RunFolder(self.config.directory.parent).write_length(steps)
                 case actions.Save(snapshot, bookkeeping, t):
                     self.writer.submit(snapshot, bookkeeping, t=t)
                 case actions.StoreBuffers() as action:

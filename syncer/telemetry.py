@@ -115,7 +115,7 @@ class Telemetry:
                 state=state,
                 epoch=core.epoch,
                 step=0,
-                steps_total=settings.steps,
+                steps_total=core.steps,
                 quorum=settings.quorum,
                 learners_live=0,
                 **more,
@@ -123,6 +123,7 @@ class Telemetry:
             return
         figures = replace(
             run_figures(coordinator.rounds, coordinator.metrics, state, now),
+            steps_total=core.steps,
             model_hash=core.end_of_run.model_hash,
             saved_at=writer.saved_at and round(writer.saved_at, 3),
             save_error=writer.last_error,
@@ -136,7 +137,7 @@ class Telemetry:
                 coordinator.rounds,
                 now,
                 rejected_reason=reason,
-                lost_reason=core.lost_work.warnings.get(member.who, ""),
+                lost_reason=core.lost_work.warnings.get(member.who) or core.duplicates.warnings.get(member.who, ""),
             )
 
     def rejection_counts(self) -> dict[str, int]:

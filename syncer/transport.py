@@ -14,7 +14,20 @@ import zmq
 from ..common.errors import Malformed
 from ..common.net import sockets
 from ..common.net.auth_keys import held_key
-from ..common.net.messages import Alive, Buffers, Delta, Fetch, Goodbye, Hello, Message, Plane, Seed, beat_topic, prefix
+from ..common.net.messages import (
+    Alive,
+    Buffers,
+    Delta,
+    Fetch,
+    Goodbye,
+    Hello,
+    Message,
+    Plane,
+    Seed,
+    Stop,
+    beat_topic,
+    prefix,
+)
 
 QUEUE_MESSAGES = {Plane.CONTROL: sockets.CONTROL_MESSAGES, Plane.BULK: 256}
 """High-water marks; bulk messages have up to 1 MiB."""
@@ -46,7 +59,7 @@ class Transport:
         self._up: dict[Plane, sockets.PublishSocket] = {}
         self._down: dict[Plane, sockets.SubscribeSocket] = {}
         for plane, up, down, kinds in (
-            (Plane.CONTROL, address.control_in, address.control_out, (Hello, Alive, Goodbye, Fetch)),
+            (Plane.CONTROL, address.control_in, address.control_out, (Hello, Alive, Goodbye, Fetch, Stop)),
             (Plane.BULK, address.bulk_in, address.bulk_out, (Delta, Seed, Buffers)),
         ):
             limit = QUEUE_MESSAGES[plane]

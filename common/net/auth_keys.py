@@ -45,6 +45,12 @@ class Grant:
     name: str
     public: str
     """Z85."""
+    may_stop: bool = False
+    """The holder was granted the right to end the run."""
+
+    @property
+    def can_stop(self) -> bool:
+        return self.may_stop or self.role == "syncer"
 
     def __str__(self) -> str:
         return f"{self.role} {self.name} of {self.run}"
@@ -82,7 +88,7 @@ class Key(Grant):
 
     @property
     def grant(self) -> Grant:
-        return Grant(run=self.run, role=self.role, name=self.name, public=self.public)
+        return Grant(run=self.run, role=self.role, name=self.name, public=self.public, may_stop=self.may_stop)
 
 
 class KeyRing:
@@ -155,7 +161,7 @@ class KeyRing:
         return found
 
 
-def new_key(directory: Path, *, role: Role, run: str, name: str) -> Key:
+def new_key(directory: Path, *, role: Role, run: str, name: str, may_stop: bool = False) -> Key:
     """Make a key for the broker of `directory`; the broker's own pair is made on first use.
 
     SettingError if another key permits the same name: two holders could impersonate each other. Learners and observers
@@ -165,7 +171,7 @@ def new_key(directory: Path, *, role: Role, run: str, name: str) -> Key:
     check_name("--name", name)
     public, secret = (half.decode() for half in zmq.curve_keypair())
     with _locked_ring(directory) as ring:
-        key = Key(run=run, role=role, name=name, public=public, secret=secret, broker=ring.public)
+        key = Key(run=run, role=role, name=name, public=public, secret=secret, broker=ring.public, may_stop=may_stop)
         for held in ring.grants:
             if held.run == run and _share_names(held, role, name):
                 raise SettingError(
@@ -218,7 +224,8 @@ def revoke(directory: Path, *, role: Role, run: str, name: str) -> Grant:
 
 
 # --- files -----------------------------------------------------------------------------------------------------------
-def _text(rows: Mapping[str, str]) -> str:
+def _text(rows: Mapping[str, object]) -> str:
+    rows = {name: value for name, value in rows.items() if value is not False}  # only granted rights are listed
     return json.dumps({"diloco_key": FORMAT, **rows}, indent=1) + "\n"
 
 
@@ -245,13 +252,16 @@ def _read(path: Path, *names: str) -> dict[str, Any]:
         rows = json.loads(octets) if len(octets) <= FILE_BYTES else None
     except (ValueError, RecursionError):
         raise wrong from None  # the cause would quote the content
-    if not isinstance(rows, dict) or rows.pop("diloco_key", None) != FORMAT or rows.keys() != set(names):
+    if not isinstance(rows, dict) or rows.pop("diloco_key", None) != FORMAT:
+        raise wrong
+    rights = {"may_stop": rows.pop("may_stop")} if "role" in names and rows.get("may_stop") is True else {}
+    if rows.keys() != set(names):
         raise wrong
     for name, value in rows.items():
         fits = KEY_PATTERN if name in ("public", "secret", "broker") else NAME_PATTERN
         if not isinstance(value, str) or not fits.fullmatch(value) or (name == "role" and value not in ROLES):
             raise wrong
-    return cast("dict[str, Any]", rows)
+    return cast("dict[str, Any]", rows | rights)
 
 
 def _write_new(path: Path, text: str, mode: int) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields
 from enum import Enum
 from typing import Any, ClassVar
 
-from ..config import CODEC_NAMES, MAX_FRAGMENTS, MAX_TENSORS, NAME_PATTERN
+from ..config import CODEC_NAMES, MAX_FRAGMENTS, MAX_STEPS, MAX_TENSORS, NAME_PATTERN
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
@@ -26,6 +26,8 @@ FETCH_WINDOW = 16
 """Maximum number of chunks of one Fetch."""
 RESEND_CHUNKS = 4096
 """Maximum number of chunks of one Resend."""
+FINGERPRINTED_BATCHES = 32
+"""Number of batches after a join whose fingerprints are reported."""
 LAST_DELTA = 0
 """The `attempt` of a Delta that a leaving learner sends without a call. Its `slot` is the fragment's index."""
 Who = tuple[str, int]
@@ -239,7 +241,13 @@ class Beat(Message, kind="beat"):
     state: str = _f(_one_of(("waiting", "seeding", "running", "draining", "finished", "stopping")))
     t: int = _f(_count)
     steps: int = _f(_count)
-    """T, the run's number of global steps."""
+    """T, the run's number of global steps; 0 until the first learner has determined it."""
+    starters: int = _f(_count, default=0)
+    """Number of learners at the start of a run that counts the steps of a pacer; 0 = global steps are timed."""
+    pacer: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
+    """The learner whose optimizer steps are the global steps."""
+    ended_early: str = _f(_text(200), default="")
+    """Why the run ends before step T."""
     step_seconds: float = _f(_seconds)
     """Seconds per global step: the learners' median step time, weighted by token rate; 0 = not known yet."""
     versions: tuple[int, ...] = _f(_list(_version, MAX_FRAGMENTS), default=())
@@ -287,6 +295,11 @@ class Hello(Identified, kind="hello"):
     adapter_config: str = _f(_text(Provenance.MAX_CONFIG_LENGTH), default="")
     weights_id: str = _f(_digest, default="")
     """These four are the model's Provenance."""
+    steps: int = _f(_whole(0, MAX_STEPS), default=0)
+    epochs_per_step: float = _f(_real(), default=0.0)
+    in_epochs: bool = _f(_flag, default=False)
+    shared_data: bool = _f(_flag, default=True)
+    """These four are the script's ScriptLength."""
     bulk_proven: bool = _f(_flag)
     """The sender has read the broker's subscription on its bulk socket, so that deltas will not be lost silently."""
     payload: bytes | memoryview = b""
@@ -298,11 +311,12 @@ class Welcome(Identified, kind="welcome"):
 
     epoch: int = _f(_epoch)
     verdict: str = _f(
-        _one_of(("welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice", "receipt"))
+        _one_of(("welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice", "duplicate", "receipt"))
     )
     """wait: repeat the Hello later, since the run is being seeded or the name's previous holder is not silent yet.
     seed: send version 0. reset: drop all pending work and fetch every fragment again. notice: `reason` says which
     messages are rejected and why. advice: `reason` says why most of its work is lost. The learner only logs these two.
+    duplicate: `reason` says whose batches it repeats; it is only logged, too.
     receipt: do not send the last delta of fragment `received` again.
     """
     reason: str = _f(_text(1000), default="")
@@ -353,6 +367,19 @@ class Alive(Identified, kind="alive"):
     """`sent_at` of the newest Beat, plus the seconds since it arrived."""
     leaving: bool = _f(_flag, default=False)
     """The learner has stopped training, so rounds must not wait for it."""
+    t: int = _f(_count, default=0)
+    """The global step that the learner has reached. Only the pacer's is used."""
+    remaining: tuple[int, ...] | None = _f(_or_none(_list(_fragment, MAX_FRAGMENTS)), default=None)
+    """None while it trains. While it waits for the final model: the fragments on which it has unmerged work."""
+    batches: tuple[int, ...] = _f(_list(_whole(0, 2**32 - 1), FINGERPRINTED_BATCHES), default=())
+    """Fingerprints of its first batches."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Stop(Message, kind="stop"):
+    """Learner or `diloco stop` -> syncer: finish the run now. A broker with keys checks the sender's right."""
+
+    name: str = _f(_name)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -487,6 +514,7 @@ MESSAGES: dict[str, type[Message]] = {
         Welcome,
         Alive,
         Goodbye,
+        Stop,
         Fetch,
         Delta,
         Resend,
@@ -505,7 +533,7 @@ CHECKS: dict[type[Message], dict[str, Check]] = {
 FRAGMENT_KINDS = frozenset({"call", "delta", "fragment", "seed", "buffers"})
 ADDRESSED_KINDS = frozenset({"welcome", "resend", "repair", "keyframe"})
 """Kinds that the syncer sends to one learner or observer, under that receiver's name."""
-NAMED_KINDS = ADDRESSED_KINDS | {"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "ping"}
+NAMED_KINDS = ADDRESSED_KINDS | {"hello", "alive", "goodbye", "stop", "fetch", "delta", "seed", "buffers", "ping"}
 BOTH_PLANES = frozenset({"beat", "ping"})
 """Kinds that are sent on both planes."""
 

@@ -20,7 +20,7 @@ import json
 import os
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Any, Literal
 
@@ -50,6 +50,8 @@ class Setup:
     task: TaskSettings | None
     """None if learners bring their own model."""
     data_hash: str = ""
+    open_length: bool = False
+    """No --steps was given, and no learner has determined the length yet."""
     local: Mapping[str, Any] | None = None
     """Options of `diloco up` on this machine (number of learners, device, ...); None without `up`."""
 
@@ -129,7 +131,13 @@ class RunFolder:
         try:
             task = None if rows.get("task") is None else TaskSettings.from_map(rows["task"])
             settings, data_hash = RunSettings.from_map(rows["run"]), str(rows["data_hash"])
-            return Setup(settings=settings, task=task, data_hash=data_hash, local=rows.get("local"))
+            return Setup(
+                settings=settings,
+                task=task,
+                data_hash=data_hash,
+                local=rows.get("local"),
+                open_length=bool(rows.get("open_length")),
+            )
         except (KeyError, TypeError, AttributeError, Malformed) as error:
             raise SettingError(
                 f"{self.name}/settings.json is not a run's settings ({error}); if a different version of this package "
@@ -139,7 +147,11 @@ class RunFolder:
     def write_setup(self, setup: Setup) -> None:
         task = None if setup.task is None else setup.task.to_map()
         rows = {"run": setup.settings.to_map(), "task": task, "data_hash": setup.data_hash, "local": setup.local}
-        write_json(self.path / "settings.json", rows)
+        write_json(self.path / "settings.json", rows | {"open_length": setup.open_length})
+
+    def write_length(self, steps: int) -> None:
+        setup = self.setup()
+        self.write_setup(replace(setup, settings=replace(setup.settings, steps=steps), open_length=False))
 
     # --- state and results --------------------------------------------------------------------------------------------
     def run_map(self) -> dict[str, Any]:
@@ -167,6 +179,11 @@ class RunFolder:
         invalid += [name for name, kind in (("t", int), ("state", str)) if not isinstance(rows.get(name, kind()), kind)]
         self._check("summary.json", invalid)
         return rows
+
+    def has_finished(self, steps: int) -> bool:
+        """Whether the run has finished, early or not, and a length of `steps` would not extend it."""
+        summary = self.summary()
+        return bool(summary.get("state") == "finished" and steps <= (summary.get("steps_total") or summary.get("t", 0)))
 
     def saved_step(self) -> int | None:
         """The global step of the newest checkpoint, for runs without a summary; None if there is none."""

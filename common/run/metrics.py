@@ -49,6 +49,10 @@ class RunFigures(_Figures):
     """Global step t."""
     steps_total: int | None = None
     """Global steps of the whole run, T."""
+    passes_total: float | None = None
+    """Passes over the data in T steps, if the first learner's script has declared the size of an epoch."""
+    ended_early: str | None = None
+    """Why the run ended before step T; otherwise empty."""
     cycles: int | None = None
     """Number of times that every fragment was merged."""
     quorum: int | None = None
@@ -136,7 +140,7 @@ class LearnerFigures(_Figures):
     rejected_reason: str | None = field(default=None, metadata=WHILE_UP)
     """Which of its messages are repeatedly rejected, why, and how many in a row; empty if none."""
     lost_reason: str | None = field(default=None, metadata=WHILE_UP)
-    """Cause and remedy while less than half of its work is merged; otherwise empty."""
+    """Cause and remedy while less than half of its work is merged, or if it duplicates work; otherwise empty."""
 
     def link(self) -> dict[str, float | None]:
         """Merged share and link measurements, for `--json`."""

@@ -103,7 +103,7 @@ class CommandSupervisor(Supervisor):
             COPY_VARIABLE: str(self.learners.index(name) + 1),
             "PYTHONUNBUFFERED": "1",
             "OMP_WAIT_POLICY": os.environ.get("OMP_WAIT_POLICY", "PASSIVE"),
-            **self._key_variable(name),
+            **self._access_variables(name),
         }
         if gpus or config.device == "cpu":
             environment["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)

@@ -246,7 +246,4 @@ def evaluate_and_report(
 
 def is_finished(folder: RunFolder) -> bool:
     """Whether the summary says that the run finished, with as many steps as it has now: more may have been added."""
-    if not folder.holds_run:
-        return False
-    summary = folder.summary()
-    return bool(summary.get("state") == "finished" and summary.get("t", 0) >= folder.setup().settings.steps)
+    return folder.holds_run and folder.has_finished(folder.setup().settings.steps)

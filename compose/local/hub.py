@@ -14,6 +14,8 @@ from .ports import LOOPBACK
 
 REMOTE = "remote"
 """Name of the key that remote learners share."""
+FIRST_LEARNER = "learner-1"
+"""The learner that may end the run."""
 _LOOPBACK_OF = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104 only compared
 
 
@@ -35,5 +37,5 @@ def key_file(folder: RunFolder, name: str) -> Path:
         role: Role = "syncer" if name == "syncer" else "observer" if name == "evaluator" else "learner"
         with suppress(SettingError):  # there is a grant only if its key file was removed
             revoke(folder.keys, role=role, run=run, name=name)
-        new_key(folder.keys, role=role, run=run, name=name).save(path)
+        new_key(folder.keys, role=role, run=run, name=name, may_stop=name == FIRST_LEARNER).save(path)
     return path

@@ -99,11 +99,11 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
         config = UpConfig.of({**remembered, **given})
         config.check(setup.settings)
         command = _resumed_command(folder, given, config)
-        summary = folder.summary()
-        if summary.get("state") == "finished" and setup.settings.steps <= summary.get("t", 0):
+        if folder.has_finished(setup.settings.steps):
+            done = folder.summary().get("t")
             raise SettingError(
-                f"{folder.name} has finished its {summary['t']} steps; give a higher --steps to continue it, "
-                f"or show it with `diloco report {folder.name}`"
+                f"{folder.name} has finished its {done} steps; give a higher --steps to continue it "
+                f"(above {setup.settings.steps}), or show it with `diloco report {folder.name}`"
             )
         if setup.task is None:
             config = replace(config, evaluator=False)
@@ -173,7 +173,7 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
     if given.get("own_model"):
         if "data" in given:
             raise SettingError("learners of --own-model have their own text; omit --data")
-        return Setup(settings=settings, task=None, local=local)
+        return Setup(settings=settings, task=None, local=local, open_length="steps" not in given)
     data_hash = _hash_text(given.get("data"), task, model_files)
     if settings.fragments:
         from ...learner.model.layout import layout_of
@@ -199,7 +199,9 @@ def continued_setup(folder: RunFolder, given: Mapping[str, Any]) -> Setup:
             raise SettingError(f"{option} {given[name]} cannot change {folder.name}, which has {has}; omit {option}")
     before = setup.settings.steps
     steps = given.get("steps", before)
-    if steps < before:
+    if setup.open_length:
+        setup = replace(setup, open_length="steps" not in given)
+    elif steps < before:
         raise SettingError(f"--steps {steps} is below the {before} of {folder.name}; it can only be raised")
     return replace(setup, settings=replace(setup.settings, steps=steps))
 

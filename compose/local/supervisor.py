@@ -20,7 +20,7 @@ from ...common.registry.client import redact_url
 from ...common.run.journal import FOLDER
 from .child_processes import Child, ChildProcesses, last_line, spawn
 from .embedded_redis import EmbeddedRedis
-from .hub import REMOTE, key_file, local_host
+from .hub import FIRST_LEARNER, REMOTE, key_file, local_host
 from .preflight import Prepared
 
 log = get_logger("up")
@@ -102,7 +102,8 @@ class Supervisor:
             public = ["--host", config.host, "--keys", str(self.folder.keys)]
         self._add("broker", ["--port", str(config.broker_port), *public])
         init = [] if config.init is None else ["--init", str(config.init)]
-        self._add("syncer", ["--dir", str(self.folder.path), "--broker", self.broker, *init, *self._tape_options])
+        options = ["--learners", str(config.learners), *init, *self._tape_options]
+        self._add("syncer", ["--dir", str(self.folder.path), "--broker", self.broker, *options])
         if self.learners:
             self._start_learners()
         if config.evaluator:
@@ -122,9 +123,10 @@ class Supervisor:
     def _tape_options(self) -> list[str]:
         return ["--tape", str(self.folder.path / FOLDER)] if self.prepared.config.tape else []
 
-    def _key_variable(self, name: str) -> dict[str, str]:
+    def _access_variables(self, name: str) -> dict[str, str]:
+        right = {variable("may_stop"): str(int(name == FIRST_LEARNER))}
         has_key = self.prepared.config.host is not None and name != "broker"
-        return {variable("key"): str(key_file(self.folder, name))} if has_key else {}
+        return {variable("key"): str(key_file(self.folder, name))} if has_key else right
 
     def _add(self, name: str, arguments: list[str], threads: int = 1) -> None:
         kind = "learner" if name in self.learners else name
@@ -134,7 +136,7 @@ class Supervisor:
 
         def launch() -> subprocess.Popen[bytes]:
             self._joins_before[name] = self._joins(name)
-            return spawn(command, self.folder.stderr(name), threads, environment | self._key_variable(name))
+            return spawn(command, self.folder.stderr(name), threads, environment | self._access_variables(name))
 
         self.processes.add(name, launch, (lambda: self._has_joined(name)) if kind == "learner" else None)
 

@@ -163,6 +163,7 @@ class RankZeroMailbox(MeshMailbox):
             else:
                 boundary = self._take()._replace(preempted=any(report.get("preempted") for report in reports))
             boundary = boundary._replace(tokens=-(-sum(counted) // self.ranks_per_batch) if counted else None)
+            boundary = self._counted(boundary)
             self._progress = Mailbox.progress(self, time.monotonic())
             decision = self._decision(boundary)
             for other in self._training:
@@ -203,6 +204,7 @@ class RankZeroMailbox(MeshMailbox):
     def _decision(self, boundary: Boundary) -> Decision:
         decision: Decision = {"progress": [self._progress.exact, self._progress.steps]}
         decision |= {name: getattr(boundary, name) for name in ("tokens", "nonfinite", "preempted", "exhausted")}
+        decision |= {"is_over": boundary.is_over, "may_stop": boundary.may_stop}
         if boundary.arrivals:
             decision["arrivals"] = [
                 [a.fragment, a.epoch, a.public.version, a.public.digest, a.own] for a in boundary.arrivals
@@ -292,6 +294,8 @@ class OtherRankMailbox(MeshMailbox):
             decision["tokens"],
             decision["preempted"],
             exhausted=decision["exhausted"],
+            is_over=decision["is_over"],
+            may_stop=decision["may_stop"],
         )
 
     def _fragments(self, public: Sequence[tuple[int, str]]) -> tuple[PublicFragment, ...]:

@@ -66,6 +66,7 @@ def connect(
         layout,
         data_hash=data_hash,
         observer=initial_model is None,
+        length=config.length,
         public_device=public_device,
     )
     link = make_link(config, me, initial_model)

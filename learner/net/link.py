@@ -38,6 +38,7 @@ from ...common.net.sockets import (
 )
 from ...common.process.limits import limit_of
 from ...common.tensors.fragments import Fragment
+from ..length import may_stop
 from ..protocol.core import LearnerCore
 from ..protocol.heartbeat import ALIVE_SECONDS, ByteCounts
 from ..protocol.join import InitialModelOf
@@ -93,6 +94,7 @@ class Link:
         self._key = held_key(config.key)
         self.address = Address.parse(config.broker)
         self.mailbox, self.core = self.new_core(initial_model)
+        self.mailbox.allow_stop(allowed=may_stop(self._key))
         self._waker = Waker()
         self._abandoned = False
         self._control_lock = threading.Lock()

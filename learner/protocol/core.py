@@ -39,6 +39,8 @@ from .transfers import JoinProgress, TransferLog
 
 log = get_logger("learner")
 
+_WARNINGS = {"advice": "work_lost", "duplicate": "duplicate_batches"}
+"""Log event for each verdict that is only a warning."""
 FINAL_TRIES = 3
 """Times that the final model is fetched before a wrong hash is an error."""
 
@@ -86,7 +88,7 @@ class LearnerCore:
         self._own_parts: OwnParts | None = None
         """Set while the learner's own model is compared with the run's; nothing is fetched meanwhile."""
         self._weights_id = ""
-        self._mismatches = 0
+        self._mismatches = self._welcomed_at_step = 0
         self._final_hash = ""
 
     # --- receiving ---------------------------------------------------------------------------------------------------
@@ -124,7 +126,7 @@ class LearnerCore:
         if beat.epoch < self.epoch:
             return
         self._contact.receive(beat, now)
-        self.mailbox.post_beat(beat, now)
+        self.mailbox.post_beat(beat, now, is_pacer=beat.pacer == self.me.who)
         if self.phase is Phase.FINISHED:
             self._departure.send_buffers(beat, now)
             return  # nothing is newer than the final model
@@ -177,8 +179,8 @@ class LearnerCore:
             if (last := self._departure.last_deltas) is not None:
                 last.acknowledge(welcome.received, now)
             return
-        if welcome.verdict == "advice":
-            log.warning("work_lost", learner=self.me.name, sentence=welcome.reason)
+        if welcome.verdict in _WARNINGS:
+            log.warning(_WARNINGS[welcome.verdict], learner=self.me.name, sentence=welcome.reason)
             return
         if welcome.verdict == "notice":
             sentence = f"the syncer repeatedly rejects messages of {self.me.name}: {welcome.reason}"
@@ -205,6 +207,7 @@ class LearnerCore:
     def _follow(self, admitted: Admitted, welcome: Welcome, beat: Beat, now: float) -> None:
         """Fetch the whole public model, and follow it from then on."""
         plan, self._admitted = admitted.plan, admitted
+        self._welcomed_at_step = beat.t
         static_bytes = 0 if self._joined else plan.layout.static_bytes
         self.public_model = self.new_model(plan, admitted.settings.codec_down, self.epoch, static_bytes)
         self.phase, self._fetching_all = Phase.FOLLOWING, True
@@ -240,6 +243,8 @@ class LearnerCore:
             self.mailbox.note_slow_downlink(self._join_progress.problem)
         if isinstance(message, Update):
             public = public_model.take_update(message, now)
+            if public is not None:
+                self.mailbox.note_merge(message.t, now)
         else:
             public = public_model.take_keyframe(message, now)
         if self._fetching_all:
@@ -264,9 +269,8 @@ class LearnerCore:
             self.mailbox.deliver([self._arrival(p, public) for p, public in enumerate(fragments)], reset=True)
         elif beat is not None and self._admitted is not None:
             self._joined = True
-            joined = Joined(
-                *self._admitted, self.epoch, beat.t, fragments, public_model.take_static(), self._weights_id
-            )
+            t = self._welcomed_at_step if beat.starters else beat.t  # a pacer does not wait for others' downloads
+            joined = Joined(*self._admitted, self.epoch, t, fragments, public_model.take_static(), self._weights_id)
             self.mailbox.post_joined(joined)
         self._publish_calls()
 

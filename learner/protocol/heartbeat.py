@@ -12,7 +12,17 @@ from dataclasses import dataclass
 
 from ...common.log import get_logger
 from ...common.net.frames import split
-from ...common.net.messages import GOODBYE_REASONS, MAX_COUNT, MAX_LOSS, MAX_SECONDS, Alive, Beat, Buffers, Goodbye
+from ...common.net.messages import (
+    GOODBYE_REASONS,
+    MAX_COUNT,
+    MAX_LOSS,
+    MAX_SECONDS,
+    Alive,
+    Beat,
+    Buffers,
+    Goodbye,
+    Stop,
+)
 from ...common.tensors.digests import digest
 from ..state.counters import Counts
 from ..state.identity import Identity
@@ -55,6 +65,7 @@ class Heartbeats:
         self._me, self._mailbox, self._contact = me, mailbox, contact
         self._is_member, self._due = False, 0.0
         self._has_reported_speed = self._has_reported_leaving = self._has_reported_end = False
+        self._remaining: tuple[int, ...] | None = None
 
     def begin(self, *, is_member: bool) -> None:
         """The syncer has admitted this process. It counts on members only: an observer, or a learner that joined after
@@ -67,7 +78,7 @@ class Heartbeats:
         if not self._has_reported_speed:
             self._due = 0.0
 
-    def due(self, model: PublicModel, traffic: ByteCounts, now: float) -> Iterator[Alive]:
+    def due(self, model: PublicModel, traffic: ByteCounts, now: float) -> Iterator[Alive | Stop]:
         if not self._is_member:
             return
         status = self._mailbox.status
@@ -75,9 +86,13 @@ class Heartbeats:
             self._has_reported_speed, self._due = True, now  # the first call may be waiting for this figure
         if self._mailbox.unmerged is not None and not self._has_reported_leaving:
             self._has_reported_leaving, self._due = True, now  # a round may be waiting for this learner
+        if status is not None and status.remaining != self._remaining:
+            self._remaining, self._due = status.remaining, now  # so may the end of the run
         if now >= self._due:
             self._due = now + ALIVE_SECONDS
             yield self._alive(model, traffic, now)
+            if self._mailbox.wants_stop:
+                yield Stop(run=self._me.run, name=self._me.name)
 
     def current(self, model: PublicModel, traffic: ByteCounts, now: float) -> Alive | None:
         """Return a member's report, whether or not one is due. Changes no state."""
@@ -91,7 +106,7 @@ class Heartbeats:
 
     def _alive(self, model: PublicModel, traffic: ByteCounts, now: float) -> Alive:
         before_join = TrainingStatus(Counts(), StepTimes(now, now), None, model.epoch, (0,) * model.plan.P)
-        counts, times, loss, epoch, versions = self._mailbox.status or before_join
+        counts, times, loss, epoch, versions, remaining, batches = self._mailbox.status or before_join
         fragments = model.fragments()
         held = fragments if len(fragments) == model.plan.P else []
         return Alive(
@@ -113,6 +128,9 @@ class Heartbeats:
             gaps=_count(traffic.gaps),
             echo=_seconds(now + self._contact.clock_offset),
             leaving=self._mailbox.unmerged is not None,
+            t=_count(self._mailbox.counted_step(now)),
+            remaining=remaining,
+            batches=batches,
         )
 
 

@@ -188,7 +188,7 @@ class JoinRequest:
             self.mailbox.note_wait("its version 0 to be stored by the syncer")
             if self.seed_sender.request(self._plan_of(welcome), welcome.missing, welcome.epoch):
                 log.info("seeding", parts=len(welcome.missing))
-        elif welcome.verdict in ("welcome", "finished"):
+        elif welcome.verdict in ("welcome", "finished") and beat.steps:  # else the length is not known yet
             self.seed_sender.drop()
             self.plan = self._plan_of(welcome)
             return self._admitted(self.plan, beat)

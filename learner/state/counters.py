@@ -63,8 +63,8 @@ class Counters:
         for state in self.fragments:
             state.answered = FragmentCounters.answered
 
-    def may_answer(self, call: Call) -> bool:
-        """Whether to capture the fragment for this call now."""
+    def may_answer(self, call: Call, *, is_idle: bool = False) -> bool:
+        """Whether to capture the fragment for this call now. An idle learner cannot wait for another step."""
         if call.fragment >= len(self.fragments):
             return False
         state = self.fragments[call.fragment]
@@ -72,11 +72,15 @@ class Counters:
         return (
             state.epoch == call.epoch
             and (call.epoch, call.slot, call.attempt) > state.answered
-            and self.now.steps > state.captured_steps
+            and (is_idle or self.now.steps > state.captured_steps)
             and self.now.tokens > state.since.tokens  # its weight in the merge
             and 0 <= lag <= MAX_LAG
             and not (lag and self.who in call.contributors)  # its own merged work would be counted twice
         )
+
+    def unmerged(self) -> tuple[int, ...]:
+        """The fragments that have been trained since their last merge."""
+        return tuple(p for p, state in enumerate(self.fragments) if self.now.tokens > state.since.tokens)
 
     def last_calls(self, run: str) -> list[Call]:
         """The calls that a leaving learner issues to itself: one per trained fragment, most unmerged work first."""

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 import torch
 
-from ...common.config import MESSAGE_BYTES
+from ...common.config import MESSAGE_BYTES, ScriptLength
 from ...common.errors import Malformed, SettingError
 from ...common.net.frames import HEADER_BYTES, decode, encode, pack_layout, unpack_layout
 from ...common.net.messages import MAX_COUNT, Hello, Who
@@ -36,6 +36,7 @@ class Identity:
     pid: int = 0
     public_device: torch.device = torch.device("cpu")
     """Holds the public model."""
+    length: ScriptLength | None = None
 
     @property
     def who(self) -> Who:
@@ -59,6 +60,7 @@ class Identity:
             pid=self.pid,
             **asdict(self.layout.provenance),
             bulk_proven=True,
+            **(self.length or ScriptLength())._asdict(),
             payload=pack_layout(self.layout),
         )
 
@@ -87,6 +89,7 @@ def identify(
     *,
     data_hash: str = "",
     observer: bool = False,
+    length: ScriptLength | None = None,
     public_device: torch.device | str = "cpu",
 ) -> Identity:
     """The identity of this process, with the model in `entries`. Raises SettingError if no Hello can carry it, or if
@@ -105,6 +108,7 @@ def identify(
         device=_plain(device_name, 64),
         host=_plain(socket.gethostname(), 255),
         pid=os.getpid(),
+        length=length,
         public_device=public_device,
     )
     try:

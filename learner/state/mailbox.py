@@ -1,10 +1,11 @@
-"""Mailbox between the training thread and the network thread. No call blocks, except `wait_joined`; in a mesh a
-boundary also waits for the other processes (mesh/mailboxes.py).
+"""Mailbox between the training thread and the network thread. No call blocks, except `wait_joined` and `idle`; in a
+mesh a boundary also waits for the other processes (mesh/mailboxes.py).
 """
 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -105,6 +106,9 @@ class TrainingStatus(NamedTuple):
     epoch: int
     versions: tuple[int, ...]
     """Adopted under `epoch`."""
+    remaining: tuple[int, ...] | None = None
+    batches: tuple[int, ...] = ()
+    """See `Alive` for both."""
 
 
 class Boundary(NamedTuple):
@@ -125,6 +129,10 @@ class Boundary(NamedTuple):
     """A process of this learner has received a preemption notice."""
     exhausted: tuple[int, ...] = ()
     """Ranks that have run out of data under DDP's model.join(). Their weights are stale, so nothing is exchanged."""
+    is_over: bool = False
+    """The run has had its last step, so the learner waits for the final model."""
+    may_stop: bool = False
+    """This learner has the right to end the run."""
 
 
 class Mailbox:
@@ -168,6 +176,7 @@ class Mailbox:
         """The static tensors that training has changed; None before the session holds the final model."""
         self.preempted_at: float | None = None
         """When this process received a preemption notice."""
+        self.may_stop = self.wants_stop = False
         self.unmerged: UnmergedWork | None = None
         self.leaving = ""
         """Why the session leaves; '' while it does not."""
@@ -184,10 +193,19 @@ class Mailbox:
             self.failure = self.failure or failure
             self._changed.notify_all()
 
-    def post_beat(self, beat: Beat, now: float) -> None:
+    def post_beat(self, beat: Beat, now: float, *, is_pacer: bool = False) -> None:
         with self._changed:
             self.beat = beat
-            self._clock.receive(beat, now)
+            self._clock.receive(beat, now, is_pacer=is_pacer)
+
+    def note_merge(self, t: int, now: float) -> None:
+        with self._changed:
+            self._clock.note_merge(t, now)
+
+    def counted_step(self, now: float) -> int:
+        """The global step that this learner has reached; 0 if the run does not count steps."""
+        with self._changed:
+            return self._clock.progress(now).step if self._clock.is_counted else 0
 
     def note_wait(self, what: str) -> None:
         self.waits_for = what
@@ -267,7 +285,25 @@ class Mailbox:
             taken = Boundary(arrivals, self._calls, self._reset, nonfinite, self.final, self.failure, tokens, preempted)
             self._arrivals = {}
             self._reset = self._nonfinite = False
-            return taken
+            return self._counted(taken)
+
+    def _counted(self, boundary: Boundary) -> Boundary:
+        """Count the boundary's step, if it has one, and add what concerns the end of the run."""
+        with self._changed:
+            if boundary.tokens is not None:
+                self._clock.count_step(self.status.times.step_seconds if self.status else 0.0)
+            return boundary._replace(is_over=self._clock.is_over and not boundary.exhausted, may_stop=self.may_stop)
+
+    def idle(self, seconds: float) -> None:
+        """Let time pass between two boundaries without a step."""
+        time.sleep(seconds)
+
+    def allow_stop(self, *, allowed: bool) -> None:
+        self.may_stop = allowed
+
+    def request_stop(self) -> None:
+        """Ask the syncer to end the run."""
+        self.wants_stop = True
 
     def newest(self) -> tuple[PublicFragment, ...]:
         """The newest public model, by fragment."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -9,6 +10,8 @@ from ...common.config import BEAT_SECONDS
 from ...common.net.messages import Beat
 from ...common.numerics import Ema
 
+MERGES, MEASURED_STEPS = 8, 4
+"""The relative speed is measured over this many merges, if they span at least this many local steps."""
 OUTLIER = 5.0
 """A step counts as at most this many average ones, so that one pause of the machine is not taken for a slow learner."""
 
@@ -33,28 +36,79 @@ class Progress:
 
 
 class RunClock:
-    """Global steps between beats: t of the newest beat, advanced by the typical step time, monotonic in an epoch."""
+    """The global step between two messages of the syncer. It does not decrease within an epoch.
+
+    The run's pacer counts its own steps. The other learners scale theirs by their speed relative to the pacer. In a run
+    that does not count steps, all learners extrapolate by time.
+    """
 
     def __init__(self) -> None:
         self._beat: Beat | None = None
-        self._received_at = 0.0
+        self._is_pacer = False
+        self._t, self._received_at, self._trained = 0, 0.0, 0.0
+        """The newest global step from the syncer, its arrival, and this learner's training since, in global steps."""
         self._reported = 0.0
+        self._steps, self._step_size = 0, 1.0
+        """Local steps, and global steps per local step."""
+        self._merges: deque[tuple[int, int]] = deque(maxlen=MERGES)
+        """Global and local step at each recent merge."""
 
-    def receive(self, beat: Beat, now: float) -> None:
+    def receive(self, beat: Beat, now: float, *, is_pacer: bool = False) -> None:
         if self._beat is not None and beat.epoch != self._beat.epoch:
-            self._reported = 0.0  # a resume from an older checkpoint sets the run's clock back
-        self._beat, self._received_at = beat, now
+            self._t, self._reported = -1, 0.0  # a resume from an older checkpoint sets the run's clock back
+            self._merges.clear()
+        if self._beat is None or self._beat.pacer is None or beat.t > self._t + self._trained:
+            self._t, self._received_at, self._trained = beat.t, now, 0.0
+        self._beat, self._is_pacer = beat, is_pacer
+        if is_pacer:
+            self._reported = max(self._reported, beat.t)
+
+    def note_merge(self, t: int, now: float) -> None:
+        """Use the global step of a merge, at which the syncer has just heard from the pacer."""
+        if self.is_counted and t >= self._t:
+            self._t, self._received_at, self._trained = t, now, 0.0
+            self._merges.append((t, self._steps))
+
+    def count_step(self, step_seconds: float) -> None:
+        """Count a step of this learner, whose steps usually take `step_seconds`."""
+        self._steps += 1
+        if self._is_pacer:
+            self._reported += 1
+        elif (beat := self._beat) is not None and beat.pacer is not None:
+            merges = self._merges
+            if merges and (own := merges[-1][1] - merges[0][1]) >= MEASURED_STEPS:
+                self._step_size = (merges[-1][0] - merges[0][0]) / own  # unlike step times, not distorted by pauses
+            elif step_seconds and beat.step_seconds:
+                self._step_size = step_seconds / beat.step_seconds
+            self._trained += self._step_size
+
+    @property
+    def is_counted(self) -> bool:
+        return self._beat is not None and self._beat.starters > 0
+
+    @property
+    def is_over(self) -> bool:
+        """Whether a run that counts steps wants no more of them."""
+        if self._beat is None or not self.is_counted:
+            return False
+        return self._beat.state in ("draining", "finished") or (self._is_pacer and self._reported >= self._beat.steps)
 
     def progress(self, now: float) -> Progress:
         beat = self._beat
         if beat is None:
             return Progress(0.0, 0)
-        if beat.state == "finished":
-            return Progress(float(beat.steps), beat.steps)
-        since = min(now - self._received_at, 2 * BEAT_SECONDS) if beat.state == "running" else 0.0
-        ahead = since / beat.step_seconds if beat.step_seconds else 0.0
-        self._reported = max(self._reported, min(beat.t + ahead, float(beat.steps)))
-        return Progress(self._reported, beat.steps)
+        if beat.state == "finished" or self.is_over:
+            return Progress(float(beat.t if beat.ended_early else beat.steps), beat.steps)
+        since = now - self._received_at if beat.state == "running" else 0.0
+        if not self.is_counted:
+            ahead = min(since, 2 * BEAT_SECONDS) / beat.step_seconds if beat.step_seconds else 0.0
+            self._reported = max(self._reported, min(beat.t + ahead, float(beat.steps)))
+        elif not self._is_pacer:  # time without training does not count, because the pacer may be evaluating too
+            ahead = self._trained
+            if beat.step_seconds:  # the first of these steps began before the message arrived
+                ahead = max(ahead - self._step_size, min(ahead, since / beat.step_seconds))
+            self._reported = min(max(self._reported, self._t + ahead), beat.steps - 1)
+        return Progress(float(self._reported), beat.steps)
 
 
 class StepTimes(NamedTuple):

@@ -49,6 +49,13 @@ class StoreVersionZero:
 
 
 @dataclass(frozen=True)
+class StoreLength:
+    """Write the length that the first learner has determined to the run's settings."""
+
+    steps: int
+
+
+@dataclass(frozen=True)
 class Save:
     """Write a checkpoint once the disk is free. For the final one, then call SyncerCore.finish."""
 
@@ -114,7 +121,19 @@ class End:
     error: DilocoError | None
 
 
-Action = Send | StartMerge | ReadModel | StoreVersionZero | Save | StoreBuffers | Event | Rejected | PublishStatus | End
+Action = (
+    Send
+    | StartMerge
+    | ReadModel
+    | StoreVersionZero
+    | StoreLength
+    | Save
+    | StoreBuffers
+    | Event
+    | Rejected
+    | PublishStatus
+    | End
+)
 
 
 class Actions(deque[Action]):

@@ -30,6 +30,7 @@ from ..rounds.membership import SILENCE_SECONDS, Membership
 from .actions import Actions, ReadModel, StoreVersionZero
 from .coordinator import Coordinator
 from .rejections import SENDERS
+from .start_gate import StartGate
 
 STUCK_SECONDS = 60.0
 """A chosen learner that sends Hellos, but no chunk of version 0 for this time, is replaced for good."""
@@ -37,7 +38,7 @@ STUCK_NAMES = 1000
 COPIES = 2
 """Least number of f32 copies of the model in the syncer: Theta and the error feedback."""
 
-Verdict = Literal["welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice", "receipt"]
+Verdict = Literal["welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice", "duplicate", "receipt"]
 
 
 @dataclass(frozen=True)
@@ -109,6 +110,7 @@ class Admission:
         self.seeding: SeedAssembly | None = None
         """None while no learner is chosen to send version 0."""
         self._config, self._epoch, self._actions = config, epoch, actions
+        self.gate = StartGate(config.learners, config.settings.quorum, open_length=config.open_length)
         self._stuck: set[str] = set()
         """Names of learners that were chosen to send version 0 and stopped sending."""
         self.greeted: dict[str, int] = {}
@@ -130,6 +132,8 @@ class Admission:
         if self.seeding is not None and self.seeding is not chosen:
             self._actions.event("seeding", learner=hello.name)
         if coordinator is not None and reply.verdict == "welcome" and hello.role == "learner":
+            if not self.gate.is_open:
+                return Reply("wait", self.gate.hold(hello, now))
             self._join(hello, coordinator, now)
         return reply
 

@@ -26,21 +26,23 @@ from ...common.net.messages import (
     Message,
     Plane,
     Seed,
-    Who,
+    Stop,
 )
 from ..model.global_model import MergeResult
 from ..rounds.journal import End as RunEnded
-from ..rounds.journal import Failed, Forget, Leave, Pause, Tick
+from ..rounds.journal import EndEarly, Failed, Forget, Leave, Pause, SetLength, Tick
 from ..rounds.membership import RESET_AFTER, Member
 from ..rounds.types import Called, ClosedRound, Drained, Lost, Unmet
-from .actions import Actions, End, PublishStatus, Rejected, Save, StartMerge, StoredBuffers
+from .actions import Actions, End, PublishStatus, Rejected, Save, StartMerge, StoredBuffers, StoreLength
 from .admission import Admission, Reply
 from .coordinator import Coordinator
+from .duplicate_work import DuplicateWork
 from .end_of_run import EndOfRun
 from .fragment_store import FragmentStore
 from .lost_work import LostWorkMonitor
 from .rejections import Rejections, describe_rejection, sender_from_topic
 from .stall_diagnosis import StallMonitor, broker_stall, seed_stall, stall_reason
+from .start_gate import length_of
 
 
 class Phase(Enum):
@@ -64,6 +66,8 @@ class SyncerCore:
     ) -> None:
         """number: random number of this syncer process, published in its beats."""
         self.config, self.settings, self.epoch = config, config.settings, epoch
+        self.steps = 0 if config.open_length else config.settings.steps
+        """The run's length; 0 until the first learner has determined it."""
         self.actions = Actions()
         self.admission = Admission(config, epoch, self.actions)
         self.coordinator: Coordinator | None = None
@@ -72,6 +76,7 @@ class SyncerCore:
         self.end_of_run = EndOfRun(config, epoch, self.actions)
         self.rejections = Rejections()
         self.lost_work = LostWorkMonitor()
+        self.duplicates = DuplicateWork()
         self.stall_monitor = StallMonitor()
         self.broker_problem = "it has not answered yet"
         """Why the broker does not forward messages, as a sentence; '' while it does. Set by the caller."""
@@ -82,7 +87,6 @@ class SyncerCore:
         self._about: dict[str, Any] = {
             "run": config.settings.run,
             "epoch": epoch,
-            "steps": config.settings.steps,
             "settings": config.settings.to_map(),
             "task": config.task.to_map() if config.task else {},
             "data_hash": config.data_hash,
@@ -94,7 +98,7 @@ class SyncerCore:
         """Time of the last own beat that returned through the broker, and of the next beat."""
         self._stop_at: float | None = None
         self._saved_step = 0
-        self._published: tuple[Who | None, bool, bool] = (None, False, False)
+        self._published = self._announcements()
 
     @property
     def phase(self) -> Phase:
@@ -116,6 +120,7 @@ class SyncerCore:
         """There is a model, new or resumed: from now on learners can be welcomed."""
         self.coordinator, self._store, self._saved_step = coordinator, store, coordinator.rounds.t
         self.admission.plan, self.admission.seeding = store.model.plan, None
+        self.admission.gate.is_open = coordinator.rounds.slot > 0 or coordinator.rounds.starters > 0
 
     def finish(self, real: float, *, is_resumed: bool = False) -> None:
         """The final model is saved, or its saving failed, for which the end does not wait."""
@@ -125,7 +130,7 @@ class SyncerCore:
         self.coordinator.handle(RunEnded(model_hash))
         self._beat_at = real
         if not is_resumed:
-            self.actions.event("finished", step=self.settings.steps, model_hash=model_hash)
+            self.actions.event("finished", step=self.coordinator.rounds.t, model_hash=model_hash)
 
     def stop(self, real: float) -> None:
         """A stop is requested: open rounds are finished, and then the run ends."""
@@ -160,6 +165,8 @@ class SyncerCore:
                     self._alive(message, coordinator, now)
             case Goodbye():
                 self._goodbye(message, now)
+            case Stop():
+                self._end_early(message, now)
             case Delta():
                 if coordinator is None:
                     raise Malformed("early", "the run has no version 0 yet")
@@ -210,9 +217,37 @@ class SyncerCore:
         reply = self.admission.hello(hello, self.coordinator, now, finished=self.phase is Phase.FINISHED)
         if reply is not None and reply.verdict == "finished":
             reply = self.end_of_run.hello(hello, real)
-        if reply is not None:
+        if self.coordinator is not None and (starters := self.admission.gate.release()):
+            self._start(starters, self.coordinator, now, real)
+        elif reply is not None:
+            if self._announcements() != self._published:  # a learner needs the length and pacer for its first step
+                self._publish_beat(now, real)
             is_admitted = reply.verdict in ("welcome", "finished")
             self.admission.welcome(hello.who, reply, self.store.model if is_admitted else None)
+
+    def _start(self, starters: list[Hello], coordinator: Coordinator, now: float, real: float) -> None:
+        """Determine the run's length, and welcome its first learners together."""
+        length, count = length_of(starters[0]), len(starters)
+        is_news = length.steps or not self.steps
+        self._fix_length(length.global_steps(count))
+        if length.steps:
+            coordinator.handle(SetLength(self.steps, count, length.passes_per_step(count)))
+        if is_news:
+            self.actions.event("run_length", steps=self.steps, sentence=length.describe(self.steps, count))
+        for hello in starters:
+            self._hello(hello, now, real)
+
+    def _fix_length(self, declared: int = 0) -> None:
+        if not self.steps:
+            self.steps = declared or self.settings.steps
+            self.settings = replace(self.settings, steps=self.steps)
+            self._about["settings"] = self.settings.to_map()
+            self.actions.append(StoreLength(self.steps))
+
+    def _end_early(self, stop: Stop, now: float) -> None:
+        if self.coordinator is not None and self.phase is Phase.RUNNING:
+            self._fix_length()
+            self.coordinator.handle(EndEarly(now, f"stopped by {stop.name}"))
 
     def _alive(self, alive: Alive, coordinator: Coordinator, now: float) -> None:
         members = coordinator.members
@@ -225,6 +260,9 @@ class SyncerCore:
             raise Malformed("stranger", "not a member")
         if was_lost:
             self.actions.event("returned", learner=member.name)
+        if warning := self.duplicates.check(alive):
+            self.actions.warn("duplicate_batches", learner=member.name, sentence=warning)
+            self.admission.welcome(member.who, Reply("duplicate", warning))
         if alive.epoch == self.epoch and self.store.differs(alive):
             self._reset(member, "its copy of the public model differs from the run's", now)
 
@@ -345,13 +383,8 @@ class SyncerCore:
             if not self.bulk_blocked:
                 for message in self.store.retransmissions.next_batch(self.coordinator.rounds.t):
                     self.actions.send(message)
-        buffers = self.end_of_run.buffers
-        buffers.select_source(now)
-        # Learning-rate schedules stay at step 0 until a beat says that the clock has started.
-        urgent = buffers.source, buffers.held, self.coordinator is not None and self.coordinator.rounds.slot > 0
-        if real >= self._beat_at or urgent != self._published:
-            self._published = urgent
-            self._beat_at = real + self._beat_seconds
+        self.end_of_run.buffers.select_source(now)
+        if real >= self._beat_at or self._announcements() != self._published:
             self._publish_beat(now, real)
         self._end_if_over(now, real)
 
@@ -367,6 +400,8 @@ class SyncerCore:
                 case Unmet(call):
                     self.actions.warn("drain_unmet", fragment=call.fragment, attempt=call.attempt)
                 case Drained():
+                    if reason := coordinator.rounds.ended_early:
+                        self.actions.event("ended_early", step=coordinator.rounds.t, reason=reason)
                     self.save(phase=Phase.FINISHED)
         if coordinator.rounds.state != "running":
             self.end_of_run.confirmations.expect(member.who for member in coordinator.members.live())
@@ -409,9 +444,13 @@ class SyncerCore:
                 "versions": tuple(self.store.model.versions),
                 "fingerprint": self.store.model.plan.layout.fingerprint,
                 "calls": coordinator.rounds.wire_calls(),
+                "starters": coordinator.rounds.starters,
+                "pacer": coordinator.rounds.pacer and coordinator.rounds.pacer.who,
+                "ended_early": coordinator.rounds.ended_early,
             }
         beat = Beat(
             state=self.phase.value,
+            steps=self.steps,
             model_hash=self.end_of_run.model_hash,
             buffer_source=buffers.source,
             buffers_held=buffers.held,
@@ -421,7 +460,16 @@ class SyncerCore:
         )
         return replace(beat, calls=()) if self.ended else beat
 
+    def _announcements(self) -> tuple[object, ...]:
+        """The state whose changes cannot wait for the next regular beat."""
+        buffers, rounds = self.end_of_run.buffers, self.coordinator.rounds if self.coordinator else None
+        # Learning-rate schedules stay at step 0 until a beat says that the clock has started.
+        has_started = rounds is not None and rounds.slot > 0
+        counting = (rounds.pacer and rounds.pacer.who, rounds.state) if rounds and rounds.starters else None
+        return buffers.source, buffers.held, self.steps, has_started, counting
+
     def _publish_beat(self, now: float, real: float) -> None:
+        self._published, self._beat_at = self._announcements(), real + self._beat_seconds
         beat = self.beat(now)
         self.actions.send(beat, Plane.CONTROL)
         self.actions.send(beat, Plane.BULK)

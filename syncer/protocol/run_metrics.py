@@ -148,6 +148,8 @@ def run_figures(rounds: Rounds, metrics: RunMetrics, state: str, now: float) -> 
         epoch=rounds.epoch,
         step=rounds.step(now),
         steps_total=settings.steps,
+        passes_total=round(settings.steps * rounds.passes_per_step, 4) or None,
+        ended_early=rounds.ended_early,
         cycles=rounds.slot // rounds.schedule.P,
         quorum=settings.quorum,
         quorum_state=f"{able} of {settings.quorum}" if able < settings.quorum else "met",

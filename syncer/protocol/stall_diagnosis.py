@@ -9,6 +9,7 @@ from typing import Literal
 from ...common.config import BEAT_SECONDS
 from ...common.log import Repeats
 from ...common.printable import NAMES, first_names
+from ..rounds.length import RETURN_SECONDS
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds, about_to_begin
 from ..rounds.types import OpenCall
@@ -72,6 +73,9 @@ def stall_reason(rounds: Rounds, rejections: Rejections, now: float) -> StallRea
         stalled = sum(member.state == "stalled" for member in live)
         patience = STALL_SECONDS if able + stalled >= quorum else SURE_SECONDS
         return StallReason("quorum", _below_quorum(rounds, rejections, now), patience)
+    if rounds.state == "running" and all(member.is_idle for member in rounds.members.live()):
+        text = f"all learners are out of data; the run finishes unless another one returns within {RETURN_SECONDS:g} s"
+        return StallReason("answers", text, SURE_SECONDS)
     calls = sorted(rounds.calls.values(), key=lambda call: call.slot)
     if not calls or any(call.closes_at is not None for call in calls):
         return None

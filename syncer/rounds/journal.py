@@ -32,6 +32,8 @@ REPORTED = (
     "gaps",
     "echo",
     "leaving",
+    "t",
+    "remaining",
 )
 """Fields of an Alive that the rounds read."""
 
@@ -207,6 +209,29 @@ class Failed(RoundEvent):
 
 
 @dataclass(frozen=True)
+class SetLength(RoundEvent):
+    """The first learner has declared a length, so the run counts steps."""
+
+    what = "length"
+    steps: int
+    starters: int
+    passes_per_step: float
+
+    def apply(self, rounds: Rounds) -> None:
+        rounds.set_length(self.steps, self.starters, self.passes_per_step)
+
+
+@dataclass(frozen=True)
+class EndEarly(RoundEvent):
+    what = "stop"
+    at: float
+    reason: str
+
+    def apply(self, rounds: Rounds) -> None:
+        rounds.end(self.at, self.reason)
+
+
+@dataclass(frozen=True)
 class Pause(RoundEvent):
     """No more slots are opened."""
 
@@ -223,6 +248,9 @@ class End(RoundEvent):
     what = "end"
     model_hash: str
 
+    def apply(self, rounds: Rounds) -> None:
+        rounds.state = "drained"  # a syncer that restarts on a finished run must not open its last rounds again
+
 
 @dataclass(frozen=True)
 class CloseLedger(RoundEvent):
@@ -234,10 +262,7 @@ class CloseLedger(RoundEvent):
         rounds.ledger.close_all()
 
 
-EVENTS: dict[str, type[RoundEvent]] = {
-    event.what: event
-    for event in (Begin, Join, Report, Leave, Forget, Upload, Answer, Tick, Commit, Failed, Pause, End, CloseLedger)
-}
+EVENTS: dict[str, type[RoundEvent]] = {event.what: event for event in RoundEvent.__subclasses__()}
 
 
 def _row_of(action: Action) -> list[Any]:

@@ -130,12 +130,23 @@ class Member:
     step_rate: StepRate = field(default_factory=StepRate, compare=False)
     credible_step_seconds: float = 0.0
     """Its reported step time, checked against its step counter."""
+    best_pacer_at: float = float("-inf")
+    """When it was last the best choice of pacer (length.py)."""
     leaving: bool = False
     """It has stopped training and is uploading its last deltas."""
 
     @property
     def who(self) -> Who:
         return self.name, self.incarnation
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has stopped training and waits for the final model. It still answers calls."""
+        return self.alive is not None and self.alive.remaining is not None
+
+    def is_done_with(self, fragment: int) -> bool:
+        """Whether it is idle and has no unmerged work on this fragment."""
+        return self.alive is not None and self.alive.remaining is not None and fragment not in self.alive.remaining
 
     def reject(self, kind: str, reason: str) -> bool:
         """Count a rejected message. Returns whether too many answers in a row were rejected for their content."""
@@ -200,8 +211,8 @@ class Membership:
         return [m for _, m in sorted(self.by_name.items()) if m.state in ("live", "stalled")]
 
     def awaited(self) -> list[Member]:
-        """Members that a round waits for: live, neither stalled nor leaving, and with a timed step."""
-        return [m for m in self.live() if m.state == "live" and m.step_seconds > 0 and not m.leaving]
+        """Members that a round waits for: live, neither stalled nor leaving, and idle or with a timed step."""
+        return [m for m in self.live() if m.state == "live" and (m.step_seconds > 0 or m.is_idle) and not m.leaving]
 
     def admit(self, name: str, incarnation: int, now: float) -> Literal["welcome", "wait", "refused"]:
         """Whether this incarnation may use `name`. A name becomes free when its holder is silent for 3 beats.
@@ -245,11 +256,12 @@ class Membership:
         ema = alive.step_seconds
         if ema:  # the first step may include compilation
             member.step_rate.record(alive.local_steps, now)
-        member.credible_step_seconds = max(STEP_SECONDS_FLOOR, member.step_rate.credible(ema, now))
+        if not (member.is_idle and last is not None and last.remaining is not None):  # waiting is not slowness
+            member.credible_step_seconds = max(STEP_SECONDS_FLOOR, member.step_rate.credible(ema, now))
         if alive.echo is not None and 0 <= now - alive.echo <= MAX_RTT_SECONDS:
             member.link.record_rtt(now - alive.echo)
         stalled = ema > 0 and alive.last_step_age_seconds > max(STALL_FACTOR * ema, SILENCE_SECONDS)
-        member.state = "stalled" if stalled else "live"
+        member.state = "stalled" if stalled and not member.is_idle else "live"
         return member
 
     def leave(self, who: Who, local_steps: int = 0, tokens: int = 0) -> None:
@@ -279,6 +291,7 @@ class Membership:
     def typical_step_seconds(self) -> float:
         """Median step time of the awaited members, weighted by token rate; 0 while there are none."""
         members = self.awaited()
+        members = [m for m in members if not m.is_idle] or members
         # Until its counter has confirmed it, a step time can speed up the clock only so far.
         floor = min(
             median_high([m.credible_step_seconds for m in members] or [0.0]) / MAX_WEIGHT, UNCONFIRMED_STEP_SECONDS

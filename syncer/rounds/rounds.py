@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from ...common.config import MAX_LAG, RunSettings
@@ -29,6 +29,7 @@ from ...common.net.messages import MAX_SECONDS, Alive, Call, Who
 from ...common.numerics import Ema
 from .lead_times import RoundPlan, plan_last_round, plan_round
 from .ledger import Ledger
+from .length import choose_pacer, is_out_of_data
 from .membership import SILENCE_SECONDS, Member, Membership
 from .types import Action, Called, ClosedRound, Contribution, Drained, Lost, OpenCall, Unmet
 
@@ -53,7 +54,7 @@ RoundState = Literal["running", "draining", "drained"]
 
 def about_to_begin(member: Member, now: float) -> bool:
     """Whether a learner joined so recently that it may not have completed its first step."""
-    return member.step_seconds == 0 and now - member.joined_at < FIRST_STEP_PATIENCE_SECONDS
+    return member.step_seconds == 0 and not member.is_idle and now - member.joined_at < FIRST_STEP_PATIENCE_SECONDS
 
 
 class Rounds:
@@ -96,6 +97,32 @@ class Rounds:
         self._forgotten: set[str] = set()
         self.paused = False
         """Open no more slots: the syncer is about to stop."""
+        self.starters, self.passes_per_step = 0, 0.0
+        """Learners at the start of a run that counts its pacer's steps (length.py); 0 = global steps are timed."""
+        self.pacer: Member | None = None
+        self.ended_early = ""
+
+    # --- length ------------------------------------------------------------------------------------------------------
+    def set_length(self, steps: int, starters: int, passes_per_step: float) -> None:
+        self.settings = replace(self.settings, steps=steps)
+        self.starters, self.passes_per_step = starters, passes_per_step
+
+    def end(self, now: float, early_because: str = "") -> None:
+        """Begin the last rounds, unless they have begun."""
+        if self.state == "running":
+            self.t = self.step(now) if early_because else self.settings.steps
+            self.ended_early = early_because if self.t < self.settings.steps else ""
+            self.state, self._drain_at = "draining", now
+
+    def _count(self, member: Member | None, local_steps: int) -> None:
+        """Advance the global step if this is the pacer. Only its heartbeat is exact enough to end the run."""
+        if self.state == "running" and member is self.pacer and member is not None and member.alive is not None:
+            ahead = local_steps - member.alive.local_steps
+            self.t = max(self.t, min(member.alive.t + ahead, self.settings.steps - bool(ahead)))
+
+    def _choose_pacer(self, now: float) -> None:
+        if self.starters:
+            self.pacer = choose_pacer(self.members, self.pacer, self.settings.quorum, now)
 
     # --- members -----------------------------------------------------------------------------------------------------
     def join(self, name: str, incarnation: int, now: float) -> Member:
@@ -103,6 +130,7 @@ class Rounds:
         member = self.members.join(name, incarnation, now)
         self._retired.discard(member.who)
         self._retired |= {other for other in self.ledger.open_incarnations(name) if other != member.who}
+        self._choose_pacer(now)
         return member
 
     def alive(self, alive: Alive, now: float) -> Member | None:
@@ -111,6 +139,8 @@ class Rounds:
         if member is not None:
             self.ledger.report(member.who, alive.tokens)
             self._set_clock(now)
+            self._count(member, alive.local_steps)
+            self._choose_pacer(now)
         return member
 
     def left(self, who: Who, local_steps: int, tokens: int) -> None:
@@ -183,6 +213,7 @@ class Rounds:
             if self.counts(answer):
                 self.ledger.report(answer.who, answer.tokens_to)
                 self.members.counters.reached(answer.who, answer.steps_to)
+                self._count(self.members.get(answer.who), answer.steps_to)
         return reason
 
     def counts(self, answer: Contribution) -> bool:
@@ -195,6 +226,12 @@ class Rounds:
     def tick(self, now: float) -> list[Action]:
         """All actions due at `now`, in the order in which they must be carried out."""
         actions: list[Action] = [Lost(member) for member in self.members.silent(now)]
+        if self.pacer is not None and self.pacer.state in ("left", "lost"):
+            self._choose_pacer(now)
+        if self.starters and self.t >= self.settings.steps:
+            self.end(now)
+        elif is_out_of_data(self.members, self.settings.quorum, now, is_restarted=self.epoch > 1):
+            self.end(now, "all learners ran out of data")
         for call in sorted(self.calls.values(), key=lambda c: c.slot):
             if call.merge is None:
                 actions += self._settle(call, now)
@@ -231,9 +268,7 @@ class Rounds:
 
     def step(self, now: float) -> int:
         """The global step t at `now`. Between two slots it follows the typical learner; it never decreases."""
-        if self.state != "running":
-            self.t = self.settings.steps
-        elif self.slot and self._slot_at is not None:
+        if self.state == "running" and not self.starters and self.slot and self._slot_at is not None:
             base, interval = self.schedule.step_of(self.slot - 1), self._interval()
             ahead = (now - self._slot_at) / interval * self.schedule.steps_between
             limit = min(self.schedule.step_of(self.slot), self.settings.steps) - 1
@@ -306,14 +341,17 @@ class Rounds:
 
     # --- decisions ---------------------------------------------------------------------------------------------------
     def _settle(self, call: OpenCall, now: float) -> Iterator[Action]:
-        called = {m.who for m in self.members.awaited()} - call.plan.skipped
+        awaited = self.members.awaited()
+        called = {m.who for m in awaited} - call.plan.skipped
         if len(called | call.answers.keys()) < self.settings.quorum:  # learners that the plan relied on are gone
             call.plan, call.deferred = RoundPlan(), dict.fromkeys(call.deferred, now)
         if call.release(now):
             yield Called(call)
         counted = [a for _, a in sorted(call.answers.items()) if self.counts(a)]
-        if len({a.who[0] for a in counted}) >= self.settings.quorum:
-            plan, answered = call.plan, {a.who for a in counted}
+        done = {m.who for m in awaited if m.is_done_with(call.fragment)}  # their answers would be empty
+        answered = {a.who for a in counted} | done
+        if counted and len({name for name, _ in answered}) >= self.settings.quorum:
+            plan = call.plan
             complete = called <= answered | plan.optional
             if call.quorum_at is None and (complete or not answered <= plan.leads.keys()):
                 self._quorum_met(call, now)
@@ -327,14 +365,25 @@ class Rounds:
                 counted += [a for a in self.held[call.fragment].values() if a.who not in answered]
                 call.merge = ClosedRound(call, tuple(sorted(counted, key=lambda a: a.who)), unreported)
                 yield call.merge
-        elif self.state == "draining" and self._gives_up(call, now):
-            del self.calls[call.fragment]
-            self._drained.add(call.fragment)
-            self.held[call.fragment].clear()
-            yield Unmet(call)
+        elif self.state == "draining" and self._gives_up(call, done, now):
+            yield from self._close_unanswered(call, len(done))
         elif now >= call.retry_at(self.attempt_seconds()):
             enough = self.may_answer() >= self.settings.quorum
             yield self._attempt_again(call, now, 2 * call.patience if enough else 1.0)
+
+    def _close_unanswered(self, call: OpenCall, done: int) -> Iterator[Action]:
+        """No more answers will come at the end of the run. `done` learners had nothing left to send."""
+        held = self.held[call.fragment]
+        is_met = done + len(held) >= self.settings.quorum
+        if held and is_met:
+            call.merge = ClosedRound(call, tuple(delta for _, delta in sorted(held.items())), ())
+            yield call.merge
+            return
+        del self.calls[call.fragment]
+        self._drained.add(call.fragment)
+        held.clear()
+        if not is_met:
+            yield Unmet(call)
 
     def _quorum_met(self, call: OpenCall, now: float) -> None:
         call.quorum_at = now
@@ -391,16 +440,17 @@ class Rounds:
             return None
         if self._slot_at is None:
             return None if any(about_to_begin(member, now) for member in self.members.live()) else now
-        is_end = self.schedule.step_of(self.slot) >= self.settings.steps
+        is_end = not self.starters and self.schedule.step_of(self.slot) >= self.settings.steps
         return self._slot_at + interval - (0.0 if is_end else horizon)
 
     def _open_due(self, now: float) -> Iterator[Action]:
         opens_at = self._opens_at(now)
         if opens_at is None or now < opens_at:
             return
-        t, fragment = self.schedule.step_of(self.slot), self.schedule.fragment_of(self.slot)
+        t = self.t if self.starters else self.schedule.step_of(self.slot)
+        fragment = self.schedule.fragment_of(self.slot)
         if t >= self.settings.steps:
-            self.state, self._drain_at, self.t = "draining", now, self.settings.steps
+            self.end(now)
             return
         # A round that opens late keeps the lead times that are in effect, but hardly waits for longer ones.
         begins_at = now + min(self._plan.horizon, self._horizon + HORIZON_GROWTH * self._interval())
@@ -442,22 +492,22 @@ class Rounds:
         waiting = [p for p in range(self.schedule.P) if p not in self._drained and p not in self.calls]
         most = max(self.tau, most_calls(self.schedule.P, len(self.members.by_name)))  # the limit of one beat
         room = max(0, most - len(self.calls))
-        if waiting and room and self._crowded:
+        if self._drain_at is None or (waiting and room and self._crowded):
             self._drain_at = now  # calls that waited for room get as much time as the first ones
         self._crowded = len(waiting) > room
         for p in waiting[:room]:
             plan = plan_last_round(
                 self.settings, self.sizes[p], self.members.awaited(), step=self._step_seconds, now=now
             )
-            yield Called(self._open(p, self.settings.steps, plan, now, now))
+            yield Called(self._open(p, self.t, plan, now, now))
         if len(self._drained) == self.schedule.P:
             self.state = "drained"
             yield Drained()
 
-    def _gives_up(self, call: OpenCall, now: float) -> bool:
+    def _gives_up(self, call: OpenCall, done: set[Who], now: float) -> bool:
         patience = max(DRAIN_SECONDS, DRAIN_ATTEMPTS * self.attempt_seconds(), 2 * call.plan.response)
         late = self._drain_at is not None and now - self._drain_at >= patience
-        return late or not self.members.live()
+        return late or all(member.who in done for member in self.members.live())
 
     def _close_books(self) -> None:
         held = {who for call in self.calls.values() for who in call.answers}
@@ -480,6 +530,7 @@ class Rounds:
         return {
             "slot": min([self.slot, *(c.slot for c in self.calls.values())]),
             "t": self.t,
+            "length": [self.settings.steps, self.starters, self.passes_per_step, self.ended_early],
             "versions": list(self.versions),
             "ledger": self.ledger.to_json(),
             "lives": self.members.counters.to_json(),
@@ -487,6 +538,9 @@ class Rounds:
 
     def load_json(self, rows: dict[str, Any]) -> None:
         self.slot, self.t = rows["slot"], min(rows["t"], self.settings.steps)
+        steps, self.starters, self.passes_per_step, ended_early = rows["length"]
+        if ended_early and steps >= self.settings.steps:  # only a higher --steps continues the run
+            self.state, self.ended_early = "draining", ended_early
         self.versions = list(rows["versions"])
         self.ledger.load_json(rows["ledger"])
         self.members.counters.load_json(rows["lives"])

@@ -1,0 +1,71 @@
+"""What a script tells its run about its length and its data, and whether it may end the run."""
+
+from __future__ import annotations
+
+import math
+import os
+import zlib
+from numbers import Real
+
+import torch
+from torch import Tensor
+
+from ..common.config import MAX_STEPS, ScriptLength, variable
+from ..common.errors import SettingError
+from ..common.log import get_logger
+from ..common.net.auth_keys import Key
+from ..common.net.messages import Beat
+
+log = get_logger("learner")
+
+SAMPLED_ELEMENTS = 2**16
+"""Approximate limit on the elements of a batch that are copied to the host for its fingerprint."""
+
+
+def script_length(
+    steps: int | None, epochs: float | None, steps_per_epoch: float | None, *, shared_data: bool
+) -> ScriptLength:
+    """Validate and combine the arguments of join(). Raises SettingError."""
+    given: dict[str, object] = {"steps": steps, "epochs": epochs, "steps_per_epoch": steps_per_epoch}
+    for name, value in given.items():
+        if value is not None and not (isinstance(value, Real) and 0 < float(value) <= MAX_STEPS):
+            raise SettingError(f"{name} must be above 0 and at most 2^40, not {value!r}; pass None if it is unknown")
+    total = math.ceil(steps or (epochs or 0) * (steps_per_epoch or 0))
+    per_step = epochs / total if epochs and total else 1 / steps_per_epoch if steps_per_epoch else 0.0
+    return ScriptLength(total, float(per_step), epochs is not None, bool(shared_data))
+
+
+def announce_length(learner: str, length: ScriptLength, beat: Beat) -> None:
+    """Log the run's length, with a warning if the script implies a different one."""
+    learners = max(1, beat.starters)
+    if length.steps:
+        log.info("run_length", learner=learner, steps=beat.steps, sentence=length.describe(beat.steps, learners))
+        if (own := length.global_steps(learners)) != beat.steps:
+            sentence = (
+                f"this script implies {own} global steps, but the run has {beat.steps}; the run's length applies, and "
+                "a schedule that follows the run's progress is scaled to it"
+            )
+            log.warning("length_differs", learner=learner, sentence=sentence)
+    elif length.in_epochs:
+        sentence = (
+            f"the number of steps in an epoch is unknown, so the run ends after {beat.steps} global steps, or earlier "
+            "if all learners are out of data; to change that, give the script or the run (--steps) a length in steps"
+        )
+        log.warning("length_unknown", learner=learner, sentence=sentence)
+
+
+def may_stop(key: Key | None) -> bool:
+    """Whether this learner may end the run. Without keys nothing can be enforced, so a variable decides."""
+    return key.may_stop if key else os.environ.get(variable("may_stop"), "").lower() in ("1", "true", "yes")
+
+
+def fingerprint(batch: object) -> int:
+    """Return a checksum of evenly spaced elements of a batch. Raises SettingError if it is not a tensor."""
+    if not isinstance(batch, Tensor):
+        raise SettingError(f"batch must be one tensor, such as the input ids, not a {type(batch).__name__}")
+    values = getattr(batch, "to_local", batch.detach)().detach()
+    if values.is_nested or values.layout != torch.strided:
+        values = (values.coalesce() if values.is_sparse else values).values()
+    # An odd stride does not select the same few columns in every row.
+    sample = values.flatten()[:: values.numel() // SAMPLED_ELEMENTS | 1]
+    return zlib.crc32(sample.cpu().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy())

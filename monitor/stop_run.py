@@ -1,0 +1,80 @@
+"""`diloco stop`: asks the syncer to finish a run now, and waits for the final model."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import zmq
+
+from ..common.config import DEFAULT_BROKER, NAME_PATTERN, check_bounds
+from ..common.errors import PeerLost, SettingError
+from ..common.net.auth_keys import held_key, run_of
+from ..common.net.messages import Beat, Stop, beat_topic
+from ..common.net.sockets import (
+    CONTROL_MESSAGES,
+    Address,
+    PublishSocket,
+    SubscribeSocket,
+    check_sockets,
+    refusal_of,
+    unresolved_of,
+)
+from ..common.run.folder import find_run
+
+POLL_MS = 200
+
+
+def locate(run: str, broker: str | None, key: Path | None) -> tuple[str, str, Path | None]:
+    """Return the broker address, name and key file for a run that is given by its name or folder."""
+    try:
+        folder = find_run(run)
+    except SettingError:
+        if not NAME_PATTERN.fullmatch(run):
+            raise
+    else:
+        run = folder.setup().settings.run
+        if broker is None and folder.is_up():
+            broker = folder.run_map().get("broker")
+            if key is None and (folder.setup().local or {}).get("host"):
+                key = folder.keys / "syncer.key"
+    return broker or DEFAULT_BROKER, run_of(held_key(key), run, key), key
+
+
+def stop_run(address: str, run: str, key: Path | None = None, timeout_seconds: float = 10.0) -> Beat:
+    """Finish a run early and return the heartbeat that announces its final model.
+
+    Raises:
+        SettingError: The key may not end the run, or the run has no model yet.
+        PeerLost: The syncer neither finished nor reported its last rounds for `timeout_seconds`.
+    """
+    check_bounds("timeout_seconds", timeout_seconds, above=0)
+    parsed, held = Address.parse(address), held_key(key)
+    if held is not None and not held.can_stop:
+        raise SettingError(
+            f"the key {key} may not end run {run}; use the syncer's key, or one from `diloco keys new --may-stop`"
+        )
+    check_sockets("stopping a run", 2)
+    request = Stop(run=run, name=held.name if held else "operator")
+    problem = f"no syncer of run {run} answers at {address}; is the run up, and is --broker right?"
+    with zmq.Context[zmq.Socket[bytes]](io_threads=1) as context:
+        try:
+            up = PublishSocket(context, parsed.control_in, hwm_messages=CONTROL_MESSAGES, key=held)
+            down = SubscribeSocket(context, parsed.control_out, hwm_messages=CONTROL_MESSAGES, key=held)
+            down.subscribe(beat_topic(run))
+            deadline = time.monotonic() + timeout_seconds
+            while time.monotonic() < deadline:
+                down.socket.poll(POLL_MS)
+                up.look()
+                down.look()
+                while isinstance(beat := down.receive(), Beat):
+                    if beat.model_hash:
+                        return beat
+                    if beat.state in ("waiting", "seeding"):
+                        raise SettingError(f"run {run} has no model yet, so it cannot finish; stop it with Ctrl-C")
+                    if beat.state == "draining":
+                        deadline = time.monotonic() + timeout_seconds
+                up.send(request)
+        finally:
+            context.destroy(linger=0)
+    raise PeerLost(refusal_of([up, down], address, key) or unresolved_of([up, down]) or problem)

@@ -1,0 +1,51 @@
+"""Holds back the first learners of a run until all of them are there. Pure.
+
+Their number determines how long an epoch over shared data is, and a short run could otherwise finish before the second
+learner has loaded its model. Only scripts that declare a length close the gate.
+"""
+
+from __future__ import annotations
+
+from ...common.config import ScriptLength
+from ...common.net.messages import Hello
+from ..rounds.membership import REMEMBERED, SILENCE_SECONDS
+
+EXPECTED_SECONDS = 60.0
+"""Longest wait for the number of learners that --learners or --quorum announces."""
+GATHER_SECONDS = 5.0
+"""Wait for an unknown number of learners, if the length depends on it."""
+
+
+def length_of(hello: Hello) -> ScriptLength:
+    return ScriptLength(**{name: getattr(hello, name) for name in ScriptLength._fields})
+
+
+class StartGate:
+    """The learners that wait for the start. `expected` is their announced number, or 0 if it is unknown."""
+
+    def __init__(self, expected: int, quorum: int, *, open_length: bool) -> None:
+        self.is_open = False
+        self._expected, self._quorum, self._open_length = expected, quorum, open_length
+        self._waiting: dict[str, tuple[Hello, float]] = {}
+        self._first_at = 0.0
+
+    def hold(self, hello: Hello, now: float) -> str:
+        """Add a learner that is ready to join, and return what it waits for."""
+        self._waiting = {name: row for name, row in self._waiting.items() if now - row[1] < SILENCE_SECONDS}
+        if not self._waiting:
+            self._first_at = now
+        self._waiting[hello.name] = hello, now
+        first, count = length_of(next(iter(self._waiting.values()))[0]), len(self._waiting)
+        patience = 0.0
+        if (first.steps or first.in_epochs) and count < max(self._expected, self._quorum):
+            patience = EXPECTED_SECONDS
+        elif self._open_length and first.is_divided and not self._expected and count < REMEMBERED:
+            patience = GATHER_SECONDS
+        left = patience - (now - self._first_at)
+        self.is_open = left <= 0
+        # The countdown changes the reason, which restarts the learner's join timeout.
+        return f"the run waits another {left:.1f} s at most for more learners; it has {count}"
+
+    def release(self) -> list[Hello]:
+        """Once the gate is open, take the Hellos that waited, in order of arrival."""
+        return [self._waiting.pop(name)[0] for name in list(self._waiting)] if self.is_open else []

@@ -1,0 +1,45 @@
+"""The length of a run whose scripts declare one, and the decision that all learners are out of data.
+
+In such a run, a global step is one optimizer step of the *pacer*, a learner of typical speed. Counting is exact for any
+step time and any pause, which a clock is not. Rounds are still scheduled by time.
+"""
+
+from __future__ import annotations
+
+from .membership import Member, Membership
+
+PACER_TOLERANCE, PACER_SECONDS = 1.5, 3.0
+"""The pacer is replaced once its step time has differed from the typical one by this factor for this long. A pause
+inflates step times briefly, and each handover can miscount a step or two."""
+RETURN_SECONDS = 30.0
+"""How long learners that are out of data wait for the return of one that still had data."""
+
+
+def choose_pacer(members: Membership, current: Member | None, quorum: int, now: float) -> Member | None:
+    """Return the learner whose steps count from now on, or None while no work can be merged."""
+    present = [member for member in members.live() if not member.leaving]
+    training = [member for member in present if not member.is_idle]
+    if len(present) < quorum or not training:
+        return None
+    candidates = [member for member in members.awaited() if not member.is_idle] or training
+    typical = members.typical_step_seconds()
+
+    def deviation(member: Member) -> float:
+        ratio = member.credible_step_seconds / typical if typical and member.step_seconds else 1.0
+        return max(ratio, 1 / ratio) / (PACER_TOLERANCE if member is current else 1.0)
+
+    best = min(candidates, key=deviation)
+    best.best_pacer_at = now
+    is_able = any(member is current for member in candidates)
+    return current if current is not None and is_able and now - current.best_pacer_at < PACER_SECONDS else best
+
+
+def is_out_of_data(members: Membership, quorum: int, now: float, *, is_restarted: bool) -> bool:
+    """Whether a quorum of learners has no data left, and no other learner is training or likely to return."""
+    everyone = members.by_name.values()
+    if sum(m.is_idle and m.state == "live" and not m.leaving for m in everyone) < quorum:
+        return False
+    seen = [member.heard_at for member in everyone if not member.is_idle]
+    if is_restarted:  # this syncer does not know which learners have yet to rejoin
+        seen.append(min(member.joined_at for member in everyone))
+    return all(now - at >= RETURN_SECONDS for at in seen)

@@ -1,0 +1,271 @@
+"""Run length and early ends: real sessions and cores, driven by ordinary training loops in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from contextlib import nullcontext
+from functools import partial
+from itertools import count
+from pathlib import Path
+from random import Random
+from threading import Semaphore, Thread
+from typing import Any
+
+import pytest
+import torch
+from decoupled_diloco.common.config import LearnerConfig, RunSettings, ScriptLength, SyncerConfig
+from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.net.messages import Message, Stop
+from decoupled_diloco.common.run.journal import read_journal
+from decoupled_diloco.learner.length import fingerprint, script_length
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.learner.session import Session
+from decoupled_diloco.learner.state.identity import Identity
+from decoupled_diloco.learner.state.mailbox import Joined
+from decoupled_diloco.simulator.network import EPOCH, NetworkPath, VirtualLink, VirtualNetwork
+from decoupled_diloco.simulator.replay import replay_decisions
+from decoupled_diloco.simulator.settings import Machine
+from decoupled_diloco.syncer.model.global_model import GlobalModel
+from decoupled_diloco.syncer.protocol.admission import plan_for
+from decoupled_diloco.syncer.protocol.coordinator import Coordinator
+from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
+from decoupled_diloco.syncer.rounds.journal import open_tape
+from torch import nn
+
+
+def new_model() -> nn.Module:
+    return nn.ParameterList(torch.zeros(128) for _ in range(4))
+
+
+class Learner:
+    """Runs a script in a thread that takes turns with the event loop, so that the session can block."""
+
+    def __init__(self, network: VirtualNetwork, me: Identity, script: Callable[[Learner], object]) -> None:
+        self.network, self.model, self._script = network, new_model(), script
+        self.link = VirtualLink(network, LearnerConfig(name=me.name), me)
+        self.link.on_joined = self._start
+        self.link.mailbox.idle = lambda seconds: self.spend(5 * seconds)  # type: ignore[method-assign]
+        self.progress: list[int] = []
+        self.outcome: Future[object] = Future()
+        self._own_turn, self._loop_turn = Semaphore(0), Semaphore(0)
+
+    def _start(self, link: VirtualLink, joined: Joined) -> None:
+        def main() -> None:
+            self._own_turn.acquire()
+            try:
+                with Session(link, joined, LocalModel(self.model, joined.plan), None) as self.session:
+                    self.outcome.set_result(self._script(self))
+            except Exception as error:  # noqa: BLE001
+                self.outcome.set_exception(error)
+            self._loop_turn.release()
+
+        self.session: Session
+        Thread(target=main, daemon=True).start()
+        self.network.at(link.now(), self._resume)
+
+    def _resume(self) -> None:
+        self._own_turn.release()
+        self._loop_turn.acquire()
+        if self.outcome.done():
+            self.outcome.result()
+
+    def spend(self, seconds: float) -> None:
+        self.network.at(self.network.now + seconds, self._resume)
+        self._loop_turn.release()
+        self._own_turn.acquire()
+
+    def train(
+        self, seconds: float = 0.1, data: Iterable[int] | None = None, pause: float = 0.0, swaps: bool = False
+    ) -> Session:
+        """Each step adds 1 to every weight, so the final model shows how many steps it contains."""
+        jitter = Random(self.link.name)
+        for sample in count() if data is None else data:
+            self.progress.append(self.session.progress.step)
+            self.spend(seconds * jitter.uniform(0.9, 1.1))
+            for parameter in self.model.parameters():
+                parameter.data += 1
+            if not self.session.step(1, batch=torch.tensor(sample)):
+                break
+            if pause and self.session.local_steps % 10 == 0:
+                with self.session.global_weights() if swaps else nullcontext():
+                    self.spend(pause)
+        return self.session
+
+
+class Run:
+    def __init__(
+        self, learners: int = 0, path: NetworkPath | None = None, tape: Path | None = None, **given: Any
+    ) -> None:
+        settings = RunSettings(codec_up="f32", codec_down="f32", adopt="rebase", **given)
+        plan = plan_for(layout_of(new_model()), settings)
+        self.model = GlobalModel.from_version_zero(plan, settings, [torch.zeros(128) for _ in range(4)], b"")
+        config = SyncerConfig(
+            settings=settings, task=None, directory=Path(), learners=learners, open_length="steps" not in given
+        )
+        coordinator = Coordinator(settings, [128] * 4, EPOCH, open_tape(tape, settings, [128] * 4, epoch=EPOCH))
+        self.network = VirtualNetwork(config, coordinator, FragmentStore(self.model, EPOCH), path or NetworkPath())
+        self.network.at(200, partial(pytest.fail, "the run does not end"))
+        self.rounds = coordinator.rounds
+        self.learners: list[Learner] = []
+
+    def add(self, name: str, length: ScriptLength, script: Callable[[Learner], object], at: float = 0.0) -> Learner:
+        layout = self.model.plan.layout
+        me = Identity(run="run", name=name, incarnation=len(self.learners) + 1, layout=layout, length=length)
+        self.learners.append(Learner(self.network, me, script))
+        self.network.at(at, self.learners[-1].link.start)
+        return self.learners[-1]
+
+    def finish(self, *present: Learner) -> list[float]:
+        """Run to the end, check that these learners hold the final model, and return the steps in each fragment."""
+        self.network.run()
+        final = sorted(float(vector[0]) for vector in self.model.public)
+        for learner in present:
+            assert learner.session.finished
+            assert sorted(float(parameter.data[0]) for parameter in learner.model.parameters()) == final
+        return final
+
+
+@pytest.mark.parametrize(
+    ("steps", "seconds", "pause", "swaps"),
+    [(1, 0.1, 0, False), (24, 1e-4, 0, False), (100, 2e-3, 0.5, False), (24, 2, 30, True), (50, 0.1, 5, False)],
+)
+def test_a_lone_learner_takes_exactly_its_steps(steps: int, seconds: float, pause: float, swaps: bool) -> None:
+    run = Run()
+    learner = run.add("a", ScriptLength(steps), lambda me: me.train(seconds, pause=pause, swaps=swaps))
+    assert run.finish(learner) == pytest.approx([steps] * 4)
+    assert learner.progress == list(range(steps))
+    assert learner.session.progress.step == learner.session.settings.steps == steps
+    assert not run.rounds.ended_early
+    assert run.network.now < 1.1 * steps * (seconds + pause / 10) + 5
+
+
+@pytest.mark.parametrize(
+    ("options", "shared", "steps"),
+    [
+        ({"learners": 4}, True, 40),
+        ({}, True, 40),
+        ({"learners": 4}, False, 160),
+        ({"learners": 4, "steps": 30}, True, 30),
+    ],
+)
+def test_epochs_over_shared_data_are_divided(options: dict[str, Any], shared: bool, steps: int, tmp_path: Path) -> None:
+    run, length = Run(tape=tmp_path, **options), script_length(None, 2, 80, shared_data=shared)
+    for at, name in enumerate("abcd"):
+        run.add(name, length, lambda me: me.train(0.05, pause=1.0), at)
+    run.finish(*run.learners)
+    assert (run.rounds.t, run.rounds.passes_per_step) == (steps, (4 if shared else 1) / 80)
+    for learner in run.learners:
+        assert learner.session.local_steps == pytest.approx(steps, abs=2)
+        assert learner.progress == pytest.approx(range(len(learner.progress)), abs=2)
+    assert replay_decisions(read_journal(tmp_path)).complete
+
+
+def test_slow_far_and_late_learners_do_not_change_the_pace() -> None:
+    results = []
+    for length in (ScriptLength(), ScriptLength(150)):
+        run = Run(path=NetworkPath(machines={"far": Machine(rtt_ms=300)}), steps=150)
+        run.add("a-slow", length, lambda me: me.train(1.0))
+        run.add("far", length, Learner.train)
+        near = run.add("near", length, Learner.train)
+        run.add("late", length, Learner.train, at=8)
+        run.finish(*run.learners)
+        results.append((run.rounds.slot - 4) / run.rounds.t)
+    assert near.session.local_steps == pytest.approx(150, rel=0.05)
+    assert results[1] == pytest.approx(results[0], rel=0.15)
+
+
+class LossyPath(NetworkPath):
+    def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
+        chance = Random(f"{message.KIND}{learner}{now}")
+        return [chance.uniform(0, 0.1) for _ in range(chance.choice([0, 1, 1, 1, 1, 2]))]
+
+
+@pytest.mark.parametrize("length", [ScriptLength(), ScriptLength(400)])
+@pytest.mark.parametrize(("quorum", "path"), [(1, None), (3, None), (1, LossyPath())])
+def test_a_run_ends_when_all_are_out_of_data(length: ScriptLength, quorum: int, path: NetworkPath | None) -> None:
+    run = Run(3, path, quorum=quorum)
+    run.add("a", length, lambda me: me.train(data=range(10)).finish())
+    run.add("b", length, lambda me: me.train(data=range(60)).finish())
+    run.add("c", length, lambda me: me.train(data=range(1)).finish(), at=0.5)
+    assert min(run.finish(*run.learners)) > 30
+    assert run.rounds.ended_early == "all learners ran out of data"
+    assert run.learners[1].session.local_steps == 60
+    assert run.network.now < 25
+
+
+@pytest.mark.parametrize("length", [ScriptLength(), ScriptLength(400)])
+def test_only_a_learner_with_the_right_stops_the_run(length: ScriptLength) -> None:
+    run = Run(3)
+    guest = run.add("a", length, lambda me: me.train(data=range(10)).stop_run())
+    owner = run.add("b", length, lambda me: me.train(data=range(30)).stop_run())
+    other = run.add("c", length, Learner.train)
+    owner.link.mailbox.allow_stop(allowed=True)
+    run.finish(owner, other)
+    assert (guest.outcome.result(), owner.outcome.result(), run.rounds.ended_early) == (False, True, "stopped by b")
+    assert 15 < other.session.progress.step == run.rounds.t <= 31
+
+
+def preempted(me: Learner) -> None:
+    me.train(data=range(20))
+    me.link.mailbox.allow_stop(allowed=True)
+    me.link.mailbox.preempt(me.network.now)
+    assert not me.session.finish()
+    assert not me.session.stop_run()
+
+
+def test_preemption_of_all_learners_does_not_end_the_run() -> None:
+    run = Run(2)
+    for name in "ab":
+        run.add(name, ScriptLength(50), preempted)
+    returned = run.add("a", ScriptLength(50), Learner.train, at=100)
+    run.finish(returned)
+    assert returned.progress == list(range(20, 50))
+
+
+def test_a_learner_that_is_out_of_data_waits_for_a_preempted_one() -> None:
+    run = Run(2)
+    run.add("a", ScriptLength(50), preempted)
+    idle = run.add("b", ScriptLength(50), lambda me: me.train(data=range(5)).finish())
+    run.finish(idle, run.add("a", ScriptLength(50), Learner.train, at=20))
+    assert run.rounds.t == 50
+
+
+def test_steps_below_the_quorum_do_not_count() -> None:
+    run = Run(quorum=2)
+    run.add("a", ScriptLength(50), preempted)
+    stays, late = run.add("b", ScriptLength(50), Learner.train), run.add("c", ScriptLength(50), Learner.train, at=10)
+    run.finish(stays, late)
+    assert late.session.local_steps == pytest.approx(30, abs=2)
+
+
+def test_stopping_a_run_without_learners_merges_their_last_deltas() -> None:
+    run = Run()
+    run.add("a", ScriptLength(50), preempted)
+    run.network.at(10, lambda: run.network.syncer.receive(Stop(run="run", name="operator"), 10, 10))
+    assert run.finish() == pytest.approx([20] * 4)
+
+
+def test_repeated_batches_are_reported_but_not_other_orders_of_the_same_data() -> None:
+    run = Run(steps=60)
+    for at, (name, seed) in enumerate([("a", 0), ("b", 1), ("c", 1), ("a", 0), ("d", 2)]):
+        run.add(name, ScriptLength(60), partial(Learner.train, data=Random(seed).sample(range(12), 12)), 2 * at)
+    run.finish()
+    copy, restart = run.network.syncer.duplicates.warnings.values()
+    assert copy.startswith("c trains on the same batches as b,")
+    assert restart.startswith("a trains on the same batches as before its restart,")
+    assert "session.data_seed" in copy
+
+
+def test_any_tensor_has_a_fingerprint() -> None:
+    x = torch.arange(2.0**18).view(512, 512)
+    batches = [x, x.T, x.bfloat16(), x > 9, x[:0], x[1:2, 3], x[0].to_sparse(), (x + 1).requires_grad_()]
+    assert len(set(map(fingerprint, batches))) == len(batches)
+    assert fingerprint(x.T) == fingerprint(x.T.contiguous())
+
+
+@pytest.mark.parametrize("steps", [0, -1, float("inf"), float("nan"), "10"])
+def test_an_invalid_length_is_refused(steps: Any) -> None:
+    with pytest.raises(SettingError, match="steps must be above 0"):
+        script_length(steps, None, None, shared_data=True)

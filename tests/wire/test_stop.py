@@ -1,0 +1,96 @@
+"""A run's length and its early end, with real sockets and checkpoints."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from decoupled_diloco import Session, join
+from decoupled_diloco.broker.acl import Rule
+from decoupled_diloco.cli.commands import run_command
+from decoupled_diloco.common.net.auth_keys import Key, KeyRing
+from decoupled_diloco.common.net.messages import Plane
+from decoupled_diloco.common.run.folder import RunFolder
+from decoupled_diloco.compose.local.preflight import syncer_config
+from decoupled_diloco.learner.length import may_stop
+from decoupled_diloco.monitor.read_status import read_summary
+from decoupled_diloco.monitor.watch import line
+from logged import logged
+from syncer_run import SyncerRun, syncer_run
+from torch import nn
+from waiting import wait_for
+
+
+def restart(run: SyncerRun, folder: Path, **options: Any) -> None:
+    run.stop()
+    config = syncer_config({"own_model": True, "directory": folder, "broker": run.address, "learners": 1, **options})
+    run.start(**vars(replace(config, listen_seconds=0.2)))
+
+
+def train(session: Session, model: nn.Linear, steps: int) -> None:
+    for _ in range(steps):
+        model.weight.data += 1
+        if not session.step(1):
+            return
+
+
+def test_the_length_and_an_early_end_survive_restarts(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder, model = tmp_path / "run", nn.Linear(4, 4)
+    with logged(tmp_path) as events, syncer_run(tmp_path) as run:
+        restart(run, folder)
+        with join(run.address, model, None, run="run", steps=60, epochs=3) as session:
+            assert session.progress.steps == session.settings.steps == 60
+            assert "60 global steps and started with 1 learner: 3 passes" in events("run_length")[-1]["sentence"]
+            train(session, model, 20)
+            assert not session.stop_run()
+        wait_for(lambda: run.coordinator.rounds.t == 20, "the last report has arrived")
+        assert not events("length_differs")
+
+        restart(run, folder)
+        with join(run.address, model, None, run="run", steps=999) as session:
+            assert "implies 999 global steps, but the run has 60" in events("length_differs")[0]["sentence"]
+            train(session, model, 10)
+        wait_for(lambda: run.coordinator.rounds.t == 30, "the last report has arrived")
+        assert run_command(["stop", str(folder), "--broker", run.address]) == 0
+        assert "finished at step 30 of 60" in capsys.readouterr().out
+
+        restart(run, folder)
+        status = line(read_summary(RunFolder(folder)))
+        assert "finished step 30/60 (3 passes in total)" in status
+        assert "ended early: stopped by operator" in status
+        assert RunFolder(folder).has_finished(60)
+        with join(run.address, model, None, run="run", steps=60) as session:
+            assert (session.finished, session.progress.step) == (True, 30)
+
+        restart(run, folder, steps=70)
+        before = model.weight.clone()
+        with join(run.address, model, None, run="run", steps=60) as session:
+            train(session, model, 1000)
+            assert (session.finished, session.local_steps) == (True, 40)
+        assert torch.all(model.weight > before)
+
+        restart(run, folder, steps=1000)
+        monkeypatch.setenv("DILOCO_MAY_STOP", "1")
+        with join(run.address, model, None, run="run") as session:
+            train(session, model, 5)
+            assert (session.stop_run(), session.progress.step) == (True, 75)
+
+
+def test_a_learner_key_may_end_the_run_only_if_granted(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DILOCO_MAY_STOP", "1")
+    for name, options in {"guest": [], "owner": ["--may-stop"]}.items():
+        assert run_command(["keys", "new", "--role", "learner", "--run", "it", "--name", name, *options]) == 0
+        key = Key.load(Path(f"it.learner.{name}.key"))
+        rule = Rule.of(KeyRing(Path("keys")).grants[-1], Plane.CONTROL)
+        assert may_stop(key) == bool(rule.fits(f"it/stop/{name}/".encode())) == (name == "owner")
+        assert not rule.fits(f"other/stop/{name}/".encode())
+    assert run_command(["stop", "it", "--key", "it.learner.guest.key"]) == 2
+    assert "may not end run it" in capsys.readouterr().err
