@@ -14,7 +14,14 @@ from typing import Any, NoReturn
 
 import click
 
-from ..common.config import BrokerConfig, LearnerConfig, RunSettings, SyncerConfig, TaskSettings
+from ..common.config import (
+    BrokerConfig,
+    LearnerConfig,
+    LocalOptions,
+    RunSettings,
+    SyncerConfig,
+    TaskSettings,
+)
 from ..common.errors import DilocoError
 from ..common.printable import json_line
 from ..common.process.limits import limit_of, usable_cores
@@ -22,7 +29,6 @@ from ..common.process.loading import loading
 from ..common.process.signals import stop_exit_code
 from ..common.process.stdio import echo, make_stdout_expendable, protect
 from ..common.run.folder import RunFolder, display_path, find_run
-from ..common.run.huggingface_files import HuggingFaceFiles
 from ..compose.local.config import UpConfig
 from .bench import bench
 from .environment import EnvironmentGroup, effective_settings, from_environment, unknown_variables
@@ -84,8 +90,8 @@ def _open_log(context: click.Context, process: str, config: Any, **more: Any) ->
 @click.argument("command", metavar="[-- COMMAND]", nargs=-1)
 @options_of(RunSettings, defaults={"run": "date and time"})
 @options_of(TaskSettings)
-@options_of(HuggingFaceFiles)
-@options_of(UpConfig)
+@options_of(LocalOptions, leave_out=("model",))
+@options_of(UpConfig, leave_out=tuple(LocalOptions.types()))
 @click.pass_context
 def up(context: click.Context, /, **_options: Any) -> int:
     """Train on this machine, with each part as a separate process.
@@ -134,7 +140,6 @@ def broker(context: click.Context, /, **options: Any) -> int:
 )
 @options_of(RunSettings)
 @options_of(TaskSettings)
-@options_of(HuggingFaceFiles)
 @click.pass_context
 def syncer(context: click.Context, /, **_options: Any) -> int:
     """Run the syncer: hold the global model and merge deltas into it.
@@ -157,15 +162,15 @@ def syncer(context: click.Context, /, **_options: Any) -> int:
 @click.option("--name", help="This learner's name, unique in the run. Without it: made from key and host name.")
 @options_of(LearnerConfig, leave_out=("name", "length"))
 @click.option("--task", default="", help="Name of the run's task, to join no other run. Without it: the run's own.")
-@options_of(HuggingFaceFiles)
+@options_of(LocalOptions, "model")
 @options_of(UpConfig, "data", "device")
 @click.option("--threads", type=click.IntRange(0), default=0, show_default=True, help="CPU threads. 0 = all cores.")
 @click.pass_context
 def learner(context: click.Context, /, **options: Any) -> int:
     """Join a run and train its model.
 
-    All settings come from the run. One of --task hf also needs the files with which it began: --model-config and
-    --tokenizer. Ctrl-C leaves the run at any time; the other learners continue.
+    All settings come from the run. With a Hugging Face model, each learner can have its own --data.
+    Ctrl-C leaves the run at any time; the other learners continue.
 
     Example: diloco learner --broker tcp://HOST:5550 --device cuda
     """
@@ -180,9 +185,9 @@ def learner(context: click.Context, /, **options: Any) -> int:
         from ..learner.task.main import main as run_learner
 
     work = {name: options[name] for name in ("task", "data", "device")}
-    work["threads"], model_files = options["threads"] or usable_cores(), HuggingFaceFiles.of(options)
-    _open_log(context, config.name, config, **work, **vars(model_files))
-    return run_learner(config, **work, model_files=model_files)
+    work["threads"], local = options["threads"] or usable_cores(), LocalOptions.of(options)
+    _open_log(context, config.name, config, **work, model=local.model)
+    return run_learner(config, **work, local=local)
 
 
 @group.command()
@@ -193,7 +198,7 @@ def learner(context: click.Context, /, **options: Any) -> int:
     type=PATH,
     help="Folder for evaluations.jsonl: the run's folder. Without it: the working directory.",
 )
-@options_of(HuggingFaceFiles)
+@options_of(LocalOptions)
 @options_of(UpConfig, "data", "eval_every")
 @click.option(
     "--report", is_flag=True, help="At the end of the run, write metrics.csv and loss.png, and print its figures."
@@ -210,8 +215,8 @@ def evaluator(context: click.Context, /, **options: Any) -> int:
 
     own = resolve_name(options["run"], None, options["key"], "observer", "learner", otherwise="evaluator")
     config = LearnerConfig.of(options | own)
-    model_files = HuggingFaceFiles.of(options)
-    _open_log(context, "evaluator", config, data=options["data"], eval_every=options["eval_every"], **vars(model_files))
+    local = LocalOptions.of(options)
+    _open_log(context, "evaluator", config, data=options["data"], eval_every=options["eval_every"], **vars(local))
     os.nice(_EVALUATOR_NICENESS)  # before torch is loaded: that takes a second of CPU time, which the learners need
     make_stdout_expendable()
     with loading():
@@ -219,7 +224,7 @@ def evaluator(context: click.Context, /, **options: Any) -> int:
             from ..compose.local.final_report import evaluate_and_report as run_evaluator
         else:
             from ..learner.task.evaluator import main as run_evaluator
-    return run_evaluator(config, options["data"], options["eval_every"], model_files)
+    return run_evaluator(config, options["data"], options["eval_every"], local)
 
 
 @group.command()
@@ -303,7 +308,14 @@ def watch(run: str, redis: str | None) -> None:
 @group.command()
 @_FOLDER_ARGUMENT
 @click.option("--prompt", default="def ", show_default=True, help="Text that the model continues.")
-@click.option("--bytes", "length", type=int, default=200, show_default=True, help="Number of bytes to generate.")
+@click.option(
+    "--bytes",
+    "length",
+    type=int,
+    default=200,
+    show_default=True,
+    help="Number of bytes to generate; with --model, the maximum number of tokens.",
+)
 @click.option("--seed", type=int, default=0, show_default=True, help="Random seed of the sampling.")
 def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
     """Generate text with the global model of a run.
@@ -324,31 +336,27 @@ def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
     "--format",
     "kind",
     type=click.Choice(["safetensors", "hf"]),
-    default="safetensors",
-    show_default=True,
-    help="safetensors: one file with the tensors. hf: a folder with model, configuration and tokenizer, which "
-    "from_pretrained() of Hugging Face transformers loads.",
+    help="safetensors: one file with the tensors. hf: a folder that from_pretrained() of transformers or peft loads. "
+    "Without it: hf for a Hugging Face model, unless --to ends in .safetensors.",
 )
-@click.option(
-    "--to",
-    type=PATH,
-    help="File to write, or with --format hf the folder. Without it: model.safetensors, or hf, in the run's folder.",
-)
-@options_of(HuggingFaceFiles)
-def export(folder: RunFolder, kind: str, to: Path | None, **files: Path | None) -> None:
+@click.option("--to", type=PATH, help="File or folder to write. Without it: one in the run's folder.")
+@click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base, and write the full model.")
+@click.option("--model", default="", help="Hub name or folder of the original model. Without it: the run's.")
+def export(folder: RunFolder, kind: str | None, to: Path | None, model: str, *, merge: bool) -> None:
     """Write a run's global model to a file or a Hugging Face folder.
 
     RUN is its name or folder; without it, the newest run under runs/. For a run that is not finished, the newest
-    checkpoint is written. With --format hf, a run of your own training script also needs --model-config.
+    checkpoint is written. A LoRA run is written as an adapter for PeftModel.from_pretrained().
 
-    Example: diloco export my-run --format hf --to my-model
+    Example: diloco export my-run --to my-model
     """
     from ..compose.local.final_report import export_folder, export_model
 
-    if kind == "hf":
-        echo(display_path(export_folder(folder, HuggingFaceFiles.of(files), to)))
+    is_file = to is not None and to.suffix == ".safetensors"
+    if kind == "hf" or (kind is None and not is_file and (merge or model or folder.local_options.model)):
+        echo(display_path(export_folder(folder, to, model, merge=merge)))
         return
-    reject_options(files, "is only used with --format hf")
+    reject_options(("model", "merge"), "is only used with --format hf")
     echo(display_path(export_model(folder, to)))
 
 

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, Union, get_args, get_origin
 
 import click
 
-from ..common.config import FILE_HASHES, Settings, choices, flag
+from ..common.config import DERIVED, Settings, choices, flag
 from ..common.errors import SettingError
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -29,7 +29,7 @@ def options_of(
 
     `defaults`: how the help describes defaults that are computed later.
     """
-    left_out = (*leave_out, *FILE_HASHES)
+    left_out = (*leave_out, *DERIVED)
     chosen = [f for f in fields(settings) if f.name not in left_out and (not names or f.name in names)]
 
     def decorate(command: Command) -> Command:

@@ -11,18 +11,16 @@ from typing import Any
 
 import click
 
-from ..common.config import RunSettings, Settings, SyncerConfig, TaskSettings, setting
+from ..common.config import LocalOptions, RunSettings, Settings, SyncerConfig, TaskSettings, setting
 from ..common.errors import DilocoError, SettingError
 from ..common.printable import json_line
 from ..common.process.limits import usable_cores
 from ..common.process.loading import loading
 from ..common.process.stdio import echo
-from ..common.run.folder import RunFolder
-from ..common.run.huggingface_files import HuggingFaceFiles
 from ..compose.local.config import UpConfig
 from ..simulator.settings import ClusterPlan, FailureModel, GoodputPlan, LinkModel
 from .environment import EnvironmentCommand, EnvironmentGroup
-from .options_from_settings import AS_JSON, options_of, reject_options
+from .options_from_settings import AS_JSON, explicit_options, options_of, reject_options
 
 _DATA = options_of(UpConfig, "data")
 
@@ -121,7 +119,7 @@ def bandwidth(*, table: bool, as_json: bool, **options: Any) -> None:
 @AS_JSON
 @options_of(RunSettings)
 @options_of(TaskSettings)
-@options_of(HuggingFaceFiles)
+@options_of(LocalOptions, "eval_data")
 @options_of(FailureModel, leave_out=("step_seconds",))
 def run_cluster(*, data: Path | None, tape: Path | None, as_json: bool, **options: Any) -> None:
     """Simulate a whole run in virtual time, in one process.
@@ -132,6 +130,7 @@ def run_cluster(*, data: Path | None, tape: Path | None, as_json: bool, **option
     Example: diloco simulate run --learners 8 --slowest 2 --steps 240
     """
     with loading():
+        from ..learner.task.hub import new_task_settings
         from ..simulator import tables, virtual_run
 
     plan = ClusterPlan.of(options)
@@ -140,15 +139,15 @@ def run_cluster(*, data: Path | None, tape: Path | None, as_json: bool, **option
         unused = [f.name for f in fields(TaskSettings) if f.name not in used]
         reject_options(("data", *unused), "has no effect with --cost-only, which trains no model")
     failures = FailureModel.of({**options, "step_seconds": FailureModel.step_seconds})
-    model_files = HuggingFaceFiles.of(options)
-    settings, task = RunSettings.of(options), TaskSettings.of(options | model_files.hashes())
+    local = LocalOptions.of(options)
+    settings, task = RunSettings.of(options), new_task_settings(explicit_options(click.get_current_context()))
     result = virtual_run.run(
         plan,
         settings,
         task,
         failures,
         data=data,
-        model_files=model_files,
+        local=local,
         tape=tape,
         on_progress=_progress(settings.steps),
     )
@@ -158,10 +157,10 @@ def run_cluster(*, data: Path | None, tape: Path | None, as_json: bool, **option
 @click.command(cls=EnvironmentCommand)
 @click.argument("tape", type=click.Path(path_type=Path))
 @_DATA
-@options_of(HuggingFaceFiles)
+@options_of(LocalOptions, "model")
 @click.option("--decisions", is_flag=True, help="Replay only the syncer's decisions, without training.")
 @AS_JSON
-def replay(tape: Path, data: Path | None, *, decisions: bool, as_json: bool, **files: Path | None) -> None:
+def replay(tape: Path, data: Path | None, model: str, *, decisions: bool, as_json: bool) -> None:
     """Replay a recorded run, and compare it with the tape bit by bit.
 
     TAPE is the folder of a run that was started with --tape, or the tape itself. The run is trained again as recorded,
@@ -174,12 +173,11 @@ def replay(tape: Path, data: Path | None, *, decisions: bool, as_json: bool, **f
     from ..simulator import tables
 
     journal = read_journal(tape)
-    model_files = HuggingFaceFiles.of(files).completed(RunFolder(tape.absolute()).model_files)
     merges = sum(row["what"] == "merged" for row in journal.syncer.rows)
     if decisions:
         verdict = again.replay_decisions(journal)
     else:
-        verdict = again.replay(journal, data, _progress(merges, "merge"), model_files)
+        verdict = again.replay(journal, data, _progress(merges, "merge"), LocalOptions(model=model))
     echo(json_line(vars(verdict)) if as_json else tables.verdict(verdict))
 
 

@@ -7,6 +7,7 @@ the broker's address and cannot disagree with the syncer. Each `...Config` class
 from __future__ import annotations
 
 import operator
+import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
@@ -38,8 +39,23 @@ MAX_LAG = 2
 its work."""
 SILENT_BEATS = 3
 """A peer that is silent for this many beats is lost."""
-FILE_HASHES = ("model_config_hash", "tokenizer_hash")
-"""Settings without an option: they are computed from the files of --model-config and --tokenizer."""
+DERIVED = ("model_commit", "model_signature")
+"""Settings without an option: they are derived from --model when a run is created."""
+MODEL_SETTINGS = (
+    "model",
+    "revision",
+    "from_scratch",
+    "lora",
+    "lora_alpha",
+    "lora_targets",
+    "gradient_accumulation",
+    "gradient_checkpointing",
+    "columns",
+    "hold_out",
+    "eval_sequences",
+    *DERIVED,
+)
+"""Task settings that apply only with --model."""
 FLAGS = {
     "directory": "--dir",
     "join_timeout_seconds": "--join-timeout",
@@ -47,8 +63,6 @@ FLAGS = {
     "as_json": "--json",
     "exit_when_idle_seconds": "--exit-when-idle",
     "timeout_seconds": "--timeout",
-    "model_config_hash": "--model-config",
-    "tokenizer_hash": "--tokenizer",
 }
 """Settings whose option is not just their name with dashes."""
 
@@ -281,38 +295,104 @@ def check_schedule(sync_every: int, fragments: int, overlap: int) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class TaskSettings(Settings):
-    """What the built-in learner trains, and the settings of the task "text": a byte-level transformer on text."""
+    """What the built-in learner trains: a byte-level transformer, or a Hugging Face model."""
 
     task: str = "text"
-    """Name of the task. text = a byte-level decoder-only transformer, trained on the bytes of a text. hf = any causal
-    language model of Hugging Face transformers; it needs --model-config and --tokenizer. Installed packages may have
-    others."""
+    """Name of the task. text = language modeling, with --model or else a small byte-level transformer. Installed
+    packages may add other tasks."""
     layers: int = setting(4, at_least=1, at_most=256)
-    """Number of transformer blocks (of --task text)."""
+    """Number of transformer blocks (without --model)."""
     width: int = setting(128, at_least=32, at_most=65_536)
-    """Channels of the residual stream (of --task text): a multiple of 32, the size of an attention head."""
+    """Channels of the residual stream (without --model): a multiple of 32, the size of an attention head."""
     sequence_length: int = setting(128, at_least=1, at_most=65_536)
-    """Length of a training sequence in tokens. A token of --task text is a byte."""
+    """Length of a training sequence in tokens. Without --model a token is a byte; with it the default is 512."""
     batch_sequences: int = setting(16, at_least=1, at_most=65_536)
-    """Batch size of one learner's inner step, in sequences."""
+    """Batch size of one learner's inner step, in sequences. With --model the default is 4."""
     inner_lr: float = setting(1.5e-3, above=0)
-    """Peak learning rate of the inner AdamW optimizer (embeddings, head and gains: 5 times this). It rises over a
-    learner's first 20 steps and decays to zero at the run's last global step. A pretrained model (--init) needs far
-    less, such as 2e-5."""
-    model_config_hash: str = ""
-    """SHA-256 (hex) of the file of --model-config; "" = none."""
-    tokenizer_hash: str = ""
-    """SHA-256 (hex) of the file of --tokenizer; "" = none."""
+    """Peak learning rate of the inner AdamW optimizer (5 times this for the embeddings, head and gains of the
+    byte-level model). It rises over a learner's first 20 steps and decays to zero at the run's last global step. With
+    --model the default is 2e-5, or 2e-4 with --lora, or 3e-4 with --from-scratch."""
+    model: str = ""
+    """Causal language model to fine-tune: a name on the Hugging Face Hub, or a folder."""
+    revision: str = ""
+    """Branch, tag or commit of --model on the hub. The run pins the commit. Without it: the default branch."""
+    from_scratch: bool = False
+    """Use only the configuration and tokenizer of --model, and start from random weights."""
+    lora: int = setting(0, at_least=0, at_most=4096)
+    """Rank of a LoRA adapter to train while --model stays frozen. 0 = train all weights."""
+    lora_alpha: int = setting(0, at_least=0, at_most=65_536)
+    """The adapter's output is scaled by alpha / rank. 0 = twice the rank."""
+    lora_targets: str = ""
+    """Comma-separated modules to adapt, or all-linear. Without it: peft's default, such as q_proj,v_proj."""
+    gradient_accumulation: int = setting(1, at_least=1, at_most=65_536)
+    """With --model: number of micro-batches of --batch-sequences in each inner step."""
+    gradient_checkpointing: bool = False
+    """With --model: recompute activations in the backward pass, to save memory."""
+    columns: str = ""
+    """With --model: the columns of --data that hold text, messages, prompt or completion, if they have different
+    names. Example: prompt=question,completion=answer."""
+    hold_out: bool = True
+    """With --model: keep 5% of the rows of --data out of training, for evaluation. Off with --eval-data."""
+    eval_sequences: int = setting(32, at_least=1, at_most=1_000_000)
+    """With --model: maximum number of sequences in each evaluation."""
+    model_commit: str = ""
+    """The pinned commit of a hub model."""
+    model_signature: str = ""
+    """Comma-separated name=value: the numbers in the model's configuration, and hashes of its tokenizer."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_name("--task", self.task)
         if self.width % 32:
             raise SettingError(f"--width must be a multiple of 32, not {self.width}")
+        changed = [f.name for f in fields(self) if getattr(self, f.name) != f.default]
+        for name in changed:
+            if name in MODEL_SETTINGS and not self.model:
+                raise SettingError(f"{flag(name)} needs --model; add it, or omit {flag(name)}")
+            if name in ("task", "layers", "width") and self.model:
+                raise SettingError(f"{flag(name)} has no effect with --model; omit one of them")
+            if name in ("lora_alpha", "lora_targets") and not self.lora:
+                raise SettingError(f"{flag(name)} needs --lora with the adapter's rank")
+        if self.lora and self.from_scratch:
+            raise SettingError("--lora would freeze the random weights of --from-scratch; omit one of them")
+        if not re.fullmatch(r"([0-9a-f]{40})?", self.model_commit):
+            raise SettingError("the pinned revision of --model is not a commit hash")
+        if not re.fullmatch(r"((text|messages|prompt|completion)=[^,=]+(,|$))*", self.columns):
+            raise SettingError(
+                f"--columns {self.columns} must map text, messages, prompt or completion to columns of the data, "
+                "as in prompt=question,completion=answer"
+            )
+
+    @property
+    def column_names(self) -> dict[str, str]:
+        return dict(re.findall(r"(\w+)=([^,]+)", self.columns))
 
     @property
     def tokens_per_step(self) -> int:
-        return self.batch_sequences * self.sequence_length
+        """With --model, an upper bound."""
+        return self.batch_sequences * self.gradient_accumulation * self.sequence_length
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalOptions(Settings):
+    """Options of a task that this machine's user gave. Unlike TaskSettings, they never come from the network."""
+
+    model: str = ""
+    """Your own copy of the run's model: a folder, or a hub name, for which your hub token is then used. Needed if the
+    run's model is a folder, gated or private."""
+    eval_data: Path | None = None
+    """With --model: evaluation data, in any form that --data accepts. Without it: the held-out rows of --data."""
+    eval_device: str = "cpu"
+    """Device on which the global model is evaluated: cpu, cuda or cuda:N."""
+
+
+NO_OPTIONS = LocalOptions()
+
+
+def is_hub_dataset(data: Path) -> bool:
+    """Whether --data is OWNER/NAME[:SUBSET[:SPLIT]] on the Hugging Face Hub, rather than a (mistyped) path."""
+    is_name = re.fullmatch(r"\w[\w.-]*/\w[\w.-]*(:[\w.-]*){0,2}", str(data)) is not None
+    return is_name and data.suffix not in (".txt", ".json", ".jsonl", ".parquet", ".csv") and not os.path.exists(data)  # noqa: PTH110 never raises
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,21 +1,15 @@
-# Overlay: a model of Hugging Face transformers, from the folder with its config.json and tokenizer.json:
-#   DILOCO_MODEL=/path/to/model docker compose -f compose/compose.yaml -f compose/compose.huggingface.yaml up --build
+# Overlay: fine-tune the Hugging Face model in a folder. Combine it with compose.text.yaml, which mounts the data:
+#   DILOCO_MODEL=/path/to/model DILOCO_TEXT=/path/to/chats.jsonl DILOCO_LORA=8 docker compose -f compose/compose.yaml \
+#     -f compose/compose.text.yaml -f compose/compose.huggingface.yaml up --build
 x-model: &model
-  build: &build
-    args: {EXTRA: "transformers>=5"}
-  environment: &files
-    DILOCO_MODEL_CONFIG: /model
-    DILOCO_TOKENIZER: /model
-  volumes: &volumes
-    - ${DILOCO_MODEL:?give the path of the folder with config.json and tokenizer.json}:/model:ro
+  build:
+    args: {EXTRA: "datasets peft transformers"}
+  environment:
+    DILOCO_MODEL: /model
+  volumes:
+    - ${DILOCO_MODEL:?give the path of the folder with the model}:/model:ro
 
 services:
-  syncer:
-    build: *build
-    environment:
-      <<: *files
-      DILOCO_TASK: hf
-      DILOCO_INIT:
-    volumes: *volumes
+  syncer: *model
   learner: *model
   evaluator: *model

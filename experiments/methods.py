@@ -19,7 +19,7 @@ from typing import Any, Literal, get_args
 import torch
 from torch import Tensor, nn
 
-from ..common.config import FILE_HASHES, RunSettings, Settings, TaskSettings
+from ..common.config import MODEL_SETTINGS, RunSettings, Settings, TaskSettings
 from ..common.errors import Diverged, SettingError
 from ..common.tensors.codec import CODECS
 from ..learner.model.local_model import LocalModel
@@ -57,7 +57,7 @@ MAX_STRETCH = 32
 """Maximum factor by which a run is lengthened."""
 
 
-_HASHED_IF_SET = ("outer_optimizer", "task", "merge_ns", "max_lead", "machines", *FILE_HASHES)
+_HASHED_IF_SET = ("outer_optimizer", "task", "merge_ns", "max_lead", "machines", *MODEL_SETTINGS)
 """Settings whose defaults are not part of a cell's identity, so that adding one does not invalidate docs/results/."""
 
 

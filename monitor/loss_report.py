@@ -18,6 +18,7 @@ from ..common.files import replacing
 from ..common.log import get_logger
 from ..common.printable import printable
 from ..common.run.folder import REPORTED_PART, RunFolder
+from .read_status import loss_unit
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -52,7 +53,8 @@ def write_report(folder: RunFolder) -> list[Path]:
     """Write metrics.csv, with a row for each evaluation, and if there is one, loss.png; returns the written files."""
     evaluations, metrics, plot = folder.evaluations(), folder.path / "metrics.csv", folder.path / "loss.png"
     with replacing(metrics) as aside, aside.open("w", newline="", encoding="utf-8") as file:
-        table = csv.DictWriter(file, COLUMNS, restval=0.0, extrasaction="ignore")
+        columns = (*COLUMNS, "perplexity") if loss_unit(evaluations) == "token" else COLUMNS
+        table = csv.DictWriter(file, columns, restval=0.0, extrasaction="ignore")
         table.writeheader()
         table.writerows(evaluations)
     if not evaluations:
@@ -72,7 +74,7 @@ def _draw_loss(path: Path, evaluations: Rows, text: dict[str, Any]) -> None:
     _draw_curve(axes, [e for e in evaluations if e["part"] == REPORTED_PART])
     axes.set_title("Validation loss of the global model", loc="left", fontsize=13, fontweight="bold", pad=14)
     axes.set_xlabel("global step")
-    axes.set_ylabel("nats per byte (lower is better)")
+    axes.set_ylabel(f"nats per {loss_unit(evaluations)} (lower is better)")
     axes.set_xlim(-0.02 * last_step, last_step * 1.02)
     axes.set_ylim(bottom=0)
     axes.spines[["top", "right"]].set_visible(False)

@@ -14,7 +14,7 @@ from ..common.errors import DilocoError, SettingError
 from ..common.printable import printable
 from ..common.registry.registry import list_runs, read_status
 from ..common.run.folder import REPORTED_PART, RunFolder, all_runs, find_run, saved_at
-from ..common.run.metrics import LearnerFigures, RunFigures
+from ..common.run.metrics import LearnerFigures, RunFigures, perplexity
 
 SYNCER_FIGURES = (
     "run",
@@ -95,7 +95,7 @@ class RunStatus:
 
     @property
     def val_loss(self) -> float | None:
-        """Nats per byte of the newest evaluation, small or full, on the part for reporting."""
+        """Loss of the newest evaluation, small or full, on the part for reporting."""
         rows = [row for row in self.evaluations if row["part"] == REPORTED_PART]
         return rows[-1]["val_loss"] if rows else None
 
@@ -103,6 +103,7 @@ class RunStatus:
         """The output of `diloco up --json`, as README.md defines it."""
         figures, learners = self.figures, self.learners
         first, last = validation(self.evaluations)
+        perplexities = {"perplexity_first": perplexity(first), "perplexity_last": perplexity(last)}
         requested = self.requested or [row.name for row in learners]
         worked = _sum((row for row in learners if row.name in requested), "inner_seconds")
         return {name: getattr(figures, name) for name in SYNCER_FIGURES} | {
@@ -110,6 +111,7 @@ class RunStatus:
             "learners": [row.work() | row.link() | {"stall_share": _stall_share([row])} for row in learners],
             "val_loss_first": first,
             "val_loss_last": last,
+            **(perplexities if loss_unit(self.evaluations) == "token" else {}),
             "faults": self.faults,
             "goodput": _share(worked, len(requested) * (figures.seconds or 0)),
             "stall_share": _stall_share(learners),
@@ -135,8 +137,13 @@ class RunStatus:
         )
 
 
+def loss_unit(evaluations: Sequence[Mapping[str, Any]]) -> str:
+    """What the losses of these evaluations are averaged over."""
+    return "token" if any("perplexity" in row for row in evaluations) else "byte"
+
+
 def validation(evaluations: Sequence[Mapping[str, Any]]) -> tuple[float | None, float | None]:
-    """Nats per byte of the global model (at version 0, now), from full evaluations if there are any."""
+    """Loss of the global model (at version 0, now), from full evaluations if there are any."""
     reported = [row for row in evaluations if row.get("part") == REPORTED_PART] or evaluations
     full = [row for row in reported if row.get("size") == "full"]
     first = next((row["val_loss"] for row in full if row.get("t") == 0), None)

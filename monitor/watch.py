@@ -14,7 +14,7 @@ from rich.text import Text
 
 from ..common.process.stdio import stdout_failure
 from .console_without_markup import PlainConsole, styled
-from .read_status import RunSource, RunStatus
+from .read_status import RunSource, RunStatus, loss_unit
 
 LINE_SECONDS = 10.0
 """Interval between two plain lines."""
@@ -103,7 +103,7 @@ def line(status: RunStatus) -> str:
         return f"{figures.run} is starting"
     parts = [
         f"{figures.run} {figures.state} {_position(status)}",
-        f"loss {_number(status.val_loss, '.3f')} nats/byte",
+        f"loss {_number(status.val_loss, '.3f')}{_unit(status)}",
         f"{_number(status.tokens_per_second, ',.0f')} tokens/s",
         f"{sum(row.state in ('live', 'stalled') for row in status.learners)} live",
         f"up {size(figures.bytes_up)} down {size(figures.bytes_down)}",
@@ -128,7 +128,7 @@ def dashboard(status: RunStatus) -> RenderableType:
     row = Text.assemble(
         "validation loss ",
         (_number(status.val_loss, ".3f"), "bold green"),
-        " nats/byte",
+        _unit(status),
         "   tokens/s ",
         (_number(status.tokens_per_second, ",.0f"), "bold"),
         "   merges ",
@@ -138,6 +138,10 @@ def dashboard(status: RunStatus) -> RenderableType:
     )
     warnings = [styled(text, "yellow") for text in _warnings(status)]
     return Group(bar, row, *warnings, *([_learners(status)] if status.learners else []))
+
+
+def _unit(status: RunStatus) -> str:
+    return "" if status.val_loss is None else f" nats/{loss_unit(status.evaluations)}"
 
 
 def _warnings(status: RunStatus) -> list[str]:

@@ -16,7 +16,7 @@ from ..learner.net.link import SessionLink
 from ..learner.session import Session
 from ..learner.state.identity import Identity
 from ..learner.state.mailbox import Joined, Mailbox
-from ..learner.task.task import Task
+from ..learner.task.task import Batch, Task
 from .failures import Stretch
 from .learner_lifetimes import StepStream, VirtualMember
 from .network import VirtualLink, VirtualNetwork
@@ -58,7 +58,16 @@ class TaskTrainee:
         self._left_over += share * len(batch[0])
         rows = min(len(batch[0]), max(1, round(self._left_over)))
         self._left_over -= rows
-        batch = tuple(tensor[:rows] for tensor in batch)
+        self._train(tuple(tensor[:rows] for tensor in batch))
+
+    def repeat_step(self, tokens: int) -> None:
+        """Begin a recorded step, with as many examples of the next batch as hold `tokens`."""
+        batch = next(self._batches)
+        while len(batch[0]) > 1 and self.task.tokens(batch) > tokens:
+            batch = tuple(tensor[:-1] for tensor in batch)
+        self._train(batch)
+
+    def _train(self, batch: Batch) -> None:
         loss = self.task.inner_step(
             self.model,
             self.optimizer,

@@ -17,10 +17,9 @@ from typing import Any
 
 import torch
 
-from ..common.config import RunSettings, TaskSettings
+from ..common.config import NO_OPTIONS, LocalOptions, RunSettings, TaskSettings
 from ..common.errors import Malformed, MergeFailed, SettingError, TapeError
 from ..common.net.messages import Call, Delta, Who
-from ..common.run.huggingface_files import NO_FILES, HuggingFaceFiles
 from ..common.run.journal import BROKEN, JournalFile, Row, RunJournal
 from ..common.tensors.digests import digest
 from ..common.tensors.fragments import Plan
@@ -58,11 +57,11 @@ def replay(
     tape: RunJournal,
     data: Path | None,
     on_progress: Callable[[int], None] = lambda _: None,
-    model_files: HuggingFaceFiles = NO_FILES,
+    local: LocalOptions = NO_OPTIONS,
 ) -> Verdict:
     """Repeat every decision and all training. TapeError, with the line, at the first difference."""
     try:
-        return _Replay(tape, data, on_progress, model_files).run()
+        return _Replay(tape, data, on_progress, local).run()
     except BROKEN as error:
         raise TapeError(f"{tape.syncer.path}: the tape cannot be replayed ({error!r})") from error
 
@@ -81,11 +80,11 @@ class _Replay:
     """Replay of the global model, merge by merge."""
 
     def __init__(
-        self, tape: RunJournal, data: Path | None, on_progress: Callable[[int], None], model_files: HuggingFaceFiles
+        self, tape: RunJournal, data: Path | None, on_progress: Callable[[int], None], local: LocalOptions
     ) -> None:
         self._tape, self._on_progress = tape, on_progress
         self._replayed = ReplayedRounds(tape.syncer)
-        settings, task = self._replayed.settings, make_task(_task(tape.syncer), data, model_files)
+        settings, task = self._replayed.settings, make_task(_task(tape.syncer), data, local)
         if tape.syncer["data_hash"] not in ("", task.data.sha256):
             raise SettingError(
                 f"{tape.syncer.path} is of a run on another text than {task.data.source}; give the same --data"
@@ -324,7 +323,7 @@ class _ReplayedLearner:
         steps, tokens = row["steps"], row["tokens"]
         mailbox.open_calls(calls)
         if steps > session.local_steps:
-            self._trainee.begin_step((tokens - session.tokens) / context.task.settings.tokens_per_step)
+            self._trainee.repeat_step(tokens - session.tokens)
             self._trainee.end_step()
         elif calls:  # a last capture when it left
             session.close("left")

@@ -14,10 +14,17 @@ from typing import Any
 import torch
 from torch import nn
 
-from ..common.config import BEAT_SECONDS, LearnerConfig, RunSettings, SyncerConfig, TaskSettings
+from ..common.config import (
+    BEAT_SECONDS,
+    NO_OPTIONS,
+    LearnerConfig,
+    LocalOptions,
+    RunSettings,
+    SyncerConfig,
+    TaskSettings,
+)
 from ..common.errors import SettingError
 from ..common.net.messages import Delta, Keyframe, Message, Repair, Update
-from ..common.run.huggingface_files import NO_FILES, HuggingFaceFiles
 from ..common.run.journal import JournalWriter
 from ..common.run.metrics import LearnerFigures, RunFigures
 from ..common.tensors.codec import CODECS
@@ -169,17 +176,17 @@ def run(
     failures: FailureModel,
     *,
     data: Path | None = None,
-    model_files: HuggingFaceFiles = NO_FILES,
+    local: LocalOptions = NO_OPTIONS,
     tape: Path | None = None,
     on_progress: Callable[[int], None] = lambda _: None,
 ) -> dict[str, Any]:
-    """Run a plan; returns its figures, and with a model its losses on held-out part B (nats per byte)."""
+    """Run a plan; returns its figures, and with a model its losses on held-out part B."""
     torch.set_num_threads(1)
     check_quorum(settings, len(members_of(plan, failures, settings.seed, 0.0)))  # before a tape is started
     if plan.cost_only:
         counted = counting_run(settings, int(plan.params), task_settings.tokens_per_step, tape=tape)
         return _figures(in_cluster(counted, plan, failures, on_progress=on_progress).run())
-    task = make_task(task_settings, data, model_files)
+    task = make_task(task_settings, data, local)
     trained, model = training_run(settings, task, tape=tape), task.model(settings.seed)
     first = task.evaluate(model, "B", "full", settings.seed)
     outcome = in_cluster(trained, plan, failures, on_progress=on_progress).run()

@@ -17,12 +17,12 @@ from dataclasses import fields
 from pathlib import Path
 
 import torch
-from decoupled_diloco.common.config import FILE_HASHES, RunSettings, TaskSettings, flag
+from decoupled_diloco.common.config import MODEL_SETTINGS, RunSettings, TaskSettings, flag
 from decoupled_diloco.learner.task.catalogue import make_task
 from decoupled_diloco.learner.task.task import Task
 from torch import nn
 
-CHOSEN = [field for field in fields(TaskSettings) if field.name not in FILE_HASHES]
+CHOSEN = [field for field in fields(TaskSettings) if field.name not in MODEL_SETTINGS]
 
 
 def parse() -> argparse.Namespace:

@@ -8,7 +8,6 @@ up.lock              locked by that `diloco up` while it runs
 global/              written by the syncer: version 0 and checkpoints
 logs/NAME.jsonl      one JSON line per event; logs/NAME.err: the process's stderr
 evaluations.jsonl    written by the evaluator: one line per evaluation
-model-files/         config.json and tokenizer of --task hf, as they were given
 summary.json         the syncer's figures when it finished or stopped
 model.safetensors, metrics.csv, loss.png     the results
 """
@@ -24,11 +23,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Any, Literal
 
-from ..config import RunSettings, TaskSettings
+from ..config import LocalOptions, RunSettings, TaskSettings
 from ..errors import Malformed, SettingError
 from ..files import write_json
 from ..printable import printable
-from .huggingface_files import NO_FILES, HuggingFaceFiles
 from .metrics import TEXTS, LearnerFigures, RunFigures
 
 Part = Literal["A", "B"]
@@ -84,10 +82,15 @@ class RunFolder:
         return self.path / "global" / "version-0"
 
     @property
-    def model_files(self) -> HuggingFaceFiles:
-        """The run's copies, if it has any."""
-        folder = self.path / "model-files"
-        return HuggingFaceFiles(model_config=folder, tokenizer=folder) if folder.is_dir() else NO_FILES
+    def local_options(self) -> LocalOptions:
+        """The options that the run's owner gave on this machine."""
+        setup = self.setup()
+        given = setup.local or {}
+        return LocalOptions(
+            model=setup.task.model if setup.task else "",
+            eval_data=Path(given["eval_data"]) if given.get("eval_data") else None,
+            eval_device=given.get("eval_device", "cpu"),
+        )
 
     @property
     def how_to_continue(self) -> str:
@@ -104,10 +107,8 @@ class RunFolder:
 
     # --- settings.json -----------------------------------------------------------------------------------------------
     @staticmethod
-    def create(path: Path, setup: Setup, model_files: HuggingFaceFiles = NO_FILES) -> RunFolder:
-        """Create the folder of a new run, with copies of its `model_files`; SettingError if it is not empty or cannot
-        be written.
-        """
+    def create(path: Path, setup: Setup) -> RunFolder:
+        """Create the folder of a new run; SettingError if it is not empty or cannot be written."""
         folder = RunFolder(path.absolute())
         if folder.holds_run:
             raise SettingError(
@@ -119,7 +120,6 @@ class RunFolder:
             if any(folder.path.iterdir()):
                 raise SettingError(f"{folder.name} is not empty; choose an empty --dir, or one that does not exist yet")
             (folder.path / "logs").mkdir()
-            model_files.copy_to(folder.path / "model-files")
             folder.write_setup(setup)
         except OSError as error:
             raise SettingError(f"cannot write {folder.name}: {error.strerror}; choose another --dir") from error
@@ -200,7 +200,8 @@ class RunFolder:
         seconds       since the evaluator's first start in this run
         t             global step
         part, size    held-out part (A or B); small: on a few windows, full: at version 0 and at the end
-        val_loss      nats per byte
+        val_loss      nats per byte; with --model per token
+        perplexity    only with --model
         cpu_seconds   CPU time of this evaluation
         """
         try:

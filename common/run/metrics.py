@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Self
@@ -153,3 +154,8 @@ class LearnerFigures(_Figures):
 
 TEXTS = {f.name for kind in (RunFigures, LearnerFigures) for f in fields(kind) if str(f.type).startswith("str")}
 """Figures that are text; all others are numbers."""
+
+
+def perplexity(loss: float | None) -> float | None:
+    """The perplexity of a loss in nats per token; None if the loss is unknown or has diverged."""
+    return round(math.exp(loss), 4) if loss is not None and 0 <= loss < 700 else None

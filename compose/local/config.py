@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ...common.config import PresetName, RunSettings, Settings, setting
+from ...common.config import LocalOptions, PresetName, RunSettings, is_hub_dataset, setting
 from ...common.errors import SettingError
 
 
 @dataclass(frozen=True, kw_only=True)
-class UpConfig(Settings):
+class UpConfig(LocalOptions):
     """Configuration of one `diloco up`: learners, hardware, text, ports and output."""
 
     preset: PresetName = "decoupled"
@@ -32,7 +32,8 @@ class UpConfig(Settings):
     evaluator: bool = True
     """Run an evaluator, which computes the loss of the global model on validation text."""
     data: Path | None = None
-    """Text file, or folder of text files. Without it: the source of Python's standard library."""
+    """Text file, or folder of text files. Without it: the source of Python's standard library. With --model:
+    text, JSONL, CSV or Parquet files, or a dataset on the Hugging Face Hub as OWNER/NAME[:SUBSET[:SPLIT]]."""
     init: Path | None = None
     """Initial model: a safetensors file, or a Hugging Face folder with model.safetensors or its shards. Without it: a
     new one."""
@@ -73,7 +74,9 @@ class UpConfig(Settings):
 
     def remembered(self) -> dict[str, Any]:
         """Plain values for settings.json, with which --resume continues."""
-        names = ("learners", "host", "device", "threads", "eval_every", "evaluator", "tape")
-        paths = {"data": self.data, "init": self.init}
-        absolute = {name: None if path is None else str(path.absolute()) for name, path in paths.items()}
+        names = ("learners", "host", "device", "threads", "eval_every", "eval_device", "evaluator", "tape")
+        paths = {"data": self.data, "eval_data": self.eval_data, "init": self.init}
+        absolute = {
+            name: path and str(path if is_hub_dataset(path) else path.absolute()) for name, path in paths.items()
+        }
         return {name: getattr(self, name) for name in names} | absolute

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import time
 from collections.abc import Mapping
@@ -12,11 +13,10 @@ from typing import Any
 
 from rich.table import Table
 
-from ...common.config import LearnerConfig, check_bounds
+from ...common.config import NO_OPTIONS, LearnerConfig, LocalOptions, check_bounds
 from ...common.errors import DilocoError, PeerLost, SettingError
 from ...common.log import get_logger
-from ...common.run.folder import REPORTED_PART, TUNING_PART, RunFolder, display_path
-from ...common.run.huggingface_files import NO_FILES, HuggingFaceFiles
+from ...common.run.folder import REPORTED_PART, RunFolder, display_path
 from ...monitor.console_without_markup import PlainConsole
 from ...monitor.loss_report import write_report
 from ...monitor.read_status import find_source, read_summary
@@ -49,11 +49,11 @@ _FINISHED_JOIN_SECONDS = 10.0
 def show_summary(shown: Mapping[str, Any], console: PlainConsole) -> None:
     """Print the figures as a table, without those that are unknown."""
     rows = Table(title=f"run {shown['run']}", title_justify="left", box=None, show_header=False, padding=(0, 2, 0, 0))
-    first, last = shown["val_loss_first"], shown["val_loss_last"]
-    if last is not None:
-        rows.add_row(
-            "validation loss", f"{last:.3f} nats per byte" + ("" if first is None else f" (began at {first:.3f})")
-        )
+    unit = " nats per token" if "perplexity_last" in shown else " nats per byte"
+    for label, key, suffix in (("validation loss", "val_loss", unit), ("perplexity", "perplexity", "")):
+        first, last = shown.get(f"{key}_first"), shown.get(f"{key}_last")
+        if last is not None:
+            rows.add_row(label, f"{last:.3f}{suffix}" + ("" if first is None else f" (began at {first:.3f})"))
     for name in _SHOWN_FIGURES:
         if shown[name] is not None:
             rows.add_row(name.replace("_", " "), str(shown[name]))
@@ -89,36 +89,44 @@ def show_results(folder: RunFolder, console: PlainConsole, data: Path | None) ->
         write_report(folder)
     show_summary(read_summary(folder).results(), console)
     show_unconfirmed(folder, console)
-    with suppress(SettingError):  # not every task generates text
-        text = sample_text(folder, "def " if data is None else "\n", _SAMPLE_BYTES)
-        console.rule(f"{_SAMPLE_BYTES} bytes written by the model", align="left", style="dim")
-        for line in text.removeprefix("\n").split("\n"):
-            console.print(line)
-        console.rule(style="dim")
+    if folder.local_options.model:  # a sample of a large model would take minutes
+        console.print(f"export it with: diloco export {shlex.quote(folder.name)} --to FOLDER", soft_wrap=True)
+    else:
+        _show_sample(folder, console, "def " if data is None else "\n")
     files = ", ".join(name for name in _RESULT_FILES if (folder.path / name).exists())
     console.print(f"in {folder.name}: {files}", soft_wrap=True)
 
 
-def judge_final(folder: RunFolder, data: Path | None) -> None:
+def _show_sample(folder: RunFolder, console: PlainConsole, prompt: str) -> None:
+    with suppress(SettingError):  # not every task generates text
+        text = sample_text(folder, prompt, _SAMPLE_BYTES)
+        console.rule(f"{_SAMPLE_BYTES} bytes written by the model", align="left", style="dim")
+        for line in text.removeprefix("\n").split("\n"):
+            console.print(line)
+        console.rule(style="dim")
+
+
+def judge_final(folder: RunFolder, data: Path | None, local: LocalOptions | None = None) -> None:
     """Make the last evaluation of a finished run, if its evaluator did not, and the first if it was over before the
     evaluator had started. `data` as in `diloco up`.
     """
     setup, t = folder.setup(), folder.summary()["t"]
-    is_evaluated = any(row["size"] == "full" and row["t"] >= t for row in folder.evaluations())
-    if is_evaluated or setup.task is None:
+    evaluated = {row["part"] for row in folder.evaluations() if row["size"] == "full" and row["t"] >= t}
+    if REPORTED_PART in evaluated or setup.task is None:
         return
-    from safetensors.torch import load_file
 
     from ...learner.task.catalogue import make_task
     from ...learner.task.evaluator import Evaluator
+    from ...learner.task.process_startup import check_device
+    from ...learner.task.task import load_weights
 
-    task, seed = make_task(setup.task, data, folder.model_files), setup.settings.seed
-    model = task.model(seed)
+    task, seed = make_task(setup.task, data, local or folder.local_options), setup.settings.seed
+    model = task.model_on(seed, check_device(task.local.eval_device))
     evaluator = Evaluator(folder.path, task, model, seed)
     if not evaluator.has_version_zero and evaluator.load_version_zero():
         evaluator.evaluate(REPORTED_PART, "full", 0)
-    model.load_state_dict(load_file(folder.model))
-    for part in (TUNING_PART, REPORTED_PART):
+    load_weights(model, folder.model)
+    for part in task.parts:
         evaluator.evaluate(part, "full", t)
 
 
@@ -147,18 +155,23 @@ def export_model(folder: RunFolder, to: Path | None = None) -> Path:
     return target
 
 
-def export_folder(folder: RunFolder, given: HuggingFaceFiles, to: Path | None = None) -> Path:
-    """Write the global model, or the newest checkpoint, as a folder that transformers loads; returns it.
+def export_folder(folder: RunFolder, to: Path | None = None, model: str = "", *, merge: bool = False) -> Path:
+    """Write the global model, or the newest checkpoint, as a folder that transformers or peft loads; returns it.
 
-    given: configuration and tokenizer, for a run that has none of its own. SettingError if there is no configuration,
-    or it is of another model.
+    `model` and `merge` are the options of `diloco export`.
     """
-    from ...learner.task.huggingface_task import write_folder
+    from ...learner.task.export import export_own, export_task
+    from ...learner.task.huggingface_task import HuggingFaceTask
 
-    target, model_files = to or folder.path / "hf", given.completed(folder.model_files)
-    if model_files.model_config is None:
-        raise SettingError(f"{folder.name} has no model configuration; give that of its model as --model-config")
-    write_folder(_newest_model(folder), model_files, target)
+    target, settings = to or folder.path / ("merged" if merge else "hf"), folder.setup().task
+    if settings is not None and settings.model:
+        task = HuggingFaceTask(settings, None, LocalOptions(model=model or settings.model))
+        task.check()
+        export_task(task, _newest_model(folder), target, merge=merge)
+    elif model:
+        export_own(model, _newest_model(folder), target)
+    else:
+        raise SettingError(f"{folder.name} has no model configuration; give its Hugging Face model as --model")
     return target
 
 
@@ -171,14 +184,15 @@ def sample_text(folder: RunFolder, prompt: str, length: int, seed: int = 0) -> s
             f"{folder.name} trains a model that its learners define; `diloco export` writes it to a file"
         )
     import torch
-    from safetensors.torch import load_file
 
     from ...learner.task.catalogue import make_task
+    from ...learner.task.task import load_weights
 
-    torch.set_num_threads(1)  # steps of one byte are too small to be worth several threads
-    task = make_task(setup.task, None, folder.model_files)
+    if not setup.task.model:
+        torch.set_num_threads(1)  # steps of one byte are too small to be worth several threads
+    task = make_task(setup.task, None, folder.local_options)
     model = task.model(setup.settings.seed)
-    model.load_state_dict(load_file(_newest_model(folder)))
+    load_weights(model, _newest_model(folder))
     return task.sample(model, prompt, length, seed)
 
 
@@ -208,7 +222,7 @@ def show_report(folder: RunFolder) -> None:
 
 # --- diloco evaluator --report ---------------------------------------------------------------------------------------
 def evaluate_and_report(
-    config: LearnerConfig, data: Path | None, eval_every_seconds: float, model_files: HuggingFaceFiles = NO_FILES
+    config: LearnerConfig, data: Path | None, eval_every_seconds: float, local: LocalOptions = NO_OPTIONS
 ) -> int:
     """Evaluate the run until it ends, then show its results as `diloco up` does; returns the exit code.
 
@@ -228,14 +242,14 @@ def evaluate_and_report(
                     "check that --dir is the folder that its syncer writes"
                 )
             time.sleep(_POLL_SECONDS)
-        judge_final(folder, data)
+        judge_final(folder, data, local)
         show_results(folder, PlainConsole(), data)
         log.info("reported", folder=folder.name)
 
     if is_finished(folder):
         config = replace(config, join_timeout_seconds=min(_FINISHED_JOIN_SECONDS, config.join_timeout_seconds))
     try:
-        return evaluate(config, data, eval_every_seconds, model_files, report)
+        return evaluate(config, data, eval_every_seconds, local, report)
     except PeerLost:
         if not is_finished(folder):
             raise

@@ -10,13 +10,14 @@ from itertools import count
 from pathlib import Path
 from typing import IO, Any
 
-from ...common.config import FILE_HASHES, RunSettings, SyncerConfig, TaskSettings, check_name, flag, preset
+from ...common.config import LocalOptions, RunSettings, SyncerConfig, TaskSettings, check_name, flag, preset
 from ...common.errors import DilocoError, SettingError
 from ...common.net.auth_keys import held_key, run_of
+from ...common.process.stdio import echo
 from ...common.registry.client import check_redis
 from ...common.run.folder import RUNS, RunFolder, Setup, find_run
-from ...common.run.huggingface_files import NO_FILES, HuggingFaceFiles
 from ...common.tensors.fragmentation import balanced_plan
+from ...learner.task.hub import full_name, model_folder, new_task_settings
 from .command import Command
 from .config import UpConfig
 from .hub import local_host
@@ -38,6 +39,30 @@ class Prepared:
     command: Command | None = None
     """What the learners execute; None for the built-in learner."""
 
+    @property
+    def local(self) -> LocalOptions:
+        return _local_options(self.setup, self.config)
+
+
+def _local_options(setup: Setup, config: UpConfig) -> LocalOptions:
+    return LocalOptions.of(vars(config) | {"model": setup.task.model if setup.task else ""})
+
+
+def _check_task(setup: Setup, config: UpConfig) -> None:
+    """Check the data of a --model run, and download its weights here, where the user sees the progress."""
+    from ...learner.task.catalogue import make_task
+    from ...learner.task.huggingface_task import HuggingFaceTask
+
+    if setup.task is None:
+        return
+    task = make_task(setup.task, config.data, _local_options(setup, config))
+    if isinstance(task, HuggingFaceTask):
+        used = [*([task.data] if config.learners else []), *([task.evaluation_data] if config.evaluator else [])]
+        task.skeleton()
+        if warning := next((data.warning for data in used if data.warning), ""):
+            echo(f"diloco: {warning}", err=True)
+        model_folder(setup.task, setup.task.model, weights=bool(used) and not setup.task.from_scratch)
+
 
 def prepare(given: Mapping[str, Any]) -> Prepared:
     """Check everything and create the run's folder, or with --resume open it; SettingError if a check fails.
@@ -51,17 +76,20 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
     own_model = command is not None or not (config.learners or _task_options(given))
     if own_model:
         config = replace(config, evaluator=False, device=given.get("device", "cuda"))
+    elif config.model and not (config.data or config.eval_data):  # a hub whose learners have all the data
+        config = replace(config, evaluator=False)
     learners = given.get("quorum") if config.is_hub else config.learners
     setup = new_setup({"run": new_name(), **given, "own_model": own_model}, learners, config.remembered())
     config.check(setup.settings)
+    _check_task(setup, config)
     config = _with_ports(config, setup.settings.run, {})
-    folder = RunFolder.create(config.directory or RUNS / setup.settings.run, setup, HuggingFaceFiles.of(given))
+    folder = RunFolder.create(config.directory or RUNS / setup.settings.run, setup)
     return Prepared(folder=folder, setup=setup, config=config, fresh=True, lock=_lock(folder), command=command)
 
 
 def _task_options(given: Mapping[str, Any]) -> list[str]:
     """The given options that only the built-in learner has a use for."""
-    return [flag(name) for name in (*TaskSettings.types(), *HuggingFaceFiles.types(), "data") if name in given]
+    return [flag(name) for name in (*TaskSettings.types(), *LocalOptions.types(), "data") if name in given]
 
 
 def _given_command(given: Mapping[str, Any], config: UpConfig) -> Command | None:
@@ -94,7 +122,7 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
         lock = stack.enter_context(_lock(folder))
         setup = continued_setup(folder, given)
         remembered = dict(setup.local or ({} if setup.task else {"device": "cuda"}))
-        for name in ("data", "init"):
+        for name in ("data", "eval_data", "init"):
             remembered[name] = Path(remembered[name]) if remembered.get(name) else None
         config = UpConfig.of({**remembered, **given})
         config.check(setup.settings)
@@ -110,6 +138,7 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
             setup = replace(setup, local=config.remembered())
         else:
             check_text(folder, setup, config.data)
+            _check_task(setup, config)
         config = _with_ports(config, setup.settings.run, folder.run_map())
         folder.write_setup(setup)
         stack.pop_all()
@@ -147,7 +176,7 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
             if isinstance(error, SettingError):
                 raise
     if is_new:
-        RunFolder.create(folder.path, setup, HuggingFaceFiles.of(given))
+        RunFolder.create(folder.path, setup)
     elif "steps" in given:
         folder.write_setup(setup)
     return SyncerConfig.of({**given, **vars(setup), "directory": folder.path / "global"})
@@ -160,8 +189,10 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
     --fragments.
     """
     options = {**preset(given.get("preset", "decoupled"), learners), **given}
-    model_files = HuggingFaceFiles.of(given)
-    settings, task = RunSettings.of(options), TaskSettings.of(options | model_files.hashes())
+    for name in ("init", "own_model"):
+        if given.get("model") and given.get(name):
+            raise SettingError(f"--model and {flag(name)} both choose the run's model; omit one of them")
+    settings, task = RunSettings.of(options), new_task_settings(options)
     if "init" in given:
         from ...syncer.storage.model_file import check_model_file
 
@@ -174,12 +205,14 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
         if "data" in given:
             raise SettingError("learners of --own-model have their own text; omit --data")
         return Setup(settings=settings, task=None, local=local, open_length="steps" not in given)
-    data_hash = _hash_text(given.get("data"), task, model_files)
+    if task.model:  # learners may have different data, and a syncer must not load the model
+        return Setup(settings=settings, task=task, local=local)
+    data_hash = _hash_text(given.get("data"), task)
     if settings.fragments:
         from ...learner.model.layout import layout_of
         from ...learner.task.catalogue import make_task
 
-        balanced_plan(layout_of(make_task(task, None, model_files).model(settings.seed)), settings.fragments)
+        balanced_plan(layout_of(make_task(task).model(settings.seed)), settings.fragments)
     return Setup(settings=settings, task=task, data_hash=data_hash, local=local)
 
 
@@ -190,12 +223,12 @@ def continued_setup(folder: RunFolder, given: Mapping[str, Any]) -> Setup:
     """
     if given.get("preset", "decoupled") != "decoupled":
         raise SettingError(f"{folder.name} continues with its own settings; omit --preset")
-    setup, given = folder.setup(), {**given, **HuggingFaceFiles.of(given).hashes()}
+    setup = folder.setup()
+    if "model" in given:
+        given = {**given, "model": full_name(given["model"])}
     for name, has in {**vars(setup.settings), **(vars(setup.task) if setup.task else {})}.items():
         if name != "steps" and given.get(name, has) != has:
             option = flag(name)
-            if name in FILE_HASHES:
-                raise SettingError(f"{option} differs from the file of {folder.name}; omit {option}")
             raise SettingError(f"{option} {given[name]} cannot change {folder.name}, which has {has}; omit {option}")
     before = setup.settings.steps
     steps = given.get("steps", before)
@@ -208,16 +241,16 @@ def continued_setup(folder: RunFolder, given: Mapping[str, Any]) -> Setup:
 
 def check_text(folder: RunFolder, setup: Setup, data: Path | None) -> None:
     """SettingError if `data` is not the text that the run in `folder` was started with."""
-    if setup.task is None or _hash_text(data, setup.task, folder.model_files) != setup.data_hash:
+    if setup.task is None or (not setup.task.model and _hash_text(data, setup.task) != setup.data_hash):
         text = "the standard library here" if data is None else f"--data {data}"
         raise SettingError(f"{text} is not the text that {folder.name} was started with; give that one as --data")
 
 
-def _hash_text(data: Path | None, task: TaskSettings, model_files: HuggingFaceFiles = NO_FILES) -> str:
+def _hash_text(data: Path | None, task: TaskSettings) -> str:
     """SHA-256 of the task's data; SettingError if it is missing or too small."""
     from ...learner.task.catalogue import make_task
 
-    return make_task(task, data, model_files).data.sha256
+    return make_task(task, data).data.sha256
 
 
 def new_name(now: datetime | None = None) -> str:

@@ -60,8 +60,7 @@ class Supervisor:
         self.broker = str(Address(local_host(prepared.config.host), prepared.config.broker_port))
         self.redis = prepared.config.redis or ""
         """URL of Redis; "" until the embedded one has started."""
-        inputs = vars(self.folder.model_files) | {"data": prepared.config.data}
-        self.inputs = [word for name, path in inputs.items() if path is not None for word in (flag(name), str(path))]
+        self.inputs = _options(model=prepared.local.model, data=prepared.config.data)
         """Options of learners and evaluator that name the run's files on this machine."""
         self.notes: list[str] = []
         """Shown at the start."""
@@ -109,6 +108,7 @@ class Supervisor:
         if config.evaluator:
             run = ["--run", self.prepared.setup.settings.run]
             where = ["--dir", str(self.folder.path), "--eval-every", str(config.eval_every)]
+            where += _options(eval_data=config.eval_data, eval_device=config.eval_device)
             self._add("evaluator", ["--broker", self.broker, *run, *where, *self.inputs])
         self.write_run_map()
 
@@ -267,6 +267,11 @@ class Supervisor:
             is_told = code == SaveFailed.exit_code
             how = self._last_error("syncer") if is_told else f"the syncer failed (exit code {code})"
             raise SaveFailed(f"{how}; continue from the last checkpoint with `diloco up --resume {self.folder.name}`")
+
+
+def _options(**values: object) -> list[str]:
+    """Command-line options for the values that are set."""
+    return [word for name, value in values.items() if value for word in (flag(name), str(value))]
 
 
 def _has_failed(code: int) -> bool:

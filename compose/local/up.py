@@ -124,7 +124,10 @@ def _how_to_join(supervisor: Supervisor) -> list[str]:
         lines += [f"  key:          copy the secret file {key} to each machine; open TCP ports {port}-{port + 3} here"]
     if supervisor.prepared.setup.task is not None:
         words = [word for name, value in options.items() for word in (f"--{name}", value)]
-        return [f"  join:         {shlex.join(['diloco', 'learner', *words, *supervisor.inputs])}", *lines]
+        words += supervisor.inputs
+        if supervisor.prepared.local.model and config.data is None:
+            words += ["--data", "FILE"]
+        return [f"  join:         {shlex.join(['diloco', 'learner', *words])}", *lines]
     if not config.learners:
         lines += ["  note:         learners bring their own script; for `diloco learner`, add --model or --task text"]
     variables = " ".join(f"{variable(name)}={shlex.quote(value)}" for name, value in options.items())
@@ -159,7 +162,7 @@ def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConso
     final = read_summary(folder)  # first, because the folder may be removed
     if supervisor.finished and not stop_request.requested:
         if config.evaluator:
-            judge_final(folder, config.data)
+            judge_final(folder, config.data, supervisor.prepared.local)
         show_results(folder, console, config.data)
         final = read_summary(folder)
     elif supervisor.finished:

@@ -6,24 +6,24 @@ import traceback
 from importlib.metadata import entry_points
 from pathlib import Path
 
-from ...common.config import TaskSettings
+from ...common.config import NO_OPTIONS, LocalOptions, TaskSettings
 from ...common.errors import SettingError
 from ...common.net.messages import Beat
-from ...common.run.huggingface_files import NO_FILES, HuggingFaceFiles
 from .huggingface_task import HuggingFaceTask
 from .task import Task
 from .text_task import TextTask
 
-TASKS: dict[str, type[Task]] = {"text": TextTask, "hf": HuggingFaceTask}
+TASKS: dict[str, type[Task]] = {"text": TextTask}
 ENTRY_POINTS = "decoupled_diloco.tasks"
 """Group of entry points in which packages name their own tasks."""
 
 
-def make_task(settings: TaskSettings, data: Path | None = None, model_files: HuggingFaceFiles = NO_FILES) -> Task:
+def make_task(settings: TaskSettings, data: Path | None = None, local: LocalOptions = NO_OPTIONS) -> Task:
     """The task that `settings` name, on the file or folder `data`; SettingError if it is not installed, or cannot work
     with its settings and files.
     """
-    task = _task_class(settings.task)(settings, data, model_files)
+    kind = HuggingFaceTask if settings.model else _task_class(settings.task)
+    task = kind(settings, data, local)
     task.check()
     return task
 
@@ -47,7 +47,7 @@ def _task_class(name: str) -> type[Task]:
     return found
 
 
-def task_of(beat: Beat, data: Path | None, model_files: HuggingFaceFiles = NO_FILES, name: str = "") -> Task:
+def task_of(beat: Beat, data: Path | None, local: LocalOptions = NO_OPTIONS, name: str = "") -> Task:
     """The run's task, on `data`; errors as of `make_task`, and SettingError if the task is not the one called `name`
     ("" = any), or if learners bring their own model.
     """
@@ -61,4 +61,4 @@ def task_of(beat: Beat, data: Path | None, model_files: HuggingFaceFiles = NO_FI
         raise SettingError(
             f"run {beat.run} trains task {settings.task}, not {name}; omit --task, or choose another --run"
         )
-    return make_task(settings, data, model_files)
+    return make_task(settings, data, local)

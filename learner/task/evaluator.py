@@ -18,20 +18,20 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from ...common.config import LearnerConfig, RunSettings, check_bounds
+from ...common.config import NO_OPTIONS, LearnerConfig, LocalOptions, RunSettings, check_bounds
 from ...common.errors import SettingError
 from ...common.files import write_json
 from ...common.log import get_logger
 from ...common.process.signals import stop_exit_code
-from ...common.run.folder import REPORTED_PART, TUNING_PART, Part, RunFolder
-from ...common.run.huggingface_files import NO_FILES, HuggingFaceFiles
+from ...common.run.folder import REPORTED_PART, Part, RunFolder
+from ...common.run.metrics import perplexity
 from ...common.tensors.fragmentation import balanced_plan
 from ...common.tensors.fragments import Layout
 from ..model.local_model import LocalModel
 from ..net.discovery import discover
 from ..observer import Observer
 from .catalogue import task_of
-from .process_startup import StopFlag
+from .process_startup import StopFlag, check_device
 from .task import DataSet, Size, Task, check_exists
 
 log = get_logger("evaluator")
@@ -44,7 +44,7 @@ def main(
     config: LearnerConfig,
     data: Path | None,
     eval_every_seconds: float,
-    model_files: HuggingFaceFiles = NO_FILES,
+    local: LocalOptions = NO_OPTIONS,
     on_finished: Callable[[], None] = lambda: None,
 ) -> int:
     """Evaluate the run at `config.broker` until it is over or a stop signal arrives; returns the exit code.
@@ -58,10 +58,10 @@ def main(
     torch.set_num_threads(1)
     try:
         beat = discover(config.broker, config.run, config.join_timeout_seconds, config.key)
-        task, seed = task_of(beat, data, model_files), RunSettings.from_map(beat.settings).seed
-        if beat.data_hash not in ("", task.data.sha256):
+        task, seed = task_of(beat, data, local), RunSettings.from_map(beat.settings).seed
+        if beat.data_hash and beat.data_hash != task.data.sha256:
             raise SettingError(f"run {beat.run} trains another text than {task.data.source}; give the same --data")
-        model = task.model(seed)
+        model = task.model_on(seed, check_device(local.eval_device))
         evaluator = Evaluator(config.directory or Path(), task, model, seed)
         evaluator.write_data_facts()
         with Observer(
@@ -100,7 +100,7 @@ def follow(observer: Observer, evaluator: Evaluator, every_seconds: float) -> No
             observer.load()
             evaluator.evaluate(REPORTED_PART, "small", t)
     observer.load()
-    for part in (TUNING_PART, REPORTED_PART):
+    for part in evaluator.parts:
         evaluator.evaluate(part, "full", observer.progress.step)
 
 
@@ -111,6 +111,7 @@ class Evaluator:
         self, folder: Path, task: Task, model: nn.Module, seed: int, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._folder, self._task, self._model, self._seed = folder, task, model, seed
+        self.parts = task.parts
         self._path = folder / "evaluations.jsonl"
         with suppress(FileNotFoundError):  # a killed evaluator may have left a partial line
             os.truncate(self._path, self._path.read_bytes().rfind(b"\n") + 1)
@@ -120,8 +121,8 @@ class Evaluator:
         self._start = clock() - max((row["seconds"] for row in earlier), default=0.0)
 
     def write_data_facts(self) -> None:
-        data = {field.name: getattr(self._task.data, field.name) for field in fields(DataSet)}
-        baselines = {part: self._task.baselines(part) for part in (TUNING_PART, REPORTED_PART)}
+        data = {field.name: getattr(self._task.evaluation_data, field.name) for field in fields(DataSet)}
+        baselines = {part: self._task.baselines(part) for part in self.parts}
         write_json(self._folder / "text.json", data | {"baselines": baselines})
         log.info("text_ready", source=data["source"], size=data["tokens"], sha256=data["sha256"][:16])
 
@@ -146,6 +147,8 @@ class Evaluator:
             "val_loss": round(loss, 6),
             "cpu_seconds": round(time.process_time() - before, 3),
         }
+        if self._task.reports_perplexity:
+            row["perplexity"] = perplexity(loss)
         with self._path.open("ab", buffering=0) as file:
             file.write(json.dumps(row).encode() + b"\n")
         del row["part"]  # the log uses this word for the part of the process that writes

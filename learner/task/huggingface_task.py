@@ -1,230 +1,337 @@
-"""Task `hf`: any causal language model of Hugging Face transformers, on text that its tokenizer has split into tokens.
-
-Losses are in nats per byte of text, as in the built-in task, so that models with different tokenizers can be compared:
-the loss per token, times the tokens per byte.
-"""
+"""The task of --model: a causal language model of Hugging Face transformers, trained in full or with LoRA."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
-from importlib.util import find_spec
+from importlib import import_module
+from itertools import islice
 from pathlib import Path
-from textwrap import shorten
 from typing import TYPE_CHECKING, Any, cast
 
-import numpy as np
-
-from ...common.config import TaskSettings, flag
-from ...common.errors import MissingLibrary, SettingError
-from ...common.run.folder import Part
-from ...common.run.huggingface_files import HuggingFaceFiles
-from .task import Batch, Size
-from .text_task import Bytes, Corpus, TextTask, load_corpus
+from ...common.errors import SettingError
+from ...common.numerics import generator
+from ...common.printable import printable
+from ...common.run.folder import REPORTED_PART, Part
+from .hub import explained, model_folder, require
+from .rows import Row, Rows
+from .sequences import IGNORED, Labeled, conversation, render, sequences
+from .task import Batch, DataSet, Size, Task
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
-TOKEN_BYTES = 8
-"""Bytes of text that are tokenized for each token of a window. Most tokens are shorter; if not, more text is taken."""
 LEAST_VOCABULARY = 0.75
-"""Share of the embedded tokens that a model's own tokenizer has at least. Often it has a few less than all."""
-TYPICAL_TOKEN_BYTES = 4
-"""Of English. An evaluation is as exact as its text is long."""
+"""Minimum share of a model's embeddings that its tokenizer uses. Embeddings are often padded."""
+SAMPLED_ROWS = 200
+"""Number of conversations that are tokenized before training, to report how many are too long."""
 TEMPERATURE = 0.8
 
 
-class HuggingFaceTask(TextTask):
-    """A batch is (inputs, targets, sizes): int64 [sequences, sequence_length] twice, and the bytes of text of each row
-    of targets, int64 [sequences].
-    """
+class HuggingFaceTask(Task):
+    """A batch is (inputs, targets, attention mask), padded on the right. Losses are in nats per predicted token."""
 
-    pass_tokens = 2**9
-    """Fewer, since each has a logit for every token of the vocabulary, often 100,000."""
+    parts = (REPORTED_PART,)
+    reports_perplexity = True
 
     def check(self) -> None:
-        if find_spec("transformers") is None:
-            raise MissingLibrary.of("--task hf", "transformers[torch]>=5", extra="huggingface")
-        hashes = self.model_files.hashes()
-        for name in ("model_config_hash", "tokenizer_hash"):
-            expected = getattr(self.settings, name)
-            if name not in hashes:
-                raise SettingError(
-                    f"--task hf needs {flag(name)}; give the folder with the model's config.json and tokenizer.json"
-                )
-            if hashes[name] != expected:
-                raise SettingError(
-                    f"{flag(name)} differs from the run's file (SHA-256 {hashes[name][:12]}, not {expected[:12]}); "
-                    "give a copy of that one"
-                )
-        for name in ("layers", "width"):
-            if getattr(self.settings, name) != getattr(TaskSettings, name):
-                raise SettingError(f"{flag(name)} is for --task text; the file of --model-config has the model's size")
+        require("transformers", "datasets", *(["peft"] if self.settings.lora else []))
+
+    # --- model -------------------------------------------------------------------------------------------------------
+    @property
+    def _name(self) -> str:
+        return self.local.model or self.settings.model
 
     @cached_property
-    def data(self) -> Corpus:
-        return load_corpus(self.path, self.settings.sequence_length, TOKEN_BYTES)
+    def folder(self) -> Path:
+        """The folder with the configuration and the tokenizer."""
+        return model_folder(self.settings, self.local.model, weights=False)
 
     @cached_property
     def tokenizer(self) -> Any:
-        from tokenizers import Tokenizer
-
-        with _errors_name("--tokenizer"):
-            tokenizer = Tokenizer.from_file(str(self.model_files.tokenizer_json))
-        tokenizer.no_truncation()
-        tokenizer.no_padding()
+        """The model's tokenizer. Raises SettingError if it, the configuration and the settings do not fit together."""
+        config = load_config(self.folder, self._name).get_text_config()
+        positions = getattr(config, "max_position_embeddings", None) or 0
+        if 0 < positions < self.settings.sequence_length:
+            raise SettingError(
+                f"--sequence-length {self.settings.sequence_length} is more than the {positions} positions of model "
+                f"{self._name}; lower it"
+            )
+        tokenizer = load_tokenizer(self.folder, self._name)
+        if tokenizer.vocab_size > config.vocab_size or len(tokenizer) < LEAST_VOCABULARY * config.vocab_size:
+            raise SettingError(
+                f"model {self._name} embeds {config.vocab_size} tokens, but its tokenizer has {len(tokenizer)}; save "
+                "the model's own tokenizer in its folder, or with --from-scratch change vocab_size in config.json"
+            )
         return tokenizer
 
     def model(self, seed: int) -> nn.Module:
-        """In f32, since the steps of an optimizer are too small for bf16, which many configurations name."""
+        """Trained weights are f32, because optimizer steps are too small for the bf16 of many checkpoints."""
+        return self._build(seed, "float32")
+
+    def model_on(self, seed: int, device: torch.device) -> nn.Module:
+        """On a GPU, a frozen base keeps the dtype of its checkpoint."""
+        return self._build(seed, "auto" if self.settings.lora and device.type == "cuda" else "float32").to(device)
+
+    def _build(self, seed: int, dtype: str) -> nn.Module:
         import torch
 
-        with torch.random.fork_rng(devices=[]):
+        settings = self.settings
+        folder = model_folder(settings, self.local.model, weights=not settings.from_scratch)
+        with torch.random.fork_rng(devices=[]), explained(f"cannot train model {self._name}"):
             torch.manual_seed(seed)
-            model: Any = new_model(self.model_files, torch.float32)
-        model.config.use_cache = False  # of keys and values: only generate() needs it, and asks for it
-        self._check_fits(model)
-        return cast("nn.Module", model)
+            model = load_model(folder, self._name, dtype, pretrained=not settings.from_scratch)
+            if _sees_ahead(model):
+                raise SettingError(
+                    f"model {self._name} ({model.config.model_type}) sees the tokens that it should predict; give "
+                    "--model a causal language model, such as GPT-2 or Llama"
+                )
+            if settings.gradient_checkpointing:
+                # The method was renamed during transformers 5.
+                enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
+                enable({"use_reentrant": False})
+            if settings.lora:
+                torch.manual_seed(seed)
+                model = self._with_lora(model)
+        return cast("nn.Module", model.train())
 
-    def _check_fits(self, model: Any) -> None:
-        """SettingError unless the model can be trained with these settings and this tokenizer."""
-        longest, tokens = getattr(model.config, "max_position_embeddings", None), self.tokenizer.get_vocab_size(False)
-        if longest is not None and self.settings.sequence_length > longest:
-            raise SettingError(
-                f"--sequence-length {self.settings.sequence_length} is more than the {longest} positions of the model "
-                "in --model-config; lower it"
-            )
-        if tokens > (rows := model.get_input_embeddings().weight.shape[0]):
-            raise SettingError(
-                f"--tokenizer has {tokens} tokens, and the model in --model-config embeds {rows}; give the model's own "
-                "tokenizer, or raise vocab_size in the configuration of a new model"
-            )
-        if tokens < LEAST_VOCABULARY * rows:
-            raise SettingError(
-                f"--tokenizer has only {tokens} tokens, and the model in --model-config embeds {rows}; give the "
-                "model's own tokenizer, or lower vocab_size in the configuration of a new model"
-            )
-        if _sees_ahead(model):
-            raise SettingError(
-                f"the model in --model-config ({model.config.model_type}) sees the tokens that it should predict; give "
-                "one that sees only those before, such as gpt2 or llama"
-            )
+    def skeleton(self) -> Any:
+        """Build the model without weights, which checks its settings before anything large is downloaded."""
+        import torch
+
+        for library in ("transformers.modeling_utils", *(["peft"] if self.settings.lora else [])):
+            import_module(library)  # not on the meta device, which would apply to their constants
+        with torch.device("meta"), explained(f"cannot train model {self._name}"):
+            model = load_model(self.folder, self._name, "float32", pretrained=False)
+            return self._with_lora(model) if self.settings.lora else model
+
+    def _with_lora(self, model: Any) -> Any:
+        import peft
+
+        settings = self.settings
+        targets = settings.lora_targets.replace(",", " ").split()
+        for target in targets:  # peft ignores a misspelled name if another one matches
+            if targets != ["all-linear"] and not any(f".{n}".endswith(f".{target}") for n, _ in model.named_modules()):
+                layers = {name.split(".")[-2] for name, weight in model.named_parameters() if weight.ndim == 2}
+                raise SettingError(
+                    f"model {self._name} has no module {target}; choose --lora-targets from {', '.join(sorted(layers))}"
+                )
+        targets = targets or peft.utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(model.config.model_type)
+        config = peft.LoraConfig(
+            task_type="CAUSAL_LM",
+            r=settings.lora,
+            lora_alpha=settings.lora_alpha or 2 * settings.lora,
+            target_modules=targets if targets and targets != ["all-linear"] else "all-linear",
+            fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),
+        )
+        return peft.get_peft_model(model, config)
 
     def optimizer(self, model: nn.Module) -> Optimizer:
-        """AdamW with weight decay for matrices only."""
+        """AdamW. Only the matrices of a new model have weight decay."""
         import torch
 
-        matrices = [p for p in model.parameters() if p.ndim >= 2]
-        vectors = [p for p in model.parameters() if p.ndim < 2]
-        groups = [{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}]
-        return torch.optim.AdamW(groups, betas=(0.9, 0.95), fused=True)
+        trained = [p for p in model.parameters() if p.requires_grad]
+        groups = [
+            {"params": [p for p in trained if p.ndim >= 2], "weight_decay": 0.1 if self.settings.from_scratch else 0.0},
+            {"params": [p for p in trained if p.ndim < 2], "weight_decay": 0.0},
+        ]
+        return torch.optim.AdamW([group for group in groups if group["params"]], betas=(0.9, 0.95), fused=True)
 
-    def _windows(self, text: Bytes, random: np.random.Generator, count: int) -> Batch:
-        """A batch of `count` windows at random places of `text`. Only these are tokenized, at a second per MB."""
-        import torch
+    # --- data --------------------------------------------------------------------------------------------------------
+    @cached_property
+    def _rows(self) -> Rows:
+        if self.path is None:
+            raise SettingError(f"a run of model {self.settings.model} needs --data: a file, a folder or a hub dataset")
+        return Rows(self.path, self.settings)
 
-        length, places = self.settings.sequence_length, random.random(count)
-        size = TOKEN_BYTES * (length + 1)
+    @cached_property
+    def _evaluation_rows(self) -> Rows:
+        return self._rows if self.local.eval_data is None else Rows(self.local.eval_data, self.settings)
+
+    @cached_property
+    def data(self) -> DataSet:
+        rows = self._rows
+        return self._describe(str(self.path), rows, rows.training)
+
+    @cached_property
+    def evaluation_data(self) -> DataSet:
+        source = str(self.local.eval_data or f"the held-out part of {self.path}")
+        return self._describe(source, self._evaluation_rows, self._held_out_rows)
+
+    @property
+    def _held_out_rows(self) -> list[Row]:
+        if self.local.eval_data is not None:
+            return self._evaluation_rows.head
+        if not self._rows.held_out:
+            reason = f"{self.path} is too small to hold" if self.settings.hold_out else "this run does not hold"
+            raise SettingError(f"{reason} out any rows for evaluation; give --eval-data")
+        return self._rows.held_out
+
+    def _describe(self, source: str, rows: Rows, used: Sequence[Row]) -> DataSet:
+        """Check that the model can use these rows, and describe them."""
+        tokenizer, length = self.tokenizer, self.settings.sequence_length
+        chats = [row for row in used if row.messages]
+        for row in chats:
+            if row.needs_template:
+                render(row, tokenizer)
+        if not any(sequences(used, tokenizer, length)):
+            raise SettingError(
+                f"no row of {source} has a reply within its first {length} tokens; start a run with a higher "
+                "--sequence-length"
+            )
+        sizes = [len(conversation(row, tokenizer)[-1].tokens) - 1 for row in chats[:SAMPLED_ROWS]]
+        warning = ""
+        if too_long := sum(size > length for size in sizes):
+            warning = (
+                f"{too_long} of {len(sizes)} sampled rows of {printable(source)} exceed --sequence-length {length} "
+                f"(the longest has {max(sizes)} tokens); such rows are truncated, or skipped if no reply remains"
+            )
+        return DataSet(source=printable(source), tokens=rows.size_bytes, sha256=rows.sha256, warning=warning)
+
+    def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
+        """Each batch holds all micro-batches of one step."""
+        rows = self._rows.shuffled(generator("train", seed, name, incarnation))
+        stream = sequences(rows, self.tokenizer, self.settings.sequence_length)
         while True:
-            starts = (places * max(1, len(text) - size)).astype(np.int64)
-            pieces = [text[start : start + size].tobytes().decode("utf-8", "ignore") for start in starts]
-            encoded = self.tokenizer.encode_batch(pieces, add_special_tokens=False)
-            if all(len(row) > length for row in encoded):
-                break
-            if size >= len(text):
-                raise SettingError(
-                    f"{self.data.source} has a part with fewer than the {length + 1} tokens that one sequence needs; "
-                    "give --data more text, or take shorter sequences"
-                )
-            size *= 2
-        tokens = torch.tensor([row.ids[: length + 1] for row in encoded], device="cpu", dtype=torch.int64)
-        ends = [(row.offsets[0][1], row.offsets[length][1]) for row in encoded]
-        sizes = [len(piece[first:last].encode()) for piece, (first, last) in zip(pieces, ends, strict=True)]
-        inputs, targets = tokens[:, :-1].contiguous(), tokens[:, 1:].contiguous()
-        return inputs, targets, torch.tensor(sizes, device="cpu", dtype=torch.int64)
+            yield _padded(islice(stream, self.settings.batch_sequences * self.settings.gradient_accumulation))
 
+    def held_out(self, part: Part, examples: int, seed: int) -> Batch:
+        del part, seed
+        return _padded(islice(sequences(self._held_out_rows, self.tokenizer, self.settings.sequence_length), examples))
+
+    def tokens(self, batch: Batch) -> int:
+        """Prompts count, and padding does not."""
+        return int(batch[2].sum())
+
+    # --- training and evaluation -------------------------------------------------------------------------------------
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """Cross-entropy in nats per token. On a GPU the model computes in bf16.
+        """Cross-entropy per predicted token. On a GPU the model computes in bf16.
 
         The auxiliary loss of a mixture of experts adds to the gradient but not to the value, so that reported losses
         stay comparable between models.
         """
         import torch
 
-        inputs, targets, _ = batch
+        inputs, targets, mask = batch
         with torch.autocast(inputs.device.type, torch.bfloat16, enabled=inputs.device.type == "cuda"):
-            output = model(input_ids=inputs)
-        loss = torch.nn.functional.cross_entropy(output.logits.float().flatten(0, 1), targets.flatten())
+            output = model(input_ids=inputs, attention_mask=mask, use_cache=False)
+        logits = output.logits.float().flatten(0, 1)
+        loss = torch.nn.functional.cross_entropy(logits, targets.flatten(), ignore_index=IGNORED)
         if isinstance(auxiliary := output.get("aux_loss"), torch.Tensor):
             loss = loss + _auxiliary_weight(model) * (auxiliary - auxiliary.detach())
         return loss
 
-    def inner_step(
-        self, model: nn.Module, optimizer: Optimizer, batch: Batch, *, fraction: float, local_step: int
-    ) -> float:
+    def _partial_losses(self, model: nn.Module, batch: Batch, size: int) -> Iterator[Tensor]:
+        """Yield the losses of micro-batches, weighted so that they sum to the loss of the whole batch."""
+        device, total = next(model.parameters()).device, int((batch[1] != IGNORED).sum())
+        for first in range(0, len(batch[0]), size):
+            inputs, targets, mask = (tensor[first : first + size] for tensor in batch)
+            width, share = int(mask.sum(1).max()), int((targets != IGNORED).sum()) / total
+            yield share * self.loss(model, tuple(t[:, :width].contiguous().to(device) for t in (inputs, targets, mask)))
+
+    def backward(self, model: nn.Module, batch: Batch) -> Tensor:
         import torch
 
-        torch.manual_seed(int(batch[0].sum()))  # of dropout, so that a replay repeats it
-        loss = super().inner_step(model, optimizer, batch, fraction=fraction, local_step=local_step)
-        return loss * _tokens_per_byte(batch)
-
-    def evaluated_examples(self, size: Size) -> int:
-        """About as much text as in the built-in task, whose tokens are bytes."""
-        return max(1, super().evaluated_examples(size) // TYPICAL_TOKEN_BYTES)
+        torch.manual_seed(int(batch[0].sum()))  # so that a replay repeats the dropout
+        losses = []
+        for loss in self._partial_losses(model, batch, self.settings.batch_sequences):
+            torch.autograd.backward(loss)
+            losses.append(loss.detach())
+        return torch.stack(losses).sum()
 
     def evaluate(self, model: nn.Module, part: Part, size: Size, seed: int) -> float:
-        loss = super().evaluate(model, part, size, seed)
-        return loss * _tokens_per_byte(self.held_out(part, self.evaluated_examples(size), seed))
-
-    def sample(self, model: nn.Module, prompt: str, length: int, seed: int) -> str:
-        """`prompt` and about `length` bytes. The model sees no more than the last `sequence_length` tokens."""
+        """Every evaluation uses the same sequences, because fine-tuning changes the loss less than sampling does."""
         import torch
 
-        window = self.settings.sequence_length
-        tokens = self.tokenizer.encode(prompt or "\n", add_special_tokens=False).ids
-        given, generate = len(tokens), cast("Any", model).generate
-        start = self.tokenizer.decode(tokens, skip_special_tokens=False)
-        written = b""
+        del size
+        batch = self.held_out(part, self.settings.eval_sequences, seed)
+        with torch.no_grad():
+            return sum(map(float, self._partial_losses(model.eval(), batch, self.settings.batch_sequences)))
+
+    def sample(self, model: nn.Module, prompt: str, length: int, seed: int) -> str:
+        """Return `prompt` and up to `length` tokens. A pretrained model with a chat template replies to the prompt."""
+        import torch
+
+        tokenizer, generating = self.tokenizer, cast("Any", model.eval())
+        is_chat = bool(tokenizer.chat_template) and not self.settings.from_scratch
+        chat = Row("--prompt", messages=({"role": "user", "content": prompt},))
+        text = render(chat, tokenizer, is_prompt=True) if is_chat else prompt or "\n"
+        given = tokenizer.encode(text, add_special_tokens=not is_chat)
+        if positions := getattr(generating.config, "max_position_embeddings", None):
+            length = min(length, positions - len(given))
+        if length <= 0:
+            return prompt
+        inputs = torch.tensor([given], dtype=torch.int64, device="cpu")
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
-            while len(written) < length and len(tokens) - given < length:  # a token may have no text
-                seen = torch.tensor([tokens[-max(1, window // 2) :]], device="cpu", dtype=torch.int64)
-                room = min(max(1, window - seen.shape[1]), length - (len(tokens) - given))
-                made = generate(
-                    seen,
-                    attention_mask=torch.ones_like(seen),
-                    max_new_tokens=room,
-                    do_sample=True,
-                    temperature=TEMPERATURE,
-                    pad_token_id=0,
-                )
-                tokens += made[0, seen.shape[1] :].tolist()
-                written = self.tokenizer.decode(tokens, skip_special_tokens=False)[len(start) :].encode()
-        return prompt + written[:length].decode("utf-8", "ignore")
+            (tokens,) = generating.generate(
+                input_ids=inputs,
+                attention_mask=torch.ones_like(inputs),
+                max_new_tokens=length,
+                do_sample=True,
+                temperature=TEMPERATURE,
+                pad_token_id=0,
+            )
+        before, after = (tokenizer.decode(each, skip_special_tokens=True) for each in (given, tokens))
+        return prompt + ("\n" if is_chat else "") + str(after[len(before) :])
 
 
-def _tokens_per_byte(batch: Batch) -> float:
-    _, targets, sizes = batch
-    return targets.numel() / max(1, int(sizes.sum()))
+def _padded(batch: Iterable[Labeled]) -> Batch:
+    import torch
+
+    rows = list(batch)
+    inputs = torch.zeros(len(rows), max(len(row.tokens) for row in rows) - 1, dtype=torch.int64, device="cpu")
+    targets, mask = torch.full_like(inputs, IGNORED), torch.zeros_like(inputs)
+    for i, (tokens, labels) in enumerate(rows):
+        used = slice(len(tokens) - 1)
+        inputs[i, used] = inputs.new_tensor(tokens[:-1])
+        targets[i, used] = inputs.new_tensor(labels[1:])
+        mask[i, used] = 1
+    return inputs, targets, mask
 
 
-# --- the library -----------------------------------------------------------------------------------------------------
-def new_model(model_files: HuggingFaceFiles, dtype: Any) -> Any:
-    """The model of a configuration, with new values. SettingError if this version of transformers cannot build it."""
-    try:
+def load_config(folder: Path, name: str) -> Any:
+    """Load the configuration of a causal language model that needs no code from the hub."""
+    with explained(f"cannot load model {name}"):
         import transformers
-    except ImportError as error:
-        raise SettingError(f"the library transformers is installed here, but does not load: {error}") from error
-    transformers.utils.logging.disable_progress_bar()
-    with _errors_name("--model-config"):
-        path = str(model_files.config_json)
-        config = transformers.AutoConfig.from_pretrained(path, local_files_only=True, trust_remote_code=False)
-        if type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
-            raise ValueError(f"{config.model_type} is no causal language model, such as gpt2 or llama")
-        return transformers.AutoModelForCausalLM.from_config(config, dtype=dtype, trust_remote_code=False)
+
+        transformers.utils.logging.disable_progress_bar()
+        # A configuration can name kernels on the hub, which transformers would download and run.
+        built_in = {"attn_implementation": None, "experts_implementation": None}
+        config = transformers.AutoConfig.from_pretrained(
+            folder, local_files_only=True, trust_remote_code=False, **built_in
+        )
+    remedy = "use your own script for it (docs/adapters.md)"
+    if type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+        raise SettingError(f"model {name} ({config.model_type}) is not a causal language model; {remedy}")
+    if any(getattr(each, "quantization_config", None) for each in (config, config.get_text_config())):
+        raise SettingError(f"model {name} is quantized; give --model the original, or {remedy}")
+    return config
+
+
+def load_tokenizer(folder: Path, name: str) -> Any:
+    with explained(f"cannot load the tokenizer of model {name}"):
+        from transformers import AutoTokenizer
+
+        return AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+
+
+def load_model(folder: Path, name: str, dtype: str, *, pretrained: bool) -> Any:
+    """Load the model in `folder`, with its weights or with random ones."""
+    options = {"config": load_config(folder, name), "dtype": dtype, "trust_remote_code": False}
+    with explained(f"cannot load model {name}"):
+        from transformers import AutoModelForCausalLM
+
+        if not pretrained:
+            return AutoModelForCausalLM.from_config(**options)
+        model, report = AutoModelForCausalLM.from_pretrained(
+            folder, local_files_only=True, use_safetensors=True, output_loading_info=True, **options
+        )
+    if missing := report["missing_keys"]:
+        raise SettingError(f"model {name} has no weights for {min(missing)}; give --model a complete language model")
+    return model
 
 
 def _auxiliary_weight(model: Any) -> float:
@@ -233,9 +340,7 @@ def _auxiliary_weight(model: Any) -> float:
         for name in ("router_aux_loss_coef", "aux_loss_coef"):
             if hasattr(owner, name):
                 return float(getattr(owner, name))
-    raise SettingError(
-        "the model has an auxiliary loss but no weight for it; set router_aux_loss_coef in --model-config"
-    )
+    raise SettingError("the model has an auxiliary loss but no weight for it; set router_aux_loss_coef in config.json")
 
 
 def _sees_ahead(model: Any) -> bool:
@@ -244,46 +349,7 @@ def _sees_ahead(model: Any) -> bool:
     """
     import torch
 
-    model.eval()
+    inputs = torch.tensor([[0, 0], [0, 1]], dtype=torch.int64, device="cpu")
     with torch.no_grad():
-        one, other = model(input_ids=torch.tensor([[0, 0], [0, 1]], dtype=torch.int64, device="cpu")).logits[:, 0]
-    model.train()
-    return not torch.allclose(one, other, rtol=1e-3, atol=1e-6)
-
-
-def write_folder(weights: Path, model_files: HuggingFaceFiles, folder: Path) -> None:
-    """Write a folder for `from_pretrained`: the model in the file `weights`, its configuration and its tokenizer.
-
-    SettingError if the configuration is of another model, or the folder cannot be written.
-    """
-    import torch
-    from safetensors.torch import load_file
-
-    tensors: Mapping[str, Tensor] = load_file(weights)
-    with torch.device("meta"):  # its values come from the file, without a copy
-        model = new_model(model_files, torch.float32)
-    first = next(iter(model.state_dict()))
-    # Names have a prefix if the model was inside another module, such as a LightningModule.
-    front = next((name.removesuffix(first) for name in tensors if name.endswith(first)), "")
-    own = {name.removeprefix(front): tensor for name, tensor in tensors.items() if name.startswith(front)}
-    with _errors_name("--model-config"):
-        model.load_state_dict(own, assign=True)
-    model.tie_weights()
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-        model.save_pretrained(folder)
-        for weights_file in folder.glob("*.safetensors"):  # it makes these readable by their owner only
-            weights_file.chmod((folder / "config.json").stat().st_mode)
-        model_files.copy_to(folder, leave_out="config.json")  # the model has written its own, with its dtype
-    except OSError as error:
-        raise SettingError(f"cannot write {folder}: {error.strerror or error}; choose another --to") from error
-
-
-@contextmanager
-def _errors_name(option: str) -> Iterator[None]:
-    """SettingError for whatever the libraries raise about the file of `option`; they have no class for it."""
-    try:
-        yield
-    except Exception as error:
-        sentence, *_ = re.split(r"(?<=[a-z)])[.] ", " ".join(str(error).split()))
-        raise SettingError(f"{option} cannot be used: {shorten(sentence, 300)}") from error
+        one, other = model.eval()(input_ids=inputs, attention_mask=torch.ones_like(inputs)).logits[:, 0]
+    return bool((one - other).abs().max() > max(1e-4, 8 * torch.finfo(model.dtype).eps) * one.abs().max())

@@ -12,10 +12,9 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from ...common.config import LearnerConfig, RunSettings
+from ...common.config import NO_OPTIONS, LearnerConfig, LocalOptions, RunSettings
 from ...common.log import get_logger
 from ...common.process.signals import stop_exit_code
-from ...common.run.huggingface_files import NO_FILES, HuggingFaceFiles
 from ..net.discovery import discover
 from ..session import Session, join
 from .catalogue import task_of
@@ -33,7 +32,7 @@ def main(
     *,
     task: str = "",
     data: Path | None = None,
-    model_files: HuggingFaceFiles = NO_FILES,
+    local: LocalOptions = NO_OPTIONS,
     device: str = "cpu",
     threads: int = 1,
 ) -> int:
@@ -52,11 +51,13 @@ def main(
     torch.optim.SGD([torch.zeros(1, dtype=torch.float32, device="cpu")])
     try:
         beat = discover(config.broker, config.run, config.join_timeout_seconds, config.key)
-        work = task_of(beat, data, model_files, task)
+        work = task_of(beat, data, local, task)
         log.info("text_ready", source=work.data.source, size=work.data.tokens, sha256=work.data.sha256[:16])
+        if work.data.warning:
+            log.warning("data_warning", sentence=work.data.warning)
         if beat.data_hash not in ("", work.data.sha256):
             log.warning("text_differs", run=beat.run, sentence="the run began with another text; it now trains on both")
-        model = work.model(RunSettings.from_map(beat.settings).seed).to(torch_device)
+        model = work.model_on(RunSettings.from_map(beat.settings).seed, torch_device)
         optimizer = work.optimizer(model)
         session = join(
             config.broker,

@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Literal, TypeAlias
 
-from ...common.config import TaskSettings
+from ...common.config import NO_OPTIONS, LocalOptions, TaskSettings, is_hub_dataset
 from ...common.errors import SettingError
-from ...common.run.folder import Part
-from ...common.run.huggingface_files import NO_FILES, HuggingFaceFiles
+from ...common.run.folder import REPORTED_PART, TUNING_PART, Part
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
@@ -43,6 +43,8 @@ class DataSet:
     """Equal on all machines that have the same data; the run compares it."""
     holds_out: bool = True
     """False if there is too little data: the held-out parts are then the training data itself."""
+    warning: str = ""
+    """A problem that does not prevent training."""
 
 
 @dataclass(frozen=True)
@@ -52,27 +54,36 @@ class Task(ABC):
     settings: TaskSettings
     path: Path | None = None
     """File or folder of the data; None = the task's own."""
-    model_files: HuggingFaceFiles = NO_FILES
-    """Files of --model-config and --tokenizer, for a task that builds its model from them."""
+    local: LocalOptions = NO_OPTIONS
+    parts: ClassVar[tuple[Part, ...]] = (TUNING_PART, REPORTED_PART)
+    """The held-out parts on which the final model is evaluated."""
+    reports_perplexity: ClassVar[bool] = False
+    """Whether losses are in nats per token, and shown with their perplexity."""
     pass_tokens: ClassVar[int] = 2**12
     """Tokens of one forward pass of an evaluation: enough to keep a core busy, little enough to stay in its cache."""
 
     def check(self) -> None:
         """SettingError if the task cannot work with its settings and files. Called first; loads no library."""
-        if self.model_files != NO_FILES:
-            raise SettingError(
-                f"task {self.settings.task} has no --model-config and no --tokenizer: omit them, or start a run with "
-                "--task hf"
-            )
+        if self.local.model or self.local.eval_data:
+            option = "--model" if self.local.model else "--eval-data"
+            raise SettingError(f"this run does not train a Hugging Face model; omit {option}")
 
     @property
     @abstractmethod
     def data(self) -> DataSet:
         """SettingError if the data is missing or too small."""
 
+    @property
+    def evaluation_data(self) -> DataSet:
+        """The data of the held-out parts. SettingError if there is none."""
+        return self.data
+
     @abstractmethod
     def model(self, seed: int) -> nn.Module:
         """New model, determined by settings and seed alone: all learners start from the same one."""
+
+    def model_on(self, seed: int, device: torch.device) -> nn.Module:
+        return self.model(seed).to(device)
 
     @abstractmethod
     def optimizer(self, model: nn.Module) -> Optimizer:
@@ -112,26 +123,30 @@ class Task(ABC):
         """
         import torch
 
-        device = next(model.parameters()).device
-        loss = self.loss(model, tuple(tensor.to(device) for tensor in batch))
         optimizer.zero_grad()
-        torch.autograd.backward(loss)
+        loss = self.backward(model, batch)
         torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
         rate = self.settings.inner_lr * schedule(fraction, local_step)
         for group in optimizer.param_groups:
             group["lr"] = rate * group.get("share", 1.0)
         optimizer.step()
-        return float(loss.detach())
+        return float(loss)
 
-    def evaluated_examples(self, size: Size) -> int:
-        return max(1, EVALUATED_TOKENS[size] // self.settings.sequence_length)
+    def backward(self, model: nn.Module, batch: Batch) -> Tensor:
+        """Compute the gradients of a batch, and return its detached loss."""
+        import torch
+
+        device = next(model.parameters()).device
+        loss = self.loss(model, tuple(tensor.to(device) for tensor in batch))
+        torch.autograd.backward(loss)
+        return loss.detach()
 
     def evaluate(self, model: nn.Module, part: Part, size: Size, seed: int) -> float:
         """Mean loss on fixed examples of a held-out part. Leaves the model in evaluation mode, otherwise unchanged."""
         import torch
 
         length, device = self.settings.sequence_length, next(model.parameters()).device
-        held_out = self.held_out(part, self.evaluated_examples(size), seed)
+        held_out = self.held_out(part, max(1, EVALUATED_TOKENS[size] // length), seed)
         rows, total = max(1, self.pass_tokens // length), 0.0
         model.eval()
         with torch.no_grad():
@@ -149,9 +164,16 @@ def schedule(fraction: float, local_step: int) -> float:
     return max(0.0, min(1.0 - fraction, (local_step + 1) / WARM_UP_STEPS))
 
 
+def load_weights(model: nn.Module, file: Path) -> None:
+    """Load a run's model file into the model that its task has built."""
+    from safetensors.torch import load_file
+
+    model.load_state_dict(load_file(file))
+
+
 def check_exists(path: Path | None) -> None:
     """SettingError if `path` does not exist: a cheap check to do before waiting for a run."""
-    if path is None:
+    if path is None or is_hub_dataset(path):
         return
     try:
         path.stat()

@@ -121,11 +121,10 @@ class Corpus(DataSet):
     held_out: Mapping[Part, Bytes]
 
 
-def load_corpus(path: Path | None, sequence_length: int, token_bytes: int = 1) -> Corpus:
+def load_corpus(path: Path | None, sequence_length: int) -> Corpus:
     """Load the standard library's text, or that of the file or folder `path`.
 
-    SettingError, naming the place, if it cannot be read or holds fewer bytes than one sequence and its last target, of
-    which each token takes `token_bytes`.
+    SettingError, naming the place, if it cannot be read or holds fewer bytes than one sequence and its last target.
     """
     source = "the standard library" if path is None else printable(str(path))
     try:
@@ -133,7 +132,7 @@ def load_corpus(path: Path | None, sequence_length: int, token_bytes: int = 1) -
     except OSError as error:
         raise unreadable(source, error) from error
     train, a, b = (_joined(text for part, text in pieces if part == wanted) for wanted in ("train", "A", "B"))
-    needed = (sequence_length + 1) * token_bytes
+    needed = sequence_length + 1
     holds_out = min(len(train), len(a), len(b)) >= needed
     if not holds_out:
         train = a = b = _joined(text for _, text in pieces)
@@ -168,7 +167,7 @@ def _joined(texts: Iterable[bytes]) -> Bytes:
 def _standard_library() -> Iterator[tuple[str, bytes]]:
     """(part, bytes) of each file of the standard library, in the order of their paths."""
     root = Path(sysconfig.get_path("stdlib"))
-    for path in _files(root, SKIPPED):
+    for path in files_under(root, SKIPPED):
         inside = path.relative_to(root)
         top = inside.parts[0].removesuffix(".py")
         if path.suffix == ".py" and top.isidentifier() and not top.startswith(LOCAL_MODULES):
@@ -185,14 +184,14 @@ def _own_text(path: Path) -> Iterator[tuple[str, bytes]]:
     """(part, bytes) of the pieces of each file, in the order of their paths; hidden files are left out."""
     if path.exists() and not path.is_dir() and not path.is_file():
         raise SettingError(f"{path} is neither a file nor a folder; give --data one of them")
-    for file in _files(path) if path.is_dir() else [path]:
+    for file in files_under(path) if path.is_dir() else [path]:
         text = file.read_bytes()
         a = len(text) - 2 * (len(text) // HELD_OUT_ONE_IN)
         b = len(text) - len(text) // HELD_OUT_ONE_IN
         yield from (("train", text[:a]), ("A", text[a:b]), ("B", text[b:]))
 
 
-def _files(root: Path, skipped: Collection[str] = ()) -> list[Path]:
+def files_under(root: Path, skipped: Collection[str] = ()) -> list[Path]:
     """Regular files under `root`, except hidden ones and those in `skipped` folders, sorted by their paths' bytes."""
     found = []
     for folder, inner, names in os.walk(root, onerror=_give_up):

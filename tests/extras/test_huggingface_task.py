@@ -1,37 +1,49 @@
-"""Task `hf` with the real library: models made from configurations, and files that it has written."""
+"""The task of --model with the real libraries, on tiny models."""
 
 from __future__ import annotations
 
-import math
+import gzip
+import json
 import os
+import shutil
+import threading
+from dataclasses import replace
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
+import datasets
+import huggingface_hub
+import peft
 import pytest
 import torch
 import transformers
 from decoupled_diloco.cli.commands import run_command
-from decoupled_diloco.common.config import RunSettings, TaskSettings
+from decoupled_diloco.common.config import LocalOptions, RunSettings, TaskSettings
 from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.numerics import generator
 from decoupled_diloco.common.run.folder import RunFolder, Setup
-from decoupled_diloco.common.run.huggingface_files import HuggingFaceFiles
 from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.compose.local.final_report import judge_final
+from decoupled_diloco.compose.local.preflight import prepare
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.learner.task import hub, rows
 from decoupled_diloco.learner.task.catalogue import make_task
 from decoupled_diloco.learner.task.huggingface_task import HuggingFaceTask
-from decoupled_diloco.learner.task.task import Task
+from decoupled_diloco.learner.task.sequences import IGNORED, sequences
+from decoupled_diloco.monitor.read_status import read_summary
 from decoupled_diloco.simulator.replay import replay
 from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
-from decoupled_diloco.simulator.virtual_run import run
-from decoupled_diloco.syncer.storage.model_file import check_model_file, read_model
-from safetensors.torch import save_file, save_model
+from decoupled_diloco.simulator.virtual_run import run, version_zero
+from decoupled_diloco.syncer.storage.model_file import check_model_file, read_model, save_model
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
 pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default")]
 
-SIZE, LENGTH = 400, 16
+SIZE, LENGTH, END = 400, 48, "</s>"
 CONFIGS: dict[str, Any] = {
     "gpt2": transformers.GPT2Config(
         vocab_size=SIZE, n_positions=64, n_embd=32, n_layer=2, n_head=2, bos_token_id=None, eos_token_id=None
@@ -56,67 +68,100 @@ CONFIGS: dict[str, Any] = {
         max_position_embeddings=64,
     ),
 }
-TEXT = "".join(path.read_text("utf-8") for path in sorted(Path(os.__file__).parent.glob("a*.py")))
+TEXT = Path(os.__file__).with_name("argparse.py").read_text("utf-8")
+TEMPLATE = (
+    "{% for m in messages %}{% if m.role == 'robot' %}{{ raise_exception('no robots') }}{% endif %}"
+    "{{ m.role[0] }}:{{ m.content }}</s>{% endfor %}{% if add_generation_prompt %}a:{% endif %}"
+)
+SETTINGS = TaskSettings(model="any")
+
+
+def chat(*turns: str) -> list[dict[str, str]]:
+    return [{"role": ("user", "assistant")[i % 2], "content": text} for i, text in enumerate(turns)]
+
+
+CHATS = [{"messages": chat(f"q{n}", "yes" + " yes" * (n % 7))} for n in range(200)]
+
+
+def jsonl(path: Path, records: list[Any]) -> Path:
+    path.write_text("".join(json.dumps(record) + "\n" for record in records))
+    return path
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder for each configuration, with a tokenizer of its own text."""
+    """A folder for each model, and the files text and chats.jsonl. GPT-2 has no chat template."""
     top = tmp_path_factory.mktemp("models")
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
-    alphabet = pre_tokenizers.ByteLevel.alphabet()
-    trainer = trainers.BpeTrainer(vocab_size=SIZE, initial_alphabet=alphabet, show_progress=False)
-    tokenizer.train_from_iterator([TEXT], trainer)
+    options = {"initial_alphabet": pre_tokenizers.ByteLevel.alphabet(), "special_tokens": [END]}
+    tokenizer.train_from_iterator([TEXT], trainers.BpeTrainer(vocab_size=SIZE, show_progress=False, **options))
     tokenizer.enable_truncation(5)  # as many published files have it
+    torch.manual_seed(0)
     for name, config in CONFIGS.items():
-        config.save_pretrained(top / name)
-        tokenizer.save(str(top / name / "tokenizer.json"))
-    (top / "text").write_text(TEXT + "é" * 100, "utf-8")
+        transformers.AutoModelForCausalLM.from_config(config).save_pretrained(top / name)
+        transformers.PreTrainedTokenizerFast(
+            tokenizer_object=tokenizer, eos_token=END, chat_template=None if name == "gpt2" else TEMPLATE
+        ).save_pretrained(top / name)
+    (top / "text").write_text(TEXT, "utf-8")
+    jsonl(top / "chats.jsonl", CHATS)
     return top
 
 
-def task(folder: Path, name: str = "gpt2", **settings: Any) -> HuggingFaceTask:
-    files = HuggingFaceFiles(model_config=folder / name, tokenizer=folder / name)
-    given = {"task": "hf", "sequence_length": LENGTH, "batch_sequences": 4} | settings | files.hashes()
-    made = make_task(TaskSettings.of(given), folder / "text", files)
+def task(folder: Path, name: str | Path = "llama", data: str | Path = "text", **options: Any) -> HuggingFaceTask:
+    given = {"model": str(folder / name), "sequence_length": LENGTH} | options
+    made = make_task(hub.new_task_settings(given), folder / data, LocalOptions.of(given))
     assert isinstance(made, HuggingFaceTask)
     return made
 
 
-@pytest.mark.parametrize("name", ["gpt2", "llama"])
-def test_a_run_trains_a_model_and_its_tape_is_replayed(folder: Path, tmp_path: Path, name: str) -> None:
-    """GPT-2 has dropout."""
-    it, settings = task(folder, name, inner_lr=1e-2), RunSettings(steps=24, sync_every=4, fragments=4)
-    result = run(
-        ClusterPlan(learners=2),
-        settings,
-        it.settings,
-        FailureModel(),
-        data=it.path,
-        model_files=it.model_files,
-        tape=tmp_path,
-    )
+def variant(folder: Path, place: Path, **changes: Any) -> Path:
+    """A copy of the Llama with a changed configuration."""
+    shutil.copytree(folder / "llama", place, dirs_exist_ok=True)
+    (place / "config.json").write_text(json.dumps(json.loads((place / "config.json").read_text()) | changes))
+    return place
+
+
+# --- training ---------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize(
+    ("name", "data", "options"),
+    [("gpt2", "text", {"from_scratch": True}), ("llama", "chats.jsonl", {"lora": 4, "lora_targets": "all-linear"})],
+)
+def test_a_run_trains_a_model_and_its_tape_is_replayed(
+    folder: Path, tmp_path: Path, name: str, data: str, options: dict[str, Any]
+) -> None:
+    """GPT-2 has dropout, and the chats have different lengths."""
+    it, settings = task(folder, name, data, inner_lr=1e-2, **options), RunSettings(steps=24, sync_every=4, fragments=4)
+    plan = ClusterPlan(learners=2)
+    result = run(plan, settings, it.settings, FailureModel(), data=it.path, local=it.local, tape=tmp_path)
     assert result["val_loss_last"] < result["val_loss_first"] - 0.2
-    verdict = replay(read_journal(tmp_path), it.path, model_files=it.model_files)
-    assert verdict.model_hash == result["model_hash"]
+    assert replay(read_journal(tmp_path), it.path, local=it.local).model_hash == result["model_hash"]
 
 
-def test_windows_are_places_of_the_text_and_losses_are_per_byte(folder: Path) -> None:
-    it = task(folder, batch_sequences=64)
-    inputs, targets, sizes = next(it.batches(0, "a", 1))
-    assert inputs.shape == targets.shape == (64, LENGTH)
-    assert torch.equal(inputs[:, 1:], targets[:, :-1])
-    for row, size in zip(targets.tolist(), sizes.tolist(), strict=True):
-        text = it.tokenizer.decode(row)
-        assert text in TEXT
-        assert len(text.encode()) == size
-    model = it.model(0)
-    torch.nn.init.zeros_(model.get_parameter("transformer.ln_f.weight"))  # so all tokens are equally likely
-    _, targets, sizes = it.held_out("B", it.evaluated_examples("small"), 0)
-    expected = math.log(SIZE) * targets.numel() / int(sizes.sum())
-    assert it.evaluate(model, "B", "small", 0) == pytest.approx(expected)
+@pytest.mark.parametrize("lora", [0, 2])
+def test_accumulation_and_checkpointing_give_the_gradient_of_the_whole_batch(folder: Path, lora: int) -> None:
+    whole = task(folder, data="chats.jsonl", lora=lora, batch_sequences=6)
+    changes: dict[str, Any] = {"batch_sequences": 2, "gradient_accumulation": 3, "gradient_checkpointing": True}
+    split = replace(whole, settings=replace(whole.settings, **changes))
+    one, other, sizes = whole.model(0), split.model(0), []
+    layer = next(module for name, module in other.named_modules() if name.endswith("layers.0.mlp"))
+    layer.register_forward_pre_hook(lambda _, inputs: sizes.append(len(inputs[0])))
+    inputs, targets, _ = next(whole.batches(0, "a", 1))
+    expected = one(input_ids=inputs, labels=inputs, shift_labels=targets).loss
+    expected.backward()
+    torch.testing.assert_close(split.backward(other, next(split.batches(0, "a", 1))), expected)
+    torch.testing.assert_close([p.grad for p in other.parameters()], [p.grad for p in one.parameters()])
+    assert sizes == [2] * 6, "three micro-batches, each computed twice"
+
+
+@pytest.mark.gpu
+@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
+def test_a_frozen_base_keeps_its_dtype_on_a_gpu(folder: Path) -> None:
+    it = task(folder, lora=2)
+    model, batch = it.model_on(0, torch.device("cuda")), next(it.batches(0, "a", 1))
+    assert {(p.requires_grad, p.dtype) for p in model.parameters()} == {(True, torch.float32), (False, torch.bfloat16)}
+    assert float(it.backward(model, batch)) == pytest.approx(float(it.backward(it.model(0), batch)), rel=0.01)
 
 
 @pytest.mark.parametrize("kind", ["mixtral", "jetmoe"])
@@ -125,9 +170,8 @@ def test_the_auxiliary_loss_is_trained_but_not_reported(folder: Path, tmp_path: 
     sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_key_value_heads": 2}
     heads = {"num_attention_heads": 2} if kind == "mixtral" else {"kv_channels": 8}
     config = transformers.AutoConfig.for_model(kind, vocab_size=SIZE, output_router_logits=True, **sizes, **heads)
-    config.save_pretrained(tmp_path)
-    files = HuggingFaceFiles(model_config=tmp_path, tokenizer=folder / "gpt2")
-    it = make_task(TaskSettings.of({"task": "hf", "sequence_length": LENGTH, **files.hashes()}), folder / "text", files)
+    config.save_pretrained(variant(folder, tmp_path))
+    it = task(folder, tmp_path, from_scratch=True)
     model, batch = it.model(0), next(it.batches(0, "a", 1))
     inputs, targets, _ = batch
     loss, expected = it.loss(model, batch), model(input_ids=inputs, labels=inputs, shift_labels=targets)
@@ -138,7 +182,7 @@ def test_the_auxiliary_loss_is_trained_but_not_reported(folder: Path, tmp_path: 
 
 
 def test_a_sample_continues_the_prompt(folder: Path) -> None:
-    it = task(folder)
+    it = task(folder, "gpt2")
     model = it.model(0)
     text = it.sample(model, "def  é(", 100, seed=0)
     assert text == it.sample(model, "def  é(", 100, seed=0) != it.sample(model, "def  é(", 100, seed=1)
@@ -146,64 +190,277 @@ def test_a_sample_continues_the_prompt(folder: Path) -> None:
     assert it.sample(model, "", 0, seed=0) == ""
 
 
-def test_what_does_not_fit_together_is_one_sentence(folder: Path, tmp_path: Path) -> None:
-    with pytest.raises(SettingError, match=r"--sequence-length 65 is more than the 64 positions"):
-        task(folder, sequence_length=65).model(0)
-    files = HuggingFaceFiles(model_config=tmp_path, tokenizer=folder / "gpt2")
-
-    def of_config(config: Any) -> Task:
-        config.save_pretrained(tmp_path)
-        return make_task(TaskSettings.of({"task": "hf", **files.hashes()}), None, files)
-
-    for rows, rule in ((300, "400 tokens, and the model in --model-config embeds 300"), (600, "only 400 tokens, and")):
-        with pytest.raises(SettingError, match=rf"^--tokenizer has {rule}[^\n]*$"):
-            of_config(transformers.GPT2Config(vocab_size=rows, n_embd=32, n_layer=1, n_head=1)).model(0)
-    with pytest.raises(SettingError, match=r"^--model-config cannot be used: t5 is no causal language model[^\n]*$"):
-        of_config(transformers.T5Config(vocab_size=SIZE)).model(0)
-    bert = {"vocab_size": SIZE, "hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
-    with pytest.raises(SettingError, match=r"^the model in --model-config \(bert\) sees the tokens that it should"):
-        of_config(transformers.BertConfig(**bert)).model(0)
-    of_config(transformers.BertConfig(is_decoder=True, **bert)).model(0)
-    (tmp_path / "config.json").write_text('{"model_type": "new"}')
-    with pytest.raises(SettingError, match=r"^--model-config cannot be used: [^\n]*`new` but [^.\n]* architecture$"):
-        make_task(TaskSettings.of({"task": "hf", **files.hashes()}), None, files).model(0)
-    (tmp_path / "config.json").write_text('{"model_type": "new", "auto_map": {"AutoConfig": "code.Config"}}')
-    with pytest.raises(SettingError, match=r"^--model-config cannot be used: [^\n]*custom code"):
-        make_task(TaskSettings.of({"task": "hf", **files.hashes()}), None, files).model(0)
+# --- data -------------------------------------------------------------------------------------------------------------
+REASONING = TEMPLATE.replace("{{ m.content }}", "{{ 'hm ' if loop.last and m.role != 'user' }}{{ m.content }}")
 
 
-def finished(path: Path, weights: dict[str, torch.Tensor], it: HuggingFaceTask | None) -> RunFolder:
-    setup = Setup(settings=RunSettings(), task=it.settings if it else None)
-    made = RunFolder.create(path, setup, it.model_files if it else HuggingFaceFiles())
-    save_file({name: tensor.clone() for name, tensor in weights.items()}, made.model)
-    (path / "summary.json").write_text('{"state": "finished", "t": 5}')
-    return made
+@pytest.mark.parametrize(
+    ("record", "template", "expected"),
+    [
+        ({"messages": chat(*"WXYZ")}, TEMPLATE, [("u:W</s>a:X</s>u:Y</s>a:Z</s>", "X</s>Z</s>")]),
+        (
+            {"messages": chat(*"WXYZ")},
+            REASONING,
+            [("u:W</s>a:hm X</s>", "hm X</s>"), ("u:W</s>a:X</s>u:Y</s>a:hm Z</s>", "hm Z</s>")],
+        ),
+        (
+            {"prompt": chat(*"WXY"), "completion": chat(*"YZ")[1:]},
+            TEMPLATE,
+            [("u:W</s>a:X</s>u:Y</s>a:Z</s>", "Z</s>")],
+        ),
+        ({"question": "W", "completion": "X", "text": "unused"}, TEMPLATE, [("u:W</s>a:X</s>", "X</s>")]),
+        ({"prompt": "W", "completion": " X"}, None, [("W X</s>", " X</s>")]),
+    ],
+    ids=["chat", "rewritten turns", "completion", "renamed", "no template"],
+)
+def test_only_replies_are_trained_on(
+    folder: Path, record: Any, template: str | None, expected: list[tuple[str, str]]
+) -> None:
+    tokenizer = task(folder).tokenizer
+    tokenizer.chat_template = template
+    made = sequences(rows.parse_row("", record, {"prompt": "question"}), tokenizer, LENGTH)
+    assert [tuple(tokenizer.decode([t for t in part if t != IGNORED]) for part in each) for each in made] == expected
+
+
+def test_text_is_packed_without_padding_or_loss(folder: Path) -> None:
+    it = task(folder)
+    inputs, targets, _ = batch = next(it.batches(0, "a", 1))
+    assert it.tokens(batch) == 4 * LENGTH
+    assert torch.equal(inputs.flatten()[1:], targets.flatten()[:-1])
+    assert not torch.equal(inputs, next(it.batches(0, "b", 1))[0])
+    documents = [*rows.Rows(folder / "text", SETTINGS)._read(), rows.Row("", text="é")]
+    first, *others = sequences(documents, it.tokenizer, LENGTH)
+    tokens = [*first.tokens, *(token for each in others for token in each.tokens[1:])]
+    assert it.tokenizer.decode(tokens) == f"{TEXT}</s>é</s>"
+
+
+def test_all_formats_give_the_same_rows(tmp_path: Path) -> None:
+    """A folder with a dataset card takes the code path of a hub name."""
+    records = [{"prompt": f"é{n}?", "completion": f"00{n}"} for n in range(50)]
+    lines, table = jsonl(tmp_path / "a[1].jsonl", records).read_bytes(), datasets.Dataset.from_list(records)
+    (tmp_path / "a.jsonl.gz").write_bytes(gzip.compress(lines))
+    (tmp_path / "bom.jsonl").write_bytes(b"\xef\xbb\xbf" + lines.replace(b"\n", b"\r\n\r\n"))
+    (tmp_path / "mounted").write_bytes(lines)
+    (tmp_path / "a.json").write_text(json.dumps(records, indent=1))
+    table.to_csv(tmp_path / "a.csv")
+    for name in ("a.parquet", "repository/train.parquet", "repository/test.parquet", "plain/a.parquet"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        table.to_parquet(tmp_path / name)
+    (tmp_path / "plain" / "empty.txt").touch()
+    (tmp_path / "repository" / "README.md").write_text("---\nlicense: mit\n---\n")
+    for path in tmp_path.iterdir():
+        found = [list(row.messages) for row in rows.Rows(path, SETTINGS)._read()]
+        assert found == [chat(*record.values()) for record in records], path.name
+
+
+@pytest.mark.parametrize("source", ["memory", "file", "repository"])
+def test_learners_draw_different_rows_and_never_held_out_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    jsonl(tmp_path / "train.jsonl", [{"text": f"{n}"} for n in range(2000)])
+    if source != "memory":
+        monkeypatch.setattr(rows, "MEMORY_BYTES", 5_000)
+    if source == "repository":
+        (tmp_path / "README.md").write_text("---\nlicense: mit\n---\n")
+    data = rows.Rows(tmp_path, SETTINGS)
+    assert data.is_streamed == (len(data.head) < 500) == (source != "memory")
+    assert 0.02 < len(data.held_out) / len(data.head) < 0.08
+    a, b = ([int(row.text) for row in islice(data.shuffled(generator(name)), 400)] for name in "ab")
+    assert len(set(a[:100]) & set(b[:100])) < 20
+    assert max(a) > 1900
+    assert not {*a, *b} & {int(row.text) for row in data.held_out}
+
+
+def test_eval_data_is_reported_per_token_and_remembered(folder: Path, tmp_path: Path) -> None:
+    given = {"model": str(folder / "llama"), "data": folder / "text", "eval_data": jsonl(tmp_path / "e", CHATS[:7])}
+    prepare({**given, "directory": tmp_path / "run"}).lock.close()
+    resumed = prepare({"resume": tmp_path / "run"})
+    resumed.lock.close()
+    it = task(folder, eval_data=resumed.config.eval_data)
+    assert it._rows.training == it._rows.head
+    finish(resumed.folder, model := it.model(0))
+    judge_final(resumed.folder, folder / "text")
+    losses = []
+    for record in CHATS[:7]:
+        question, answer = (message["content"] for message in record["messages"])
+        prompt, reply = it.tokenizer.encode(f"u:{question}</s>a:"), it.tokenizer.encode(f"{answer}</s>")
+        output = model(torch.tensor([prompt + reply]), labels=torch.tensor([[IGNORED] * len(prompt) + reply]))
+        losses += [output.loss.detach()] * len(reply)
+    results, expected = read_summary(resumed.folder).results(), torch.stack(losses).mean()
+    assert results["val_loss_last"] == pytest.approx(float(expected), rel=1e-5)
+    assert results["perplexity_last"] == pytest.approx(float(expected.exp()), rel=1e-4)
+
+
+def test_truncated_rows_are_reported(folder: Path, tmp_path: Path) -> None:
+    data = jsonl(tmp_path / "a.jsonl", [*CHATS[:3], {"messages": chat("x " * 99, "y")}])
+    assert task(folder, data=data, hold_out=False).data.warning.startswith("1 of 4 sampled rows")
+
+
+# --- bad input --------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize(
+    ("line", "options", "expected"),
+    [
+        (b'{"messages": [', "", "a.jsonl, line 12: invalid JSON"),
+        (b'{"text": "\xff"}', "", "a.jsonl, line 12: invalid UTF-8"),
+        (b"[1]", "", "a.jsonl, line 12: a row must be a JSON object"),
+        (b'{"prompt": "a", "answer": "b"}', "", "line 12: missing column: expected text, messages, or prompt and"),
+        (b'{"messages": [{"role": "user"}]}', "", "line 12: message 1 needs the strings role and content"),
+        (b'{"messages": [{"role": "user", "content": ""}]}', "", "line 12: there is no reply"),
+        (b'{"prompt": [{"role": "robot", "content": ""}], "completion": ""}', "", "line 12: the model's chat template"),
+        (b"", "--model gpt2", "is a conversation, but the model has no chat template"),
+        (b"", "--sequence-length 2", "has a reply within its first 2 tokens"),
+        (b"", "--sequence-length 65", "more than the 64 positions"),
+        (b"", "--lora 2 --lora-targets q_proj,vproj", "has no module vproj; choose --lora-targets from down_proj"),
+        (b"", "--eval-data data/none.jsonl", "cannot read data/none.jsonl: No such file"),
+        (b"", "--no-hold-out", "give --eval-data"),
+    ],
+)
+def test_bad_input_is_refused_before_a_run_exists(
+    *,
+    folder: Path,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    line: bytes,
+    options: str,
+    expected: str,
+) -> None:
+    monkeypatch.chdir(folder)
+    data = jsonl(tmp_path / "a.jsonl", CHATS[:10])
+    data.write_bytes(data.read_bytes() + b"\n" + line)
+    assert run_command(["up", "--model", "llama", "--data", str(data), *options.split()]) == 2
+    (error,) = capsys.readouterr().err.splitlines()
+    assert expected in error
+    assert not Path("runs").exists()
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"vocab_size": 300}, "embeds 300 tokens, but its tokenizer has 400"),
+        ({"vocab_size": 600}, "embeds 600 tokens, but its tokenizer has 400"),
+        ({"num_hidden_layers": 3}, "has no weights for model.layers.2"),
+        ({"model_type": "t5"}, "is not a causal language model"),
+        ({"model_type": "new"}, "does not recognize this architecture$"),
+        ({"model_type": "new", "auto_map": {"AutoConfig": "code.Config"}}, "custom code"),
+        ({"quantization_config": {"quant_method": "mxfp4"}}, "is quantized"),
+    ],
+)
+def test_an_unsuitable_model_is_refused(folder: Path, tmp_path: Path, changes: dict[str, Any], expected: str) -> None:
+    it = task(folder, variant(folder, tmp_path, **changes))
+    with pytest.raises(SettingError, match=expected):
+        _ = it.tokenizer, it.model(0)
+
+
+def test_a_model_that_sees_ahead_is_refused(folder: Path, tmp_path: Path) -> None:
+    with pytest.raises(SettingError, match="sees the tokens that it should predict"):
+        task(folder, variant(folder, tmp_path, model_type="bert"), from_scratch=True).model(0)
+    task(folder, variant(folder, tmp_path, model_type="bert", is_decoder=True), from_scratch=True).model(0)
+
+
+def test_a_kernel_that_the_model_names_is_not_loaded(folder: Path, tmp_path: Path) -> None:
+    model: Any = task(folder, variant(folder, tmp_path, attn_implementation="someone/kernel")).model(0)
+    assert model.config._attn_implementation == "sdpa"
+
+
+def test_only_the_users_own_model_gets_the_token_and_the_cache(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The hub is a local server that refuses every request."""
+    tokens = set()
+
+    class Hub(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            if "/org/" in self.path:
+                tokens.add(self.headers["Authorization"])
+            self.send_response(401)
+            self.send_header("X-Error-Code", "GatedRepo" if "gated" in self.path else "RepoNotFound")
+            self.end_headers()
+
+        def do_HEAD(self) -> None:
+            self.do_GET()
+
+    settings = TaskSettings(model="org/gated", model_commit="a" * 40)
+    cached = variant(folder, tmp_path / "models--org--gated" / "snapshots" / settings.model_commit)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HF_TOKEN", "secret")
+    with HTTPServer(("127.0.0.1", 0), Hub) as server:
+        url, constants = f"http://127.0.0.1:{server.server_port}", huggingface_hub.constants
+        monkeypatch.setattr(constants, "ENDPOINT", url)
+        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", url + "/{repo_id}/resolve/{revision}/{filename}")
+        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        variant(folder, Path("org/local"))
+        for name, expected in (("org/gated", "is gated; .* pass --model org/gated"), ("org/local", "no public model")):
+            with pytest.raises(SettingError, match=expected):
+                hub.model_folder(replace(settings, model=name), "", weights=True)
+        assert tokens == {None}
+        with pytest.raises(SettingError, match="no public model of that name; check the name"):
+            hub.new_task_settings({"model": "org/unknown"})
+        assert tokens == {None, "Bearer secret"}
+        server.shutdown()
+    with pytest.raises(SettingError, match=r"cannot be reached .* check the network"):
+        hub.new_task_settings({"model": "org/unknown"})
+    assert hub.model_folder(settings, "org/gated", weights=True) == cached
+
+
+# --- export -----------------------------------------------------------------------------------------------------------
+def finish(made: RunFolder, model: torch.nn.Module) -> str:
+    """Save `model` as the result of a run, as the syncer does. Returns the run's path."""
+    save_model(version_zero(RunSettings(), make_task(TaskSettings()), model=model), made.model)
+    (made.path / "summary.json").write_text('{"state": "finished", "t": 5}')
+    return str(made.path)
+
+
+def trained(path: Path, model: torch.nn.Module, settings: TaskSettings | None) -> str:
+    for parameter in model.eval().parameters():
+        if parameter.requires_grad:
+            torch.nn.init.normal_(parameter, std=0.1)
+    return finish(RunFolder.create(path / "run", Setup(settings=RunSettings(), task=settings)), model)
+
+
+TOKENS = torch.arange(1, 9)[None]
 
 
 @pytest.mark.parametrize("name", CONFIGS)
-@pytest.mark.parametrize("front", [None, "", "model."], ids=["task hf", "own script", "own module around it"])
+@pytest.mark.parametrize("kind", ["task", "script", "wrapped"])
 def test_an_exported_folder_gives_the_same_logits_and_tokens(
-    folder: Path, tmp_path: Path, name: str, front: str | None
+    folder: Path, tmp_path: Path, name: str, kind: str
 ) -> None:
     it = task(folder, name)
-    model: Any = it.model(3).eval()
-    weights = {f"{front or ''}{name}": tensor for name, tensor in model.state_dict().items()}
-    made = finished(tmp_path / "run", weights, it if front is None else None)
-    own = [] if front is None else ["--model-config", str(folder / name), "--tokenizer", str(folder / name)]
-    assert run_command(["export", str(made.path), "--format", "hf", "--to", str(tmp_path / "out"), *own]) == 0
+    model = it.model(3)
+    joined = torch.nn.ModuleDict({"model": model}) if kind == "wrapped" else model
+    made = trained(tmp_path, joined, it.settings if kind == "task" else None)
+    own = [] if kind == "task" else ["--model", str(folder / name)]
+    assert run_command(["export", made, "--to", str(tmp_path / "out"), *own]) == 0
     loaded = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "out")
-    tokens, _, _ = next(it.batches(0, "a", 1))
     assert loaded.dtype == torch.float32
-    assert torch.equal(loaded(tokens).logits, model(tokens).logits)
+    assert torch.equal(loaded(TOKENS).logits, model(TOKENS).logits)
     again = transformers.AutoTokenizer.from_pretrained(tmp_path / "out")
     text = "def  f(x):\n\treturn 'é'"
     assert again.decode(again(text, truncation=False)["input_ids"]) == text
 
 
-def test_the_configuration_of_another_model_is_refused(folder: Path, tmp_path: Path) -> None:
-    made = finished(tmp_path / "run", task(folder).model(0).state_dict(), None)
-    assert run_command(["export", str(made.path), "--format", "hf"]) == 2, "it has no configuration"
-    assert run_command(["export", str(made.path), "--format", "hf", "--model-config", str(folder / "llama")]) == 2
+@pytest.mark.parametrize("targets", ["", "all-linear"])
+@pytest.mark.parametrize("name", CONFIGS)
+def test_an_adapter_and_its_merge_give_the_same_logits(folder: Path, tmp_path: Path, name: str, targets: str) -> None:
+    it = task(folder, name, lora=2, lora_alpha=6, lora_targets=targets)
+    model = it.model(0)
+    export = ["export", trained(tmp_path, model, it.settings), "--to"]
+    adapter, merged = str(tmp_path / "adapter"), str(tmp_path / "merged")
+    assert run_command([*export, adapter]) == run_command([*export, merged, "--merge"]) == 0
+    assert run_command([*export, adapter, "--merge"]) == 2, "the adapter would be applied twice"
+    for loaded in (
+        peft.AutoPeftModelForCausalLM.from_pretrained(adapter, dtype="float32"),
+        transformers.AutoModelForCausalLM.from_pretrained(merged),
+    ):
+        torch.testing.assert_close(loaded(TOKENS).logits, model(TOKENS).logits)
+
+
+def test_the_configuration_of_a_different_model_is_refused(folder: Path, tmp_path: Path) -> None:
+    made = trained(tmp_path, task(folder, "gpt2").model(0), None)
+    assert run_command(["export", made, "--format", "hf"]) == 2, "it has no configuration"
+    assert run_command(["export", made, "--model", str(folder / "llama")]) == 2
 
 
 @pytest.mark.parametrize("kind", ["whole", "shards", "body", "one file"])
@@ -225,17 +482,3 @@ def test_a_run_begins_with_the_weights_of_a_pretrained_folder(
     expected = LocalModel(model, plan)
     for part, vector in zip(plan.fragments, vectors, strict=True):
         assert torch.equal(vector, expected.vector(part))
-
-
-def test_a_model_whose_files_have_other_tensors_begins_from_a_file_of_its_own(folder: Path, tmp_path: Path) -> None:
-    """A mixture of experts, as docs/huggingface.md describes it."""
-    model: Any = task(folder, "mixtral").model(5)
-    model.save_pretrained(tmp_path / "published")
-    plan = balanced_plan(layout_of(model), 2)
-    with pytest.raises(SettingError, match=r"has no model\.layers\.0\.mlp"):
-        read_model(plan, tmp_path / "published")
-    save_model(
-        transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "published"), str(tmp_path / "init.safetensors")
-    )
-    vectors, _ = read_model(plan, tmp_path / "init.safetensors")
-    assert torch.equal(vectors[0], LocalModel(model, plan).vector(plan.fragments[0]))

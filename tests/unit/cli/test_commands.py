@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 import pytest
 from decoupled_diloco.cli.commands import group, run_command
-from decoupled_diloco.common.config import FILE_HASHES, RunSettings, TaskSettings
+from decoupled_diloco.common.config import DERIVED, RunSettings, TaskSettings
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.compose.local.ports import broker_port
 from decoupled_diloco.compose.local.preflight import new_name, prepare
@@ -114,7 +114,7 @@ def test_up_takes_every_setting_of_a_run() -> None:
 def test_defaults_are_those_of_the_settings() -> None:
     context = group.commands["up"].make_context("up", [])
     assert RunSettings(**{name: context.params[name] for name in vars(RunSettings())}) == RunSettings()
-    options = set(vars(TaskSettings())) - set(FILE_HASHES)
+    options = set(vars(TaskSettings())) - set(DERIVED)
     assert TaskSettings(**{name: context.params[name] for name in options}) == TaskSettings()
 
 

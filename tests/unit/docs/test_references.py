@@ -36,8 +36,6 @@ OTHERS_OPTIONS = {
     "--no-deps",
     "--rm",
     "--env-file",  # docker compose
-    "--include",
-    "--local-dir",  # hf
     "--help",
     "--strict",
     "--scan",

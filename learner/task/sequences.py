@@ -1,0 +1,82 @@
+"""Tokenization of rows: text is packed, and conversations go through the chat template with their prompts masked."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+from ...common.errors import SettingError
+from .hub import explained
+from .rows import Row
+
+IGNORED = -100
+"""Label of a token that is not trained on."""
+
+
+class Labeled(NamedTuple):
+    """A sequence of tokens. Each label is the token at the same position, or IGNORED."""
+
+    tokens: list[int]
+    labels: list[int]
+
+
+def sequences(rows: Iterable[Row], tokenizer: Any, length: int) -> Iterator[Labeled]:
+    """Yield sequences of up to `length` inputs and one more token, each with at least one token to predict."""
+    packed: list[int] = []
+    for row in rows:
+        if row.messages:
+            for tokens, labels in conversation(row, tokenizer):
+                if any(label != IGNORED for label in labels[1 : length + 1]):
+                    yield Labeled(tokens[: length + 1], labels[: length + 1])
+            continue
+        packed += _encode(row.text, tokenizer, ends=not row.continues)
+        while len(packed) > length:
+            yield Labeled(packed[: length + 1], packed[: length + 1])
+            del packed[:length]
+    if len(packed) > 1:
+        yield Labeled(packed, packed)
+
+
+def conversation(row: Row, tokenizer: Any) -> list[Labeled]:
+    """Tokenize a conversation, and label only the assistant's replies.
+
+    Few templates mark the replies, so a reply is what the template adds to the prompt before it. The result is one
+    sequence, unless the template rewrites earlier turns, as those of reasoning models do. Then each reply gets its own.
+    """
+    if not tokenizer.chat_template and not row.needs_template:
+        question, answer = (message["content"] for message in row.messages)
+        turns = [(_encode(question, tokenizer, ends=False), _encode(question + answer, tokenizer, ends=True))]
+    else:
+
+        def encode(count: int, *, is_prompt: bool) -> list[int]:
+            text = render(row, tokenizer, count, is_prompt=is_prompt)
+            return list(tokenizer.encode(text, add_special_tokens=False, verbose=False))
+
+        replies = [i for i in range(row.prompt_messages, len(row.messages)) if row.messages[i]["role"] == "assistant"]
+        turns = [(encode(i, is_prompt=True), encode(i + 1, is_prompt=False)) for i in replies]
+    result: list[Labeled] = []
+    for prompt, tokens in turns:
+        start = next((i for i, (a, b) in enumerate(zip(prompt, tokens, strict=False)) if a != b), len(prompt))
+        labels = [IGNORED if i < start else token for i, token in enumerate(tokens)]
+        if result and tokens[: len(result[-1].tokens)] == result[-1].tokens:
+            earlier = result.pop().labels
+            labels[: len(earlier)] = earlier
+        result.append(Labeled(tokens, labels))
+    return result
+
+
+def render(row: Row, tokenizer: Any, count: int | None = None, *, is_prompt: bool = False) -> str:
+    """Apply the chat template to the first `count` messages of a row."""
+    if not tokenizer.chat_template:
+        raise SettingError(
+            f"{row.place} is a conversation, but the model has no chat template; use an instruction-tuned --model, "
+            "or rows with text, or with the strings prompt and completion"
+        )
+    with explained(f"{row.place}: the model's chat template rejects this row"):
+        options = {"tools": row.tools, "add_generation_prompt": is_prompt, "tokenize": False}
+        return str(tokenizer.apply_chat_template(list(row.messages[:count]), **options))
+
+
+def _encode(text: str, tokenizer: Any, *, ends: bool) -> list[int]:
+    tokens, end = list(tokenizer.encode(text, verbose=False)), tokenizer.eos_token_id
+    return [*tokens, end] if ends and end is not None and tokens[-1:] != [end] else tokens
