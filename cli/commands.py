@@ -350,10 +350,10 @@ def export(folder: RunFolder, kind: str | None, to: Path | None, model: str, *, 
 
     Example: diloco export my-run --to my-model
     """
-    from ..compose.local.final_report import export_folder, export_model
+    from ..compose.local.final_report import export_folder, export_model, exports_as_folder
 
     is_file = to is not None and to.suffix == ".safetensors"
-    if kind == "hf" or (kind is None and not is_file and (merge or model or folder.local_options.model)):
+    if kind == "hf" or (kind is None and not is_file and (merge or model or exports_as_folder(folder, to))):
         echo(display_path(export_folder(folder, to, model, merge=merge)))
         return
     reject_options(("model", "merge"), "is only used with --format hf")

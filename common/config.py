@@ -364,6 +364,10 @@ class TaskSettings(Settings):
             )
 
     @property
+    def resolved_lora_alpha(self) -> int:
+        return self.lora_alpha or 2 * self.lora
+
+    @property
     def column_names(self) -> dict[str, str]:
         return dict(re.findall(r"(\w+)=([^,]+)", self.columns))
 

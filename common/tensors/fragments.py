@@ -12,7 +12,7 @@ import math
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import zip_longest
-from typing import ClassVar, Literal, get_args
+from typing import Any, ClassVar, Literal, get_args
 
 from ..config import MAX_TENSORS
 from ..errors import Malformed
@@ -112,6 +112,15 @@ class Provenance:
     """The configuration of its peft adapter, as JSON."""
     weights_id: str = ""
     """Identifies the checkpoint from which the trainable weights were loaded."""
+
+    @property
+    def adapter(self) -> dict[str, Any]:
+        """The parsed `adapter_config`; empty if there is none, or it is invalid."""
+        try:
+            config = json.loads(self.adapter_config)
+        except (ValueError, RecursionError):
+            return {}
+        return config if isinstance(config, dict) else {}
 
     def describe_base(self) -> str:
         revision = f" (revision {self.base_revision})" if self.base_revision else ""

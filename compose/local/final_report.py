@@ -118,7 +118,7 @@ def judge_final(folder: RunFolder, data: Path | None, local: LocalOptions | None
     from ...learner.task.catalogue import make_task
     from ...learner.task.evaluator import Evaluator
     from ...learner.task.process_startup import check_device
-    from ...learner.task.task import load_weights
+    from .export import load_weights
 
     task, seed = make_task(setup.task, data, local or folder.local_options), setup.settings.seed
     model = task.model_on(seed, check_device(task.local.eval_device))
@@ -160,19 +160,20 @@ def export_folder(folder: RunFolder, to: Path | None = None, model: str = "", *,
 
     `model` and `merge` are the options of `diloco export`.
     """
-    from ...learner.task.export import export_own, export_task
-    from ...learner.task.huggingface_task import HuggingFaceTask
+    from .export import write_folder
 
-    target, settings = to or folder.path / ("merged" if merge else "hf"), folder.setup().task
-    if settings is not None and settings.model:
-        task = HuggingFaceTask(settings, None, LocalOptions(model=model or settings.model))
-        task.check()
-        export_task(task, _newest_model(folder), target, merge=merge)
-    elif model:
-        export_own(model, _newest_model(folder), target)
-    else:
-        raise SettingError(f"{folder.name} has no model configuration; give its Hugging Face model as --model")
+    target = to or folder.path / ("merged" if merge else "hf")
+    write_folder(folder, _newest_model(folder), target, model, merge=merge)
     return target
+
+
+def exports_as_folder(folder: RunFolder, to: Path | None) -> bool:
+    """Whether `diloco export` writes a Hugging Face folder unless it is told a format."""
+    from ...syncer.storage.model_file import read_base
+
+    if to is not None and to.suffix in (".safetensors", *_PICKLED):
+        return False
+    return bool(folder.local_options.model or (to is not None and read_base(_newest_model(folder)).provenance.base))
 
 
 def sample_text(folder: RunFolder, prompt: str, length: int, seed: int = 0) -> str:
@@ -186,7 +187,7 @@ def sample_text(folder: RunFolder, prompt: str, length: int, seed: int = 0) -> s
     import torch
 
     from ...learner.task.catalogue import make_task
-    from ...learner.task.task import load_weights
+    from .export import load_weights
 
     if not setup.task.model:
         torch.set_num_threads(1)  # steps of one byte are too small to be worth several threads

@@ -83,6 +83,7 @@ class HuggingFaceTask(Task):
         with torch.random.fork_rng(devices=[]), explained(f"cannot train model {self._name}"):
             torch.manual_seed(seed)
             model = load_model(folder, self._name, dtype, pretrained=not settings.from_scratch)
+            model.name_or_path = settings.model  # join() records it, and it would be a path in the cache
             if _sees_ahead(model):
                 raise SettingError(
                     f"model {self._name} ({model.config.model_type}) sees the tokens that it should predict; give "
@@ -122,7 +123,7 @@ class HuggingFaceTask(Task):
         config = peft.LoraConfig(
             task_type="CAUSAL_LM",
             r=settings.lora,
-            lora_alpha=settings.lora_alpha or 2 * settings.lora,
+            lora_alpha=settings.resolved_lora_alpha,
             target_modules=targets if targets and targets != ["all-linear"] else "all-linear",
             fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),
         )

@@ -164,13 +164,6 @@ def schedule(fraction: float, local_step: int) -> float:
     return max(0.0, min(1.0 - fraction, (local_step + 1) / WARM_UP_STEPS))
 
 
-def load_weights(model: nn.Module, file: Path) -> None:
-    """Load a run's model file into the model that its task has built."""
-    from safetensors.torch import load_file
-
-    model.load_state_dict(load_file(file))
-
-
 def check_exists(path: Path | None) -> None:
     """SettingError if `path` does not exist: a cheap check to do before waiting for a run."""
     if path is None or is_hub_dataset(path):

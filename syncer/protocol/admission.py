@@ -15,7 +15,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from ...common.config import RunSettings, SyncerConfig
+from ...common.config import RunSettings, SyncerConfig, TaskSettings
 from ...common.errors import Malformed, SettingError
 from ...common.net.frames import Assembly, most_learners, unpack_layout
 from ...common.net.messages import Alive, Hello, Seed, Welcome, Who
@@ -214,6 +214,8 @@ class Admission:
     # --- decisions ---------------------------------------------------------------------------------------------------
     def reply(self, hello: Hello, members: Membership, now: float, *, finished: bool = False) -> Reply:
         """The answer to `hello`; Malformed if its layout is invalid."""
+        if hello.role != "observer" and (difference := _adapter_difference(self._config.task, hello)):
+            return Reply("refused", difference)
         if self.plan is None:
             return self._before_seed(hello, now)
         if difference := _difference(self.plan.layout, hello):
@@ -265,6 +267,18 @@ class Admission:
             self._actions.event("joined", learner=hello.name, incarnation=hello.incarnation, host=hello.host)
             if self._config.data_hash and hello.data_hash not in ("", self._config.data_hash):
                 self._actions.warn("data_differs", learner=hello.name)
+
+
+def _adapter_difference(task: TaskSettings | None, hello: Hello) -> str:
+    """Why a script's adapter does not fit a --model run. If it joined first, it would lock out all other learners."""
+    if task is None or not task.model:
+        return ""
+    adapter = Provenance(adapter_config=hello.adapter_config).adapter
+    if (adapter.get("r", 0), adapter.get("lora_alpha", 0)) == (task.lora, task.resolved_lora_alpha):
+        return ""
+    if not task.lora:
+        return "the run trains the full model, but yours has an adapter; remove the adapter"
+    return f"your adapter differs from the run's; use LoRA rank {task.lora} with lora_alpha={task.resolved_lora_alpha}"
 
 
 def _difference(layout: Layout, hello: Hello) -> str:

@@ -28,6 +28,7 @@ from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.compose.local.final_report import judge_final
 from decoupled_diloco.compose.local.preflight import prepare
+from decoupled_diloco.learner.model import base
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.task import hub, rows
@@ -37,7 +38,10 @@ from decoupled_diloco.learner.task.sequences import IGNORED, sequences
 from decoupled_diloco.monitor.read_status import read_summary
 from decoupled_diloco.simulator.replay import replay
 from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
-from decoupled_diloco.simulator.virtual_run import run, version_zero
+from decoupled_diloco.simulator.virtual_run import run
+from decoupled_diloco.syncer.model.global_model import GlobalModel
+from decoupled_diloco.syncer.protocol.admission import plan_for
+from decoupled_diloco.syncer.storage.atomic_folder import write_folder
 from decoupled_diloco.syncer.storage.model_file import check_model_file, read_model, save_model
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
@@ -107,6 +111,11 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     (top / "text").write_text(TEXT, "utf-8")
     jsonl(top / "chats.jsonl", CHATS)
     return top
+
+
+@pytest.fixture(autouse=True)
+def _tiny_models_have_a_base(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(base, "SENT_ELEMENTS", 1_000)
 
 
 def task(folder: Path, name: str | Path = "llama", data: str | Path = "text", **options: Any) -> HuggingFaceTask:
@@ -407,7 +416,13 @@ def test_only_the_users_own_model_gets_the_token_and_the_cache(
 # --- export -----------------------------------------------------------------------------------------------------------
 def finish(made: RunFolder, model: torch.nn.Module) -> str:
     """Save `model` as the result of a run, as the syncer does. Returns the run's path."""
-    save_model(version_zero(RunSettings(), make_task(TaskSettings()), model=model), made.model)
+    plan = plan_for(replace(layout_of(model), provenance=base.provenance_of(model, None, "")), RunSettings())
+    local = LocalModel(model, plan)
+    vectors = [local.vector(fragment) for fragment in plan.fragments]
+    save_model(GlobalModel.from_version_zero(plan, RunSettings(), vectors, local.static_bytes()), made.model)
+    made.version_zero.parent.mkdir()
+    tensors = {f"public.{p}": vector for p, vector in enumerate(vectors)}
+    write_folder(made.version_zero, tensors, {"layout": plan.layout.to_wire(), "P": plan.P})
     (made.path / "summary.json").write_text('{"state": "finished", "t": 5}')
     return str(made.path)
 
@@ -441,7 +456,7 @@ def test_an_exported_folder_gives_the_same_logits_and_tokens(
     assert again.decode(again(text, truncation=False)["input_ids"]) == text
 
 
-@pytest.mark.parametrize("targets", ["", "all-linear"])
+@pytest.mark.parametrize("targets", ["", "all-linear", "lm_head"])
 @pytest.mark.parametrize("name", CONFIGS)
 def test_an_adapter_and_its_merge_give_the_same_logits(folder: Path, tmp_path: Path, name: str, targets: str) -> None:
     it = task(folder, name, lora=2, lora_alpha=6, lora_targets=targets)
@@ -457,9 +472,31 @@ def test_an_adapter_and_its_merge_give_the_same_logits(folder: Path, tmp_path: P
         torch.testing.assert_close(loaded(TOKENS).logits, model(TOKENS).logits)
 
 
+def test_the_adapter_of_a_script_is_exported_with_its_head(folder: Path, tmp_path: Path) -> None:
+    def classifier() -> Any:
+        return transformers.AutoModelForSequenceClassification.from_pretrained(folder / "llama", dtype="float32")
+
+    config = peft.LoraConfig(task_type="SEQ_CLS", r=2, lora_alpha=5, use_dora=True, use_rslora=True)
+    model = peft.get_peft_model(classifier(), config, adapter_name="mine")
+    made = trained(tmp_path, torch.nn.ModuleDict({"net": model}), None)
+    assert run_command(["export", made, "--to", str(tmp_path / "out")]) == 0
+    loaded = peft.PeftModel.from_pretrained(classifier(), tmp_path / "out")
+    torch.testing.assert_close(loaded(TOKENS).logits, model(TOKENS).logits)
+
+
+def test_an_adapter_is_not_merged_into_a_changed_base(
+    folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    it = task(folder, variant(folder, tmp_path / "base"), lora=2)
+    made = trained(tmp_path, it.model(0), it.settings)
+    transformers.AutoModelForCausalLM.from_config(CONFIGS["llama"]).save_pretrained(tmp_path / "base")
+    assert run_command(["export", made, "--merge"]) == 2
+    assert "differs from the run's, first in base_model.model.model.embed_tokens" in capsys.readouterr().err
+
+
 def test_the_configuration_of_a_different_model_is_refused(folder: Path, tmp_path: Path) -> None:
     made = trained(tmp_path, task(folder, "gpt2").model(0), None)
-    assert run_command(["export", made, "--format", "hf"]) == 2, "it has no configuration"
+    assert run_command(["export", made, "--format", "hf"]) == 2, "only a learner has named its folder"
     assert run_command(["export", made, "--model", str(folder / "llama")]) == 2
 
 

@@ -67,7 +67,7 @@ def test_a_finished_run_of_it_is_evaluated_and_has_no_sample(tmp_path: Path) -> 
 
 
 def test_a_task_that_this_version_lacks_is_named() -> None:
-    with pytest.raises(SettingError, match="there is no task hyperbola here, only text, hf, parabola"):
+    with pytest.raises(SettingError, match="there is no task hyperbola here, only text, parabola"):
         make_task(TaskSettings(task="hyperbola"))
 
 
