@@ -121,11 +121,12 @@ def fetch(name: str, revision: str, *, trusted: bool, weights: bool) -> Path:
 def _download(name: str, revision: str | None, *, trusted: bool, weights: bool) -> Path:
     require("huggingface_hub")
     import huggingface_hub as hub  # noqa: PLC0415
+    from huggingface_hub.utils import disable_progress_bars  # noqa: PLC0415
 
     try:
         if not trusted:  # the cache also serves private models without a token, so ask the hub first
             hub.get_hf_file_metadata(hub.hf_hub_url(name, "config.json", revision=revision), token=False)
-        with nullcontext() if weights else hub.utils.disable_progress_bars():
+        with nullcontext() if weights else disable_progress_bars():
             path = hub.snapshot_download(
                 name,
                 revision=revision,
@@ -155,7 +156,8 @@ def _diagnosis(error: BaseException, name: str, *, trusted: bool) -> str:
     if isinstance(error, OSError) and error.strerror:
         return f"{error.strerror}; check the disk of the Hugging Face cache, or set HF_HOME"
     copy = "give --model a local folder" if trusted else f"pass --model {name} to use a cached copy"
-    return f"the Hugging Face Hub cannot be reached ({status or type(error).__name__}); check the network, or {copy}"
+    cause = f"HTTP {status}" if status else shorten(f"{type(error).__name__}: {error}", 120)
+    return f"the Hugging Face Hub cannot be reached ({cause}); check the network, or {copy}"
 
 
 def _check_weights(name: str, folder: Path) -> None:
