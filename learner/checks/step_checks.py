@@ -159,8 +159,8 @@ class StepChecks:
 
 
 _BASE_CHANGED = (
-    "the frozen tensor {} changed after join(), but the run does not store large frozen tensors, so its model file "
-    "will lack the new values; save them in your script, or start a new run with join(send_frozen=True)"
+    "the frozen tensor {} changed after join(), but the run's model file will lack the new values; save them in your "
+    "script or, unless the tensor is sharded, start a new run with join(send_frozen=True)"
 )
 _OVER = "the run is over, and each further step is undone; end the loop when session.step() returns False"
 _LOCAL_RATE = (

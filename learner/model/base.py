@@ -136,13 +136,14 @@ def _to_json(value: object) -> object:
 
 
 class BaseWatch:
-    """Detects base tensors that change after the join, such as an EMA teacher, from a sample of each.
+    """Detects changes to frozen tensors whose final values the run cannot store: base tensors and sharded ones.
 
-    Version counters would miss writes through `.data`, which is how most scripts update a teacher.
+    It compares samples. Version counters would miss writes through `.data`, the usual way to update an EMA teacher.
     """
 
     def __init__(self, layout: Layout, entries: Sequence[Entry]) -> None:
         names = {spec.name for spec in layout.base}
+        names |= {e.name for e in entries if e.kind == "frozen" and own_part(e.tensor).shape != e.tensor.shape}
         # Kernels may repack quantized weights in the first forward pass.
         self._entries = [
             e for e in entries if e.name in names and e.tensor.is_floating_point() and not is_opaque(e.tensor)
