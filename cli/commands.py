@@ -351,13 +351,16 @@ def export(folder: RunFolder, kind: str | None, to: Path | None, model: str, *, 
     Example: diloco export my-run --to my-model
     """
     from ..compose.local.final_report import export_folder, export_model, exports_as_folder
+    from ..syncer.storage.model_file import read_base
 
     is_file = to is not None and to.suffix == ".safetensors"
     if kind == "hf" or (kind is None and not is_file and (merge or model or exports_as_folder(folder, to))):
         echo(display_path(export_folder(folder, to, model, merge=merge)))
         return
     reject_options(("model", "merge"), "is only used with --format hf")
-    echo(display_path(export_model(folder, to)))
+    echo(display_path(file := export_model(folder, to)))
+    if (base := read_base(file)).tensors:
+        echo(f"the file omits the base model; load it on top of {base.provenance.describe_base()}", err=True)
 
 
 @group.command()

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from ...common.tensors.digests import base_digest
 from ...common.tensors.flat_vectors import bytes_of
 from ...common.tensors.fragments import QUANTIZATION_STATE, Layout, Provenance
+from .shards import without_strides
 from .tensors import Entry, is_opaque, is_wrapper, own_part, own_paths
 
 SENT_ELEMENTS = 2**18
@@ -109,7 +110,7 @@ def hash_base(entries: Sequence[Entry]) -> None:
     """Compute the missing digests. Sharded tensors are gathered one at a time, so all ranks must call this."""
     for entry in entries:
         if entry.is_base and entry.digest is None:
-            tensor = _gathered(entry.tensor)
+            tensor = _gathered(without_strides(entry))
             entry.digest = base_digest(_summary(tensor) if is_wrapper(tensor) else tensor)
 
 

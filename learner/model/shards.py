@@ -143,7 +143,8 @@ def without_strides(entry: Entry) -> Tensor:
     if not any(hasattr(placement, "split_factor") for placement in getattr(tensor, "placements", ())):
         return entry.source
     mesh, local = tensor.device_mesh, own_part(tensor)
-    whole = torch.zeros(tensor.shape, dtype=local.dtype, device=mesh.device_type)
+    # Adding +0.0 would turn -0.0 into +0.0, and so change the hash of a base tensor.
+    whole = torch.full(tensor.shape, -0.0, dtype=local.dtype, device=mesh.device_type)
     for in_whole, in_shard in _shard_of(entry, 0).blocks():
         whole[in_whole] = local[in_shard]
     summed = [each if each.is_replicate() else dtensor.Partial() for each in tensor.placements]

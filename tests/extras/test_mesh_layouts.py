@@ -74,3 +74,8 @@ def test_a_model_that_spans_different_ranks_than_the_learner_is_refused(found: F
         assert tp == ddp
         assert "global ranks [0, 1, 2, 3], but the learner consists of [" in wider
         assert "hides the shards of a tensor-parallel model; use fully_shard" in hidden
+
+
+def test_the_hash_of_a_base_does_not_depend_on_its_sharding(found: Found) -> None:
+    for (whole,), *sharded in found("base-digests"):
+        assert sharded == [[whole]] * 3

@@ -17,6 +17,7 @@ from typing import Any
 import decoupled_diloco
 import torch
 import torch.distributed as dist
+from decoupled_diloco.learner.model.layout import layout_of
 from mesh_training import batches, error_of, refused, several_hosts, state_of, step_on, train_model
 from syncer_run import syncer_run
 from torch import Tensor, nn
@@ -155,6 +156,19 @@ def three_learners() -> dict[str, Any]:
     return found | {"model": gathered(model)}
 
 
+def base_digests() -> list[list[str]]:
+    """The hashes of a large frozen fused matrix: whole, and sharded in each way."""
+    found = []
+    for layout in (None, "tp", "fsdp-tp", "hsdp"):
+        model = Model()
+        model.fused.weight = nn.Parameter(torch.randn(32, 10_000).round())  # includes -0.0
+        if layout is not None:
+            distributed(model, layout)
+        model.fused.requires_grad_(requires_grad=False)
+        found.append([spec.digest.exact for spec in layout_of(model).base if spec.digest])
+    return found
+
+
 def wrong_groups() -> list[str]:
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "tp"))
     return [
@@ -167,6 +181,7 @@ def wrong_groups() -> list[str]:
 
 SCENARIOS: dict[str, tuple[int, Callable[[], Any]]] = {
     **{name: (a * b * c, partial(train, name)) for name, (a, b, c) in LAYOUTS.items()},
+    "base-digests": (4, base_digests),
     "wrong-groups": (4, wrong_groups),
     "three-learners": (8, three_learners),
 }

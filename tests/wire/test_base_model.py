@@ -8,11 +8,13 @@ from typing import Any
 
 import pytest
 import torch
+from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.errors import Refused, SettingError
+from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.session import Session, join
-from decoupled_diloco.syncer.storage.model_file import read_base, read_model
+from decoupled_diloco.syncer.storage.model_file import read_model
 from logged import Events, logged
 from safetensors.torch import load_file, save_file
 from syncer_run import SyncerRun, syncer_run
@@ -62,7 +64,9 @@ def train(session: Session, model: Adapted) -> None:
             model.lora_B.weight.add_(1e-3)
 
 
-def test_the_base_is_compared_but_neither_sent_nor_stored(run: SyncerRun, events: Events, tmp_path: Path) -> None:
+def test_the_base_is_compared_but_neither_sent_nor_stored(
+    run: SyncerRun, events: Events, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     first = Adapted()
     joined(run, first, base="org/base").close()
     assert sum(run.syncer.transport.traffic().values()) < BASE_BYTES / 4
@@ -86,7 +90,9 @@ def test_the_base_is_compared_but_neither_sent_nor_stored(run: SyncerRun, events
     assert first.load_state_dict(load_file(path), strict=False).missing_keys == ["base.weight"]
     assert torch.equal(first.lora_B.weight, second.lora_B.weight)
     assert torch.equal(first.base.bias, second.base.bias.float())
-    assert read_base(path).provenance.base == "org/base"
+    RunFolder(tmp_path).write_setup(Setup(settings=run.settings, task=None))
+    assert run_command(["export", str(tmp_path)]) == 0
+    assert "omits the base model; load it on top of org/base" in capsys.readouterr().err
     assert sum(file.stat().st_size for file in tmp_path.rglob("*.safetensors")) < BASE_BYTES / 4
 
     save_file(first.state_dict(), tmp_path / "full.safetensors")
