@@ -290,7 +290,8 @@ def _warm(name: str) -> Suite:
 
 def _wan(name: str) -> Suite:
     """Equal wall time. A step takes one virtual second, and the thin uplink carries about half of the fragments."""
-    base = Cell(name="2 near", method="decoupled", steps=T, task=replace(SMALL, inner_lr=INNER_LR["Decoupled"][2]))
+    task = replace(SMALL, inner_lr=INNER_LR["Decoupled"][2])
+    base = Cell(name="2 near", method="decoupled", steps=T, task=task, equal_time=True)
     near = replace(base, name="4 near", learners=4)
     far = replace(near, name="2 near, 2 far", cluster={"machines": "3:rtt_ms=8000 4:rtt_ms=8000"})
     slow = replace(near, name="2 near, 2 3x slower", cluster={"machines": "3:slowdown=3 4:slowdown=3"})

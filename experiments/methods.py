@@ -12,7 +12,7 @@ import json
 import math
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Literal, get_args
 
@@ -88,6 +88,8 @@ class Cell:
     """Ablation; not a setting of a run."""
     equal_tokens: bool = False
     """Lengthen the run until it merges as many tokens as `steps` would without failures."""
+    equal_time: bool = False
+    """Shorten the run so that it lasts as long as `steps` steps, including the waits for far and slow learners."""
 
     def __post_init__(self) -> None:
         if self.method not in METHODS:
@@ -95,6 +97,7 @@ class Cell:
         tried = {name for name, value in vars(self.variant).items() if value != getattr(UNCHANGED, name)}
         idle = sorted((tried | self.cluster.keys() | self.failures.keys()) - set(USES[self.method]))
         idle += ["equal_tokens"] * (self.equal_tokens and self.method != "decoupled")
+        idle += ["equal_time"] * (self.equal_time and (self.equal_tokens or self.method != "decoupled"))
         idle += ["keeps"] * (self.variant.keeps and self.settings.get("adopt") != "rebase")
         if self.variant.keeps and self.equal_tokens:
             raise SettingError(
@@ -106,7 +109,7 @@ class Cell:
     @property
     def identity(self) -> str:
         """Hash of all fields of this cell, defaults included: 16 hex digits."""
-        own = {f.name: getattr(self, f.name) for f in fields(self)}
+        own = {f.name: getattr(self, f.name) for f in fields(self) if f.name != "equal_time" or self.equal_time}
         made = {
             "settings": _hashed(self.run_settings(0)),
             "task": _hashed(self.task),
@@ -237,6 +240,10 @@ def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
     settings = replace(settings, steps=max(1, settings.steps - LEAD_STEPS))
     if cell.equal_tokens:
         settings = replace(settings, steps=_steps_for_equal_tokens(plan, failures, settings, task))
+    elif cell.equal_time:
+        cut = version_zero(settings, task).plan
+        unseeded = replace(settings, seed=0, fragments=cut.P)
+        settings = replace(settings, steps=_steps_for_equal_time(plan, unseeded, cut.parameters, cell.steps))
     state = version_zero(settings, task, cell.variant.merge, model)
     trainee_of = partial(RetainingTrainee if cell.variant.keeps else TaskTrainee, task=task)
     outcome = in_cluster(VirtualRun(AblatedStore(state, cell.variant), trainee_of, ()), plan, failures).run()
@@ -246,6 +253,17 @@ def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
     figures["goodput"] = outcome.goodput
     figures |= {"virtual_seconds": round(outcome.virtual_seconds, 3), "network": NETWORK_REVISION}
     return _Trial(model, outcome.figures.tokens_reported or 0, figures)
+
+
+@cache
+def _steps_for_equal_time(plan: ClusterPlan, settings: RunSettings, parameters: int, budget_steps: int) -> int:
+    """Run length with which a cost-only run has its final model within `budget_steps` step times."""
+    while True:
+        outcome = in_cluster(counting_run(settings, parameters, 1), plan, FailureModel()).run()
+        excess = math.floor(outcome.virtual_seconds / plan.step(0.0)) - budget_steps
+        if excess <= 0:
+            return settings.steps
+        settings = replace(settings, steps=settings.steps - excess)
 
 
 def _steps_for_equal_tokens(plan: ClusterPlan, failures: FailureModel, settings: RunSettings, task: Task) -> int:
