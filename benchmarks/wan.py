@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import random
 import sys
@@ -17,7 +18,6 @@ from pathlib import Path
 from torch import nn
 
 from ..common.config import RunSettings
-from ..common.errors import SettingError
 from ..common.process.signals import die_with
 from ..compose.local.ports import broker_port
 from ..learner.session import join
@@ -40,8 +40,6 @@ def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
         DilocoError: A process failed.
     """
     machines = parse_machines(plan.machines, plan.learners)
-    if any(machine.life_steps for machine in machines.values()):
-        raise SettingError("this benchmark does not preempt learners; use life_steps with `diloco simulate run`")
     names = [f"learner-{number}" for number in range(1, plan.learners + 1)]
     with Processes() as run:
         _, port = run.start_broker()
@@ -56,7 +54,7 @@ def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
                 own_port = broker_port(0)
                 threading.Thread(target=asyncio.run, args=(_proxy(own_port, port, machine),), daemon=True).start()
             step = plan.step_seconds * (machine.slowdown or 1)
-            run.start(name, MODULE, os.getpid(), run.folder, name, own_port, plan.million, step)
+            run.start(name, MODULE, os.getpid(), run.folder, name, own_port, plan.million, step, machine.life_steps)
         for name in names:  # one at a time, so that the first learner uploads the initial model
             report(f"{name} is joining")
             run.meet(f"join-{name}", [name])
@@ -64,6 +62,9 @@ def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
         run.meet("joined", names)
         report(f"training for {plan.steps} steps, about {plan.steps * plan.step_seconds:.0f} s")
         summary = run.folder / "run" / "summary.json"
+        for quarter in (1, 2, 3):
+            run.wait(partial(_any_exists, summary, run.folder / f"quarter-{quarter}"))
+            report(f"step {plan.steps * quarter // 4} of {plan.steps}")
         run.wait(summary.exists)
         rows = {row["name"]: row for row in json.loads(summary.read_text("utf-8"))["learners"]}
     report("simulating the same run")
@@ -89,6 +90,10 @@ def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
             for row in learners
         ],
     )
+
+
+def _any_exists(*paths: Path) -> bool:
+    return any(path.exists() for path in paths)
 
 
 def _simulated_shares(plan: WanBench) -> dict[str, float | None]:
@@ -153,18 +158,23 @@ async def _proxy(port: int, target: int, machine: Machine) -> None:
     await asyncio.gather(*(server.serve_forever() for server in servers))
 
 
-def _learn(folder: str, name: str, port: str, million: str, step_seconds: str) -> None:
-    reporter, width = Reporter(Path(folder), name), max(8, round((float(million) * 1e6 / LAYERS) ** 0.5))
+def _learn(folder: str, name: str, port: str, *numbers: str) -> None:
+    million, step_seconds, life_steps = map(float, numbers)
+    reporter, width = Reporter(Path(folder), name), max(8, round((million * 1e6 / LAYERS) ** 0.5))
     model = nn.ModuleList(nn.Linear(width, width, bias=False) for _ in range(LAYERS))
     rows = [parameter.detach()[0] for parameter in model.parameters()]
     reporter.meet(f"join-{name}")
-    with join(f"tcp://127.0.0.1:{port}", model, None, name=name) as session:
-        reporter.meet("joined")
-        while not session.finished:
-            time.sleep(float(step_seconds) * random.uniform(0.95, 1.05))
-            for row in rows:
-                row.add_(1e-3)
-            session.step(tokens=TOKENS)
+    finished = False
+    while not finished:  # a preempted learner hands in its last deltas and rejoins at once
+        with join(f"tcp://127.0.0.1:{port}", model, None, name=name) as session:
+            reporter.meet("joined")
+            while not session.finished and session.local_steps < (life_steps or math.inf):
+                time.sleep(step_seconds * random.uniform(0.95, 1.05))
+                for row in rows:
+                    row.add_(1e-3)
+                session.step(tokens=TOKENS)
+                Path(folder, f"quarter-{int(4 * session.progress.fraction)}").touch()
+        finished = session.finished
     reporter.meet("done")
 
 

@@ -305,6 +305,8 @@ def _wan(name: str) -> Suite:
         replace(base, name=f"2 near, 1 {kind}", learners=3, cluster={"machines": f"3:{machine}"})
         for kind, machine in thirds.items()
     ]
+    # equal_time assumes fragments of one size. The larger real ones keep the thin uplink busy for longer at the end.
+    added = [replace(cell, steps=T - 6) if cell.name.endswith("thin") else cell for cell in added]
     return Suite(
         name=name,
         asks="Does a far, slow, thin or preempted learner improve the model that two near ones train in the same time?",

@@ -68,6 +68,10 @@ class LinkEstimate:
             until = max(until, called_at + self.rtt_seconds) + self.upload_seconds(parameters)
         return until
 
+    def unanswered_calls(self, before: float) -> int:
+        """Number of calls made before this time, and after the last one that was answered."""
+        return sum(called_at < before for called_at, _ in self._pending.values())
+
     def record_rtt(self, seconds: float) -> None:
         self._rtts.append(seconds)
         self.rtt_seconds = median_low(self._rtts)

@@ -26,6 +26,8 @@ SIMILAR_LINKS = 2.0
 """Uplinks at most this much slower than the median one set the pace; only slower ones send a subset."""
 MIN_LAST_WAIT_SECONDS = 2.0
 """Lower bound of the wait in the last rounds, for runs whose cycles are shorter than the scheduling noise."""
+MISSED_CALLS = 5
+"""After a learner has missed this many calls in a row, only one round in this many waits for it."""
 _GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 
 
@@ -44,7 +46,7 @@ class RoundPlan:
     skipped: set[Who] = field(default_factory=set)
     """Learners that are not called, because their links cannot deliver this fragment in time."""
     optional: set[Who] = field(default_factory=set)
-    """Learners that need more than the longest lead. They are called, but the round does not wait for them."""
+    """Learners that need more than the longest lead or have stopped answering. They are called, but not awaited."""
 
 
 def plan_round(
@@ -91,7 +93,8 @@ def plan_round(
     for member, upload, own_response in zip(members, uploads, responses, strict=True):
         link, lead = member.link, own_response - response
         share = cycle / upload if has_spares and upload > cycle else 1.0
-        if lead > longest + resolution:
+        is_unresponsive = link.unanswered_calls(before=member.heard_at - own_response) >= MISSED_CALLS
+        if lead > longest + resolution or (is_unresponsive and slot % MISSED_CALLS):
             plan.optional.add(member.who)
         if link.transit_seconds(size) > response + longest:
             # An occasional probe notices when the link recovers.

@@ -292,7 +292,8 @@ class Membership:
         """Median step time of the awaited members, weighted by token rate; 0 while there are none."""
         members = self.awaited()
         members = [m for m in members if not m.is_idle] or members
-        # Until its counter has confirmed it, a step time can speed up the clock only so far.
+        # A step time that no counter has confirmed counts only at the start, and can speed up the clock only so far.
+        members = [m for m in members if m.step_rate.is_measured] or members
         floor = min(
             median_high([m.credible_step_seconds for m in members] or [0.0]) / MAX_WEIGHT, UNCONFIRMED_STEP_SECONDS
         )

@@ -34,7 +34,9 @@ from .membership import SILENCE_SECONDS, Member, Membership
 from .types import Action, Called, ClosedRound, Contribution, Drained, Lost, OpenCall, Unmet
 
 FIRST_STEP_PATIENCE_SECONDS = 60.0
-"""The first call waits for each new learner's first timed step, but no longer than this after its join."""
+"""How long after its join a learner may be without a timed step before that is reported."""
+START_SECONDS = 10.0
+"""Once one learner has timed a step, the first round waits at most this long for the others to do so."""
 FAILED_MERGES = 8
 """Consecutive unusable merges of one call after which the run has diverged."""
 GRACE_SPREAD = 2.0
@@ -87,6 +89,7 @@ class Rounds:
         self._horizon = 0.0
         """How long before its beginning the newest round opened."""
         self._step_seconds = self._clock_set_at = 0.0
+        self._first_timed_at = math.inf
         self._clock_settles_at = math.inf
         """Until then the clock may jump, because the first reports have not been checked yet."""
         self._drain_at: float | None = None
@@ -249,6 +252,8 @@ class Rounds:
 
     def _set_clock(self, now: float) -> None:
         target, current = self.members.typical_step_seconds(), self._step_seconds
+        if target:
+            self._first_timed_at = min(self._first_timed_at, now)
         if target and now >= self._clock_settles_at:
             factor = CLOCK_SLEW ** min(now - self._clock_set_at, SILENCE_SECONDS)
             target = min(max(target, current / factor), current * factor)
@@ -439,7 +444,8 @@ class Rounds:
         if len(self.calls) >= min(overlap, room) or self.schedule.fragment_of(self.slot) in self.calls:
             return None
         if self._slot_at is None:
-            return None if any(about_to_begin(member, now) for member in self.members.live()) else now
+            is_early = now - self._first_timed_at < START_SECONDS
+            return None if is_early and any(about_to_begin(member, now) for member in self.members.live()) else now
         is_end = not self.starters and self.schedule.step_of(self.slot) >= self.settings.steps
         return self._slot_at + interval - (0.0 if is_end else horizon)
 

@@ -35,6 +35,8 @@ from decoupled_diloco.common.net.messages import (
     Keyframe,
     Message,
     Ping,
+    Repair,
+    Resend,
     Seed,
     Update,
     Welcome,
@@ -192,6 +194,8 @@ def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str
             **part,
         ),
         Update(**update, base_version=call.version, **part),
+        Repair(**update, name="a", base_version=call.version, **part),
+        Resend(**who, epoch=epoch, slot=call.slot, attempt=call.attempt, chunks=(0,)),
         Keyframe(
             name="a",
             run=RUN,

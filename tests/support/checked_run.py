@@ -15,7 +15,7 @@ from unittest.mock import patch
 import torch
 from decoupled_diloco.common.config import LearnerConfig, SyncerConfig, TaskSettings
 from decoupled_diloco.common.net import frames
-from decoupled_diloco.common.net.messages import Who
+from decoupled_diloco.common.net.messages import Message, Who
 from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.learner.net.link import SessionLink
@@ -108,9 +108,11 @@ class CheckedNetwork(VirtualNetwork):
         self._digests: dict[tuple[int, int], str] = {}
         self._vectors: dict[int, Tensor] = {}
         config = SyncerConfig(settings=schedule.settings, task=None, broker="tcp://virtual:1", directory=Path())
-        super().__init__(
-            config, run.coordinator, run.store, TroubledPath.of(schedule), core=run.core, size_of=run.size_of
-        )
+        self._troubled = TroubledPath.of(schedule)
+        super().__init__(config, run.coordinator, run.store, self._troubled, core=run.core, size_of=run.size_of)
+
+    def to_syncer(self, link: VirtualLink, message: Message) -> float:
+        return super().to_syncer(link, self._troubled.forge(message, link.name, self.now))
 
     def at(self, when: float, action: Callable[[], object]) -> None:
         def checked() -> None:
@@ -162,8 +164,8 @@ class CheckedNetwork(VirtualNetwork):
                 assert known == bits, f"all who hold a version hold the same bits: {what}"
 
 
-def check_run(schedule: Schedule, *, trains: bool) -> None:
-    """Run a schedule, with a small model or without any. AssertionError with the rule that is broken."""
+def check_run(schedule: Schedule, *, trains: bool) -> Intervals:
+    """Run a schedule, with a small model or without any, assert the rules, and return what was merged."""
     with TemporaryDirectory() as folder, patch.object(frames, "CHUNK_BYTES", CHUNK_BYTES):
         settings, tape = schedule.settings, Path(folder)
         if trains:
@@ -181,7 +183,9 @@ def check_run(schedule: Schedule, *, trains: bool) -> None:
         network.run()
         network.check()
         _check_learners(schedule, network)
-        _check_ledger(run.coordinator.rounds, network, _replayed(tape, run.coordinator.rounds))
+        merged = _replayed(tape, run.coordinator.rounds)
+        _check_ledger(run.coordinator.rounds, network, merged)
+        return merged
 
 
 def _member(schedule: Schedule, name: str, leaves: dict[Who, tuple[float, str]]) -> VirtualMember:

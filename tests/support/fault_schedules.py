@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from itertools import count
 from random import Random
+from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.net.messages import Message
+from decoupled_diloco.common.net.messages import MAX_SECONDS, Delta, Message
 from decoupled_diloco.simulator.failures import Stretch
 from decoupled_diloco.simulator.learner_lifetimes import StepStream
 from decoupled_diloco.simulator.network import NetworkPath
@@ -28,6 +29,7 @@ KINDS = [
 ]
 DURATIONS = [0.0, 0.2, 1.0, 2.5, 5.0, 12.0, 40.0]
 PAUSED_STEP = 3
+TIMINGS = ("step_seconds", "echo", "waited_seconds", "last_step_age_seconds")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +47,13 @@ class Trouble:
     """Share of messages that arrive twice."""
     delay_seconds: float
     """Maximum additional delay, another one for each message, so that they overtake one another."""
+    stalls: bool = False
+    """The uplink stalls after the first chunk of a delta, and delivers its queue when the trouble ends."""
+    forged: dict[str, tuple[float, ...]] = field(default_factory=dict)
+    """Timing field -> the false values, of which each message reports a random one."""
+
+    def affects(self, learner: str, now: float) -> bool:
+        return self.learner in ("", learner) and self.begins <= now < self.begins + self.seconds
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -157,6 +166,26 @@ def _any_trouble(random: Random, names: str) -> Trouble:
         loss=random.choice([0.0, 0.2, 0.7, 1.0]),
         repeats=random.choice([0.0, 0.3]),
         delay_seconds=random.choice([0.0, 0.5, 2.5]),
+        stalls=random.choice([False, False, True]),
+    )
+
+
+def any_bad_neighbor(random: Random) -> Schedule:
+    """Default round settings, two healthy learners, and one that forges its timings, stalls, leaves and rejoins."""
+    troubles = []
+    for _ in range(random.randint(1, 3)):
+        forged = {
+            name: tuple(random.sample([0.0, 1e-300, 1e-3, 0.1, 7.0, 29.0, MAX_SECONDS], random.randint(1, 2)))
+            for name in random.sample(TIMINGS, random.randint(0, 2))
+        }
+        seconds = random.choice([5.0, 40.0, 200.0])
+        troubles.append(replace(_any_trouble(random, "c"), learner="c", seconds=seconds, forged=forged))
+    return Schedule(
+        settings=RunSettings(seed=random.randint(0, 2**16), steps=72, sync_every=12, fragments=random.choice([4, 12])),
+        step_seconds={"a": 1.0, "b": 1.0, "c": random.choice([1.0, 1.6, 4.0])},
+        lives={"a": (Life(absent_seconds=0),), "b": (Life(absent_seconds=0),), "c": _any_lives(random, stays=True)},
+        troubles=tuple(troubles),
+        latency_seconds=0.01,
     )
 
 
@@ -166,18 +195,31 @@ class TroubledPath(NetworkPath):
 
     troubles: tuple[Trouble, ...]
     random: Random
+    stalled_until: dict[str, float] = field(default_factory=dict)
 
     @classmethod
     def of(cls, schedule: Schedule) -> TroubledPath:
         random = Random(schedule.settings.seed)
         return cls(latency_seconds=schedule.latency_seconds, troubles=schedule.troubles, random=random)
 
+    def forge(self, message: Message, learner: str, now: float) -> Message:
+        lies: dict[str, Any] = {
+            name: self.random.choice(values)
+            for trouble in self.troubles
+            for name, values in trouble.forged.items()
+            if trouble.affects(learner, now) and hasattr(message, name)
+        }
+        return replace(message, **lies) if lies else message
+
     def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
-        delays = [self.latency_seconds]
+        stall = max(0.0, self.stalled_until.get(learner, 0.0) - now) if isinstance(message, Delta) else 0.0
+        delays = [self.latency_seconds + stall]
         for trouble in self.troubles:
-            if not trouble.begins <= now < trouble.begins + trouble.seconds:
+            if not trouble.affects(learner, now):
                 continue
-            if trouble.learner in ("", learner) and message.KIND in trouble.kinds:
+            if trouble.stalls and isinstance(message, Delta):
+                self.stalled_until[learner] = max(now + stall, trouble.begins + trouble.seconds)
+            if message.KIND in trouble.kinds:
                 if self.random.random() < trouble.loss:
                     return ()
                 delays *= 1 + (self.random.random() < trouble.repeats)

@@ -10,6 +10,17 @@ from decoupled_diloco.syncer.rounds.types import Called, ClosedRound, Contributi
 from rounds_driver import SIZES, P, driven, of
 
 
+def test_a_learner_that_keeps_restarting_does_not_postpone_the_first_call_forever() -> None:
+    h = driven()
+    called = []
+    for incarnation in range(9, 74):
+        h.join("restarting", incarnation, step_seconds=0.0)
+        for worker in h.workers.values():
+            h.step(worker)
+        called += of(h.tick(1.0), Called)
+    assert called
+
+
 def test_the_first_call_waits_until_every_welcomed_learner_has_done_one_timed_step() -> None:
     h = driven()
     late = h.join("late", 9, step_seconds=0.0)
