@@ -199,7 +199,8 @@ class RunSettings(Settings):
     quorum: int = setting(1, at_least=1, at_most=10_000)
     """K: number of learners whose answers a merge needs at least. It is never lowered automatically."""
     grace_seconds: float = setting(10.0, at_least=0, at_most=86_400)
-    """Upper limit, in seconds, of the adaptive wait for further answers after the quorum. 0 = merge at the quorum."""
+    """Upper limit, in seconds, of the adaptive wait for further answers after the quorum. With lead times, a round
+    also waits for answers that are not due yet. 0 = merge at the quorum."""
     gamma: float = setting(0.8, above=0, below=1)
     """Share of the slack that the grace window may use (arXiv 2604.21428, equation 3): above 0, below 1."""
     sync_every: int = setting(24, at_least=1, at_most=1_000_000)

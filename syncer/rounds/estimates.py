@@ -14,15 +14,15 @@ SAMPLES = 7
 """Estimates are medians of this many samples: they ignore a stall, and follow a lasting change after four."""
 PENDING_CALLS = 256
 """Unanswered calls that are remembered per learner, so that late deltas can still be timed."""
-STEP_TIME_TOLERANCE = 2.0
-"""Factor by which a reported step time may disagree with the step counter."""
+STEP_TIME_TOLERANCE, SUSTAINED_TOLERANCE = 2.0, 1.25
+"""Factors by which a reported step time may disagree with the step counter over one interval, and over several."""
 
 
-def weighted_median(pairs: Iterable[tuple[float, float]]) -> float:
-    """The lower weighted median of (value, weight) pairs; 0 if there are none."""
+def weighted_quantile(pairs: Iterable[tuple[float, float]], q: float) -> float:
+    """The lower weighted q-quantile of (value, weight) pairs; 0 if there are none."""
     ordered = sorted(pairs)
     sums = list(accumulate(weight for _, weight in ordered))
-    return next((value for (value, _), below in zip(ordered, sums, strict=True) if 2 * below >= sums[-1]), 0.0)
+    return next((value for (value, _), below in zip(ordered, sums, strict=True) if below >= q * sums[-1]), 0.0)
 
 
 class _Upload(NamedTuple):
@@ -96,10 +96,9 @@ class LinkEstimate:
         self._uploads.append(_Upload(slot, min(began_at, now), now, arrived, size))
         self._pending = {s: call for s, call in self._pending.items() if s > slot or (s == slot and share < 1)}
         samples = [(upload.ended_at - upload.began_at, upload.parameters) for upload in self._uploads]
-        self.seconds_per_parameter = weighted_median((seconds / size, size) for seconds, size in samples)
-        self.jitter_seconds = sorted([0.0, 0.0, *(seconds - self.upload_seconds(size) for seconds, size in samples)])[
-            -2
-        ]
+        self.seconds_per_parameter = weighted_quantile(((seconds / size, size) for seconds, size in samples), 0.5)
+        excess = sorted([0.0, 0.0, *(seconds - self.upload_seconds(size) for seconds, size in samples)])
+        self.jitter_seconds = excess[-2]
 
 
 class StepRate:
@@ -131,6 +130,10 @@ class StepRate:
             return max(reported_seconds, idle / STEP_TIME_TOLERANCE)
         low = min(seconds / (steps + 1) for seconds, steps in self._intervals)
         high = max((seconds + BEAT_SECONDS) / steps for seconds, steps in self._intervals)
-        if low / STEP_TIME_TOLERANCE <= reported_seconds <= high * STEP_TIME_TOLERANCE:
+        # Claiming to be fast also gains weight in the clock, so that bound is tighter. Two intervals may be pauses.
+        steady = sorted(self._intervals, key=lambda interval: interval[0] / interval[1])[:-2]
+        sustained = sum(seconds for seconds, _ in steady) / (1 + sum(steps for _, steps in steady))
+        low = max(low / STEP_TIME_TOLERANCE, sustained / SUSTAINED_TOLERANCE)
+        if low <= reported_seconds <= high * STEP_TIME_TOLERANCE:
             return reported_seconds
         return median_low(seconds / steps for seconds, steps in self._intervals)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from ...common.config import RunSettings
 from ...common.net.messages import Who
-from .estimates import weighted_median
+from .estimates import weighted_quantile
 from .membership import Member, compute_weights
 
 STEP_MARGIN = 1.05
@@ -22,8 +22,11 @@ RESOLUTION_STEPS = 0.5
 """Leads are multiples of this, so that similar learners share one call message."""
 UTILIZATION = 0.95
 """Highest planned load of an uplink. The rest lets a queue drain."""
+PACE_SHARE = 0.3
+"""Rounds keep their pace as long as this share of the compute can. At one half, one of two equal learners could slow
+the run without limit; at any other simple fraction, step noise would decide."""
 SIMILAR_LINKS = 2.0
-"""Uplinks at most this much slower than the median one set the pace; only slower ones send a subset."""
+"""Uplinks at most this much slower than the needed one set the pace; only slower ones send a subset."""
 MIN_LAST_WAIT_SECONDS = 2.0
 """Lower bound of the wait in the last rounds, for runs whose cycles are shorter than the scheduling noise."""
 MISSED_CALLS = 5
@@ -130,13 +133,14 @@ def plan_last_round(
         expected = _needed(arrivals, compute_weights(members), settings.quorum)
         plan.response, deadline = expected - now, expected + patience
         plan.skipped = {member.who for member, at in zip(members, arrivals, strict=True) if at > deadline}
+        plan.optional = {m.who for m in members if m.link.unanswered_calls(before=now - patience) >= MISSED_CALLS}
         plan.horizon = min(deadline, max(arrivals)) - now
     return plan
 
 
 def _needed(values: Sequence[float], weights: Sequence[float], quorum: int) -> float:
-    """The smallest value that covers both a quorum and half of the compute."""
-    return max(sorted(values)[quorum - 1], weighted_median(zip(values, weights, strict=True)))
+    """The smallest value that covers both a quorum and PACE_SHARE of the compute."""
+    return max(sorted(values)[quorum - 1], weighted_quantile(zip(values, weights, strict=True), PACE_SHARE))
 
 
 def _in_subset(slot: int, P: int, share: float) -> bool:

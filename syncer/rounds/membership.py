@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 from ...common.config import BEAT_SECONDS, SILENT_BEATS
 from ...common.net.messages import MAX_COUNT, Alive, Delta, Who
-from .estimates import LinkEstimate, StepRate, weighted_median
+from .estimates import LinkEstimate, StepRate, weighted_quantile
 from .ledger import FORGOTTEN
 
 SUMMED = (
@@ -298,7 +298,7 @@ class Membership:
             median_high([m.credible_step_seconds for m in members] or [0.0]) / MAX_WEIGHT, UNCONFIRMED_STEP_SECONDS
         )
         steps = (max(m.credible_step_seconds, 0.0 if m.step_rate.is_measured else floor) for m in members)
-        return weighted_median(zip(steps, compute_weights(members), strict=True))
+        return weighted_quantile(zip(steps, compute_weights(members), strict=True), 0.5)
 
     def slowest_step_seconds(self, *, within: float) -> float:
         """The largest step EMA among awaited members, of those at most `within` times the typical one."""

@@ -41,6 +41,8 @@ FAILED_MERGES = 8
 """Consecutive unusable merges of one call after which the run has diverged."""
 GRACE_SPREAD = 2.0
 """The grace window considers learners whose step takes at most this factor of the typical one."""
+JITTER_STEPS = 0.25
+"""With lead times, a round accepts deltas for at least this many steps after they are due."""
 DRAIN_SECONDS, DRAIN_ATTEMPTS = 30.0, 4
 """Time, and number of usual attempts, for which the last calls of a run may stay below the quorum before they are given
 up: the longer of the two."""
@@ -399,6 +401,9 @@ class Rounds:
             self.xi_quorum.take(max(0.0, now - expected_from))
         grace = limit if call.drains else self._grace_seconds()
         call.closes_at = min(max(now, expected_from) + grace, max(now, call.begins_at) + limit)
+        if limit and call.plan.response:  # long steps or slow merges leave a window that ends before deltas are due
+            due_at = call.begins_at + call.plan.response + min(limit, JITTER_STEPS * self._step_seconds)
+            call.closes_at = max(call.closes_at, due_at)
 
     def _grace_seconds(self) -> float:
         return grace_seconds(
@@ -439,7 +444,8 @@ class Rounds:
         horizon, interval = self._plan.horizon, self._interval()
         if not interval:  # no report has set the clock yet
             return None
-        overlap = self.tau + round((horizon + self._plan.transit) / interval)
+        transit = max(self._plan.transit, self._plan.response - self._step_seconds)  # tau allows for one typical step
+        overlap = self.tau + round((horizon + transit) / interval)
         room = max(self.tau, most_calls(self.schedule.P, len(self.members.by_name)))
         if len(self.calls) >= min(overlap, room) or self.schedule.fragment_of(self.slot) in self.calls:
             return None

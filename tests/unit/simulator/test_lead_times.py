@@ -65,6 +65,7 @@ def cycle_seconds(rounds: list[ClosedRound]) -> float:
         ("1:rtt_ms=150 2:rtt_ms=150 3:rtt_ms=150", 0.03, (17, 17, 17)),
         ("2:slowdown=3 3:slowdown=10", 0.2, (22, 6, 1.2)),
         ("2:slowdown=10 3:slowdown=10", 0.05, (22, 1.2, 1.2)),
+        ("1:rtt_ms=150 2:rtt_ms=150 3:slowdown=4", 0.03, (17, 17, 4)),
     ],
 )
 def test_far_and_slow_learners_are_merged_at_the_pace_of_the_fast_ones(
@@ -75,6 +76,22 @@ def test_far_and_slow_learners_are_merged_at_the_pace_of_the_fast_ones(
     assert all(steps[number] >= least for number, least in enumerate(least_steps, 1)), steps
     assert cycle_seconds(rounds) == pytest.approx(H * step, rel=0.05)
     assert replay_decisions(read_journal(tmp_path)).complete
+
+
+def test_steps_that_are_longer_than_the_grace_limit_are_merged() -> None:
+    rounds = last_cycles(cluster("2:slowdown=1.03 3:slowdown=1.07", grace_seconds=0.05, steps=3 * H), cycles=1)
+    assert {len(closed.answers) for closed in rounds} == {3}
+
+
+def test_slow_merges_do_not_shut_out_a_far_learner() -> None:
+    run = cluster("3:rtt_ms=800", steps=4 * H)
+    run.merge_seconds = 0.3
+    assert merged_steps(last_cycles(run, cycles=1))[3] >= 17
+
+
+def test_a_hopeless_uplink_with_half_of_the_compute_does_not_slow_the_run() -> None:
+    rounds = last_cycles(cluster("1:slowdown=1.03 2:up_mbit=0.5", learners=2, steps=4 * H), cycles=2)
+    assert cycle_seconds(rounds) == pytest.approx(H * 0.2, rel=0.1)
 
 
 def test_the_published_schedule_calls_no_learner_early() -> None:
@@ -133,6 +150,7 @@ def test_lead_times_follow_a_link_that_changes(extra_seconds: Callable[..., floa
     [
         (Alive, {"step_seconds": 1e-300}),
         (Alive, {"step_seconds": 1e12}),
+        (Alive, {"step_seconds": 0.09}),
         (Alive, {"echo": 0.0}),
         (Alive, {"echo": 1e12}),
         (Delta, {"waited_seconds": 1e12}),

@@ -70,7 +70,7 @@ def test_a_learner_that_lies_about_its_tokens_is_left_out_and_named() -> None:
     assert h.rounds.answer(liar) == ""
     h.answer(h.workers["w1"], p)
     h.tick()
-    merge = of(h.tick(1.0), ClosedRound)[0]
+    merge = of(h.tick(1.5), ClosedRound)[0]
     assert [a.who[0] for a in merge.answers] == ["w1"]
     assert [a.who[0] for a in merge.unreported] == ["w0"]
 
