@@ -212,7 +212,7 @@ class RunSettings(Settings):
     times require. Less than P, or 1 if P is 1."""
     max_lead: float = setting(0.5, at_least=0, at_most=0.9)
     """Longest time by which a far or slow learner is called before the others, as a share of --sync-every. 0 = the
-    published schedule: all learners are called together, and --overlap is fixed."""
+    published method: all learners are called together, --overlap is fixed, and merges are not rescaled."""
     codec_up: CodecName = "int4"
     """Encoding of the deltas that learners send. Bytes per parameter: f32 4, bf16 2, int8 1, int4 0.5."""
     codec_down: CodecName = "int4"

@@ -1,8 +1,10 @@
-"""Exponential moving averages and seeded random streams."""
+"""Exponential moving averages, weighted quantiles and seeded random streams."""
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
+from itertools import accumulate
 
 import numpy as np
 
@@ -26,3 +28,10 @@ def generator(*parts: object) -> np.random.Generator:
     """Random generator seeded by all of `parts` and nothing else."""
     words = hashlib.sha256("/".join(map(str, parts)).encode()).digest()
     return np.random.default_rng(np.frombuffer(words, dtype=np.uint32))
+
+
+def weighted_quantile(pairs: Iterable[tuple[float, float]], q: float) -> float:
+    """The lower weighted q-quantile of (value, weight) pairs; 0 if there are none."""
+    ordered = sorted(pairs)
+    sums = list(accumulate(weight for _, weight in ordered))
+    return next((value for (value, _), below in zip(ordered, sums, strict=True) if below >= q * sums[-1]), 0.0)

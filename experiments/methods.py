@@ -38,7 +38,7 @@ METHODS: tuple[Method, ...] = get_args(Method)
 every H steps (DiLoCo; with H = 1, averaging at every step). decoupled: a virtual run."""
 REVISION = 3
 """Revision of the methods: raise it when a method changes, so that older results are ignored."""
-NETWORK_REVISION = 3
+NETWORK_REVISION = 4
 """Revision of the virtual network, which rows of method `decoupled` name; those without it are of revision 1. Raise it
 when virtual runs change, so that older ones are ignored; the results of other methods stay valid."""
 LEAD_STEPS = 3

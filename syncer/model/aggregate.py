@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ...common.errors import Malformed
+from ...common.numerics import weighted_quantile
 from ...common.tensors import kernels
 from ...common.tensors.codec import CODECS, slabs
 from ...common.tensors.flat_vectors import holes, new_vector
@@ -32,12 +33,33 @@ from ...common.tensors.fragments import ALIGN, SMALL_TENSOR, Fragment
 
 CANCELLED = 1e-6
 """If the sum of unit vectors is shorter than this share of the sum of weights, it has no meaningful direction."""
+MIN_STEP_SCALE, MAX_STEP_SCALE = 1.05, 1.2
+"""Smaller factors only reflect where step boundaries fall. Larger ones have not been tested, and could overshoot."""
 F64 = NDArray[np.float64]
 
 
 def token_weight(tokens: int, steps: int) -> float:
     """w = c_tokens * (c_tokens / c_steps), "quantity x quality" (arXiv 2604.21428, section 3); 0 without steps."""
     return tokens * tokens / steps if steps else 0.0
+
+
+def step_scale(steps: Sequence[int], weights: Sequence[float]) -> float:
+    """Return the factor that extends a merge to as many inner steps as its typical delta covers.
+
+    The deltas of far and slow learners cover fewer steps, so averaging them in shortens the outer step. The correction
+    resembles the effective step count of FedNova (arXiv 2007.07481), and is not part of arXiv 2604.21428.
+
+    Args:
+        steps: The number of inner steps that each delta covers, all positive.
+        weights: The deltas' token weights.
+
+    Returns:
+        The weighted median of `steps` divided by their weighted mean, limited to the range from 1 to `MAX_STEP_SCALE`.
+
+    """
+    pairs = list(zip(steps, weights, strict=True))
+    scale = weighted_quantile(pairs, 0.5) * math.fsum(weights) / math.fsum(count * weight for count, weight in pairs)
+    return min(scale, MAX_STEP_SCALE) if scale >= MIN_STEP_SCALE else 1.0
 
 
 class Aggregate(NamedTuple):
@@ -50,8 +72,8 @@ class Aggregate(NamedTuple):
 
 
 @torch.no_grad()
-def merge(fragment: Fragment, deltas: Sequence[Tensor], weights: Sequence[float]) -> Aggregate:
-    """Aggregate outer gradients of one fragment.
+def merge(fragment: Fragment, deltas: Sequence[Tensor], weights: Sequence[float], scale: float = 1.0) -> Aggregate:
+    """Aggregate outer gradients of one fragment, and multiply the result by `scale`.
 
     deltas: flat f32 or f64 vectors, finite, or checked payloads of codec int4 (uint8). weights: >= 0; deltas of weight
     0 are left out, and if one is left, the result equals it bit for bit.
@@ -70,6 +92,7 @@ def merge(fragment: Fragment, deltas: Sequence[Tensor], weights: Sequence[float]
     bounds = np.array([*(span.offset for span in fragment.spans), fragment.length]) // ALIGN
     products = inner_products(present, bounds)
     factors = np.ones((len(products), 1)) if len(present) == 1 else _factors(fragment, products, shares)
+    factors *= scale
     delta = _combine(present, bounds, factors)
     for hole in holes(fragment, delta):
         if len(hole):

@@ -161,9 +161,12 @@ class GlobalModel:
         return delta, norm(delta, part.length)
 
     @torch.no_grad()
-    def merge(self, fragment: int, deltas: Sequence[Tensor], weights: Sequence[float]) -> MergeResult:
+    def merge(
+        self, fragment: int, deltas: Sequence[Tensor], weights: Sequence[float], scale: float = 1.0
+    ) -> MergeResult:
         """Merge outer gradients (sorted by contributor), take the outer step and encode it (arXiv 2604.21428, section
-        3). Changes nothing: `commit` makes the result the next version.
+        3). Changes nothing: `commit` makes the result the next version. `scale` multiplies the merged outer gradient
+        of parameters, but not of averaged buffers.
 
         MergeFailed if the result is not finite, also after the cast to the parameters' dtypes.
         """
@@ -171,7 +174,7 @@ class GlobalModel:
         optimizer = Replacement(lr=1.0, momentum=0.0) if part.is_averaged else self.outer_optimizer
         codec = CODECS[part.codec(self.settings.codec_down)]
         try:
-            delta, delta_norm = merge_deltas(part, deltas, weights)
+            delta, delta_norm = merge_deltas(part, deltas, weights, 1.0 if part.is_averaged else scale)
             step = optimizer.encoded_step(
                 part, old, self.residual[fragment], delta, self.optimizer_state[fragment], codec=codec
             )

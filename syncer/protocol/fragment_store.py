@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from ...common.net.frames import split
 from ...common.net.messages import Alive, Delta, Update
-from ..model.aggregate import token_weight
+from ..model.aggregate import step_scale, token_weight
 from ..model.global_model import GlobalModel, MergeResult
 from ..rounds.types import ClosedRound, Contribution
 from .deltas import DeltaAssembler
@@ -51,7 +51,8 @@ class FragmentStore:
 
         """
         weights = [token_weight(a.tokens, a.steps) for a in closed.answers]
-        return self.model.merge(closed.call.fragment, [a.outer_gradient for a in closed.answers], weights)
+        scale = step_scale([a.steps for a in closed.answers], weights) if self.model.settings.max_lead else 1.0
+        return self.model.merge(closed.call.fragment, [a.outer_gradient for a in closed.answers], weights, scale)
 
     def commit(self, closed: ClosedRound, result: MergeResult, t: int, now: float) -> list[Update]:
         """Make `result` the current version at global step `t`, and return the messages that publish it."""

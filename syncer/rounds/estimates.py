@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
-from itertools import accumulate
 from statistics import median_low
 from typing import NamedTuple
 
 from ...common.config import BEAT_SECONDS
+from ...common.numerics import weighted_quantile
 
 SAMPLES = 7
 """Estimates are medians of this many samples: they ignore a stall, and follow a lasting change after four."""
@@ -16,13 +15,6 @@ PENDING_CALLS = 256
 """Unanswered calls that are remembered per learner, so that late deltas can still be timed."""
 STEP_TIME_TOLERANCE, SUSTAINED_TOLERANCE = 2.0, 1.25
 """Factors by which a reported step time may disagree with the step counter over one interval, and over several."""
-
-
-def weighted_quantile(pairs: Iterable[tuple[float, float]], q: float) -> float:
-    """The lower weighted q-quantile of (value, weight) pairs; 0 if there are none."""
-    ordered = sorted(pairs)
-    sums = list(accumulate(weight for _, weight in ordered))
-    return next((value for (value, _), below in zip(ordered, sums, strict=True) if below >= q * sums[-1]), 0.0)
 
 
 class _Upload(NamedTuple):

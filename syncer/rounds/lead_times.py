@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from ...common.config import RunSettings
 from ...common.net.messages import Who
-from .estimates import weighted_quantile
+from ...common.numerics import weighted_quantile
 from .membership import Member, compute_weights
 
 STEP_MARGIN = 1.05

@@ -17,7 +17,8 @@ from typing import Any, Literal
 
 from ...common.config import BEAT_SECONDS, SILENT_BEATS
 from ...common.net.messages import MAX_COUNT, Alive, Delta, Who
-from .estimates import LinkEstimate, StepRate, weighted_quantile
+from ...common.numerics import weighted_quantile
+from .estimates import LinkEstimate, StepRate
 from .ledger import FORGOTTEN
 
 SUMMED = (

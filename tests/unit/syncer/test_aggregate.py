@@ -14,7 +14,7 @@ from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Fragment, Layout, TensorSpec
 from decoupled_diloco.syncer.model import aggregate
-from decoupled_diloco.syncer.model.aggregate import token_weight
+from decoupled_diloco.syncer.model.aggregate import step_scale, token_weight
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from searching import examples
@@ -258,3 +258,15 @@ def test_the_merge_leaves_its_inputs_alone() -> None:
     copies = [delta.clone() for delta in deltas]
     merge(MIXED, deltas, [1.0, 2.0, 3.0])
     assert all(torch.equal(delta, copy) for delta, copy in zip(deltas, copies, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [([24], 1), ([23, 24, 24], 1), ([24, 24, 16, 16], 24 / 20.8), ([24, 4, 4, 4, 4], 1.2), ([40, 24, 24], 1)],
+)
+def test_short_deltas_do_not_shorten_the_outer_step(steps: list[int], expected: float) -> None:
+    weights = [token_weight(512 * count, count) for count in steps]
+    scale = step_scale(steps, weights)
+    assert scale == pytest.approx(expected)
+    deltas = [torch.full((MATRIX.length,), float(count)) for count in steps]
+    assert torch.allclose(aggregate.merge(MATRIX, deltas, weights, scale).delta, scale * merge(MATRIX, deltas, weights))
