@@ -290,8 +290,10 @@ class Mailbox:
     def _counted(self, boundary: Boundary) -> Boundary:
         """Count the boundary's step, if it has one, and add what concerns the end of the run."""
         with self._changed:
-            if boundary.tokens is not None:
-                self._clock.count_step(self.status.times.step_seconds if self.status else 0.0)
+            # After a restart of the syncer, steps are discarded until the learner has adopted the restored model.
+            status, beat = self.status, self.beat
+            if boundary.tokens is not None and status and beat and status.epoch == beat.epoch:
+                self._clock.count_step(status.times.step_seconds)
             return boundary._replace(is_over=self._clock.is_over and not boundary.exhausted, may_stop=self.may_stop)
 
     def idle(self, seconds: float) -> None:
