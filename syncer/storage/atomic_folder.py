@@ -2,7 +2,7 @@
 
     NAME/tensors.safetensors   flat vectors
     NAME/state.json            everything else
-    NAME/manifest.json         {"format": 2, "files": {name: [bytes, sha256]}}, written last
+    NAME/manifest.json         {"format": FORMAT, "files": {name: [bytes, sha256]}}, written last
 
 A folder is written under a temporary name next to its path; after every file is synced it is renamed.
 """
@@ -22,7 +22,7 @@ from ...common.errors import Malformed, SettingError
 from ...common.files import WRITING, sync
 from .tensor_file import read_tensors, write_tensors
 
-FORMAT = 3
+FORMAT = 4
 """Increase it when the content of a checkpoint or its meaning changes. Other formats are refused."""
 TENSORS, STATE, MANIFEST = "tensors.safetensors", "state.json", "manifest.json"
 REMOVING = ".removing-"
