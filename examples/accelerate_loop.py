@@ -1,21 +1,17 @@
 """A loop that accumulates gradients with accelerate."""
 
-import os
-
 import decoupled_diloco
 import torch
 from accelerate import Accelerator
 from project import batches, new_model
 from torch.nn.functional import mse_loss
 
-BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
-
 accelerator = Accelerator(gradient_accumulation_steps=2)
 device = accelerator.device
 model = new_model()
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 model, optimizer = accelerator.prepare(model, optimizer)
-with decoupled_diloco.join(BROKER, model, optimizer) as session:
+with decoupled_diloco.join(model, optimizer) as session:
     tokens = 0
     for x, y in batches(session.data_seed + accelerator.process_index):
         with accelerator.accumulate(model):

@@ -1,17 +1,13 @@
 """A model compiled with torch.compile. Needs a C++ compiler."""
 
-import os
-
 import decoupled_diloco
 import torch
 from project import batches, new_model
 from torch.nn.functional import mse_loss
 
-BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
-
 model = torch.compile(new_model())
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-with decoupled_diloco.join(BROKER, model, optimizer) as session:
+with decoupled_diloco.join(model, optimizer) as session:
     for x, y in batches(session.data_seed):
         loss = mse_loss(model(x), y)
         optimizer.zero_grad()

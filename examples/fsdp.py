@@ -1,14 +1,10 @@
 """One learner of several processes, sharded with FSDP2. Start it with torchrun."""
 
-import os
-
 import decoupled_diloco
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
-
-BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
 
 dist.init_process_group()
 model = nn.Sequential(nn.Linear(16, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 1))
@@ -24,7 +20,7 @@ def batches():
         yield x, x.square().sum(dim=1, keepdim=True)
 
 
-with decoupled_diloco.join(BROKER, model, optimizer) as session:
+with decoupled_diloco.join(model, optimizer) as session:
     for x, y in batches():
         loss = nn.functional.mse_loss(model(x), y)
         optimizer.zero_grad()

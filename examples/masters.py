@@ -1,18 +1,14 @@
 """bf16 parameters with f32 master weights."""
 
-import os
-
 import decoupled_diloco
 import torch
 from project import batches, new_model
 from torch.nn.functional import mse_loss
 
-BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
-
 model = new_model().bfloat16()
 masters = {name: parameter.detach().float() for name, parameter in model.named_parameters()}
 optimizer = torch.optim.AdamW(masters.values(), lr=1e-2)
-with decoupled_diloco.join(BROKER, model, optimizer, masters=masters) as session:
+with decoupled_diloco.join(model, optimizer, masters=masters) as session:
     for x, y in batches(session.data_seed):
         loss = mse_loss(model(x.bfloat16()).float(), y)
         loss.backward()

@@ -1,13 +1,9 @@
 """Several optimizers for one model."""
 
-import os
-
 import decoupled_diloco
 import torch
 from project import batches, new_model
 from torch.nn.functional import mse_loss
-
-BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
 
 model = new_model()
 matrices = [parameter for parameter in model.parameters() if parameter.ndim == 2]
@@ -16,7 +12,7 @@ optimizers = [
     torch.optim.SGD(matrices, lr=1e-3, momentum=0.9, nesterov=True),
     torch.optim.AdamW(vectors, lr=1e-2, weight_decay=0),
 ]
-with decoupled_diloco.join(BROKER, model, optimizers) as session:
+with decoupled_diloco.join(model, optimizers) as session:
     for x, y in batches(session.data_seed):
         loss = mse_loss(model(x), y)
         model.zero_grad()

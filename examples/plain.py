@@ -1,18 +1,14 @@
 """A plain loop whose learning rate follows the run."""
 
-import os
-
 import decoupled_diloco
 import torch
 from project import batches, new_model
 from torch.nn.functional import mse_loss
 from torch.optim.lr_scheduler import LambdaLR
 
-BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
-
 model = new_model()
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-with decoupled_diloco.join(BROKER, model, optimizer) as session:
+with decoupled_diloco.join(model, optimizer) as session:
     schedule = LambdaLR(optimizer, lambda _: session.ramp * (1 - session.progress.fraction))
     for x, y in batches(session.data_seed):
         loss = mse_loss(model(x), y)

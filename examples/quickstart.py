@@ -1,12 +1,8 @@
 """A self-contained training loop that joins a run."""
 
-import os
-
 import decoupled_diloco
 import torch
 from torch import nn
-
-BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
 
 torch.set_num_threads(1)  # learners share this machine, and waiting threads spin
 model = nn.Sequential(nn.Linear(16, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 1))
@@ -20,7 +16,7 @@ def batches():
         yield x, x.square().sum(dim=1, keepdim=True)
 
 
-with decoupled_diloco.join(BROKER, model, optimizer) as session:
+with decoupled_diloco.join(model, optimizer) as session:
     for x, y in batches():
         loss = nn.functional.mse_loss(model(x), y)
         optimizer.zero_grad()

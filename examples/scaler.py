@@ -1,19 +1,15 @@
 """Mixed precision in f16 with a gradient scaler."""
 
-import os
-
 import decoupled_diloco
 import torch
 from project import batches, new_model
 from torch.nn.functional import mse_loss
 
-BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
-
 device = "cuda" if torch.cuda.is_available() else "cpu"
 model = new_model().to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 scaler = torch.amp.GradScaler(device)
-with decoupled_diloco.join(BROKER, model, optimizer) as session:
+with decoupled_diloco.join(model, optimizer) as session:
     for x, y in batches(session.data_seed):
         with torch.autocast(device, dtype=torch.float16):
             loss = mse_loss(model(x.to(device)), y.to(device))

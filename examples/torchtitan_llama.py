@@ -1,7 +1,5 @@
 """The smallest Llama 3 of torchtitan 0.3.0, sharded with FSDP2 on CPUs. Start it with torchrun."""
 
-import os
-
 import decoupled_diloco
 import torch
 import torch.distributed as dist
@@ -9,8 +7,6 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torchtitan.models.common import ScaledDotProductAttention
 from torchtitan.models.llama3 import model_registry
-
-BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
 
 dist.init_process_group()
 config = model_registry("debugmodel").model
@@ -33,7 +29,7 @@ def loss_of_batch():
     return nn.functional.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
 
 
-with decoupled_diloco.join(BROKER, model, optimizer) as session:
+with decoupled_diloco.join(model, optimizer) as session:
     while True:
         loss = loss_of_batch()
         optimizer.zero_grad()

@@ -31,7 +31,7 @@ def test_meshes_train_together_and_one_that_loses_a_process_joins_again(tmp_path
     killed = KILLED.lstrip("\n").replace("SAVE", save.strip().replace("\n", "\n" + 12 * " "))
     assert len(script.splitlines()) <= 40
     with running_broker() as address, ExitStack() as stack:
-        fsdp = script.replace(JOIN, load + JOIN).replace(STEP, killed + STEP)
+        fsdp = "import os\n" + script.replace(JOIN, load + JOIN).replace(STEP, killed + STEP)
         (tmp_path / "fsdp.py").write_text(fsdp)
         (tmp_path / "ddp.py").write_text(re.sub(r"fully_shard\(model\[2\]\)\nfully_shard\(model\)\n", of_ddp, script))
 

@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import re
-import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import click
 import pytest
 from decoupled_diloco.cli.commands import group
-from waiting import wait_for
+from run import Process
 
 README = (Path(__file__).parents[2] / "README.md").read_text("utf-8")
-DILOCO = [sys.executable, "-P", "-m", "decoupled_diloco.cli"]
 STEPS = "60"
 SCRIPT = Path(__file__).parents[2] / "examples" / "quickstart.py"
 
@@ -25,51 +21,23 @@ def test_the_example_fits_on_a_screen() -> None:
     assert len(lines) <= 30
 
 
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
-
-
-def started(stack: ExitStack, place: Path, *command: str) -> subprocess.Popen[str]:
-    """A process that is gone when the test is over."""
-    process = subprocess.Popen(command, cwd=place, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    stack.callback(process.communicate)  # these two run in the opposite order
-    stack.callback(process.kill)
-    return process
-
-
-def test_the_example_trains_in_a_project_that_has_a_common_of_its_own(
-    tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    from decoupled_diloco.compose.local.ports import broker_port
-
-    port = broker_port(0)
-    address = f"tcp://127.0.0.1:{port}"
+def test_the_example_trains_in_a_project_that_has_a_common_of_its_own(tmp_path: Path) -> None:
     (tmp_path / "common").mkdir()
     (tmp_path / "common" / "__init__.py").write_text("MINE = True\n")
-    monkeypatch.setenv("DILOCO_BROKER", address)
     (tmp_path / "train.py").write_text(f"import common, runpy\n\nassert common.MINE\nrunpy.run_path({str(SCRIPT)!r})")
-
-    started(stack, tmp_path, *DILOCO, "broker", "--port", str(port))
-    settings = ["--broker", address, "--run", "mine", "--own-model", "--steps", STEPS, "--quorum", "2"]
-    syncer = started(stack, tmp_path, *DILOCO, "--log-level", "warning", "syncer", *settings)
-    learners = [started(stack, tmp_path, sys.executable, "train.py") for _ in range(2)]
-    told = [learner.communicate(timeout=400)[0] for learner in learners]
-    for learner, said in zip(learners, told, strict=True):
-        assert learner.returncode == 0, said
-        assert re.search(r": loss \d+\.\d\d$", said.strip()), said
-    losses = {said.split()[-1] for said in told}
-    assert len(losses) == 1, "all hold the same final weights, and judge them alike"
-    wait_for(lambda: syncer.poll() is not None, "the syncer ends with the run")
-    assert syncer.returncode == 0, syncer.communicate()[0]
+    settings = ["--run", "mine", "--steps", STEPS, "--quorum", "2", "--device", "cpu"]
+    with Process(tmp_path, "up", *settings, "--", sys.executable, "train.py") as up:
+        assert up.wait(400) == 0, up.output
+    losses = dict(re.findall(r"^\[(learner-\d)\] \1: loss (\d+\.\d\d)$", up.output, re.MULTILINE))
+    assert losses["learner-1"] == losses["learner-2"], "all hold the same final weights, and judge them alike"
+    assert re.search(r"^training loss +\d", up.output, re.MULTILINE), up.output
     assert (tmp_path / "runs" / "mine" / "model.safetensors").exists()
 
 
 def commands() -> list[list[str]]:
     """Every `diloco ...` line of the README, without its shell ends."""
     lines = re.findall(r"^    (diloco .*)$", README, re.MULTILINE)
-    return [re.sub(r"\s*(#.*|&)$", "", line).split() for line in lines]
+    return [re.sub(r"\s*(#.*|&| -- .*)$", "", line).split() for line in lines]
 
 
 @pytest.mark.parametrize("command", commands(), ids=" ".join)
