@@ -99,6 +99,13 @@ class RunStatus:
         rows = [row for row in self.evaluations if row["part"] == REPORTED_PART]
         return rows[-1]["val_loss"] if rows else None
 
+    @property
+    def training_loss(self) -> float | None:
+        """Mean of the losses that the learners last reported, for a run without evaluations; otherwise None."""
+        live = [row for row in self.learners if row.state in ("live", "stalled")]
+        losses = [row.loss for row in live or self.learners if row.loss is not None]
+        return sum(losses) / len(losses) if losses and not self.evaluations else None
+
     def results(self) -> dict[str, Any]:
         """The output of `diloco up --json`, as README.md defines it."""
         figures, learners = self.figures, self.learners

@@ -101,9 +101,10 @@ def line(status: RunStatus) -> str:
     figures = status.figures
     if not figures.steps_total:
         return f"{figures.run} is starting"
+    loss = status.training_loss
     parts = [
         f"{figures.run} {figures.state} {_position(status)}",
-        f"loss {_number(status.val_loss, '.3f')}{_unit(status)}",
+        f"loss {_number(status.val_loss, '.3f')}{_unit(status)}" if loss is None else f"training loss {loss:.4g}",
         f"{_number(status.tokens_per_second, ',.0f')} tokens/s",
         f"{sum(row.state in ('live', 'stalled') for row in status.learners)} live",
         f"up {size(figures.bytes_up)} down {size(figures.bytes_down)}",
@@ -125,9 +126,10 @@ def dashboard(status: RunStatus) -> RenderableType:
         styled(figures.state, "cyan"),
         "" if figures.state in OVER else f"{duration(status.seconds_left)} left",
     )
+    loss = status.training_loss
     row = Text.assemble(
-        "validation loss ",
-        (_number(status.val_loss, ".3f"), "bold green"),
+        "validation loss " if loss is None else "training loss ",
+        (_number(status.val_loss, ".3f") if loss is None else f"{loss:.4g}", "bold green"),
         _unit(status),
         "   tokens/s ",
         (_number(status.tokens_per_second, ",.0f"), "bold"),

@@ -136,7 +136,7 @@ class LearnerFigures(_Figures):
     """Unix seconds at which it was welcomed."""
     step_seconds: float | None = field(default=None, metadata=WHILE_UP)
     """Seconds of its inner step, as a moving average."""
-    loss: float | None = field(default=None, metadata=WHILE_UP)
+    loss: float | None = None
     """Training loss, as the learner reports it."""
     rejected_reason: str | None = field(default=None, metadata=WHILE_UP)
     """Which of its messages are repeatedly rejected, why, and how many in a row; empty if none."""

@@ -5,11 +5,9 @@ from __future__ import annotations
 import shlex
 import shutil
 import time
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from rich.table import Table
 
@@ -19,7 +17,7 @@ from ...common.log import get_logger
 from ...common.run.folder import REPORTED_PART, RunFolder, display_path
 from ...monitor.console_without_markup import PlainConsole
 from ...monitor.loss_report import write_report
-from ...monitor.read_status import find_source, read_summary
+from ...monitor.read_status import RunStatus, find_source, read_summary
 from ...monitor.watch import duration, size
 
 log = get_logger("evaluator")
@@ -46,14 +44,17 @@ _FINISHED_JOIN_SECONDS = 10.0
 """Join timeout for a run that has finished: its syncer may have been restarted, perhaps to continue the run."""
 
 
-def show_summary(shown: Mapping[str, Any], console: PlainConsole) -> None:
+def show_summary(status: RunStatus, console: PlainConsole) -> None:
     """Print the figures as a table, without those that are unknown."""
+    shown = status.results()
     rows = Table(title=f"run {shown['run']}", title_justify="left", box=None, show_header=False, padding=(0, 2, 0, 0))
     unit = " nats per token" if "perplexity_last" in shown else " nats per byte"
     for label, key, suffix in (("validation loss", "val_loss", unit), ("perplexity", "perplexity", "")):
         first, last = shown.get(f"{key}_first"), shown.get(f"{key}_last")
         if last is not None:
             rows.add_row(label, f"{last:.3f}{suffix}" + ("" if first is None else f" (began at {first:.3f})"))
+    if status.training_loss is not None:
+        rows.add_row("training loss", f"{status.training_loss:.4g} (mean of each learner's last report)")
     for name in _SHOWN_FIGURES:
         if shown[name] is not None:
             rows.add_row(name.replace("_", " "), str(shown[name]))
@@ -87,7 +88,7 @@ def show_results(folder: RunFolder, console: PlainConsole, data: Path | None) ->
     """Write the plots of a finished run and print its figures and a sample of the model. `data` as in `diloco up`."""
     if folder.setup().task is not None:
         write_report(folder)
-    show_summary(read_summary(folder).results(), console)
+    show_summary(read_summary(folder), console)
     show_unconfirmed(folder, console)
     if folder.local_options.model:  # a sample of a large model would take minutes
         console.print(f"export it with: diloco export {shlex.quote(folder.name)} --to FOLDER", soft_wrap=True)
@@ -217,7 +218,7 @@ def show_report(folder: RunFolder) -> None:
         console.print(display_path(path), soft_wrap=True)
     if folder.setup().task is not None and not folder.evaluations():
         console.print("no loss.png: this run has no evaluations yet; `diloco evaluator` makes them while it runs")
-    show_summary(now.results(), console)
+    show_summary(now, console)
     show_unconfirmed(folder, console)
 
 

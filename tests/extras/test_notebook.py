@@ -47,6 +47,20 @@ callback = DilocoCallback()
 trainer = transformers.Trainer(Model(4, 1), arguments, train_dataset=rows, callbacks=[callback])
 trainer.train()
 """
+LIGHTNING = """
+import lightning
+from decoupled_diloco.adapters.lightning import DilocoCallback as LightningCallback
+
+class Module(Model, lightning.LightningModule):
+    def training_step(self, batch, index):
+        return self(**batch)
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters())
+
+fitter = lightning.Trainer(max_steps=24, accelerator="cpu", barebones=True, callbacks=[LightningCallback()])
+fitter.fit(Module(4, 1), torch.utils.data.DataLoader(rows))
+"""
 
 
 class Notebook:
@@ -109,11 +123,14 @@ def test_abandoned_sessions_leave_and_the_run_finishes(tmp_path: Path) -> None:
             notebook.run("for each in (first, second, session):\n  with each.global_weights(): pass\n  each.close()")
             expect(joined=5, left=5)
 
-            notebook.run(TRAINER, error="KeyboardInterrupt")
+            notebook.run(LIGHTNING, error="SystemExit")  # what Lightning turns an interrupt into
             expect(joined=6, left=6)
+            notebook.run(TRAINER, error="KeyboardInterrupt")
+            expect(joined=7, left=7)
             notebook.run(TRAINER, error="KeyboardInterrupt")
             notebook.run("holds = False\ntrainer.train()\nassert callback.session.finished")
             assert up.wait(120) == 0, up.output
+    assert not (tmp_path / "out" / "learner-2").exists(), "an interrupted Trainer releases its output directory"
     assert folder.summary()["unconfirmed"] == {}
     secret = Key.load(folder.path / "learner.key").secret
     assert secret not in up.output + "".join(path.read_text() for path in (folder.path / "logs").iterdir())

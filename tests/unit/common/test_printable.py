@@ -328,7 +328,7 @@ def test_a_console_shows_any_string_and_any_text_as_it_is() -> None:
 
 def test_the_summary_of_a_run_shows_text_as_it_is(odd_folder: RunFolder) -> None:
     place = console()
-    show_summary(read_summary(odd_folder).results(), place)
+    show_summary(read_summary(odd_folder), place)
     show_unconfirmed(odd_folder, place)
     assert isinstance(place.file, io.StringIO)
     check_shown(place.file.getvalue())

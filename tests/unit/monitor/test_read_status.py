@@ -200,7 +200,7 @@ def test_checkpoints_that_succeed_are_a_row_of_the_status_and_no_trouble() -> No
 
 def test_figures_that_are_not_known_are_left_out() -> None:
     console = PlainConsole(file=io.StringIO(), width=80)
-    show_summary(RunStatus(figures=RunFigures(run="it", state="stopped")).results(), console)
+    show_summary(RunStatus(figures=RunFigures(run="it", state="stopped")), console)
     assert isinstance(console.file, io.StringIO)
     assert [line.split() for line in console.file.getvalue().splitlines()] == [["run", "it"], ["faults", "0"]]
 
@@ -319,3 +319,11 @@ def test_a_run_whose_store_is_away_is_shown_as_it_was(folder: RunFolder) -> None
     assert now.figures.state == "starting"
     assert "127.0.0.1:1" in now.trouble
     assert now.to_json()["trouble"] == now.trouble
+
+
+def test_without_evaluations_the_live_learners_training_loss_is_shown() -> None:
+    reports = {"a": ("live", 1.0), "b": ("live", 2.0), "c": ("left", 9.0)}
+    learners = [LearnerFigures(name=name, state=state, loss=loss) for name, (state, loss) in reports.items()]
+    now = RunStatus(figures=RunFigures(run="it", state="running", step=1, steps_total=2), learners=learners)
+    assert "training loss 1.5," in line(now)
+    assert "training loss 1.5 " in " ".join(drawn(dashboard(now)))
