@@ -1,6 +1,6 @@
 """The learner: a training script's session with a run, its network thread, and the built-in training task.
 
-training thread    session.py, exchange.py, observer.py, journal.py, length.py, checks/
+training thread    session.py, exchange.py, observer.py, journal.py, length.py, arguments.py, open_sessions.py, checks/
 the user's model   model/
 shared state       state/
 network thread     net/ (sockets) around protocol/ (decisions)

@@ -52,7 +52,7 @@ def test_every_command_in_the_readme_exists_with_these_options(command: list[str
 
 
 def test_every_option_in_the_readme_exists_and_has_the_default_that_it_says() -> None:
-    params = [*group.commands["up"].params, *group.commands["syncer"].params]
+    params = [*group.commands["syncer"].params, *group.commands["up"].params]
     options = {spelling: option for option in params for spelling in option.opts}
     rows = re.findall(r"^\| (`--.*?) \| .* \| (.*?) \|$", README, re.MULTILINE)
     assert len(rows) > 10
