@@ -31,8 +31,8 @@ from .journal import LearnerJournal
 from .length import announce_length, fingerprint, script_length
 from .mesh.join import Mesh
 from .mesh.mailboxes import MeshMailbox
-from .mesh.topology import DataSplit, data_split, learner_group
-from .mesh.uneven_inputs import on_inputs_exhausted
+from .mesh.topology import DataSplit, data_split, learner_group, name_in_job
+from .mesh.uneven_inputs import leave_join_blocks, on_inputs_exhausted
 from .model.base import provenance_of, with_base
 from .model.layout import BufferChoice, inventory, live_buffers
 from .model.local_model import LocalModel, outside_inference_mode
@@ -177,6 +177,8 @@ def join(
     mesh = None if group is None else Mesh(group, join_timeout_seconds)
     try:
         target = resolve_target(address, run, name, key)
+        if process_group is not None and name is None and target.name is not None:
+            target = target._replace(name=name_in_job(target.name, process_group))
         if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
             raise SettingError("only the main thread can handle signals; call join() there or omit leave_on_sigterm")
         length = script_length(steps, epochs, steps_per_epoch, shared_data=shared_data)
@@ -356,9 +358,15 @@ class Session:
         """
         self._check_open("finish()")
         self._owner.check_thread("finish()")
+        if self._group is not None:
+            leave_join_blocks()
+        return self._finish()
+
+    def _finish(self) -> bool:
         if self.finished:
             self._exchange.conclude(self._exchange.public)
         elif not self.preempted:
+            self._mailbox.agree_to_finish()
             log.info("waiting_for_final_model", learner=self.name, local_steps=self.local_steps)
             self._await_end(has_data=False)
         return self.finished
@@ -374,13 +382,14 @@ class Session:
             close() to leave the run.
         """
         self._check_open("stop_run()")
+        self._owner.check_thread("stop_run()")
         if not (self.finished or self.preempted):
             if not self.may_stop:
                 log.warning("stop_not_allowed", learner=self.name, sentence=_NO_RIGHT.format(run=self.run))
                 return False
             if self._mailbox.preempted_at is None:
                 self._mailbox.request_stop()
-        return self.finish()
+        return self._finish()
 
     @property
     def progress(self) -> Progress:

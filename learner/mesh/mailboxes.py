@@ -7,13 +7,14 @@ but none waits for the network: rank 0 reads its decision from the mailbox.
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, distributed
 
 from ...common.errors import DilocoError, PeerLost
 from ...common.log import get_logger
@@ -30,6 +31,11 @@ log = get_logger("learner")
 
 STEP_SECONDS = 1800.0
 """Longest time that a process waits for the others at a boundary, as torch's collectives do by default."""
+NOTICE_SECONDS = 30.0
+_FINISHES_ALONE = (
+    "this rank has called finish() or stop_run() and waits for the others, which may be blocked in a collective; all "
+    "ranks must take the same number of steps, or train under DDP's model.join()"
+)
 Decision = dict[str, Any]
 """What rank 0 sends at a boundary, in msgpack's types."""
 
@@ -74,6 +80,16 @@ class MeshMailbox(Mailbox):
             newest = {arrival.fragment: arrival.public for arrival in boundary.arrivals}
             self._shown = boundary.final or tuple(newest.get(p, public) for p, public in enumerate(self._shown))
         return boundary
+
+    def agree_to_finish(self) -> None:
+        # Only a warning, because another rank may be saving a checkpoint.
+        fields = {"global_rank": distributed.get_rank(), "sentence": _FINISHES_ALONE}
+        notice = threading.Timer(NOTICE_SECONDS, log.warning, ["rank_finishes_alone"], fields)
+        notice.start()
+        try:
+            self._exchange({"tokens": None, "finite": True, "exhausted": True, "finishes": True}, STEP_SECONDS)
+        finally:
+            notice.cancel()
 
     def mirror(self, ranks: int) -> Iterator[int | None]:
         """Attend boundaries without data until all `ranks` have run out. Yields the learner's tokens at each."""

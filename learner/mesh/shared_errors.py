@@ -34,4 +34,10 @@ def common_error(reports: Sequence[Mapping[str, Any]]) -> DilocoError | None:
             f"rank {left[0]} of this learner has left the training loop and the others have not; all must make the "
             "same number of steps"
         )
+    finishing = [rank for rank, report in enumerate(reports) if report.get("finishes")]
+    if finishing and len(finishing) < len(reports):
+        return SettingError(
+            f"rank {finishing[0]} of this learner has called finish() or stop_run() and others have not; call it on "
+            "all ranks after the same step"
+        )
     return None

@@ -31,6 +31,12 @@ def learner_group(process_group: dist.ProcessGroup | None) -> dist.ProcessGroup 
     return process_group if process_group.size() > 1 else None
 
 
+def name_in_job(name: str, process_group: dist.ProcessGroup) -> str:
+    """Make a name that all ranks of a job have inherited unique to one of its learners."""
+    leader = dist.get_global_rank(process_group, 0)
+    return f"{name}-rank{leader}" if leader else name
+
+
 def data_split(model: nn.Module, group: dist.ProcessGroup | None) -> DataSplit:
     """Infer from the model how the ranks split the data: those that DDP or FSDP2 spans train on different batches, and
     the remaining dimensions of the mesh are tensor-parallel.

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from ...common.tensors.digests import base_digest
 from ...common.tensors.flat_vectors import bytes_of
 from ...common.tensors.fragments import QUANTIZATION_STATE, Layout, Provenance
-from .shards import without_strides
+from .shards import gathered
 from .tensors import Entry, is_opaque, is_wrapper, own_part, own_paths
 
 SENT_ELEMENTS = 2**18
@@ -81,7 +81,7 @@ def _leaves(value: Any, depth: int = 8) -> Iterator[object]:
     """Dtypes and devices are skipped, since they may differ between learners. `depth` cuts reference cycles."""
     children: Sequence[object] = ()
     if isinstance(value, Tensor):
-        tensor: Any = _gathered(value)
+        tensor: Any = gathered(value)
         if is_wrapper(tensor):
             names, context = tensor.__tensor_flatten__()
             children = [*(getattr(tensor, name) for name in names), context]
@@ -98,19 +98,12 @@ def _leaves(value: Any, depth: int = 8) -> Iterator[object]:
         yield from _leaves(child, depth - 1)
 
 
-def _gathered(tensor: Any) -> Tensor:
-    if hasattr(tensor, "device_mesh"):
-        tensor = tensor.to(tensor.device_mesh.device_type).full_tensor()  # FSDP2 may have offloaded the shards
-    whole: Tensor = tensor
-    return whole
-
-
 @torch.no_grad()
 def hash_base(entries: Sequence[Entry]) -> None:
     """Compute the missing digests. Sharded tensors are gathered one at a time, so all ranks must call this."""
     for entry in entries:
         if entry.is_base and entry.digest is None:
-            tensor = _gathered(without_strides(entry))
+            tensor = gathered(entry.tensor)
             entry.digest = base_digest(_summary(tensor) if is_wrapper(tensor) else tensor)
 
 

@@ -269,7 +269,7 @@ class LocalModel:
             from torch.distributed.checkpoint.api import CheckpointException  # noqa: PLC0415 it takes a second
             from torch.distributed.checkpoint.state_dict_saver import save  # noqa: PLC0415
 
-            state = {name: without_strides(e) for e in entries for name in e.names}
+            state = {name: without_strides(e.source) for e in entries for name in e.names}
             try:
                 save(state, checkpoint_id=path, process_group=group)
             except CheckpointException as error:

@@ -17,7 +17,7 @@ from torch import Tensor
 from ...common.errors import SettingError
 from ...common.tensors.flat_vectors import copy_all, new_vector, views
 from ...common.tensors.fragments import Fragment, Layout, Plan, TensorSpan, TensorSpec
-from .tensors import Entry, own_part
+from .tensors import Entry, is_wrapper, own_part
 
 Ranges: TypeAlias = tuple[tuple[int, int], ...]
 """Indices in one dimension of a tensor, as ascending (start, stop) pairs."""
@@ -61,7 +61,7 @@ def shards_of(entries: Iterable[Entry], leader: int = 0) -> dict[str, Shard]:
 
     leader: the global rank of the learner's rank 0.
     """
-    return {entry.name: _shard_of(entry, leader) for entry in entries if hasattr(entry.tensor, "device_mesh")}
+    return {e.name: _shard_of(e.tensor, e.name, leader) for e in entries if hasattr(e.tensor, "device_mesh")}
 
 
 class Cut(NamedTuple):
@@ -72,8 +72,7 @@ class Cut(NamedTuple):
     split_factor: int = 1
 
 
-def _shard_of(entry: Entry, leader: int) -> Shard:
-    tensor: Any = entry.tensor
+def _shard_of(tensor: Any, name: str = "a tensor", leader: int = 0) -> Shard:
     mesh, is_supported = tensor.device_mesh, True
     is_source = leader in mesh.mesh  # a tensor on a submesh has a replica on each parallel submesh
     cuts: list[list[Cut]] = [[] for _ in tensor.shape]
@@ -87,7 +86,7 @@ def _shard_of(entry: Entry, leader: int) -> Shard:
     shard = Shard(tuple(map(held_ranges, tensor.shape, cuts)), is_source)
     if not is_supported or shard.shape != tuple(own_part(tensor).shape):
         raise SettingError(
-            f"{entry.name} is cut in a way that is not supported ({', '.join(map(str, tensor.placements))}); use "
+            f"{name} is cut in a way that is not supported ({', '.join(map(str, tensor.placements))}); use "
             "placements of Shard and Replicate only, as fully_shard and parallelize_module do"
         )
     return shard
@@ -132,24 +131,41 @@ def _length(ranges: Ranges) -> int:
     return sum(stop - start for start, stop in ranges)
 
 
-def without_strides(entry: Entry) -> Tensor:
-    """The entry's values with plain Shard placements. For a strided shard, all ranks of its mesh must call this.
+def _is_strided(tensor: Tensor) -> bool:
+    return any(hasattr(placement, "split_factor") for placement in getattr(tensor, "placements", ()))
+
+
+def gathered(tensor: Tensor) -> Tensor:
+    """The whole tensor. For a DTensor, all ranks of its mesh must call this."""
+    sharded: Any = tensor
+    if (mesh := getattr(tensor, "device_mesh", None)) is None:
+        return tensor
+    local = own_part(tensor)
+    if not _is_strided(tensor) or is_wrapper(local):
+        whole: Tensor = sharded.to(mesh.device_type).full_tensor()  # FSDP2 may have offloaded the shards
+        return whole
+    # full_tensor() permutes interleaved shards that FSDP2 has sharded again.
+    whole = torch.zeros(tensor.shape, dtype=local.dtype, device=mesh.device_type)
+    for in_whole, in_shard in _shard_of(tensor).blocks():
+        whole[in_whole] = local[in_shard]
+    for dim, placement in enumerate(sharded.placements):
+        if not placement.is_replicate():
+            torch.distributed.all_reduce(whole.view(torch.uint8), group=mesh.get_group(dim))  # bytes preserve -0.0
+    return whole
+
+
+def without_strides(tensor: Tensor) -> Tensor:
+    """The same values with plain Shard placements. For a DTensor, all ranks of its mesh must call this.
 
     torch.distributed.checkpoint would save an interleaved shard as one block, which permutes the tensor.
     """
     from torch.distributed import tensor as dtensor  # noqa: PLC0415 it takes a second
 
-    tensor: Any = entry.source
-    if not any(hasattr(placement, "split_factor") for placement in getattr(tensor, "placements", ())):
-        return entry.source
-    mesh, local = tensor.device_mesh, own_part(tensor)
-    # Adding +0.0 would turn -0.0 into +0.0, and so change the hash of a base tensor.
-    whole = torch.full(tensor.shape, -0.0, dtype=local.dtype, device=mesh.device_type)
-    for in_whole, in_shard in _shard_of(entry, 0).blocks():
-        whole[in_whole] = local[in_shard]
-    summed = [each if each.is_replicate() else dtensor.Partial() for each in tensor.placements]
-    plain = [each if each.is_replicate() else dtensor.Shard(each.dim) for each in tensor.placements]
-    return dtensor.distribute_tensor(dtensor.DTensor.from_local(whole, mesh, summed).full_tensor(), mesh, plain)
+    if not _is_strided(tensor):
+        return tensor
+    sharded: Any = tensor
+    plain = [each if each.is_replicate() else dtensor.Shard(each.dim) for each in sharded.placements]
+    return dtensor.distribute_tensor(gathered(tensor), sharded.device_mesh, plain)
 
 
 def local_plan(plan: Plan, shards: Shards) -> Plan:

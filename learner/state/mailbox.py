@@ -296,6 +296,9 @@ class Mailbox:
                 self._clock.count_step(status.times.step_seconds)
             return boundary._replace(is_over=self._clock.is_over and not boundary.exhausted, may_stop=self.may_stop)
 
+    def agree_to_finish(self) -> None:
+        """In a mesh, wait until all ranks have stopped training. Raises SettingError if one takes another step."""
+
     def idle(self, seconds: float) -> None:
         """Let time pass between two boundaries without a step."""
         time.sleep(seconds)

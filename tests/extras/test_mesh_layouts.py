@@ -55,8 +55,7 @@ def test_ranks_that_share_a_batch_have_the_same_seed_and_data_rank(found: Found,
 def test_process_groups_of_one_job_are_separate_learners_with_one_final_model(found: Found) -> None:
     parts = found("three-learners")
     assert "process_group must be a process group that contains this process" in parts.pop(3)["error"]
-    names = [part["name"] for part in parts]
-    assert [names.index(name) for name in names] == [0, 1, 1, 3, 3, 3, 3]
+    assert [part["name"] for part in parts] == ["job", *["job-rank1"] * 2, *["job-rank4"] * 4]
     for part in parts:
         assert part["tokens"] == next(batches()).numel()
         assert_close(part["model"], parts[0]["model"], rtol=0, atol=0)
@@ -66,6 +65,23 @@ def test_process_groups_of_one_job_are_separate_learners_with_one_final_model(fo
 def test_strided_shards_of_a_process_group_are_saved_in_the_right_order(found: Found) -> None:
     part = found("three-learners")[4]
     assert_close(dict(part["saved"]), part["model"], rtol=0, atol=0)
+
+
+def test_a_run_admits_its_base_in_strided_shards_and_refuses_a_changed_one(found: Found) -> None:
+    for whole, strided, changed in found("frozen-base"):
+        assert whole == strided == "no error"
+        assert changed.startswith("Refused")
+        assert "fused.weight" in changed
+
+
+@pytest.mark.parametrize(("how", "steps"), [("length", 6), ("finish", 2), ("stop", 2), ("uneven", 4)])
+def test_a_mesh_sets_the_length_of_a_run_and_ends_it(found: Found, how: str, steps: int) -> None:
+    parts, initial = found(f"end-{how}"), mesh_layouts.Model()
+    for part in parts:
+        assert part["end"] == (True, 6, steps)
+        assert_close(part["model"], parts[0]["model"], rtol=0, atol=0)
+        for name, values in initial.named_parameters():
+            assert torch.equal(part["model"][name], values) is not values.requires_grad, name
 
 
 def test_a_model_that_spans_different_ranks_than_the_learner_is_refused(found: Found) -> None:

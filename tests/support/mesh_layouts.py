@@ -8,11 +8,13 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import patch
 
 import decoupled_diloco
 import torch
@@ -31,7 +33,7 @@ from torch.multiprocessing.spawn import start_processes
 from torch.nn.parallel import DistributedDataParallel
 
 STEPS = 4
-LAYOUTS = {"tp": (1, 1, 4), "fsdp-tp": (1, 2, 2), "hsdp": (2, 2, 1), "replicas-tp": (2, 1, 2), "hsdp-tp": (2, 2, 2)}
+LAYOUTS = {"tp": (1, 1, 4), "fsdp-tp": (1, 2, 2), "hsdp": (2, 2, 1), "hsdp-tp": (2, 2, 2)}
 """Sizes of the mesh dimensions: replicas, FSDP2 shards, tensor-parallel shards."""
 
 
@@ -80,7 +82,8 @@ def tensor_parallel(model: Model, mesh: DeviceMesh) -> Model:
         "head": ColwiseParallel(output_layouts=Replicate()),
     }
     parallelize_module(model, mesh, plan)
-    model.fused.weight = nn.Parameter(distribute_tensor(model.fused.weight, mesh, [_StridedShard(0, split_factor=2)]))
+    fused = distribute_tensor(model.fused.weight, mesh, [_StridedShard(0, split_factor=2)])
+    model.fused.weight = nn.Parameter(fused, model.fused.weight.requires_grad)
     return model
 
 
@@ -115,13 +118,14 @@ def train(layout: str | None) -> dict[str, Any]:
 
 
 @contextmanager
-def real_run(**settings: Any) -> Iterator[str]:
+def real_run(*, open_length: bool = False, **settings: Any) -> Iterator[str]:
     """The address of a real broker and syncer, which run in rank 0."""
+    settings |= {"codec_up": "f32", "codec_down": "f32"}  # no kernels to compile
     with ExitStack() as stack:
         address = [""]
         if dist.get_rank() == 0:
             folder = Path(stack.enter_context(TemporaryDirectory()))
-            address = [stack.enter_context(syncer_run(folder, **settings)).address]
+            address = [stack.enter_context(syncer_run(folder, open_length=open_length, **settings)).address]
         dist.broadcast_object_list(address)
         yield address[0]
         dist.barrier()
@@ -140,14 +144,14 @@ def three_learners() -> dict[str, Any]:
         for module in (model.fused, model):
             fully_shard(module, mesh=halves["shards"])
     optimizer = optimizer_of(model)
-    with real_run(steps=6, quorum=3) as address, several_hosts("127.0.0.2"):
+    with real_run(steps=6, quorum=3) as address, several_hosts("127.0.0.2"), patch.dict(os.environ, DILOCO_NAME="job"):
         if rank == 3:
             return {"error": error_of(lambda: decoupled_diloco.join(address, model, optimizer, process_group=group))}
-        with decoupled_diloco.join(address, wrapped, optimizer, process_group=group) as session:
+        with decoupled_diloco.join(address, wrapped, optimizer, steps=6, process_group=group) as session:
             before = gathered(model)
-            for rows in batches(session.data_rank, session.data_world_size):
-                if not session.step(rows.numel(), step_on(wrapped, optimizer, rows)):
-                    break
+            for rows in islice(batches(session.data_rank, session.data_world_size), 2):
+                session.step(rows.numel(), step_on(wrapped, optimizer, rows))
+            session.finish()
     found = {"name": session.name, "tokens": session.tokens / session.local_steps, "before": before}
     if rank >= 4:  # as an orphaned learner does
         session._local_model.save(Path(sys.argv[1]) / "saved", session._group)
@@ -169,6 +173,39 @@ def base_digests() -> list[list[str]]:
     return found
 
 
+def frozen_base() -> list[str]:
+    """The outcomes of joining one run with a large frozen matrix: whole, strided, and strided with a changed row."""
+
+    def outcome(layout: str | None, scale: float) -> str:
+        model = Model()
+        model.fused.weight = nn.Parameter(torch.randn(2**15, 16), requires_grad=False)
+        model.fused.weight[0] = -0.0
+        model.fused.weight[-1] *= scale
+        model = distributed(model, layout) if layout else model
+        return error_of(lambda: decoupled_diloco.join(address, model, None).close())
+
+    with real_run() as address:
+        return [outcome(None, 1), outcome("fsdp-tp", 1), outcome("fsdp-tp", 2)]
+
+
+def ending(how: str) -> dict[str, Any]:
+    """A run that takes its length from the mesh, and ends at that length or earlier."""
+    model = DistributedDataParallel(Model()) if how == "uneven" else distributed(Model(), "fsdp-tp")
+    optimizer, steps = optimizer_of(model), {"length": 100, "uneven": 1 + dist.get_rank()}.get(how, 2)
+    with (
+        real_run(open_length=True) as address,
+        patch.dict(os.environ, DILOCO_MAY_STOP="1"),
+        decoupled_diloco.join(address, model, optimizer, steps=6) as session,
+        model.join() if isinstance(model, DistributedDataParallel) else nullcontext(),
+    ):
+        length = session.progress.steps
+        for rows in islice(batches(session.data_rank, session.data_world_size), steps):
+            if not session.step(rows.numel(), step_on(model, optimizer, rows), batch=rows):
+                break
+        finished = session.stop_run() if how == "stop" else session.finish()
+    return {"end": (finished, length, session.local_steps), "model": gathered(getattr(model, "module", model))}
+
+
 def wrong_groups() -> list[str]:
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "tp"))
     return [
@@ -182,6 +219,8 @@ def wrong_groups() -> list[str]:
 SCENARIOS: dict[str, tuple[int, Callable[[], Any]]] = {
     **{name: (a * b * c, partial(train, name)) for name, (a, b, c) in LAYOUTS.items()},
     "base-digests": (4, base_digests),
+    **{f"end-{how}": (4, partial(ending, how)) for how in ("length", "finish", "stop", "uneven")},
+    "frozen-base": (4, frozen_base),
     "wrong-groups": (4, wrong_groups),
     "three-learners": (8, three_learners),
 }

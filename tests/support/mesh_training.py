@@ -440,6 +440,7 @@ SCENARIOS: dict[str, Callable[[], Any]] = {
     "fsdp1": lambda: refused(FullyShardedDataParallel(Model(), device_id=torch.device("cpu"), use_orig_params=True)),
     "interrupted": lambda: in_a_session(interrupted),
     "nonfinite": lambda: in_a_session(nonfinite),
+    "finishes-alone": lambda: in_a_session(lambda session: session.finish() if RANK else session.step(1)),
     "left": lambda: in_a_session(lambda session: session.close() if RANK else session.step(1)),
 }
 

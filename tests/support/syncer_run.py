@@ -14,6 +14,7 @@ from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig, RunSettings, SyncerConfig
 from decoupled_diloco.common.log import get_logger
 from decoupled_diloco.common.registry.registry import Registry
+from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, Plan
 from decoupled_diloco.syncer.epoch_discovery import EpochDiscovery
@@ -150,12 +151,14 @@ class SyncerRun:
 
 @contextmanager
 def syncer_run(
-    directory: Path, redis: str | None = None, layout: Layout = LAYOUT, **changes: Any
+    directory: Path, redis: str | None = None, layout: Layout = LAYOUT, *, open_length: bool = False, **changes: Any
 ) -> Iterator[SyncerRun]:
     """A running broker and syncer; everything is stopped at the end, and a failure of the syncer is raised."""
     run = SyncerRun(directory, free_ports(), settings(**changes), redis, layout)
+    if open_length:  # the syncer stores the length there
+        RunFolder(directory).write_setup(Setup(settings=run.settings, task=None, data_hash="", open_length=True))
     run.start_broker()
-    run.start()
+    run.start(open_length=open_length)
     try:
         yield run
     finally:
