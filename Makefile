@@ -11,7 +11,7 @@ SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Each of the hundreds of processes that the tests start would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast check setup test-tools test-extras test-extras-smoke test-compose test-gpu test-search test-network test-fuzz test-bench test-wheel pins tapes clean
+.PHONY: help run test test-fast check setup test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-gpu test-search test-network test-fuzz test-bench test-wheel pins tapes clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -54,6 +54,9 @@ test-extras-smoke: $(EXTRAS) ## the same with one test of each library (marked s
 
 test-compose: setup ## run the tests that need a Docker Engine (skipped without)
 	$(BIN)/pytest -m compose tests/compose
+
+test-compose-smoke: setup ## the same with only the README's compose section
+	$(BIN)/pytest -m compose tests/compose/test_readme_section.py tests/compose/test_overlays.py
 
 test-gpu: setup  ## run the tests that need a CUDA device
 	$(BIN)/pytest -m gpu
