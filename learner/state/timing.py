@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import NamedTuple
 
 from ...common.config import BEAT_SECONDS
@@ -75,9 +76,12 @@ class RunClock:
         if self._is_pacer:
             self._reported += 1
         elif (beat := self._beat) is not None and beat.pacer is not None:
-            merges = self._merges
-            if merges and (own := merges[-1][1] - merges[0][1]) >= MEASURED_STEPS:
-                self._step_size = (merges[-1][0] - merges[0][0]) / own  # unlike step times, not distorted by pauses
+            spans = [(b[0] - a[0], b[1] - a[1]) for a, b in pairwise(self._merges)]
+            # Unlike step times, merges are not distorted by a pause of all learners. Skip those during an own pause.
+            ratio = step_seconds / beat.step_seconds if beat.step_seconds else 1.0
+            spans = [(theirs, ours) for theirs, ours in spans if theirs <= ratio * ours + MEASURED_STEPS]
+            if (own := sum(ours for _, ours in spans)) >= MEASURED_STEPS:
+                self._step_size = sum(theirs for theirs, _ in spans) / own
             elif step_seconds and beat.step_seconds:
                 self._step_size = step_seconds / beat.step_seconds
             self._trained += self._step_size
@@ -105,8 +109,8 @@ class RunClock:
             self._reported = max(self._reported, min(beat.t + ahead, float(beat.steps)))
         elif not self._is_pacer:  # time without training does not count, because the pacer may be evaluating too
             ahead = self._trained
-            if beat.step_seconds:  # the first of these steps began before the message arrived
-                ahead = max(ahead - self._step_size, min(ahead, since / beat.step_seconds))
+            if beat.step_seconds:  # the first of these steps began before the message, which was about one step old
+                ahead = max(ahead - max(0.0, self._step_size - 1), min(ahead, since / beat.step_seconds))
             self._reported = min(max(self._reported, self._t + ahead), beat.steps - 1)
         return Progress(float(self._reported), beat.steps)
 

@@ -285,6 +285,10 @@ def _difference(layout: Layout, hello: Hello) -> str:
     """Why the model in `hello` cannot join a run with `layout`; '' if it can."""
     if hello.fingerprint != layout.fingerprint:
         return f"your model differs from the run's: {layout.difference(layout_of(hello))}; build the same model"
+    ours, theirs = layout.provenance.adapter, Provenance(adapter_config=hello.adapter_config).adapter
+    for option in ("lora_alpha", "use_rslora", "alpha_pattern"):  # they scale the adapter, but change no shape
+        if ours and theirs and (ours.get(option) or None) != (theirs.get(option) or None):
+            return f"your adapter differs from the run's; use {option}={ours.get(option)}, not {theirs.get(option)}"
     if layout.base and (name := layout.base_difference(layout_of(hello))):
         return (
             f"your base model differs from the run's, first in the frozen tensor {name}; load "

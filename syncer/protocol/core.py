@@ -126,7 +126,9 @@ class SyncerCore:
         """The final model is saved, or its saving failed, for which the end does not wait."""
         assert self.coordinator is not None  # noqa: S101 only a seeded run has a final model
         model_hash = self.store.model.model_hash()
-        self.end_of_run.finish(model_hash, real, is_resumed=is_resumed)
+        # A run that was interrupted in its last rounds finishes before its learners have restarted.
+        is_alone = self.epoch > 1 and not self.coordinator.members.by_name
+        self.end_of_run.finish(model_hash, real, is_resumed=is_resumed or is_alone)
         self.coordinator.handle(RunEnded(model_hash))
         self._beat_at = real
         if not is_resumed:

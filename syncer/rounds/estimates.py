@@ -13,8 +13,8 @@ SAMPLES = 7
 """Estimates are medians of this many samples: they ignore a stall, and follow a lasting change after four."""
 PENDING_CALLS = 256
 """Unanswered calls that are remembered per learner, so that late deltas can still be timed."""
-STEP_TIME_TOLERANCE, SUSTAINED_TOLERANCE = 2.0, 1.25
-"""Factors by which a reported step time may disagree with the step counter over one interval, and over several."""
+STEP_TIME_TOLERANCE = 2.0
+"""Factor by which a reported step time may disagree with the step counter."""
 
 
 class _Upload(NamedTuple):
@@ -97,6 +97,8 @@ class StepRate:
     """Checks a learner's reported step time against the step counters in its heartbeats."""
 
     def __init__(self) -> None:
+        self.sustained_seconds = 0.0
+        """Lower bound of the counted time per step, without the two slowest intervals, which may be pauses."""
         self._last: tuple[float, int] | None = None
         self._intervals: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
 
@@ -106,6 +108,8 @@ class StepRate:
             if done <= 0 or seconds < BEAT_SECONDS / 2:
                 return
             self._intervals.append((seconds, done))
+            steady = sorted(self._intervals, key=lambda interval: interval[0] / interval[1])[:-2]
+            self.sustained_seconds = sum(span for span, _ in steady) / (1 + sum(count for _, count in steady))
         self._last = now, steps
 
     @property
@@ -122,10 +126,6 @@ class StepRate:
             return max(reported_seconds, idle / STEP_TIME_TOLERANCE)
         low = min(seconds / (steps + 1) for seconds, steps in self._intervals)
         high = max((seconds + BEAT_SECONDS) / steps for seconds, steps in self._intervals)
-        # Claiming to be fast also gains weight in the clock, so that bound is tighter. Two intervals may be pauses.
-        steady = sorted(self._intervals, key=lambda interval: interval[0] / interval[1])[:-2]
-        sustained = sum(seconds for seconds, _ in steady) / (1 + sum(steps for _, steps in steady))
-        low = max(low / STEP_TIME_TOLERANCE, sustained / SUSTAINED_TOLERANCE)
-        if low <= reported_seconds <= high * STEP_TIME_TOLERANCE:
+        if low / STEP_TIME_TOLERANCE <= reported_seconds <= high * STEP_TIME_TOLERANCE:
             return reported_seconds
         return median_low(seconds / steps for seconds, steps in self._intervals)

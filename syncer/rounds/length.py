@@ -11,8 +11,10 @@ from .membership import Member, Membership
 PACER_TOLERANCE, PACER_SECONDS = 1.5, 3.0
 """The pacer is replaced once its step time has differed from the typical one by this factor for this long. A pause
 inflates step times briefly, and each handover can miscount a step or two."""
-RETURN_SECONDS = 30.0
-"""How long learners that are out of data wait for the return of one that still had data."""
+RETURN_SECONDS = 300.0
+"""How long learners that are out of data wait for one that still had data: enough to replace a preempted machine."""
+REJOIN_SECONDS = 30.0
+"""How long they wait for others to reconnect to a restarted syncer."""
 
 
 def choose_pacer(members: Membership, current: Member | None, quorum: int, now: float) -> Member | None:
@@ -39,7 +41,6 @@ def is_out_of_data(members: Membership, quorum: int, now: float, *, is_restarted
     everyone = members.by_name.values()
     if sum(m.is_idle and m.state == "live" and not m.leaving for m in everyone) < quorum:
         return False
-    seen = [member.heard_at for member in everyone if not member.is_idle]
-    if is_restarted:  # this syncer does not know which learners have yet to rejoin
-        seen.append(min(member.joined_at for member in everyone))
-    return all(now - at >= RETURN_SECONDS for at in seen)
+    if is_restarted and now - min(member.joined_at for member in everyone) < REJOIN_SECONDS:
+        return False
+    return all(member.is_idle or now - member.heard_at >= RETURN_SECONDS for member in everyone)

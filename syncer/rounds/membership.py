@@ -187,9 +187,12 @@ class Member:
 
 def compute_weights(members: Sequence[Member]) -> list[float]:
     """Each awaited member's tokens per second, capped at MAX_WEIGHT times the median."""
-    rates = [
-        max(1, m.tokens) / max(1, m.alive.local_steps if m.alive else 0) / m.credible_step_seconds for m in members
-    ]
+    rates = []
+    for member in members:
+        claimed = member.credible_step_seconds
+        counted = max(claimed, member.step_rate.sustained_seconds)
+        batch = max(1, member.tokens) / max(1, member.alive.local_steps if member.alive else 0)
+        rates.append(batch / counted * claimed / counted)  # overstating its speed must lose weight, not gain it
     median = median_low(rates) if rates else 0.0
     return [min(rate, MAX_WEIGHT * median) for rate in rates]
 

@@ -469,6 +469,8 @@ class Rounds:
         if self._slot_at is not None and self._plan.horizon:
             begins_at = max(begins_at, self._slot_at + self._interval())
         members = self.members.awaited()
+        if len(working := [m for m in members if not m.is_done_with(fragment)]) >= self.settings.quorum:
+            members = working
         plan = plan_round(
             self.settings,
             self.sizes,
@@ -519,7 +521,9 @@ class Rounds:
     def _gives_up(self, call: OpenCall, done: set[Who], now: float) -> bool:
         patience = max(DRAIN_SECONDS, DRAIN_ATTEMPTS * self.attempt_seconds(), 2 * call.plan.response)
         late = self._drain_at is not None and now - self._drain_at >= patience
-        return late or all(member.who in done for member in self.members.live())
+        # A counted run can reach its end without any merge. Giving up would discard work that can still be delivered.
+        is_owed = len(done) < self.settings.quorum <= sum(member.is_idle for member in self.members.awaited())
+        return (late and not is_owed) or all(member.who in done for member in self.members.live())
 
     def _close_books(self) -> None:
         held = {who for call in self.calls.values() for who in call.answers}

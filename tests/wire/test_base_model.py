@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -129,3 +130,14 @@ def test_discarded_weights_and_a_changing_base_are_reported(run: SyncerRun, even
         joined(run, model, name=name).close()
         assert torch.equal(model.lora_B.weight, first.lora_B.weight)
     assert [(row["learner"], row["first"]) for row in events("weights_replaced")] == [("other-start", "lora_B.weight")]
+
+
+def test_an_adapter_with_a_different_scale_is_refused(run: SyncerRun) -> None:
+    def scaled(alpha: int) -> Adapted:
+        model = Adapted()
+        vars(model)["peft_config"] = {"default": SimpleNamespace(to_dict=lambda: {"r": 2, "lora_alpha": alpha})}
+        return model
+
+    joined(run, scaled(16)).close()
+    with pytest.raises(Refused, match="use lora_alpha=16, not 32"):
+        joined(run, scaled(32))

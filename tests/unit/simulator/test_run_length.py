@@ -176,6 +176,29 @@ def test_slow_far_and_late_learners_do_not_change_the_pace() -> None:
     assert results[1] == pytest.approx(results[0], rel=0.15)
 
 
+def test_a_pause_of_one_learner_does_not_speed_up_its_schedule() -> None:
+    def pausing(me: Learner) -> None:
+        me.train(0.02, range(30))
+        me.spend(2.5)
+        for _ in range(60):
+            assert me.train(0.02, range(1)).progress.step <= steady.session.local_steps + 4
+
+    run = Run(2, sync_every=96)
+    steady = run.add("a", ScriptLength(260), lambda me: me.train(0.02))
+    run.add("b", ScriptLength(260), pausing)
+    run.finish(steady)
+
+
+class BlockedUplink(NetworkPath):
+    def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
+        return () if message.KIND == "delta" and now < 60 else super().delays(message, learner, now)
+
+
+def test_a_run_does_not_finish_while_its_work_cannot_be_delivered() -> None:
+    run = Run(path=BlockedUplink())
+    assert run.finish(run.add("a", ScriptLength(20), Learner.train)) == pytest.approx([20] * 4)
+
+
 class LossyPath(NetworkPath):
     def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
         chance = Random(f"{message.KIND}{learner}{now}")
@@ -183,7 +206,7 @@ class LossyPath(NetworkPath):
 
 
 @pytest.mark.parametrize("length", [ScriptLength(), ScriptLength(400)])
-@pytest.mark.parametrize(("quorum", "path"), [(1, None), (3, None), (1, LossyPath())])
+@pytest.mark.parametrize(("quorum", "path"), [(1, None), (3, None), (3, LossyPath())])
 def test_a_run_ends_when_all_are_out_of_data(length: ScriptLength, quorum: int, path: NetworkPath | None) -> None:
     run = Run(3, path, quorum=quorum)
     run.add("a", length, lambda me: me.train(data=range(10)).finish())
@@ -228,7 +251,7 @@ def test_a_learner_that_is_out_of_data_waits_for_a_preempted_one() -> None:
     run = Run(2)
     run.add("a", ScriptLength(50), preempted)
     idle = run.add("b", ScriptLength(50), lambda me: me.train(data=range(5)).finish())
-    run.finish(idle, run.add("a", ScriptLength(50), Learner.train, at=20))
+    run.finish(idle, run.add("a", ScriptLength(50), Learner.train, at=90))
     assert run.rounds.t == 50
 
 
