@@ -101,7 +101,8 @@ class Rows:
         """Yield every row once. With `random`, the files are read in random order."""
         path = self._path
         check_exists(path)
-        with explained(f"cannot read dataset {path}"):
+        problem = f"{path} is not a local path, and cannot be read from the Hugging Face Hub"
+        with explained(problem if is_hub_dataset(path) else f"cannot read dataset {path}"):
             if is_hub_dataset(path) or _is_dataset_repository(path):
                 name, subset, split, *_ = *str(path).split(":"), "", ""
                 table = _stream(name, name=subset or None, split=split or "train")

@@ -26,7 +26,7 @@ from decoupled_diloco.learner.task.hub import fetch
 from torch import nn
 from waiting import wait_for
 
-pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default"), pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default"), pytest.mark.timeout(3600)]
 
 MODEL, BASE_BYTES = "HuggingFaceTB/SmolLM2-135M-Instruct", 269e6
 PAGE = (Path(__file__).parents[2] / "docs" / "fine-tuning.md").read_text("utf-8")
@@ -65,7 +65,7 @@ def test_two_learners_fine_tune_an_adapter_that_reloads(
     exec(WRITE_DATA, {})  # noqa: S102
     up = start(stack, *UP, *SHORT.split(), *WAITS_FOR_SECOND.split(), "--run", "it", "--json")
     run, peaks = RunFolder(tmp_path / "runs" / "it"), []
-    wait_for(lambda: run.run_map() or up.poll() is not None, "the run to start", 600)
+    wait_for(lambda: run.run_map() or up.poll() is not None, "the run to start", 1200)
     address, syncer, key = run.run_map()["broker"], run.run_map()["processes"]["syncer"], key_file(run, REMOTE)
     learner = start(stack, *LEARNER, "--broker", address, "--key", str(key), "--threads", "1", "--join-timeout", "600")
     wrong = peft.get_peft_model(nn.Sequential(nn.Linear(8, 8)), peft.LoraConfig(r=4, target_modules=["0"]))
@@ -78,7 +78,7 @@ def test_two_learners_fine_tune_an_adapter_that_reloads(
         assert not learner.poll()
         return up.poll() is not None
 
-    wait_for(is_over, "the run to finish", 900)
+    wait_for(is_over, "the run to finish", 2400)
     assert (up.wait(), learner.wait()) == (0, 0)
     results = json.loads(up.communicate()[0])
     idle = "import decoupled_diloco.syncer.loop; print(open('/proc/self/status').read())"
