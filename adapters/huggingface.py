@@ -1,159 +1,225 @@
-"""Callback that makes a Hugging Face Trainer a learner."""
+"""Callback that makes a Hugging Face Trainer a learner.
+
+The Trainer's hooks cannot see a batch or an error, or add an epoch. So the callback also wraps a few methods of its
+own Trainer instance until training ends.
+"""
 
 from __future__ import annotations
 
-import signal
+import math
 import sys
 import threading
+import traceback
 import weakref
 from collections.abc import Callable
-from contextlib import ExitStack
+from dataclasses import replace
 from importlib.util import find_spec
 from typing import Any
 
-import torch
-from torch import nn
-from torch.optim import SGD, Optimizer
-from torch.optim.lr_scheduler import LambdaLR
-
 from ..common.errors import MissingLibrary, SettingError
-from ..learner.session import Session, join
-from .learning_rate import follow_run, steps_in_run
+from ..learner.session import Session
+from .batches import count_tokens, is_stream, reseed_loader
+from .training import Training
 
 if find_spec("transformers") is None:
-    raise MissingLibrary.of(__name__, "transformers[torch]>=5", extra="huggingface")
+    raise MissingLibrary.of(__name__, "transformers[torch]>=5.3", extra="huggingface")
 
-from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments, get_scheduler
+import transformers
+from accelerate.utils import broadcast_object_list
+from transformers import DefaultFlowCallback, Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers.trainer_utils import has_length
 
 
 class DilocoCallback(TrainerCallback):  # type: ignore[misc]
-    """Joins the run at `address` when training begins, and stops training when the run finishes.
+    """Trains in a run: joins when training begins, and returns from train() with the final global model.
 
+    The script keeps its `max_steps` or `num_train_epochs`, warm-up and scheduler (see docs/adapters.md).
     Trainer.train() raises the same errors as join() and Session.step(). On SIGTERM, the learner uploads its unmerged
     work after the current step, and train() raises SystemExit(143).
 
     Args:
-        address: The broker's address, tcp://HOST:PORT.
-        **options: Keyword arguments for join(), such as `key`.
+        address: The broker's address, tcp://HOST:PORT. Defaults to DILOCO_BROKER.
+        **options: Keyword arguments for join(), such as `key`, or `shared_data=False` if each learner has its own data.
 
     Example::
 
-        Trainer(model, args, train_dataset=..., callbacks=[DilocoCallback("tcp://10.0.0.5:5550")]).train()
+        Trainer(model, args, train_dataset=..., callbacks=[DilocoCallback()]).train()
     """
 
     session: Session
     """The session of the current or last training."""
+    _training: Training
+    _trainer: Any
 
-    def __init__(self, address: str, **options: Any) -> None:
-        self._address, self._options = address, options
-        self._shown = ExitStack()
-        """Open while the model holds the global weights."""
-        self._close: Callable[[], Any] = lambda: None
-        self._tokens = 0
-        """Counted by the Trainer as of the last step."""
-        self._batches = 1
-        """Micro-batches of the current step, including the one in progress."""
+    def __init__(self, address: str | None = None, **options: Any) -> None:
+        self._options = options | {"address": address}
+        self._batches: list[Any] = []
+        """Micro-batches of the current step."""
         self._loss: float | None = None
         """Logged since the last step."""
-        self._set_rates: Callable[[], None] = lambda: None
+        self._epoch_began_at = 0
 
     def on_train_begin(
-        self,
-        args: TrainingArguments,
-        state: TrainerState,
-        control: TrainerControl,
-        *,
-        model: nn.Module,
-        optimizer: Optimizer,
-        lr_scheduler: Any,
-        processing_class: Any = None,
-        **_: Any,
-    ) -> None:
-        if args.load_best_model_at_end:
-            raise SettingError("load_best_model_at_end would replace the run's final weights; leave it out")
-        if state.global_step >= state.max_steps:
-            raise SettingError(
-                f"none of this Trainer's {state.max_steps} steps is left; raise max_steps or num_train_epochs"
-            )
-        if "joined" in vars(state):  # left there by the other callback: of the Trainer, callbacks see only its state
-            vars(state)["joined"].close("failed")
-            raise SettingError("this Trainer has two DilocoCallbacks; a learner needs one")
-        if args.include_num_input_tokens_seen == "no":
-            args.include_num_input_tokens_seen = "all" if processing_class is None else "non_padding"
-        self._tokens, self._loss = state.num_input_tokens_seen, None
-        self.on_step_begin()  # these two matter if the last training has failed
-        self._close()
-        options: dict[str, Any] = {"leave_on_sigterm": threading.current_thread() is threading.main_thread()}
-        self.session = vars(state)["joined"] = join(self._address, model, optimizer, **options | self._options)
-        # No hook is called when training fails: then this is called at exit, or when the Trainer is deleted.
-        self._close = weakref.finalize(self, _leave_after_error, self.session)
-        steps = state.max_steps
-        if not _is_built_from(args, lr_scheduler, steps):
-            steps = steps_in_run(lr_scheduler, self.session, steps)
-        self._set_rates = follow_run(lr_scheduler, self.session, steps)
-
-    def on_step_begin(self, *_: Any, **__: Any) -> None:
-        self._shown.close()
-        self._batches = 1
-
-    def on_substep_end(self, *_: Any, **__: Any) -> None:
-        self._batches += 1
-
-    def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, *, train_dataloader: Any, **_: Any
     ) -> None:
-        tokens, self._tokens = state.num_input_tokens_seen - self._tokens, state.num_input_tokens_seen
+        self._trainer = trainer = _calling_trainer()
+        handler = trainer.callback_handler
+        wrappers: dict[str, Callable[..., Any]] = {
+            "_run_epoch": self._run_epochs,
+            "get_batch_samples": self._fetch,
+            "_maybe_log_save_evaluate": self._with_global_weights,
+            "_load_best_model": self._load_best,
+        }
+        if missing := [name for name in wrappers if not hasattr(trainer, name)]:
+            raise SettingError(
+                f"the Trainer of transformers {transformers.__version__} has no {missing[0]}(), which DilocoCallback "
+                "needs; install a release of transformers 5, from 5.3 on"
+            )
+        if sum(isinstance(each, DilocoCallback) for each in handler.callbacks) > 1:
+            raise SettingError("this Trainer has two DilocoCallbacks; a learner needs one")
+        if (state.epoch or 0) >= state.num_train_epochs:
+            raise SettingError(
+                f"none of this Trainer's {state.max_steps} steps is left; raise max_steps or num_train_epochs, or omit "
+                "resume_from_checkpoint: the run supplies the weights"
+            )
+        if hasattr(self, "session"):  # still open if the last train() failed outside its epochs
+            self.session.close("failed")
+            self._training.close()
+        options: dict[str, Any] = {
+            "steps": state.max_steps,
+            "epochs": None if args.max_steps > 0 else args.num_train_epochs,
+            "leave_on_sigterm": threading.current_thread() is threading.main_thread(),
+        }
+        if has_length(train_dataloader):
+            options["steps_per_epoch"] = max(1, math.ceil(len(train_dataloader) / args.gradient_accumulation_steps))
+        training = Training(trainer.model, trainer.optimizer, state.global_step, options | self._options)
+        self._training = training
+        self.session, self._loss = training.session, None
+        training.cleanup.callback(weakref.finalize(self, self.session.close, "failed").detach)
+        training.follow(trainer.lr_scheduler)
+        training.report_copies(handler.callbacks)
+        state.compute_steps(args, self.session.progress.steps)  # intervals that are given as fractions
+
+        seed = self.session.data_seed
+        reseed_loader(train_dataloader, seed)
+        if is_stream(train_dataloader):
+            training.wrap(train_dataloader, "set_epoch", lambda set_epoch, epoch: set_epoch(epoch + seed))
+        if args.save_strategy != "no":
+            claimed = training.claim_directory(args.output_dir) if state.is_world_process_zero else None
+            (args.output_dir,) = broadcast_object_list([claimed])
+
+        for name, wrapper in wrappers.items():
+            training.wrap(trainer, name, wrapper)
+        training.wrap(handler, "on_train_end", self._end)
+        for callback in handler.callbacks:
+            if isinstance(callback, DefaultFlowCallback):
+                training.wrap(callback, "on_step_end", _without_step_limit)
+            elif hasattr(callback, "training_bar") or hasattr(callback, "training_tracker"):
+                self._show_run_progress(callback)
+
+    def on_epoch_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        self._epoch_began_at = state.global_step
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         loss, self._loss = self._loss, None
-        own = (tokens + args.process_index) // args.world_size  # the Trainer counts those of all processes
-        if not state.num_input_tokens_seen:  # the batches lack the model's main input
-            args.include_num_input_tokens_seen = "no"  # otherwise the Trainer warns about every batch
-            own = self._batches * state.train_batch_size
-            # The last batch of an epoch may be incomplete. With several processes, accelerate fills it up.
-            if args.world_size == 1 and getattr(train_dataloader, "end_of_dataloader", False):
-                own -= (state.train_batch_size - max(0, train_dataloader.remainder)) % state.train_batch_size
-        self._set_rates()  # those of this step, which the Trainer's schedule has replaced by its next ones
-        try:
-            control.should_training_stop |= not self.session.step(tokens=own, loss=loss)
-        except BaseException as error:
-            self.session.__exit__(type(error), error, None)
-            raise
-        self._set_rates()
-        if self.session.preempted:  # now, because a checkpoint could use up the notice
-            self.session.close()
-        self._show_global_weights(control)
+        self._training.step(sum(map(count_tokens, self._batches)), loss, self._batches)
+        control.should_training_stop |= not self._training.active
+        if self.session.finished:
+            _request_last_checkpoint(args, state, control)
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        self._show_global_weights(control)
+        if control.should_training_stop and state.global_step == self._epoch_began_at:  # the data has run out
+            self._training.conclude(stopped_early=False)
+            _request_last_checkpoint(args, state, control)
 
     def on_log(self, *_: Any, logs: dict[str, float], **__: Any) -> None:
         self._loss = logs.get("loss", self._loss)
 
-    def on_train_end(self, *_: Any, **__: Any) -> None:
-        self._shown.close()
-        self.session.close()
-        if self.session.preempted:  # otherwise the script would treat the model as final and exit with 0
-            raise SystemExit(128 + signal.SIGTERM)
+    def _run_epochs(self, run_epoch: Callable[..., None], *, epoch: int, **arguments: Any) -> None:
+        """Run epochs until the run ends; a fast learner needs more than the Trainer has planned."""
+        trainer = self._trainer
+        if not has_length(arguments["train_dataloader"]):  # or a stream would start over after max_steps
+            arguments["num_update_steps_per_epoch"] = sys.maxsize
+        try:
+            while self._training.active:
+                run_epoch(epoch=epoch, **arguments)
+                if trainer.control.should_training_stop:
+                    break
+                epoch += 1
+                trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
+            self._training.conclude(stopped_early=True)
+        except BaseException as error:
+            self._training.close(error)
+            raise
+        trainer.control.should_training_stop = True
 
-    def _show_global_weights(self, control: TrainerControl) -> None:
-        """For an evaluation or a checkpoint, which follow now; no hook is called right before them."""
-        self._shown.close()
+    def _fetch(self, get_batch_samples: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        try:
+            self._batches, items = get_batch_samples(*args, **kwargs)
+        except ValueError as error:  # how accelerate reports a stream that cannot be read twice
+            if "does not contain any data" not in str(error) or not self.session.local_steps:
+                raise
+            self._batches, items = [], None
+        self._trainer.control.should_epoch_stop |= not self._batches
+        return self._batches, items
+
+    def _with_global_weights(self, log_save_evaluate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        control = self._trainer.control
         if self.session.preempted:
             control.should_evaluate = False
-        elif control.should_evaluate or control.should_save:
-            self._shown.enter_context(self.session.global_weights())
+        if not (self._training.active and (control.should_evaluate or control.should_save)):
+            log_save_evaluate(*args, **kwargs)
+            return
+        with self.session.global_weights():
+            log_save_evaluate(*args, **kwargs)
+            self._trainer.optimizer.train()  # a schedule-free optimizer shifts the weights when its mode changes
+        self._training.set_rates()
+
+    def _load_best(self, load: Callable[[], None]) -> None:
+        self._training.conclude(stopped_early=False)
+        self._training.leave()
+        load()
+        self._training.warn(
+            "best_checkpoint_loaded",
+            f"load_best_model_at_end: the model holds the global weights of {self._trainer.state.best_model_checkpoint}"
+            ", the best that this learner evaluated; the run's final model and other learners' models may differ",
+        )
+
+    def _end(self, on_train_end: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._training.conclude(stopped_early=False)  # a subclass with its own loop has not called _run_epoch()
+        with self._training.ending():
+            return on_train_end(*args, **kwargs)
+
+    def _show_run_progress(self, callback: Any) -> None:
+        """Make a progress bar count global steps. The Trainer's own state keeps counting this learner's."""
+
+        def draw(hook: Callable[..., Any], args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+            step, steps = self.session.progress.step, self.session.progress.steps
+            bar = getattr(callback, "training_bar", getattr(callback, "training_tracker", None))
+            if bar is not None:  # add_callback() puts this callback after the bar, which is then already open
+                bar.total = steps
+            return hook(args, replace(state, global_step=step, max_steps=steps), control, **kwargs)
+
+        def complete(hook: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            callback.on_step_end(*args, **kwargs)
+            return draw(hook, *args, **kwargs)
+
+        for name, wrapper in (("on_train_begin", draw), ("on_step_end", draw), ("on_train_end", complete)):
+            self._training.wrap(callback, name, wrapper)
 
 
-def _is_built_from(args: TrainingArguments, scheduler: Any, steps: int) -> bool:
-    """Whether `scheduler` is the schedule that `args` describe. Callbacks are not told whether the Trainer built it."""
-    if not isinstance(scheduler, LambdaLR):
-        return False
-    optimizer = SGD([torch.zeros(())], lr=scheduler.optimizer.defaults.get("lr") or args.learning_rate)
-    warmup = args.get_warmup_steps(steps)
-    described = get_scheduler(args.lr_scheduler_type, optimizer, warmup, steps, args.lr_scheduler_kwargs)
-    # Partial functions compare by identity; their repr holds the function and its arguments.
-    return isinstance(described, LambdaLR) and repr(described.lr_lambdas[0]) == repr(scheduler.lr_lambdas[0])
+def _calling_trainer() -> Any:
+    """Find the Trainer whose hook is running. It passes its parts to callbacks, but not itself."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):  # noqa: SLF001
+        if isinstance(trainer := frame.f_locals.get("self"), Trainer):
+            return trainer
+    raise SettingError("DilocoCallback needs a transformers.Trainer; in other loops, call decoupled_diloco.join()")
 
 
-def _leave_after_error(session: Session) -> None:
-    interrupted = isinstance(getattr(sys, "last_value", None), KeyboardInterrupt)
-    session.close("stopped" if interrupted else "failed")
+def _without_step_limit(on_step_end: Callable[..., Any], args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+    return on_step_end(args, replace(state, max_steps=sys.maxsize), control, **kwargs)
+
+
+def _request_last_checkpoint(args: TrainingArguments, state: TrainerState, control: TrainerControl) -> None:
+    """Request the evaluation and the checkpoint that the Trainer makes when it reaches max_steps."""
+    DefaultFlowCallback().on_step_end(args, replace(state, max_steps=state.global_step), control)

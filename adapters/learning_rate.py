@@ -25,50 +25,35 @@ from ..learner.session import Session
 log = get_logger("learner")
 
 
-def steps_in_run(scheduler: Any, session: Session, max_steps: float, frequency: int = 1) -> float:
-    """Return how many steps of a user's schedule, stepped every `frequency` optimizer steps, the run spans.
+def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) -> Callable[[], None]:
+    """Set the learning rate to what the script would use at the run's progress.
 
-    The schedule is read at the global step. The exception is one that was built for roughly `max_steps`: that
-    limit is far beyond the end of the run, so the schedule might never leave its warm-up.
+    The rate also warms up after a join in mid-run (see Session.ramp). A schedule that depends on more than its step is
+    left as it is, with a warning.
+
+    Args:
+        scheduler: The script's scheduler.
+        session: The learner's session.
+        steps: The script's length in optimizer steps, which is scaled to the run's.
+        period: Optimizer steps per step of the scheduler; infinite if unknown.
+
+    Returns:
+        The function that sets the rate. Call it after each step of the scheduler.
     """
-    length, run, limit = _length(scheduler), session.settings.steps / frequency, max_steps / frequency
-    return length if abs(length - limit) < min(limit / 2, abs(length - run)) else run
-
-
-def _length(scheduler: Any) -> float:
-    """The number of steps that a schedule of torch or transformers was built for; NaN if it does not say."""
-    fields = vars(scheduler)
-    if isinstance(scheduler, SequentialLR):
-        return float(max(fields["_milestones"], default=0) + _length(fields["_schedulers"][-1]))
-    if isinstance(scheduler, LambdaLR):
-        fields = getattr(scheduler.lr_lambdas[0], "keywords", {})
-    if "num_stable_steps" in fields:
-        return float(sum(fields[f"num_{phase}_steps"] for phase in ("warmup", "stable", "decay")))
-    names = ("total_steps", "total_iters", "T_max", "num_training_steps")
-    return next((fields[name] for name in names if fields.get(name)), math.nan)
-
-
-def follow_run(scheduler: Any, session: Session, steps: float) -> Callable[[], None]:
-    """Make the learning rate follow the run: that of `scheduler`, made for `steps` steps, at the run's progress.
-
-    Returns the function that sets it; call it after each step of the scheduler. The rate also warms up after a join in
-    mid-run (see Session.ramp). A schedule that depends on more than its step, or has infinite `steps`, is left as it
-    is, and a warning says so.
-    """
-    options_after = _options(scheduler) if math.isfinite(steps) else None
+    options_after = _options(scheduler) if math.isfinite(period) else None
     if options_after is None:
         log.warning("schedule_is_local", learner=session.name, schedule=type(scheduler).__name__, sentence=_LOCAL)
         return lambda: None
-    if isinstance(scheduler, LambdaLR) and steps >= 2:
-        first, middle, last = (scheduler.lr_lambdas[0](int(step)) for step in (0, (steps - 1) / 2, steps - 1))
-        if first < middle < last:
-            log.warning("schedule_never_peaks", learner=session.name, steps=round(steps), sentence=_WARMING)
 
     def set_rates() -> None:
         groups, ramp = scheduler.optimizer.param_groups, session.ramp
-        step = round(session.progress.fraction * steps)
-        if isinstance(scheduler, OneCycleLR):  # it raises past its last step, which a fast learner would reach
-            step = scheduler.last_epoch = min(step, scheduler.total_steps - 1)
+        step = int(min(round(session.progress.fraction * steps), steps - 1) // period)
+        if isinstance(scheduler, OneCycleLR):
+            step = min(step, scheduler.total_steps - 1)
+        if isinstance(
+            scheduler, OneCycleLR | LambdaLR
+        ):  # a fast learner would step it past its end, where it may raise
+            scheduler.last_epoch = step
         for group, options in zip(groups, options_after(step), strict=True):
             rate = ramp * options["lr"]
             if isinstance(group["lr"], Tensor):
@@ -130,11 +115,7 @@ def _without_weights(optimizer: Optimizer) -> Optimizer:
 
 _SCHEDULED = ("lr", "betas", "momentum")
 """Options that schedules of torch change."""
-_WARMING = (
-    "the learning rate is still warming up when the run ends; build the schedule for the run's --steps instead of the "
-    "trainer's max_steps"
-)
 _LOCAL = (
     "the learning rate follows this learner's own steps and not the run, so learners that joined at other times train "
-    "at other rates; use a schedule that depends only on the step and is stepped after each one"
+    "at other rates; use a schedule that depends only on the step, and let the trainer step it"
 )

@@ -5,19 +5,19 @@ from __future__ import annotations
 import math
 import signal
 import sys
+import threading
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor
-from torch.utils import _pytree as pytree
-
 from ..common.errors import MissingLibrary, SettingError
 from ..learner.checks.step_counter import PendingTokens
-from ..learner.session import Session, join
-from .learning_rate import follow_run, steps_in_run
+from ..learner.session import Session
+from .batches import count_tokens, reseed_loader
+from .training import Training
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -30,79 +30,120 @@ IMPORTED = [name for name in LIBRARIES if name in sys.modules]
 
 
 class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBRARIES)):  # type: ignore[misc]
-    """Joins the run at `address` when training begins, and stops training when the run finishes.
+    """Trains in a run: joins when training begins, and returns from fit() with the final global model.
 
+    The script keeps its `max_steps` or `max_epochs` and its schedulers (see docs/adapters.md).
     Trainer.fit() raises the same errors as join() and Session.step(). On SIGTERM, the learner uploads its unmerged
     work after the current batch, and fit() raises SystemExit(143).
 
     Args:
-        address: The broker's address, tcp://HOST:PORT.
-        **options: Keyword arguments for join(), such as `key`.
+        address: The broker's address, tcp://HOST:PORT. Defaults to DILOCO_BROKER.
+        **options: Keyword arguments for join(), such as `key`, or `shared_data=False` if each learner has its own data.
 
     Example::
 
-        Trainer(callbacks=[DilocoCallback("tcp://10.0.0.5:5550")]).fit(module, batches)
+        Trainer(max_epochs=3, callbacks=[DilocoCallback()]).fit(module, batches)
     """
 
-    def __init__(self, address: str, **options: Any) -> None:
+    _training: Training
+    _limits: _Limits
+    """Both exist only while `session` does, because Lightning pickles callbacks to start processes."""
+
+    def __init__(self, address: str | None = None, **options: Any) -> None:
         self.session: Session | None = None
         """None unless fit() trains."""
         self.finished = False
         """Whether the last fit() trained until the end of the run."""
-        self._address, self._options = address, options
+        self._options = options | {"address": address}
         self._shown = ExitStack()
         """Open while the model holds the global weights."""
-        self._validates = False
+        self._validates = self._epoch_is_empty = False
         self._pending, self._steps = PendingTokens([]), 0
-        self._set_rates: list[Callable[[], None]] = []
+        self._loaders: Any = None
+        """The combined loader that was reseeded last."""
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if sum(isinstance(each, DilocoCallback) for each in trainer.callbacks) > 1:
             raise SettingError("this Trainer has two DilocoCallbacks; a learner needs one")
-        self.session = join(self._address, pl_module, trainer.optimizers, **self._options)
+        if _callbacks(trainer, "StochasticWeightAveraging"):
+            raise SettingError(
+                "StochasticWeightAveraging would replace the run's schedule and weights with this learner's own; "
+                "remove it, or use WeightAveraging"
+            )
+        epoch_steps = trainer.num_training_batches
+        if math.isfinite(epoch_steps):
+            epoch_steps = math.ceil(epoch_steps / trainer.accumulate_grad_batches)
+        options = _length(trainer, epoch_steps) | self._options
+        self._training = training = Training(pl_module, trainer.optimizers, trainer.global_step, options)
+        self.session, self._limits = training.session, _Limits(trainer)
         self._pending, self._steps = PendingTokens(list(pl_module.parameters())), trainer.global_step
-        self._set_rates = []
+        self._epoch_is_empty = False
+        training.cleanup.callback(self._limits.restore)
         for each in trainer.lr_scheduler_configs:
-            steps = math.inf
-            if pl_module.automatic_optimization and each.interval == "step":
-                steps = steps_in_run(each.scheduler, self.session, trainer.estimated_stepping_batches, each.frequency)
-            self._set_rates.append(follow_run(each.scheduler, self.session, steps))
+            period = each.frequency * (1 if each.interval == "step" else epoch_steps)
+            training.follow(each.scheduler, period if pl_module.automatic_optimization else math.inf)
+        training.report_copies(trainer.callbacks)
+        if self._reseed(trainer):
+            iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001 - it has already begun to read in the old order
+        self._claim_directories(trainer)
+        training.wrap(trainer.fit_loop, "on_run_end", partial(self._end, trainer))
+        if trainer.progress_bar_callback is not None:
+            training.wrap(trainer.progress_bar_callback, "on_train_batch_end", self._show_run_progress)
+        self._continue_or_stop(trainer)
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._epoch_is_empty = True
+        self._reseed(trainer)
+
+    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
+        self._epoch_is_empty = False
+        self._limits.restore()
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if loss is not None or not pl_module.automatic_optimization:  # training_step() returns None to skip a batch
-            self._pending.count += _tokens(batch)
-        if self.session is None or trainer.global_step == self._steps:  # gradients accumulate
-            if not pl_module.automatic_optimization:
-                self._pending.watch_gradients()
-            return
-        tokens, self._steps = self._pending.take(), trainer.global_step
-        for set_rates in self._set_rates:  # those of this step, which the schedules have replaced by their next ones
-            set_rates()
-        if not self.session.step(tokens=tokens, loss=loss):
-            trainer.should_stop = True
-        for set_rates in self._set_rates:
-            set_rates()
+            self._pending.count += count_tokens(batch)
+        if trainer.global_step != self._steps:
+            self._steps = trainer.global_step
+            self._training.step(self._pending.take(), loss, batch)
+        elif not pl_module.automatic_optimization:
+            self._pending.watch_gradients()
+        self._continue_or_stop(trainer)
+
+    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if (self._epoch_is_empty or self._limits.is_last_pass) and not (
+            trainer.should_stop or trainer.received_sigterm
+        ):
+            self._conclude(stopped_early=False)  # now, so that the epoch's checkpoint holds the final model
+        self._continue_or_stop(trainer)
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if self.session is not None:
+        if self.session is not None and self._training.active:
             self._shown.enter_context(self.session.global_weights())
             self._validates = True
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._shown.close()
+        if self._validates:
+            self._limits.restore()
+            self._training.set_rates()
+            self._continue_or_stop(trainer)
         self._validates = False
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        if self.session is not None and not self._validates:
+        if self.session is not None and self._training.active and not self._validates:
+            key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"  # see WeightAveraging
             with self.session.global_weights():
-                checkpoint["state_dict"] = {name: each.clone() for name, each in checkpoint["state_dict"].items()}
+                checkpoint[key] = {name: each.clone() for name, each in checkpoint[key].items()}
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self.session is None:
-            raise SettingError("this Trainer had no steps to take; raise max_steps or max_epochs, or give it batches")
+            raise SettingError(
+                "this Trainer had no steps to take; raise max_steps or max_epochs, give it batches, or omit ckpt_path: "
+                "the run supplies the weights"
+            )
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         if isinstance(exception, SystemExit) and exception.code is None and trainer.received_sigterm:
@@ -116,23 +157,114 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         self._leave(None)
 
+    def _continue_or_stop(self, trainer: Trainer) -> None:
+        if self._training.active:
+            self._limits.extend()
+            return
+        self._limits.stop()
+        if self._training.session.finished:  # the average is what gets validated and saved, also after fit()
+            for each in _callbacks(trainer, "WeightAveraging"):
+                each._average_model.module.load_state_dict(trainer.lightning_module.state_dict())  # noqa: SLF001
+
+    def _conclude(self, *, stopped_early: bool) -> None:
+        with ExitStack() as stack:
+            if threading.current_thread() is threading.main_thread():  # Lightning's handler cannot interrupt a wait
+                previous = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+                stack.callback(signal.signal, signal.SIGTERM, previous)
+            self._training.conclude(stopped_early=stopped_early)
+
+    def _end(self, trainer: Trainer, on_run_end: Callable[[], None]) -> None:
+        """Surround all on_train_end hooks, whatever their order."""
+        remaining = [timer.time_remaining() for timer in _callbacks(trainer, "Timer")]
+        timed_out = trainer.strategy.broadcast(any(seconds is not None and seconds <= 0 for seconds in remaining))
+        if timed_out and self._training.active:  # max_time limits this job, as a preemption does
+            self._training.leave()
+        self._conclude(stopped_early=trainer.should_stop)
+        self._continue_or_stop(trainer)
+        with self._training.ending():
+            on_run_end()
+
+    def _reseed(self, trainer: Trainer) -> bool:
+        """Reseed the data loaders if they are new. Returns whether their order has changed."""
+        known, self._loaders = self._loaders, trainer.fit_loop._combined_loader  # noqa: SLF001
+        seed = self._training.session.data_seed
+        return known is not self._loaders and sum(reseed_loader(each, seed) for each in self._loaders.flattened) > 0
+
+    def _claim_directories(self, trainer: Trainer) -> None:
+        savers = [each for each in _callbacks(trainer, "ModelCheckpoint") if "://" not in str(each.dirpath)]
+        wanted = {str(each.dirpath) for each in savers if trainer.is_global_zero}
+        claimed = trainer.strategy.broadcast({path: self._training.claim_directory(path) for path in wanted})
+        for each in savers:
+            each.dirpath = claimed[str(each.dirpath)]
+
+    def _show_run_progress(self, draw: Callable[..., None], trainer: Trainer, *args: Any) -> None:
+        """Make the progress bar count global steps instead of the batches of an epoch."""
+        *others, batch_idx = args
+        bar, progress = trainer.progress_bar_callback, self._training.session.progress
+        step, steps = progress.step, progress.steps
+        if _callbacks(trainer, "TQDMProgressBar"):
+            bar.train_progress_bar.total = steps
+            if batch_idx == 0:  # its clock restarts with each epoch
+                bar.train_progress_bar.initial = step
+            batch_idx = step - 1
+        elif getattr(bar, "train_progress_bar_id", None) is not None:
+            bar.progress.update(bar.train_progress_bar_id, total=steps, description=f"Epoch {trainer.current_epoch}")
+            batch_idx = step - 1
+        draw(trainer, *others, batch_idx)
+
     def _leave(self, error: BaseException | None) -> None:
         self._shown.close()
         self._validates = False
         if self.session is not None:
-            self.session.__exit__(type(error), error, None)
+            self._training.close(error)
             self._pending.take()
             self.finished = self.session.finished
-            self.session, self._set_rates = None, []
+            self.session = self._loaders = None
+            del self._training, self._limits
 
 
-def _tokens(batch: Any) -> int:
-    """Tokens without padding, if the batch says which are; else the elements of its first tensor, or, if those are not
-    whole numbers, its samples.
-    """
-    if isinstance(batch, Mapping) and "attention_mask" in batch:
-        return int(batch["attention_mask"].sum())
-    first = next((leaf for leaf in pytree.tree_leaves(batch) if isinstance(leaf, Tensor) and leaf.ndim), None)
-    if first is None:
-        return 1
-    return len(first) if first.is_floating_point() else first.numel()
+class _Limits:
+    """The Trainer's step and epoch limits. They are moved only between batches, because schedules may read them."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer, self._loop = trainer, trainer.fit_loop
+        self._max_steps, self._max_epochs = trainer.max_steps, trainer.max_epochs
+        self._min_steps, self._min_epochs = trainer.min_steps, trainer.min_epochs
+
+    @property
+    def is_last_pass(self) -> bool:
+        """Whether this is the script's last epoch over data of unknown length, which cannot be scaled to the run."""
+        unsized = math.isinf(self._trainer.num_training_batches)
+        return unsized and bool(0 <= self._max_epochs <= self._trainer.current_epoch + 1)
+
+    def extend(self) -> None:
+        """Allow one more step and epoch."""
+        if self._max_steps >= 0:
+            self._loop.epoch_loop.max_steps = max(self._max_steps, self._trainer.global_step + 1)
+        if self._max_epochs >= 0:
+            self._loop.max_epochs = max(self._max_epochs, self._loop.epoch_progress.current.processed + 1)
+
+    def stop(self) -> None:
+        self._trainer.should_stop = True
+        self._loop.epoch_loop.min_steps = self._loop.min_epochs = 0
+
+    def restore(self) -> None:
+        self._loop.epoch_loop.max_steps, self._loop.max_epochs = self._max_steps, self._max_epochs
+        self._loop.epoch_loop.min_steps, self._loop.min_epochs = self._min_steps, self._min_epochs
+
+
+def _length(trainer: Trainer, epoch_steps: float) -> dict[str, Any]:
+    """The script's length, as arguments for join()."""
+    by_epochs = trainer.max_epochs * epoch_steps if trainer.max_epochs > 0 else math.inf
+    # Lightning counts a step for each optimizer.
+    by_steps = math.ceil(trainer.max_steps / len(trainer.optimizers)) if trainer.max_steps > 0 else math.inf
+    if by_epochs < by_steps:
+        return {"steps": by_epochs, "epochs": trainer.max_epochs}
+    if math.isinf(by_steps):
+        return {"steps": None, "epochs": trainer.max_epochs if trainer.max_epochs > 0 else None}
+    return {"steps": by_steps, "steps_per_epoch": epoch_steps if math.isfinite(epoch_steps) else None}
+
+
+def _callbacks(trainer: Trainer, kind: str) -> list[Any]:
+    """The callbacks of a class, by name: each of Lightning's two packages defines its own."""
+    return [each for each in trainer.callbacks if any(base.__name__ == kind for base in type(each).__mro__)]

@@ -1,15 +1,11 @@
-"""A Hugging Face Trainer that trains a small GPT-2. Pass each learner a different seed as its argument."""
+"""A Hugging Face Trainer that trains a small GPT-2."""
 
-import os
-import sys
 from pathlib import Path
 
 import torch
 from decoupled_diloco.adapters.huggingface import DilocoCallback
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast, Trainer, TrainingArguments
-
-BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
 
 torch.set_num_threads(1)  # learners share this machine, and waiting threads spin
 
@@ -29,11 +25,10 @@ config = GPT2Config(
 )
 arguments = TrainingArguments(
     output_dir="checkpoints",
-    max_steps=100_000,  # more than this learner will take: the run ends training
+    max_steps=300,
     learning_rate=2e-3,
-    warmup_steps=0.05,  # of the run
+    warmup_steps=15,
     per_device_train_batch_size=8,
-    seed=int(sys.argv[1]) if len(sys.argv) > 1 else 0,  # learners train on different batches
     save_strategy="no",
     report_to="none",
 )
@@ -42,7 +37,7 @@ trainer = Trainer(
     arguments,
     train_dataset=rows[100:],
     eval_dataset=rows[:100],
-    callbacks=[DilocoCallback(BROKER)],
+    callbacks=[DilocoCallback()],
 )
 trainer.train()
 print(f"loss {trainer.evaluate()['eval_loss']:.4f}")

@@ -1,14 +1,10 @@
 """A Lightning Trainer that joins a run through a callback."""
 
-import os
-
 import torch
 from decoupled_diloco.adapters.lightning import DilocoCallback
 from lightning import LightningModule, Trainer
 from project import batches, new_model
 from torch.nn.functional import mse_loss
-
-BROKER = os.environ.get("DILOCO_BROKER", "tcp://127.0.0.1:5560")
 
 
 class Regression(LightningModule):
@@ -26,11 +22,11 @@ class Regression(LightningModule):
 
 module = Regression()
 trainer = Trainer(
-    max_epochs=-1,  # the run ends training
+    max_steps=400,
     devices=1,
     logger=False,
     enable_checkpointing=False,
-    callbacks=[DilocoCallback(BROKER)],
+    callbacks=[DilocoCallback()],
 )
 trainer.fit(module, batches(torch.seed()))
 

@@ -59,7 +59,6 @@ class InTrainer(huggingface.DilocoCallback):
     def on_step_end(self, args: Any, state: Any, control: Any, **more: Any) -> None:
         adapted = partial(super().on_step_end, args, state, control, **more)
         control.should_training_stop = not self.blocks.end_step(adapted, lambda: self.session.step(tokens=TOKENS))
-        args.include_num_input_tokens_seen = "all" if self.blocks.adapted else "no"
 
 
 class InLightning(lightning.DilocoCallback):

@@ -16,12 +16,15 @@ from ..model.shards import in_mesh
 from .model_changes import ModelCheck
 from .optimizer_watch import OptimizerWatch
 from .step_counter import StepCounter
-from .training_checks import AdoptionCheck, LearningRateCheck, LowPrecisionCheck, rate_of
+from .training_checks import AdoptionCheck, LearningRateCheck, LowPrecisionCheck, moments_of, rate_of, state_copying
 
 log = get_logger("learner")
 
 LOOK_SECONDS = 1.0
 """Shortest interval between two looks at the structure of the model and at the groups of its optimizers."""
+
+COPY_CHECK_STEP = 8
+"""The step at which optimizer state is searched for copies of the weights. Lookahead creates one at step 5 or 6."""
 
 CALLS_AFTER_END = 2
 """So many calls after the end of the run are reported: the loop is not about to end."""
@@ -103,12 +106,20 @@ class StepChecks:
             self._stepped += 1
             if self._stepped.bit_count() == 1:  # at steps 1, 2, 4, 8, ..., because it waits for the device
                 self.check_base()
+            if self._stepped == COPY_CHECK_STEP:
+                self._check_copies()
         return counted
 
     def check_base(self) -> None:
         """Warn once if the script has changed a base tensor."""
         if "base_changed" not in self._warned and (name := self._base.first_change()):
             self._warn("base_changed", _BASE_CHANGED.format(name))
+
+    def _check_copies(self) -> None:
+        for optimizer in self.optimizers.all:
+            stepped = [entry.source for entry in self._trained if entry.source in moments_of(optimizer)]
+            if stepped and (key := state_copying(max(stepped, key=torch.numel), optimizer)):
+                self._warn("optimizer_copies_weights", _COPY.format(key))
 
     def _check(self, adoption: AdoptionCheck) -> None:
         """Raises SettingError if the optimizer undoes what was adopted."""
@@ -163,6 +174,10 @@ _BASE_CHANGED = (
     "script or, unless the tensor is sharded, start a new run with join(send_frozen=True)"
 )
 _OVER = "the run is over, and each further step is undone; end the loop when session.step() returns False"
+_COPY = (
+    "the optimizer keeps a copy of the weights in its state {!r}, which merges do not update, so it may pull this "
+    "learner back to its own weights; use an optimizer without such a copy, such as AdamW"
+)
 _LOCAL_RATE = (
     "the learning rate falls, and session.progress was never read: a schedule that counts this learner's own steps "
     "ends at another rate than that of the learners that joined earlier; compute it from session.progress.fraction"

@@ -246,6 +246,19 @@ def moments_of(optimizer: torch.optim.Optimizer) -> Mapping[Any, Any]:
 
 
 @torch.no_grad()
+def state_copying(tensor: Tensor, optimizer: torch.optim.Optimizer) -> str | None:
+    """Return the key of an optimizer state that is close to the tensor's values, such as Lookahead's slow weights."""
+    weights = sample_of(tensor).float().cpu()
+    spread = (weights - weights.mean()).norm()
+    for key, value in moments_of(optimizer).get(tensor, {}).items():
+        # A few values can be close by chance.
+        comparable = isinstance(value, Tensor) and own_part(value).numel() == own_part(tensor).numel() >= 64
+        if comparable and not value.is_sparse and (sample_of(value).float().cpu() - weights).norm() < spread / 2:
+            return str(key)
+    return None
+
+
+@torch.no_grad()
 def heal_moments(optimizer: Optimizers) -> int:
     """Zero every optimizer state tensor that is not finite, since it would undo a reset. Returns how many."""
     healed = 0

@@ -1,10 +1,9 @@
 from __future__ import annotations
 
-import gc
 import signal
-import sys
 from collections.abc import Iterator
 from contextlib import nullcontext
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +17,6 @@ from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
 from decoupled_diloco.learner.session import Session
 from scripted_rounds import STEPS, Rounds
 from scripted_syncer import ScriptedSyncer, running_broker
-from tokenizers import Tokenizer
-from tokenizers.models import BPE
 
 pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default")]
 LENGTH, ROWS, ACCUMULATED, RATE = 12, 4, 2, 1e-2
@@ -51,6 +48,14 @@ class BeforeSteps(transformers.TrainerCallback):  # type: ignore[misc]
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self.rounds.before(self.joined.session)
+
+
+class StopAfter(transformers.TrainerCallback):  # type: ignore[misc]
+    def __init__(self, steps: int) -> None:
+        self.steps = steps
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        control.should_training_stop |= state.global_step >= self.steps
 
 
 def trainer(folder: Path, *callbacks: Any, dataset: Any = None, model: Any = None, **more: Any) -> Any:
@@ -138,22 +143,19 @@ def test_the_session_sees_the_learning_rate_of_the_step(
     assert seen == used
 
 
-class Broken(Rows):
-    def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
-        for _, row in zip(range(2 * ACCUMULATED * ROWS), super().__iter__(), strict=False):
-            yield row
-        raise OSError("the disk is gone")
-
-
+@pytest.mark.parametrize(("error", "reason"), [(OSError, "failed"), (KeyboardInterrupt, "stopped")])
 def test_a_trainer_that_fails_leaves_the_run(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    broker: str, syncer: ScriptedSyncer, tmp_path: Path, error: type[BaseException], reason: str
 ) -> None:
-    for shown in (OSError(), KeyboardInterrupt()):
-        monkeypatch.setattr(sys, "last_value", shown, raising=False)  # as Python does when it ends with an error
-        with pytest.raises(OSError, match="the disk is gone"):
-            trainer(tmp_path, DilocoCallback(broker), dataset=Broken()).train()
-        gc.collect()
-    assert [goodbye.reason for goodbye in syncer.wait_for(Goodbye, 2)] == ["failed", "stopped"]
+    class Broken(Rows):
+        def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
+            yield from islice(super().__iter__(), 2 * ACCUMULATED * ROWS)
+            raise error
+
+    adapted = trainer(tmp_path, DilocoCallback(broker), dataset=Broken())
+    with pytest.raises(error):
+        adapted.train()
+    assert syncer.wait_for(Goodbye)[0].reason == reason
 
 
 def test_sigterm_uploads_last_deltas_and_exits_with_143(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
@@ -177,7 +179,7 @@ def test_a_trainer_with_two_callbacks_is_refused(broker: str, syncer: ScriptedSy
     for second in (joined, DilocoCallback(broker)):
         with pytest.raises(DilocoError, match=r"^this Trainer has two DilocoCallbacks; [^\n]*$"):
             trainer(tmp_path, joined, second).train()
-    assert [goodbye.reason for goodbye in syncer.wait_for(Goodbye, 2)] == ["failed"] * 2
+    assert not syncer.heard
 
 
 def test_a_trainer_without_steps_is_refused(tmp_path: Path) -> None:
@@ -207,34 +209,19 @@ class Seen(transformers.TrainerCallback):  # type: ignore[misc]
 def test_the_schedule_follows_the_run(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
     """Half of the run is over when this learner joins."""
     syncer.t, seen = syncer.settings.steps // 2, Seen()
-    trainer(tmp_path, DilocoCallback(broker), seen, lr_scheduler_type="linear", max_steps=4).train()
+    trainer(tmp_path, DilocoCallback(broker), seen, StopAfter(4), lr_scheduler_type="linear").train()
     assert seen.rates == pytest.approx([RATE / 2 * ramp / 20 for ramp in (1, 2, 3, 4)])
 
 
-@pytest.mark.parametrize("built_for", ["the run", "max_steps", "the arguments"])
-def test_a_high_max_steps_does_not_distort_the_schedule(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path, built_for: str
-) -> None:
+def test_the_schedule_of_a_longer_script_is_scaled(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
     """The learner joins after a quarter of the run, in the middle of a warm-up that takes half of it."""
-
-    class OneStep(Seen):
-        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-            control.should_training_stop = True
-
-    syncer.t, seen = syncer.settings.steps // 4, OneStep()
-    adapted = trainer(tmp_path, seen, max_steps=100_000, lr_scheduler_type="constant_with_warmup", warmup_steps=0.5)
-    if built_for != "the arguments":
-        steps = syncer.settings.steps if built_for == "the run" else 100_000
-        optimizer = adapted.create_optimizer()
-        adapted.lr_scheduler = transformers.get_linear_schedule_with_warmup(optimizer, steps // 2, steps)
-    adapted.add_callback(DilocoCallback(broker))
-    adapted.train()
+    syncer.t, seen = syncer.settings.steps // 4, Seen()
+    schedule: dict[str, Any] = {"max_steps": 100_000, "lr_scheduler_type": "linear", "warmup_steps": 50_000}
+    trainer(tmp_path, DilocoCallback(broker), seen, StopAfter(1), **schedule).train()
     assert seen.rates == pytest.approx([RATE / 2 / 20])
 
 
-def test_samples_are_counted_if_the_trainer_counts_no_tokens(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path
-) -> None:
+def test_samples_are_counted_if_the_inputs_are_not_tokens(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
     class Regression(torch.nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -246,13 +233,13 @@ def test_samples_are_counted_if_the_trainer_counts_no_tokens(
     # Each epoch ends with a step of a single, incomplete batch.
     rows = [{"x": torch.ones(3), "labels": torch.ones(1)}] * (ACCUMULATED * ROWS + 3)
     joined = DilocoCallback(broker)
-    trainer(tmp_path, joined, dataset=rows, model=Regression(), max_steps=4).train()
+    trainer(tmp_path, joined, StopAfter(4), dataset=rows, model=Regression()).train()
     assert (joined.session.local_steps, joined.session.tokens) == (4, 2 * len(rows))
 
 
 def test_evaluations_are_of_the_global_weights(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
     seen = Seen()
-    adapted = trainer(tmp_path, DilocoCallback(broker), seen, eval_strategy="steps", eval_steps=1, max_steps=3)
+    adapted = trainer(tmp_path, DilocoCallback(broker), seen, StopAfter(3), eval_strategy="steps", eval_steps=1)
     adapted.train()
     assert seen.evaluated == [seen.trained[0]] * 3, "nothing was merged"
     assert len(set(seen.trained)) == 3
@@ -266,8 +253,7 @@ def test_padding_is_not_counted(broker: str, syncer: ScriptedSyncer, tmp_path: P
             return ({**row, "attention_mask": mask} for row in super().__iter__())
 
     joined = DilocoCallback(broker)
-    adapted = trainer(tmp_path, joined, dataset=Padded(), max_steps=2)
-    adapted.callback_handler.processing_class = transformers.PreTrainedTokenizerFast(tokenizer_object=Tokenizer(BPE()))
+    adapted = trainer(tmp_path, joined, StopAfter(2), dataset=Padded())
     adapted.train()
     assert joined.session.tokens == 2 * ACCUMULATED * ROWS * (LENGTH - 5)
 
@@ -281,7 +267,7 @@ def test_a_step_that_a_gradient_scaler_skips_is_no_step(broker: str, syncer: Scr
             skipped.append(adapted.accelerator.optimizer_step_was_skipped)
 
     joined = DilocoCallback(broker)
-    adapted = trainer(tmp_path, joined, Skips(), max_steps=6, max_grad_norm=0, optim="adamw_torch")
+    adapted = trainer(tmp_path, joined, Skips(), StopAfter(6), max_grad_norm=0, optim="adamw_torch")
     adapted.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127)
     adapted.train()
     made = skipped.count(False)
@@ -301,7 +287,7 @@ def test_training_again_after_an_error_in_an_evaluation_begins_with_the_run_s_we
                 raise OSError("the disk is gone")
 
     seen = Seen()
-    adapted = trainer(tmp_path, DilocoCallback(broker), seen, FailsOnce(), eval_strategy="steps", max_steps=1)
+    adapted = trainer(tmp_path, DilocoCallback(broker), seen, FailsOnce(), StopAfter(1), eval_strategy="steps")
     with pytest.raises(OSError, match="the disk is gone"):
         adapted.train()
     adapted.train()

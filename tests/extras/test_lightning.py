@@ -8,7 +8,8 @@ import decoupled_diloco
 import pytest
 import torch
 from child import output_of
-from decoupled_diloco.adapters.lightning import DilocoCallback, _tokens
+from decoupled_diloco.adapters.batches import count_tokens
+from decoupled_diloco.adapters.lightning import DilocoCallback
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
 from lightning.pytorch import Callback, LightningModule, Trainer
@@ -69,6 +70,14 @@ class BeforeSteps(Callback):  # type: ignore[misc]
             assert self.joined.session is not None
             self.session = self.joined.session
             self.rounds.before(self.session)
+
+
+class StopAfter(Callback):  # type: ignore[misc]
+    def __init__(self, batches: int) -> None:
+        self.batches = batches
+
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, place: int) -> None:
+        trainer.should_stop |= place + 1 >= self.batches
 
 
 def trainer(folder: Path, *callbacks: Any, **more: Any) -> Any:
@@ -158,7 +167,7 @@ def test_a_trainer_that_fails_leaves_the_run(
     ids=["padded tokens", "tokens", "images beside a number"],
 )
 def test_the_tokens_of_a_batch_are_counted(batch: Any, tokens: int) -> None:
-    assert _tokens(batch) == tokens
+    assert count_tokens(batch) == tokens
 
 
 @pytest.mark.parametrize(
@@ -196,7 +205,7 @@ def test_a_trainer_without_steps_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("built_for", "max_steps", "frequency"),
-    [("the run", 100_000, 1), ("the run", 100_000, 2), ("the run", -1, 1), ("max_steps", 100_000, 1)],
+    [("the run", -1, 1), ("max_steps", 100_000, 2), ("max_steps", 100_000, 1)],
 )
 def test_the_schedule_follows_the_run(
     broker: str, syncer: ScriptedSyncer, tmp_path: Path, *, built_for: str, max_steps: int, frequency: int
@@ -234,8 +243,8 @@ def test_skipped_batches_are_not_counted(
                 self.optimizers().step()
             return None
 
-    limits = {"max_epochs": 1, "limit_train_batches": 8, "accumulate_grad_batches": accumulated}
-    trainer(tmp_path, DilocoCallback(broker), **limits).fit(SkipsEvenBatches(automatic=automatic), batches())
+    adapted = trainer(tmp_path, DilocoCallback(broker), StopAfter(8), accumulate_grad_batches=accumulated)
+    adapted.fit(SkipsEvenBatches(automatic=automatic), batches())
     (goodbye, *_) = syncer.wait_for(Goodbye)
     assert (goodbye.local_steps, goodbye.tokens) == (4, 4 * ROWS * 9)
 
@@ -250,7 +259,7 @@ def test_evaluations_and_checkpoints_are_of_the_global_weights(
         tmp_path,
         DilocoCallback(broker),
         saves,
-        max_steps=3,
+        StopAfter(3),
         val_check_interval=1,
         limit_val_batches=1,
         enable_checkpointing=True,

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.adapters.learning_rate import follow_run, steps_in_run
+from decoupled_diloco.adapters.learning_rate import follow_run
 from logged import logged
 from torch import nn
 from torch.optim import lr_scheduler as schedules
@@ -51,17 +51,17 @@ def test_a_schedule_follows_the_run(schedule: Callable[[Any], Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("schedule", "steps"),
-    [(schedules.ReduceLROnPlateau, STEPS), (FOLLOWED["cosine"], math.inf)],
-    ids=["one that needs the loss", "one without a limit"],
+    ("schedule", "period"),
+    [(schedules.ReduceLROnPlateau, 1), (FOLLOWED["cosine"], math.inf)],
+    ids=["one that needs the loss", "one that is stepped at unknown times"],
 )
 def test_any_other_schedule_stays_as_it_is_with_one_warning(
-    tmp_path: Path, schedule: Callable[[Any], Any], steps: float
+    tmp_path: Path, schedule: Callable[[Any], Any], period: float
 ) -> None:
     here: Any = optimizer()
     session: Any = SimpleNamespace(name="me", ramp=0.0, progress=SimpleNamespace(fraction=1.0))
     with logged(tmp_path) as events:
-        follow_run(schedule(here), session, steps)()
+        follow_run(schedule(here), session, STEPS, period)()
         (warning,) = events("schedule_is_local")
     assert warning["sentence"].startswith("the learning rate follows this learner's own steps and not the run")
     assert options(here) == options(optimizer())
@@ -78,20 +78,6 @@ def test_a_fast_learner_may_take_more_steps_than_one_cycle_has() -> None:
         session.progress.fraction = min(1, step / (2 * STEPS))
         set_rates()
     assert here.param_groups[0]["lr"] == pytest.approx(here.param_groups[0]["min_lr"])
-
-
-@pytest.mark.parametrize(("warmup_steps", "warns"), [(10, False), (10_000, True)])
-def test_a_warm_up_that_outlasts_the_run_is_reported(tmp_path: Path, warmup_steps: int, *, warns: bool) -> None:
-    session: Any = SimpleNamespace(name="me", ramp=1.0, progress=SimpleNamespace(fraction=0.0))
-    with logged(tmp_path) as events:
-        follow_run(schedules.LambdaLR(optimizer(), lambda step: min(1.0, step / warmup_steps)), session, STEPS)
-        assert bool(events("schedule_never_peaks")) == warns
-
-
-@pytest.mark.parametrize(("length", "spanned"), [(400, 400), (800, 400), (99_900, 99_900), (105_000, 105_000)])
-def test_only_a_schedule_of_roughly_max_steps_is_scaled(length: int, spanned: int) -> None:
-    session: Any = SimpleNamespace(settings=SimpleNamespace(steps=400))
-    assert steps_in_run(schedules.CosineAnnealingLR(optimizer(), length), session, 100_000) == spanned
 
 
 @pytest.mark.parametrize("schedule", FOLLOWED.values(), ids=FOLLOWED)

@@ -135,3 +135,19 @@ def test_a_late_joiner_whose_schedule_is_its_own_is_warned_once(
     heard = capsys.readouterr().err
     assert heard.count("rate_is_local") == said
     assert ("session.progress.fraction" in heard) == bool(said)
+
+
+@pytest.mark.parametrize(("kind", "reports"), [(torch.optim.ASGD, 1), (torch.optim.AdamW, 0)])
+def test_an_optimizer_with_a_copy_of_the_weights_is_reported(
+    kind: Callable[..., torch.optim.Optimizer], reports: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    model = nn.Linear(16, 16)
+    optimizer = kind(model.parameters())
+    lone = Lone(model, optimizer)
+    for _ in range(20):
+        model(torch.randn(16)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        lone.session.step(tokens=1)
+    lone.session.close("stopped")
+    assert capsys.readouterr().err.count("optimizer_copies_weights") == reports

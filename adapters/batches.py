@@ -1,0 +1,76 @@
+"""A trainer's batches: their order, their main input and their token count."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+SEEDS = 2**32
+
+
+def reseed_process(seed: int) -> None:
+    """Shift the global random generators, which drive dropout, augmentation and most custom datasets.
+
+    The seed is added to the script's own, so ranks that were seeded alike stay alike, and others stay different.
+    """
+    torch.manual_seed((torch.initial_seed() + seed) % SEEDS)
+    random.seed(random.getrandbits(32) + seed)
+    np.random.seed((np.random.randint(2**31) + seed) % SEEDS)  # noqa: NPY002 - the generator that scripts use
+
+
+def reseed_loader(loader: Any, seed: int) -> bool:
+    """Shift the seeds of a data loader's samplers. Returns whether it has any; a sequential loader has none."""
+    if is_stream(loader):
+        loader.dataset.set_epoch(seed)
+        return True
+    shuffles = False
+    for sampler in {id(each): each for each in _samplers(loader)}.values():
+        for name in ("seed", "initial_seed"):  # of DistributedSampler, and of accelerate's SeedableRandomSampler
+            if isinstance(own := getattr(sampler, name, None), int):
+                setattr(sampler, name, (own + seed) % SEEDS)
+                shuffles = True
+        if getattr(sampler, "generator", ...) is None:  # a resumed Trainer would restore the global generator
+            sampler.generator = torch.Generator().manual_seed(torch.initial_seed())
+        if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
+            generator.manual_seed((generator.initial_seed() + seed) % SEEDS)
+            shuffles = True
+    return shuffles
+
+
+def is_stream(loader: Any) -> bool:
+    """Whether the loader reads a datasets.IterableDataset, whose epoch seeds its shard order and shuffle buffer."""
+    dataset = getattr(loader, "dataset", None)
+    return type(dataset).__module__.startswith("datasets.") and hasattr(dataset, "set_epoch")
+
+
+def _samplers(owner: Any) -> Iterator[Any]:
+    for name in ("sampler", "batch_sampler"):
+        if (sampler := getattr(owner, name, None)) is not None:
+            yield sampler
+            yield from _samplers(sampler)
+
+
+def main_input(batch: Any) -> Tensor | None:
+    """Return the batch's `input_ids`, or else its first tensor, preferring any other key to `labels`."""
+    if isinstance(batch, Tensor):
+        return batch if batch.ndim else None
+    if isinstance(batch, Mapping):
+        batch = [batch[key] for key in sorted(batch, key=lambda key: (key != "input_ids", key in ("label", "labels")))]
+    if isinstance(batch, list | tuple):
+        return next((found for found in map(main_input, batch) if found is not None), None)
+    return None
+
+
+def count_tokens(batch: Any) -> int:
+    """Count the tokens of a batch, without padding if it has an attention mask. Float inputs count as samples."""
+    if isinstance(batch, Mapping) and isinstance(mask := batch.get("attention_mask"), Tensor) and mask.ndim == 2:
+        return int(mask.count_nonzero())
+    inputs = main_input(batch)
+    if inputs is None:
+        return len(batch) if isinstance(batch, list) else 1
+    return len(inputs) if inputs.is_floating_point() else inputs.numel()

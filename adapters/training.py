@@ -1,0 +1,156 @@
+"""What both callbacks do between the start and the end of one call to train() or fit()."""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import signal
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
+
+from ..common.log import get_logger
+from ..learner.checks.training_checks import sample_of
+from ..learner.model.optimizer_groups import Optimizers
+from ..learner.session import join
+from .batches import main_input, reseed_process
+from .learning_rate import follow_run
+
+log = get_logger("learner")
+
+
+class Training:
+    """A session, and the changes to a trainer that last as long as the session does.
+
+    Args:
+        model: The module to train.
+        optimizer: Its optimizers.
+        resumed_step: The step of the checkpoint that the trainer has loaded, or 0.
+        options: Keyword arguments for join(), including the script's length in `steps`.
+    """
+
+    def __init__(self, model: nn.Module, optimizer: Optimizers, resumed_step: int, options: dict[str, Any]) -> None:
+        self._model = model
+        # With local statistics, each learner would end with a model that predicts differently.
+        if any(isinstance(each, _NormBase) and each.track_running_stats for each in model.modules()):
+            options = {"buffers": "mean"} | options
+        self.session = session = join(model, optimizer, **options)
+        self.cleanup = ExitStack()
+        """Undoes the changes to the trainer."""
+        self._script_steps: int = options["steps"] or session.progress.steps
+        self._schedules: list[Callable[[], None]] = []
+        self._left = False
+        reseed_process(session.data_seed)
+        if resumed_step:
+            self.warn("resumed_into_run", _RESUMED.format(resumed_step, session.progress.step))
+
+    @property
+    def active(self) -> bool:
+        """Whether this learner is still training in the run."""
+        return not (self._left or self.session.finished)
+
+    def wrap(self, owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
+        """Until close(), call `wrapper(original, ...)` in place of one object's method."""
+        original = getattr(owner, method)
+        if method in vars(owner):
+            self.cleanup.callback(setattr, owner, method, original)
+        else:
+            self.cleanup.callback(delattr, owner, method)
+        setattr(owner, method, partial(wrapper, original))
+
+    def follow(self, scheduler: Any, period: float = 1) -> None:
+        """Read `scheduler`, which the script steps every `period` optimizer steps, at the run's progress."""
+        self._schedules.append(follow_run(scheduler, self.session, self._script_steps, period))
+
+    def set_rates(self) -> None:
+        for set_rates in self._schedules:
+            set_rates()
+
+    def step(self, tokens: int, loss: float | Tensor | None, batch: Any) -> None:
+        self.set_rates()  # the session checks the rates, and the trainer's scheduler has just overwritten them
+        self.session.step(tokens=tokens, loss=loss, batch=main_input(batch))
+        self.set_rates()
+        if self.session.preempted:  # now, because a checkpoint could use up the notice
+            self.leave()
+
+    def conclude(self, *, stopped_early: bool) -> None:
+        """Get the final model after the trainer's last step: end the run, or wait for its end. Leave if that fails."""
+        if self.active and not (self.session.stop_run() if stopped_early else self.session.finish()):
+            self.leave()
+
+    def leave(self) -> None:
+        """Upload any unmerged work and close the session."""
+        self._left = True
+        self.session.close()
+
+    @contextmanager
+    def ending(self) -> Iterator[None]:
+        """Run the trainer's last hooks, undo what they write over the final weights, and close."""
+        final = self._sample()
+        yield
+        if self.session.finished and not self._left:
+            if not all(map(torch.equal, final, self._sample())):
+                self.warn("final_weights_restored", _RESTORED)
+            self.session.finish()  # reloads the final model, including changes that the sample missed
+        self.close()
+        if self.session.preempted:  # otherwise the script would treat the model as final and exit with 0
+            raise SystemExit(128 + signal.SIGTERM)
+
+    def close(self, error: BaseException | None = None) -> None:
+        self._left = True
+        self.cleanup.close()
+        self.session.__exit__(type(error), error, None)
+
+    def report_copies(self, callbacks: Iterable[Any]) -> None:
+        """Warn about each callback that holds a copy of the model."""
+        own = list(self._model.parameters())
+        for callback in callbacks:
+            held = (list(each.parameters()) for each in vars(callback).values() if isinstance(each, nn.Module))
+            if any([p.shape for p in other] == [p.shape for p in own] and other[0] is not own[0] for other in held):
+                self.warn("callback_copies_weights", _COPY.format(type(callback).__name__))
+
+    def claim_directory(self, wanted: str) -> str:
+        """Return `wanted`, or a subdirectory if another learner is saving there and would delete our checkpoints."""
+        for number in itertools.count(1):
+            directory = Path(wanted, f"learner-{number}" if number > 1 else "")
+            directory.mkdir(parents=True, exist_ok=True)
+            lock = self.cleanup.enter_context((directory / ".diloco.lock").open("a"))
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                self.cleanup.callback(fcntl.flock, lock, fcntl.LOCK_UN)  # forked workers keep the file open
+            except BlockingIOError:
+                continue
+            except OSError as error:
+                self.warn("output_not_locked", f"cannot lock {directory} ({error}); give each learner its own")
+            break
+        if number == 1:
+            return wanted
+        sentence = f"another learner is saving to {wanted}, so this one saves to {directory}"
+        log.info("output_moved", learner=self.session.name, sentence=sentence)
+        return str(directory)
+
+    def warn(self, event: str, sentence: str) -> None:
+        log.warning(event, learner=self.session.name, sentence=sentence)
+
+    def _sample(self) -> list[Tensor]:
+        return [sample_of(each.detach(), 16).cpu() for each in self._model.parameters() if each.requires_grad]
+
+
+_RESUMED = (
+    "the trainer resumed at its step {} and keeps its optimizer state, but the schedule continues from the run's step "
+    "{}, and the weights are the run's; only the first learner of a new run keeps a checkpoint's weights"
+)
+_RESTORED = (
+    "a hook replaced the weights at the end of training, which would leave each learner with a different model; the "
+    "run's final weights were restored; load other weights after training has returned"
+)
+_COPY = (
+    "{} keeps its own copy of the weights, which is not synchronized: evaluations and checkpoints that use the copy "
+    "differ between learners, and training ends with the run's final model instead of the copy"
+)

@@ -1,0 +1,303 @@
+"""One single-machine script, written for each trainer, with only the callback added."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import datasets
+import lightning.pytorch as pl
+import pytest
+import torch
+import transformers
+from decoupled_diloco.adapters import huggingface, lightning
+from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.learner.session import Session
+from logged import logged
+from safetensors.torch import load_file
+from scripted_syncer import ScriptedSyncer
+from syncer_run import SyncerRun, syncer_run
+from torch import Tensor, nn
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader, IterableDataset
+from waiting import wait_for
+
+pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default")]
+both = pytest.mark.parametrize("library", ["huggingface", "lightning"])
+
+STEPS, BATCH = 60, 4
+ROWS = [{"x": torch.tensor([row / 40, 1.0]), "labels": torch.ones(8)} for row in range(40)]
+SCHEDULES: dict[str, Callable[[Any], Any]] = {
+    "linear": lambda optimizer: transformers.get_linear_schedule_with_warmup(optimizer, 10, STEPS),
+    "cosine": lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, STEPS),
+    "wsd": lambda optimizer: transformers.get_wsd_schedule(optimizer, 10, 20, STEPS),
+    "one cycle": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.01, STEPS),
+    "step": lambda optimizer: lr_scheduler.StepLR(optimizer, 7, 0.5),
+    "sequential": lambda optimizer: lr_scheduler.SequentialLR(
+        optimizer, [lr_scheduler.LinearLR(optimizer, total_iters=10), lr_scheduler.ExponentialLR(optimizer, 0.9)], [10]
+    ),
+}
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+class Net(nn.Module):
+    def __init__(self, observe: Callable[[Tensor], None]) -> None:
+        super().__init__()
+        self.linear, self.observe = nn.Linear(2, 8), observe
+
+    def forward(self, x: Tensor, labels: Tensor) -> dict[str, Tensor]:
+        if self.training:
+            self.observe(x)
+        return {"loss": nn.functional.mse_loss(self.linear(x), labels)}
+
+
+@dataclass
+class Script:
+    """Records each step's rate and batch. Without an address, it trains alone."""
+
+    library: str
+    address: str | None
+    schedule: Callable[[Any], Any] = SCHEDULES["linear"]
+    interval: str = "step"
+    data: Any = field(default_factory=lambda: ROWS)
+    during_step: Callable[[Script], object] = lambda _: None
+    rates: list[float] = field(default_factory=list)
+    batches: list[tuple[float, ...]] = field(default_factory=list)
+    session: Session = field(init=False)
+    trainer: Any = None
+
+    def train(self, *callbacks: Any, resume: str | None = None, **more: Any) -> Script:
+        def observe(x: Tensor) -> None:
+            self.rates.append(optimizer.param_groups[0]["lr"])
+            self.batches.append(tuple(x[:, 0].tolist()))
+            if self.address:
+                self.session = joined.session
+            self.during_step(self)
+
+        torch.manual_seed(0)
+        self.net = Net(observe)
+        optimizer = torch.optim.AdamW(self.net.parameters(), lr=0.01)
+        joined: Any = (huggingface if self.library == "huggingface" else lightning).DilocoCallback(self.address)
+        train = self._with_huggingface if self.library == "huggingface" else self._with_lightning
+        train(optimizer, [joined, *callbacks] if self.address else [*callbacks], resume, {"max_steps": STEPS} | more)
+        return self
+
+    def _with_huggingface(self, optimizer: Any, callbacks: list[Any], resume: str | None, more: dict[str, Any]) -> None:
+        usual = {"per_device_train_batch_size": BATCH, "eval_strategy": "epoch", "save_strategy": "no", "use_cpu": True}
+        self.trainer = transformers.Trainer(
+            self.net,
+            transformers.TrainingArguments("out", **{"disable_tqdm": True} | usual | more),
+            train_dataset=self.data,
+            eval_dataset=ROWS,
+            optimizers=(optimizer, self.schedule(optimizer)),
+        )
+        for callback in callbacks:
+            self.trainer.add_callback(callback)
+        self.trainer.train(resume)
+
+    def _with_lightning(self, optimizer: Any, callbacks: list[Any], resume: str | None, more: dict[str, Any]) -> None:
+        schedule = {"scheduler": self.schedule(optimizer), "interval": self.interval}
+
+        class Module(pl.LightningModule):  # type: ignore[misc]
+            def training_step(self, batch: Any) -> Any:
+                return self.net(**batch)
+
+            def validation_step(self, batch: Any) -> None:
+                self.log("loss", self.net(**batch)["loss"])
+
+            def configure_optimizers(self) -> Any:
+                return [optimizer], [schedule]
+
+        module = Module()
+        module.net = self.net
+        usual = {"accelerator": "cpu", "logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+        self.trainer = pl.Trainer(callbacks=callbacks, enable_model_summary=False, **usual | more)
+        held_out: Any = ROWS
+        training = DataLoader(self.data, BATCH, shuffle=isinstance(self.data, list))
+        self.trainer.fit(module, training, DataLoader(held_out, 8), ckpt_path=resume)
+
+    def stop_after(self, steps: int) -> None:
+        if self.library == "huggingface":
+            self.trainer.control.should_training_stop = len(self.rates) >= steps
+        else:
+            self.trainer.should_stop = len(self.rates) >= steps
+
+    def holds_final_model(self, run: SyncerRun) -> bool:
+        return torch.equal(self.net.linear.weight, final_weight(run))
+
+
+def final_weight(run: SyncerRun) -> Tensor:
+    file = run.directory / "model.safetensors"
+    wait_for(file.exists, "the final model is written")
+    return next(tensor for name, tensor in load_file(file).items() if name.endswith("weight"))
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SyncerRun]:
+    """A run that takes its length from the first learner, which may also end it."""
+    monkeypatch.setenv("DILOCO_MAY_STOP", "1")
+    with syncer_run(tmp_path, open_length=True, sync_every=10, fragments=2, overlap=1, checkpoint_every=0) as run:
+        yield run
+
+
+@pytest.mark.parametrize(
+    ("library", "schedule", "interval"),
+    [
+        *(("huggingface", name, "step") for name in SCHEDULES),
+        ("lightning", "one cycle", "step"),
+        ("lightning", "linear", "epoch"),
+    ],
+)
+def test_a_lone_learner_keeps_the_script_s_length_and_schedule(
+    run: SyncerRun, library: str, schedule: str, interval: str
+) -> None:
+    """It pauses for an evaluation after every 10 steps."""
+    plain = Script(library, None, SCHEDULES[schedule], interval).train()
+    joined = Script(library, run.address, SCHEDULES[schedule], interval).train()
+    assert len(joined.rates) == pytest.approx(STEPS, rel=0.05)
+    for step, rate in enumerate(joined.rates[:STEPS]):
+        assert pytest.approx(rate) in plain.rates[max(0, step - 2) : step + 3], step
+    assert joined.holds_final_model(run)
+
+
+@pytest.mark.parametrize(
+    ("library", "bar"), [("huggingface", ""), ("lightning", "TQDMProgressBar"), ("lightning", "RichProgressBar")]
+)
+@pytest.mark.parametrize("in_epochs", [False, True])
+def test_a_fast_learner_trains_until_the_run_ends(
+    broker: str, syncer: ScriptedSyncer, capsys: pytest.CaptureFixture[str], library: str, bar: str, *, in_epochs: bool
+) -> None:
+    def finish_late(script: Script) -> None:
+        if len(script.rates) == 35:
+            syncer.finish()
+            wait_for(lambda: script.session._mailbox.final, "the final model has arrived")
+
+    more: dict[str, Any] = {"enable_progress_bar": True, "min_steps": 1000} if bar else {"disable_tqdm": False}
+    more |= {"max_steps": -1, "max_epochs" if bar else "num_train_epochs": 1} if in_epochs else {"max_steps": 8}
+    bars = [getattr(pl.callbacks, bar)()] if bar else []
+    script = Script(library, broker, during_step=finish_late).train(*bars, **more)
+    assert (len(script.rates), script.session.finished) == (35, True)
+    assert re.search(rf"\b{syncer.settings.steps}/{syncer.settings.steps}\b", "".join(capsys.readouterr()))
+
+
+@both
+@pytest.mark.parametrize("streamed", [False, True])
+def test_copies_of_a_script_train_on_different_batches(
+    broker: str, syncer: ScriptedSyncer, library: str, *, streamed: bool
+) -> None:
+    def batches(address: str | None) -> list[tuple[float, ...]]:
+        data: Any = ROWS
+        if streamed:
+            data = datasets.Dataset.from_list(ROWS).to_iterable_dataset().shuffle(seed=0).with_format("torch")
+        return Script(library, address, data=data, during_step=lambda script: script.stop_after(10)).train().batches
+
+    assert batches(None) == batches(None)
+    first, second = batches(broker), batches(broker)
+    assert len(set(first) & set(second)) <= 1
+    assert len({row for batch in first for row in batch}) == len(ROWS)
+
+
+@both
+def test_running_out_of_data_finishes_the_run(run: SyncerRun, library: str) -> None:
+    rows = iter(ROWS)
+
+    class ReadOnce(IterableDataset[dict[str, Tensor]]):
+        def __iter__(self) -> Iterator[dict[str, Tensor]]:
+            return rows
+
+    script = Script(library, run.address, data=ReadOnce()).train()
+    assert len(script.rates) == len(ROWS) / BATCH
+    assert script.holds_final_model(run)
+
+
+@both
+def test_early_stopping_finishes_the_run(run: SyncerRun, library: str) -> None:
+    script = Script(library, run.address)
+    if library == "huggingface":
+        script.train(transformers.EarlyStoppingCallback(1, 100.0), metric_for_best_model="loss")
+    else:
+        script.train(pl.callbacks.EarlyStopping("loss", min_delta=100.0, patience=1))
+    assert len(script.rates) == 20
+    assert script.holds_final_model(run)
+
+
+def test_a_time_limit_does_not_end_the_run(run: SyncerRun) -> None:
+    timer = pl.callbacks.Timer({"hours": 1})
+    script = Script("lightning", run.address, during_step=lambda _: setattr(timer, "_offset", 3600)).train(timer)
+    assert (len(script.rates), script.session.finished) == (1, False)
+    assert run.coordinator.rounds.state == "running"
+
+
+def test_the_best_checkpoint_is_loaded_and_reported(run: SyncerRun, tmp_path: Path) -> None:
+    worst = {"metric_for_best_model": "loss", "greater_is_better": True}  # so that it is not the last one
+    more: dict[str, Any] = {"load_best_model_at_end": True, "save_strategy": "epoch", **worst}
+    with logged(tmp_path) as events:
+        script = Script("huggingface", run.address).train(**more)
+        assert "checkpoint-10" in events("best_checkpoint_loaded")[0]["sentence"]
+    best, last = (load_file(f"out/checkpoint-{step}/model.safetensors") for step in (10, len(script.rates)))
+    assert torch.equal(script.net.linear.weight, best["linear.weight"])
+    assert torch.equal(final_weight(run), last["linear.weight"])
+    assert not script.holds_final_model(run)
+
+
+@both
+def test_a_hook_cannot_replace_the_final_model(run: SyncerRun, tmp_path: Path, library: str) -> None:
+    script = Script(library, run.address)
+    overwrites = transformers.TrainerCallback() if library == "huggingface" else pl.Callback()
+
+    def overwrite(*_: Any, **__: Any) -> None:
+        script.net.linear.weight.data.zero_()
+
+    overwrites.on_train_end = overwrite
+    with logged(tmp_path) as events:
+        script.train(overwrites, max_steps=12)
+        assert events("final_weights_restored")
+    assert script.holds_final_model(run)
+
+
+def test_weight_averaging_ends_with_the_final_model(run: SyncerRun, tmp_path: Path) -> None:
+    with logged(tmp_path) as events:
+        script = Script("lightning", run.address).train(pl.callbacks.WeightAveraging(), max_steps=12)
+        assert "WeightAveraging" in events("callback_copies_weights")[0]["sentence"]
+    assert script.holds_final_model(run)
+    script.trainer.save_checkpoint("last.ckpt")
+    assert torch.equal(torch.load("last.ckpt")["state_dict"]["net.linear.weight"], final_weight(run))
+
+
+def test_stochastic_weight_averaging_is_refused() -> None:
+    with pytest.raises(SettingError, match="StochasticWeightAveraging would replace"):
+        Script("lightning", "tcp://127.0.0.1:9").train(pl.callbacks.StochasticWeightAveraging(0.1), max_epochs=5)
+
+
+@both
+def test_a_resumed_trainer_follows_the_run_and_says_so(run: SyncerRun, tmp_path: Path, library: str) -> None:
+    saves: dict[str, Any] = {"save_strategy": "epoch"} if library == "huggingface" else {"enable_checkpointing": True}
+    Script(library, None).train(max_steps=10, **saves)
+    (checkpoint,) = [*tmp_path.glob("out/checkpoint-10"), *tmp_path.glob("checkpoints/*.ckpt")]
+    with logged(tmp_path) as events:
+        script = Script(library, run.address).train(resume=str(checkpoint), max_steps=20, **saves)
+        assert "its step 10" in events("resumed_into_run")[0]["sentence"]
+    assert script.rates[0] == 0
+    assert script.holds_final_model(run)
+
+
+@both
+def test_learners_do_not_share_a_checkpoint_directory(
+    broker: str, syncer: ScriptedSyncer, tmp_path: Path, library: str
+) -> None:
+    saves: dict[str, Any] = {"save_strategy": "epoch"} if library == "huggingface" else {"enable_checkpointing": True}
+
+    def train_another(first: Script) -> None:
+        Script(library, broker, during_step=lambda second: second.stop_after(1)).train(**saves)
+        first.stop_after(1)
+
+    Script(library, broker, during_step=train_another).train(**saves)
+    first, second = sorted(path.parent for name in ("checkpoint-1", "*.ckpt") for path in tmp_path.rglob(name))
+    assert second == first / "learner-2"
