@@ -407,10 +407,10 @@ def test_only_the_users_own_model_gets_the_token_and_the_cache(
         with pytest.raises(SettingError, match="no public model of that name; check the name"):
             hub.new_task_settings({"model": "org/unknown"})
         assert tokens == {None, "Bearer secret"}
+        assert hub.model_folder(settings, "org/gated", weights=True) == cached
         server.shutdown()
     with pytest.raises(SettingError, match=r"cannot be reached .* check the network"):
         hub.new_task_settings({"model": "org/unknown"})
-    assert hub.model_folder(settings, "org/gated", weights=True) == cached
 
 
 # --- export -----------------------------------------------------------------------------------------------------------
