@@ -40,17 +40,22 @@ def handle_stop_signals(handler: Callable[[int, FrameType | None], object]) -> d
 def on_first_sigterm(callback: Callable[[], object]) -> Callable[[], None]:
     """Call `callback` at the next SIGTERM, followed by the handler that is installed now, if any.
 
-    A second SIGTERM has its previous effect, which by default is to exit at once. If the signal is ignored or handled
-    outside Python, nothing is installed. Returns a function that uninstalls the callback.
+    A second SIGTERM exits at once. If the signal is ignored or handled outside Python, nothing is installed.
+    Returns a function that restores the previous handler.
     """
     previous, pid = signal.getsignal(signal.SIGTERM), os.getpid()
 
     def uninstall() -> None:
-        if signal.getsignal(signal.SIGTERM) is handle and threading.current_thread() is threading.main_thread():
+        is_ours = signal.getsignal(signal.SIGTERM) in (handle, exit_now)
+        if is_ours and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, previous)
 
+    def exit_now(number: int, _: FrameType | None) -> None:
+        os._exit(128 + number)
+
     def handle(number: int, frame: FrameType | None) -> None:
-        uninstall()
+        if signal.getsignal(number) is handle:  # a handler that was installed later stays in charge
+            signal.signal(number, exit_now if callable(previous) else previous)
         callback()
         if callable(previous):
             previous(number, frame)

@@ -89,8 +89,8 @@ def test_sigterm_ends_the_loop_and_uploads_every_fragment(
     with me.session:
         assert me.step()
         signal.raise_signal(signal.SIGTERM)
-        assert signal.getsignal(signal.SIGTERM) is previous, "a second signal has its usual effect"
         assert (me.step(), me.session.preempted, me.session.finished) == (False, True, False)
+    assert signal.getsignal(signal.SIGTERM) is previous
     assert received == [signal.SIGTERM] * has_handler
     for fragment in range(2):
         header, delta = syncer.delta(slot=fragment, attempt=LAST_DELTA, name="me")
