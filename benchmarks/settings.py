@@ -71,7 +71,8 @@ class WanBench(Settings):
     learners: int = setting(3, at_least=1, at_most=64)
     """M: number of learners."""
     machines: str = "3:rtt_ms=200,up_mbit=10,down_mbit=50"
-    """Speeds and links of learners by number, such as "2:slowdown=3 3:rtt_ms=150". The other learners are near."""
+    """Speeds and links of learners by number, such as "2:slowdown=3 3:rtt_ms=150". The other learners are near.
+    The keys are slowdown, rtt_ms, up_mbit, down_mbit and life_steps (steps between preemptions)."""
     million: float = setting(10.0, at_least=0.01, at_most=100_000)
     """Number of parameters, in millions."""
     step_seconds: float = setting(0.2, at_least=0.001, at_most=3600)

@@ -41,7 +41,7 @@ RATE_SECONDS = 15.0
 
 NO_REDIS = (
     "the step is that of the last checkpoint, because its syncer was not started by `diloco up`; "
-    "to see more, start it with --redis URL and give the same URL here"
+    "to see more, pass the syncer's --redis URL to this command too (restart the syncer with one if it has none)"
 )
 NO_SUMMARY = "the step is that of the last checkpoint, because the run ended without a summary; continue it with {}"
 NOT_BEGUN = "no learner has joined yet, and its syncer is still starting or has stopped; continue it with {}"

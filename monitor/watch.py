@@ -167,7 +167,7 @@ def table(status: RunStatus) -> RenderableType:
 
 
 def _learners(status: RunStatus) -> Table:
-    names = ("steps", "ms/step", "loss", "merged", "RTT ms", "Mbit/s", "up", "down")
+    names = ("steps", "ms/step", "loss", "merged", "RTT ms", "Mbit/s up", "up", "down")
     numbers = [Column(name, justify="right") for name in names]
     rows = Table("learner", "state", *numbers, box=None, padding=(0, 1, 0, 0), header_style="dim")
     for row in status.learners:
@@ -180,7 +180,7 @@ def _learners(status: RunStatus) -> Table:
             _number(loss, ".3f" if abs(loss or 0) < 1e6 else ".3g"),
             _number(row.merged_share, ".0%"),
             _number(row.rtt_ms, ".0f"),
-            _number(row.uplink_mbit, ".1f"),
+            _number(row.uplink_mbit, "g"),
             size(row.bytes_up),
             size(row.bytes_down),
         )

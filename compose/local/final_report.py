@@ -63,7 +63,7 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
         counts = ", ".join(f"{shown[f'tokens_{what}']:,} {what}" for what in ("merged", "pending", "lost"))
         rows.add_row("", f"= {counts}")
     for learner in shown["learners"]:
-        forms = {"merged_share": "{:.0%} merged", "rtt_ms": "RTT {:.0f} ms", "uplink_mbit": "{:.1f} Mbit/s up"}
+        forms = {"merged_share": "{:.0%} merged", "rtt_ms": "RTT {:.0f} ms", "uplink_mbit": "{:g} Mbit/s up"}
         if known := [form.format(learner[name]) for name, form in forms.items() if learner[name] is not None]:
             rows.add_row(learner["name"], ", ".join(known))
     if shown["bytes_up"] or shown["bytes_down"]:

@@ -229,7 +229,13 @@ def continued_setup(folder: RunFolder, given: Mapping[str, Any]) -> Setup:
     for name, has in {**vars(setup.settings), **(vars(setup.task) if setup.task else {})}.items():
         if name != "steps" and given.get(name, has) != has:
             option = flag(name)
-            raise SettingError(f"{option} {given[name]} cannot change {folder.name}, which has {has}; omit {option}")
+            remedy = f"omit {option}"
+            if name != "run" and name in vars(setup.settings):
+                remedy += (
+                    f", or keep the weights: `diloco export {folder.name} --to model.safetensors`, "
+                    "then start a new run with --init model.safetensors"
+                )
+            raise SettingError(f"{option} {given[name]} cannot change {folder.name}, which has {has}; {remedy}")
     before = setup.settings.steps
     steps = given.get("steps", before)
     if setup.open_length:
