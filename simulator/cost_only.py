@@ -2,31 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Mapping
 from typing import Any
 
-from ..common.net.messages import Call, Delta
+from ..common.net.messages import Call, Delta, Keyframe, Message, Update
 from ..common.tensors.fragments import Fragment
 from ..learner.model.static_tensor_changes import StaticChanges
 from ..learner.net.link import SessionLink
-from ..learner.protocol.public_model import PublicModel, Request
+from ..learner.protocol.public_model import PublicModel
 from ..learner.state.counters import Counters
 from ..learner.state.mailbox import Arrival, Capture, Joined, TrainingStatus, UnmergedWork
 from ..learner.state.timing import StepTimer
 from ..syncer.model.global_model import MergeResult
 from ..syncer.protocol.fragment_store import FragmentStore
 from ..syncer.rounds.types import ClosedRound, Contribution
-from .network import Line, SharedCopy, VirtualCore
+from .network import SharedCopy, VirtualCore
 
 NO_VALUES: dict[str, Any] = {"size": 0, "chunk": 0, "chunks": 1, "crc": 0, "payload": b""}
 """Fields of a bulk message without a payload."""
 
 
 class CountingCore(VirtualCore):
-    """A learner's core whose deltas have no values."""
+    """A learner's core whose deltas have no values. `sizes` are the bytes that each type of message stands for."""
+
+    def __init__(self, sizes: Mapping[type[Message], int], *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._sizes = sizes
+
+    def log_finished(self, model_hash: str) -> None:
+        """Log nothing, since the hash is that of a placeholder."""
 
     def new_model(self, *arguments: Any) -> PublicModel:
-        return CountingCopy(self.line, self.vectors, *arguments)
+        return CountingCopy(self._sizes, self.vectors, *arguments)
 
     def encode(self, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:
         since, until, call = capture.since, capture.until, capture.call
@@ -51,15 +58,22 @@ class CountingCore(VirtualCore):
 
 
 class CountingCopy(SharedCopy):
-    """A copy of the global model whose fetches know the line, since messages without payloads do not show its rate."""
+    """A placeholder for the public model that reports the sizes of the real one."""
 
-    def __init__(self, line: Line, *arguments: Any) -> None:
+    def __init__(self, sizes: Mapping[type[Message], int], *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._line = line
+        self._sizes = sizes
 
-    def requests(self, now: float) -> Iterator[Request]:
-        """None while something is under way: it does not count as missing."""
-        return super().requests(now) if now > self._line.busy_until else iter(())
+    @property
+    def missing_bytes(self) -> int:
+        return self._sizes[Keyframe] * sum(copy.wants_keyframe for copy in self._incomplete())
+
+    @property
+    def update_bytes(self) -> list[int]:
+        return [self._sizes[Update]] * self.plan.P
+
+    def size_of(self, chunk: Update | Keyframe) -> int:
+        return self._sizes[type(chunk)]
 
 
 class CountingStore(FragmentStore):

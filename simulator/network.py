@@ -59,8 +59,8 @@ class NetworkPath:
 
     def lines(self, learner: str) -> tuple[Line, Line]:
         """A new uplink and downlink for this learner."""
-        machine, latency = self.machines.get(learner, Machine()), self.latency_of(learner)
-        return Line(machine.up_mbit or self.megabit, latency), Line(machine.down_mbit or self.megabit, latency)
+        machine = self.machines.get(learner, Machine())
+        return Line(machine.up_mbit or self.megabit), Line(machine.down_mbit or self.megabit)
 
     def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
         """Seconds until each copy of a message from or to `learner` arrives, once it has left; none = it is lost.
@@ -85,7 +85,7 @@ class VirtualNetwork:
         store: FragmentStore,
         path: NetworkPath,
         *,
-        core: type[VirtualCore] | None = None,
+        core: Callable[..., VirtualCore] | None = None,
         beat_seconds: float = BEAT_SECONDS,
         merge_seconds: float = LEAST_MERGE_SECONDS,
         size_of: Callable[[Message], int] = payload_bytes,
@@ -197,8 +197,6 @@ class VirtualNetwork:
                 self._on_beat(self.now, message.t)
                 self.at(self.now, lambda: self.syncer.receive(message, self.now, self.now))
         for (name, _), link in sorted(self._links.items()):
-            if isinstance(message, Beat) and plane is Plane.BULK and link.has_joined:
-                continue  # it proves the path, which it has done
             if getattr(message, "name", name) == name:
                 self._to_learner(link, message, plane)
 
@@ -216,10 +214,7 @@ class Line:
 
     megabit: float
     """0 = no limit."""
-    latency_seconds: float
     free_at: float = 0.0
-    busy_until: float = 0.0
-    """Arrival of the last message that takes time."""
     bytes: int = 0
 
     def send(self, now: float, size: int, plane: Plane) -> float:
@@ -229,8 +224,6 @@ class Line:
             return now
         seconds = size * 8 / (self.megabit * 1e6) if self.megabit else 0.0
         self.free_at = max(now, self.free_at) + seconds
-        if seconds:
-            self.busy_until = self.free_at + self.latency_seconds
         return self.free_at
 
 
@@ -244,7 +237,7 @@ class VirtualLink:
         """Called once, when the whole model is here."""
         self.up, self.down = network.path.lines(me.name)
         self._network, self.has_joined = network, False
-        self._core = network.core_type(network.vectors, self.down, config, me, self.mailbox)
+        self._core = network.core_type(network.vectors, config, me, self.mailbox)
 
     @property
     def is_fetching(self) -> bool:
@@ -305,9 +298,9 @@ class VirtualLink:
 class VirtualCore(LearnerCore):
     """A learner's core that shares decoded vectors with others of this process."""
 
-    def __init__(self, vectors: OrderedDict[str, Tensor], line: Line, *arguments: Any) -> None:
+    def __init__(self, vectors: OrderedDict[str, Tensor], *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.vectors, self.line = vectors, line
+        self.vectors = vectors
 
     def new_model(self, *arguments: Any) -> PublicModel:
         return SharedCopy(self.vectors, *arguments)

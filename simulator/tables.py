@@ -88,7 +88,7 @@ def run(result: Mapping[str, Any]) -> str:
     """Figures of a virtual run."""
     figures = [[name.replace("_", " "), _format(value)] for name, value in result.items() if name != "learners"]
     learners = [[_format(value) for value in learner.values()] for learner in result["learners"]]
-    head = ["learner", "local steps", "tokens reported", "tokens merged"]
+    head = ["learner", "local steps", "tokens reported", "tokens merged", "merged share"]
     return _table(["figure", "value"], [row for row in figures if row[1]]) + "\n\n" + _table(head, learners)
 
 
@@ -104,6 +104,8 @@ def verdict(found: Verdict) -> str:
 
 
 def _format(value: object) -> str:
+    if value is None:
+        return "-"
     return f"{value:,}" if isinstance(value, int) else f"{value:g}" if isinstance(value, float) else str(value)
 
 

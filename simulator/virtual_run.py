@@ -93,7 +93,7 @@ class VirtualRun:
     beat_seconds: float = BEAT_SECONDS
     merge_seconds: float = LEAST_MERGE_SECONDS
     """Duration of a merge."""
-    core: type[VirtualCore] = VirtualCore
+    core: Callable[..., VirtualCore] = VirtualCore
     """Of the learners."""
     size_of: Callable[[Message], int] = payload_bytes
     syncer_tape: JournalWriter | None = None
@@ -185,7 +185,7 @@ def run(
     check_quorum(settings, len(members_of(plan, failures, settings.seed, 0.0)))  # before a tape is started
     if plan.cost_only:
         counted = counting_run(settings, int(plan.params), task_settings.tokens_per_step, tape=tape)
-        return _figures(in_cluster(counted, plan, failures, on_progress=on_progress).run())
+        return _figures(in_cluster(counted, plan, failures, on_progress=on_progress).run()) | {"model_hash": ""}
     task = make_task(task_settings, data, local)
     trained, model = training_run(settings, task, tape=tape), task.model(settings.seed)
     first = task.evaluate(model, "B", "full", settings.seed)
@@ -224,7 +224,7 @@ def counting_run(
     plan, length = balanced_plan(layout, P), ALIGN * max(1, parameters // P // ALIGN)
     vectors = [torch.zeros(ALIGN, dtype=torch.float32, device="cpu") for _ in range(P)]
     model = GlobalModel.from_version_zero(plan, settings, vectors, b"")
-    sizes = {
+    sizes: dict[type[Message], int] = {
         Delta: CODECS[settings.codec_up].most_bytes(length),
         Update: CODECS[settings.codec_down].most_bytes(length),
         Repair: CODECS[settings.codec_down].most_bytes(length),
@@ -239,7 +239,7 @@ def counting_run(
         CountingStore(model, EPOCH),
         trainee_of,
         (),
-        core=CountingCore,
+        core=partial(CountingCore, sizes),
         size_of=size_of,
         syncer_tape=_syncer_tape(model, tape),
     )
@@ -310,7 +310,7 @@ def _figures(outcome: RunOutcome) -> dict[str, Any]:
     )
     share = outcome.worked_seconds / outcome.real_seconds if outcome.real_seconds else 0.0
     return {name: getattr(outcome.figures, name) for name in names} | {
-        "learners": [learner.work() for learner in outcome.learners],
+        "learners": [learner.work() | {"merged_share": learner.merged_share} for learner in outcome.learners],
         "goodput": outcome.goodput,
         "model_hash": outcome.model_hash,
         "virtual_seconds": round(outcome.virtual_seconds, 3),

@@ -137,7 +137,7 @@ class Telemetry:
                 coordinator.rounds,
                 now,
                 rejected_reason=reason,
-                lost_reason=core.lost_work.warnings.get(member.who) or core.duplicates.warnings.get(member.who, ""),
+                lost_reason=core.lost_work.warnings.get(member.name) or core.duplicates.warnings.get(member.who, ""),
             )
 
     def rejection_counts(self) -> dict[str, int]:

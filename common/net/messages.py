@@ -365,6 +365,8 @@ class Alive(Identified, kind="alive"):
     """Messages that did not arrive, counted by gaps in the sequence numbers."""
     echo: float | None = _f(_or_none(_seconds), default=None)
     """`sent_at` of the newest Beat, plus the seconds since it arrived."""
+    downlink: tuple[int, int] = _f(_tuple(_count, _count), default=(0, 0))
+    """While its downlink is saturated: the bytes per second that arrive, and that the run's updates need."""
     leaving: bool = _f(_flag, default=False)
     """The learner has stopped training, so rounds must not wait for it."""
     t: int = _f(_count, default=0)
@@ -400,7 +402,7 @@ class Fetch(Identified, kind="fetch"):
 
     epoch: int = _f(_epoch)
     what: str = _f(_one_of(("update", "keyframe")))
-    """update: the last Update of the fragment. keyframe: its current f32 values."""
+    """update: the Update to `version` if it is still kept, otherwise the last one. keyframe: its current f32 values."""
     fragment: int = _f(_fragment)
     """P = the static tensors (what = keyframe)."""
     version: int = _f(_version)

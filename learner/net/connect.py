@@ -74,7 +74,10 @@ def connect(
 
 
 def await_joined(link: Link) -> Joined:
-    """Start the link and wait for the public model. Raises PeerLost if nothing progresses for the join timeout."""
+    """Start the link and wait for the public model.
+
+    Raises PeerLost if nothing progresses for the join timeout, or if the downlink is too slow for the run.
+    """
     config, mailbox = link.config, link.mailbox
     link.start()
     start = logged_at = time.monotonic()
@@ -84,6 +87,8 @@ def await_joined(link: Link) -> Joined:
             joined = mailbox.wait_joined(LOOK_UP_SECONDS)
             now = time.monotonic()
             if joined is not None:
+                if mailbox.slow_downlink:
+                    raise _lost(config, mailbox)
                 log.info(
                     "joined",
                     run=config.run,

@@ -22,6 +22,7 @@ from ...common.net.messages import (
     Keyframe,
     Message,
     Plane,
+    Repair,
     Resend,
     Seed,
     Update,
@@ -35,7 +36,7 @@ from .join import Admitted, InitialModelOf, JoinRequest, OwnParts
 from .outbox import EncodedDelta, Outbox, encode_answer
 from .public_model import PublicModel
 from .syncer_contact import SyncerContact, other_version
-from .transfers import JoinProgress, TransferLog
+from .transfers import DownlinkMeter, TransferLog
 
 log = get_logger("learner")
 
@@ -76,13 +77,11 @@ class LearnerCore:
         self._departure = Departure(me, mailbox, self._contact, self.outbox)
         self._heartbeats = Heartbeats(me, mailbox, self._contact)
         self._admitted: Admitted | None = None
-        self._bulk_path_open = False
-        """A beat came on the bulk plane."""
         self._fetching_all = False
         """The whole model is being fetched; it is handed over once all of it is here."""
         self._joined = False
         """The mailbox has the result of the join."""
-        self._join_progress: JoinProgress | None = None
+        self._downlink: DownlinkMeter | None = None
         self._download, self._upload = TransferLog("downloading"), TransferLog("uploading")
         self._initial_model = initial_model
         self._own_parts: OwnParts | None = None
@@ -121,7 +120,11 @@ class LearnerCore:
 
     def _on_beat(self, beat: Beat, plane: Plane, now: float) -> None:
         if plane is Plane.BULK:  # proves the path; its content may be older than that of the control plane
-            self._bulk_path_open = True
+            self._contact.bulk_beat = beat
+            if self.public_model is not None and beat.syncer == self._syncer:
+                self.public_model.drained_at = min(now, self._contact.drained_at)
+            if self._downlink is not None and not self._contact.has_backlog:
+                self._downlink.note_caught_up()
             return
         if beat.epoch < self.epoch:
             return
@@ -214,7 +217,8 @@ class LearnerCore:
         self.mailbox.note_wait("the public model")
         self.public_model.note_versions(beat.versions, now)
         self.public_model.window.round_trip_seconds = self.join_request.round_trip_seconds or 0.0
-        self._join_progress = JoinProgress(self.public_model.update_bytes, admitted.settings.sync_every, beat, now)
+        self.public_model.drained_at = min(now, self._contact.drained_at)
+        self._downlink = DownlinkMeter(self.public_model, admitted.settings.sync_every, beat, now)
         self._weights_id = welcome.weights_id
         # Once the model trains, this thread must not read it.
         if self._initial_model is not None and not self._joined and welcome.static_digest:
@@ -237,14 +241,12 @@ class LearnerCore:
 
     # --- the public model --------------------------------------------------------------------------------------------
     def _on_fragment(self, message: Update | Keyframe, public_model: PublicModel, now: float) -> None:
-        if not self._joined and self._join_progress is not None and self._contact.beat is not None:
-            if self._join_progress.advances(message, self._contact.beat, now):
-                self.mailbox.note_progress(now)
-            self.mailbox.note_slow_downlink(self._join_progress.problem)
+        self._measure_downlink(message, public_model, now)
         if isinstance(message, Update):
             public = public_model.take_update(message, now)
             if public is not None:
                 self.mailbox.note_merge(message.t, now)
+                self.outbox.note_merge(contributed=public.part_of(self.me.who) is not None)
         else:
             public = public_model.take_keyframe(message, now)
         if self._fetching_all:
@@ -253,6 +255,27 @@ class LearnerCore:
         elif public is not None:
             self.mailbox.deliver([self._arrival(message.fragment, public)])
         self._conclude()
+
+    def _measure_downlink(self, chunk: Update | Keyframe, public_model: PublicModel, now: float) -> None:
+        meter, beat, has_backlog = self._downlink, self._contact.beat, self._contact.has_backlog
+        if meter is None or beat is None:
+            return
+        if has_backlog or public_model.is_fetching:
+            meter.record(public_model.size_of(chunk), beat, now, has_backlog=has_backlog)
+        else:
+            meter.note_idle()
+        self._heartbeats.downlink = (meter.rate, meter.needed) if has_backlog or meter.is_slow else (0.0, 0.0)
+        if not self._joined:
+            self.mailbox.note_slow_downlink(meter.problem)
+            # Updates count as progress only while the fetched chunks are queued behind them.
+            if not meter.is_slow and (has_backlog or isinstance(chunk, Keyframe | Repair)):
+                self.mailbox.note_progress(now)
+
+    @property
+    def _is_falling_behind(self) -> bool:
+        """Whether updates pile up in front of the downlink. A low rate alone may only mean a busy machine."""
+        is_running = self._contact.beat is not None and self._contact.beat.state == "running"
+        return is_running and self._downlink is not None and self._downlink.is_slow and self._contact.has_backlog
 
     def _arrival(self, fragment: int, public: PublicFragment) -> Arrival:
         return Arrival(fragment, self.epoch, public, public.part_of(self.me.who))
@@ -269,6 +292,8 @@ class LearnerCore:
             self.mailbox.deliver([self._arrival(p, public) for p, public in enumerate(fragments)], reset=True)
         elif beat is not None and self._admitted is not None:
             self._joined = True
+            if not (self.me.role == "learner" and self._downlink is not None and self._downlink.is_bottleneck):
+                self.mailbox.note_slow_downlink("")
             t = self._welcomed_at_step if beat.starters else beat.t  # a pacer does not wait for others' downloads
             joined = Joined(*self._admitted, self.epoch, t, fragments, public_model.take_static(), self._weights_id)
             self.mailbox.post_joined(joined)
@@ -299,10 +324,13 @@ class LearnerCore:
                 )
             self._reset()
             return
-        log.info("finished", model_hash=own_hash[:16])
+        self.log_finished(own_hash)
         self.phase, self._final_hash = Phase.FINISHED, own_hash
         self._drop_work()
         self.mailbox.finish(fragments)
+
+    def log_finished(self, model_hash: str) -> None:
+        log.info("finished", model_hash=model_hash[:16])
 
     # --- sending -----------------------------------------------------------------------------------------------------
     def tick(self, now: float, *, control_proven: bool, bulk_proven: bool, traffic: ByteCounts) -> Iterator[Message]:
@@ -324,7 +352,8 @@ class LearnerCore:
         elif self.phase is Phase.FOLLOWING and self.public_model is not None:
             yield from self._heartbeats.due(self.public_model, traffic, now)
             self._download.update(self.public_model.missing_bytes, now)
-            for request in () if self._own_parts else self.public_model.requests(now):
+            keyframes = not self._is_falling_behind
+            for request in () if self._own_parts else self.public_model.requests(now, keyframes=keyframes):
                 if not (self._fetching_all or self.public_model.is_withheld(request)):
                     log.info("gap", fragment=request.fragment, version=request.version, fetches=request.what)
                 yield Fetch(**self.me.sender, epoch=self.epoch, **vars(request))
@@ -361,7 +390,7 @@ class LearnerCore:
     def _hellos(self, now: float, *, bulk_proven: bool) -> Iterator[Message]:
         if self._contact.beat is None:
             self.mailbox.note_wait("a beat of the syncer" + other_version(self.rejected))
-        elif not (bulk_proven and self._bulk_path_open):
+        elif not (bulk_proven and self._contact.bulk_beat):
             self.mailbox.note_wait("its path for bulk messages (the last two of the broker's four ports) to be open")
         else:
             yield from self.join_request.hello(now)

@@ -11,7 +11,7 @@ import torch
 from ...common.config import CHUNK_BYTES
 from ...common.errors import Malformed
 from ...common.net.frames import Assembly, chunk_count
-from ...common.net.messages import Keyframe, Update
+from ...common.net.messages import Keyframe, Repair, Update
 from ...common.tensors.codec import Codec
 from ...common.tensors.fragments import Fragment
 from ..state.mailbox import PublicFragment
@@ -117,6 +117,8 @@ class FragmentReceiver:
 
     def add_update(self, message: Update) -> None:
         """Take a chunk of an update that was checked, and drop the oldest updates if there are too many."""
+        if isinstance(message, Repair) and self.held is not None and message.base_version > self.held.version:
+            self.tries = UPDATE_TRIES  # the syncer no longer has the update that was requested
         incoming = self.updates.get(message.base_version)
         if incoming is None or not _same(incoming.first, message):
             incoming = self.updates[message.base_version] = Incoming(message, Assembly(message.size))
@@ -176,19 +178,23 @@ class FragmentReceiver:
         self.wants_keyframe, self.floor, self.keyframe = True, floor, None
         self.forget_requests()
 
-    def lacking(self, now: float, chunk_seconds: float) -> tuple[str, int, set[int]]:
+    def lacking(self, now: float, drained_at: float) -> tuple[str, int, set[int]]:
         """(what, version, chunks) to fetch; no chunks if nothing is missing or it may still come unrequested.
 
-        chunk_seconds: longest time that a chunk should take.
+        drained_at: see `PublicModel.drained_at`.
         """
-        held, is_quiet = self.held, now - self.quiet_since >= max(GAP_SECONDS, chunk_seconds)
+        held, is_quiet = self.held, now - self.quiet_since >= GAP_SECONDS and drained_at >= self.quiet_since
         if (update := self._partial_update()) is not None:
             return "update", self.latest, update.assembly.missing if is_quiet else self.withheld()
         if not self.wants_keyframe and held is not None and self.behind:
-            if not is_quiet:
-                return "update", self.latest, set()
-            if held.version + 1 == self.latest and self.tries < UPDATE_TRIES:
-                return "update", self.latest, set(range(chunk_count(self.most_update_bytes)))
+            version = held.version + 1
+            is_overtaken = version in self.updates  # updates arrive in order, so there is no need to wait
+            if not (is_quiet or is_overtaken):
+                return "update", version, set()
+            if (is_overtaken or version == self.latest) and self.tries < UPDATE_TRIES:
+                if (update := self.updates.get(held.version)) is not None:
+                    return "update", version, update.assembly.missing
+                return "update", version, set(range(chunk_count(self.most_update_bytes)))
             self.want_keyframe(self.latest)
         if not self.wants_keyframe:
             return "keyframe", 0, set()
@@ -198,9 +204,9 @@ class FragmentReceiver:
 
     def note_request(self, what: str, version: int, chunks: Collection[int], now: float) -> None:
         """These chunks of `version` are requested now."""
-        self.requested.update({(what, chunk): now for chunk in chunks})
-        if self.keyframe is None:
+        if self.keyframe is None and not self.requested:  # chunks in flight must not become obsolete
             self.floor = max(self.floor, version)
+        self.requested.update({(what, chunk): now for chunk in chunks})
 
     def expire_requests(self, before: float) -> None:
         """Count the chunks that were requested before this time as lost."""

@@ -63,6 +63,8 @@ class Heartbeats:
 
     def __init__(self, me: Identity, mailbox: Mailbox, contact: SyncerContact) -> None:
         self._me, self._mailbox, self._contact = me, mailbox, contact
+        self.downlink = (0.0, 0.0)
+        """See `Alive.downlink`."""
         self._is_member, self._due = False, 0.0
         self._has_reported_speed = self._has_reported_leaving = self._has_reported_end = False
         self._remaining: tuple[int, ...] | None = None
@@ -109,6 +111,7 @@ class Heartbeats:
         counts, times, loss, epoch, versions, remaining, batches = self._mailbox.status or before_join
         fragments = model.fragments()
         held = fragments if len(fragments) == model.plan.P else []
+        rate, needed = self.downlink
         return Alive(
             **self._me.sender,
             epoch=_count(epoch),
@@ -127,6 +130,7 @@ class Heartbeats:
             bytes_down=_count(traffic.bytes_down),
             gaps=_count(traffic.gaps),
             echo=_seconds(now + self._contact.clock_offset),
+            downlink=(_count(round(rate)), _count(round(needed))),
             leaving=self._mailbox.unmerged is not None,
             t=_count(self._mailbox.counted_step(now)),
             remaining=remaining,
@@ -155,7 +159,8 @@ class Departure:
         if not is_current or self._mailbox.failure or beat.state not in ("running", "draining"):
             last.cancel()
         elif last.missing and (now >= work.deadline or not self._contact.is_live(now)):
-            why = "the notice ended; raise --notice-seconds" if now >= work.deadline else "the syncer is silent"
+            why = "the notice ended; raise --notice-seconds, or notice_seconds= of join() or the callback"
+            why = why if now >= work.deadline else "the syncer is silent"
             log.warning("last_deltas_unconfirmed", learner=self._me.name, fragments=len(last.missing), sentence=why)
             last.cancel()
         return None if self._outbox.queue else last.next_capture(now)

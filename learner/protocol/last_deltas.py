@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 
+from ...common.log import get_logger
 from ..state.mailbox import Capture, UnmergedWork
 from .outbox import RESEND_SECONDS
+
+log = get_logger("learner")
 
 
 class LastDeltas:
@@ -35,7 +38,8 @@ class LastDeltas:
 
     def acknowledge(self, fragment: int, now: float) -> None:
         self.note_activity(now)
-        self.missing.pop(fragment, None)
+        if self.missing.pop(fragment, None) is not None and not self.missing:
+            log.info("last_deltas_delivered", fragments=len(self.work.calls))
         if fragment in self.queue:
             self.queue.remove(fragment)
 

@@ -22,6 +22,8 @@ log = get_logger("learner")
 RESEND_SECONDS = 1.0
 """Wait before an answer that the syncer does not list as received is sent again; doubled each time."""
 LONGEST_RESEND_SECONDS = 16.0
+MISSED_MERGES = 3
+"""After this many merges in a row without this learner, its deltas are more likely queued than lost."""
 
 
 @dataclass
@@ -77,6 +79,10 @@ class Outbox:
         self._kept: dict[int, EncodedDelta] = {}
         self._called_at: dict[int, float] = {}
         """Slot -> when its call arrived."""
+        self._missed_merges = 0
+
+    def note_merge(self, *, contributed: bool) -> None:
+        self._missed_merges = 0 if contributed else self._missed_merges + 1
 
     def add_call(self, call: Call, now: float) -> None:
         """Take a call. A fragment has one at a time, so those of earlier slots have closed."""
@@ -95,9 +101,8 @@ class Outbox:
         self.calls = {call.slot: call for call in calls if call.slot in self.calls or self.name not in call.deferred}
         self._calls_changed(now)
         for slot, answer in self._kept.items():
-            late = (
-                answer.sent_at is not None and now - answer.sent_at > answer.call.transit_seconds + answer.wait_seconds
-            )
+            wait = LONGEST_RESEND_SECONDS if self._missed_merges >= MISSED_MERGES else answer.wait_seconds
+            late = answer.sent_at is not None and now - answer.sent_at > answer.call.transit_seconds + wait
             if late and self.name not in self.calls[slot].received:
                 answer.sent_at = None
                 answer.wait_seconds = min(LONGEST_RESEND_SECONDS, 2 * answer.wait_seconds)

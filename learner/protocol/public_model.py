@@ -74,6 +74,8 @@ class PublicModel:
         self._unsettled = {copy.index for copy in (*self._copies, self._static) if copy.wants_keyframe}
         """Fragments of which something is missing; only these are checked when requests are due."""
         self.window = FetchWindow()
+        self.drained_at = math.inf
+        """Whatever an idle link would have delivered by this time has arrived or is lost. The rest may be queued."""
         self._answered = -math.inf
         """Time of the newest request that was answered. The syncer answers in order, so much older ones are lost."""
 
@@ -101,6 +103,10 @@ class PublicModel:
     def update_bytes(self) -> list[int]:
         """Maximum size of an update of each fragment."""
         return [copy.most_update_bytes for copy in self._copies]
+
+    def size_of(self, chunk: Update | Keyframe) -> int:
+        """Bytes that a chunk took on the link."""
+        return len(chunk.payload)
 
     def fragments(self) -> list[PublicFragment]:
         """The fragments that are held, at any version: all of them if `complete`."""
@@ -165,9 +171,6 @@ class PublicModel:
             return None
         copy = self._copies[message.fragment] if message.fragment < len(self._copies) else self._static
         incoming = copy.add_keyframe(message)
-        for other in self._incomplete():
-            if not other.wants_keyframe and not other.updates:  # its update may only be queued behind the keyframes
-                other.quiet_since = now
         if message.version >= copy.floor:
             self._note_chunk(copy, message, now)
         return self._finish_keyframe(copy, incoming, now) if incoming is not None and incoming.complete else None
@@ -236,19 +239,21 @@ class PublicModel:
         return vector
 
     # --- requests ----------------------------------------------------------------------------------------------------
-    def requests(self, now: float) -> Iterator[Request]:
+    def requests(self, now: float, *, keyframes: bool = True) -> Iterator[Request]:
         """The chunks to fetch now, as far as the window permits. Send each at once."""
         incomplete = self._incomplete()
-        timed_out = self.window.expires(_in_flight(incomplete), now)
-        for copy in incomplete:
-            copy.expire_requests(math.inf if timed_out else self._answered - RETRY_SECONDS)
+        overdue = self.drained_at - self.window.round_trip_seconds - RETRY_SECONDS
+        if any(at < overdue for copy in incomplete for at in copy.requested.values()):
+            timed_out = self.window.expires(_in_flight(incomplete), now)
+            for copy in incomplete:
+                copy.expire_requests(overdue if timed_out else min(overdue, self._answered - RETRY_SECONDS))
         under_way = _in_flight(incomplete)
         for copy in incomplete:
             size = copy.chunk_bytes
-            what, version, missing = copy.lacking(now, self.window.seconds(size))
+            what, version, missing = copy.lacking(now, self.drained_at)
             count = min(FETCH_WINDOW, max(int(not under_way), self.window.room(under_way) // size))
             chunks = tuple(sorted(c for c in missing if (what, c) not in copy.requested)[:count]) if count else ()
-            if chunks:
+            if chunks and (keyframes or what == "update"):
                 self.window.request(under_way, now)
                 under_way += len(chunks) * size
                 copy.note_request(what, version, chunks, now)
@@ -279,6 +284,7 @@ class FetchWindow:
 
     Both follow the measured rate, because repeated requests would fill a slow link with copies. Chunks count as lost
     after a round trip plus max(1 s, 3 * bytes in flight / rate) without any arrival; the second term doubles each time.
+    This allows for a busy syncer. `PublicModel.drained_at` allows for the queue in front of a slow link.
     """
 
     def __init__(self) -> None:
@@ -294,7 +300,7 @@ class FetchWindow:
     def room(self, under_way: int) -> int:
         """Bytes that may be requested now."""
         seconds = WINDOW_SECONDS + 3 * self.round_trip_seconds  # so that the window grows until it fills a long path
-        return min(MOST_BYTES, max(CHUNK_BYTES, int(self._rate * seconds))) - under_way
+        return min(MOST_BYTES, int(self._rate * seconds) or CHUNK_BYTES) - under_way
 
     def request(self, under_way: int, now: float) -> None:
         """Chunks are requested, in addition to those under way."""
@@ -314,13 +320,9 @@ class FetchWindow:
             self._rate = max(rate, (self._rate + rate) / 2)
             self._since, self._bytes = now, 0
 
-    def seconds(self, size: int) -> float:
-        """Longest time that `size` bytes should take on this path; 0 until its rate has been measured."""
-        return SLACK * size / self._rate if self._rate else 0.0
-
     def expires(self, under_way: int, now: float) -> bool:
         """Whether the chunks under way count as lost. The next ones get twice the time."""
-        usual = max(RETRY_SECONDS, self.seconds(under_way) or under_way / FIRST_RATE)
+        usual = max(RETRY_SECONDS, SLACK * under_way / self._rate if self._rate else under_way / FIRST_RATE)
         if not under_way or now - self._quiet_since < self.round_trip_seconds + usual * self._patience:
             return False
         self._patience = min(MOST_PATIENCE, 2 * self._patience)

@@ -4,6 +4,7 @@ messages, what is logged about them, and when the learner is an orphan. No socke
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 
 from ...common.config import BEAT_SECONDS, SILENT_BEATS, LearnerConfig
@@ -17,6 +18,8 @@ log = get_logger("learner")
 
 PAUSE_SECONDS = 2.0
 """A longer interval between two ticks means that this process itself was suspended."""
+BACKLOG_SECONDS = 3.0
+"""The downlink has a backlog if beats on the bulk plane lag this far behind those on the control plane."""
 
 
 class SyncerContact:
@@ -24,6 +27,8 @@ class SyncerContact:
 
     def __init__(self, config: LearnerConfig, me: Identity, mailbox: Mailbox) -> None:
         self.beat: Beat | None = None
+        self.bulk_beat: Beat | None = None
+        """The newest beat on the bulk plane, where it queues behind all chunks that were sent before it."""
         self.clock_offset = 0.0
         """The syncer's clock minus this process's, less the one-way delay."""
         self._config, self._me, self._mailbox = config, me, mailbox
@@ -36,6 +41,17 @@ class SyncerContact:
         if self.beat is None or beat.sent_at != self.beat.sent_at:  # the broker repeats beats for new subscribers
             self.clock_offset = beat.sent_at - now
         self.beat, self._beat_at = beat, now
+
+    @property
+    def drained_at(self) -> float:
+        """When the newest bulk beat would have arrived on an idle link."""
+        if self.beat is None or self.bulk_beat is None or self.beat.syncer != self.bulk_beat.syncer:
+            return -math.inf
+        return self.bulk_beat.sent_at - self.clock_offset
+
+    @property
+    def has_backlog(self) -> bool:
+        return self.beat is not None and self.beat.sent_at - self.clock_offset - self.drained_at > BACKLOG_SECONDS
 
     def silent_seconds(self, now: float) -> float:
         return now - self._beat_at

@@ -1,21 +1,21 @@
-"""Progress of long transfers, and whether a joining learner's downlink can keep up with the run. No I/O."""
+"""Progress of long transfers, and whether a learner's downlink can keep up with the run. No I/O."""
 
 from __future__ import annotations
 
-import math
 from collections import deque
-from collections.abc import Sequence
 
 from ...common.log import get_logger
-from ...common.net.messages import Beat, Keyframe, Repair, Update
+from ...common.net.downlink import HEADROOM, downlink_advice, mbit
+from ...common.net.messages import Beat
+from .public_model import PublicModel
 
 log = get_logger("learner")
 
 LOG_SECONDS = 10.0
 MIN_RATE_SECONDS, RATE_SECONDS = 1.0, 20.0
-"""Shortest and usual period over which a joining learner compares its download rate with the run's updates."""
-HEADROOM = 2.0
-"""The suggested sync interval leaves half of the downlink for fetching the model."""
+"""Shortest and usual period over which a learner compares its download rate with the run's updates."""
+BACKLOG_BEATS = 3
+"""A backlog that lasts through chunks at this many different beats is due to the link, not to a pause."""
 
 
 class TransferLog:
@@ -38,53 +38,67 @@ class TransferLog:
                 self._event,
                 megabytes=round(self._done / 1e6, 1),
                 megabytes_total=round((self._done + left_bytes) / 1e6, 1),
-                mbit_per_second=_mbit(rate),
+                mbit_per_second=mbit(rate),
                 seconds_left=round(left_bytes / rate),
             )
 
 
-class JoinProgress:
-    """Decides which received chunks restart the join timeout.
+class DownlinkMeter:
+    """Compares the download rate with the rate of the run's updates, while the link is busy.
 
     Args:
-        update_bytes: Size of an update of each fragment.
+        model: The public model, before any of it is fetched.
         sync_every: The run's H.
         beat: The newest Beat when the download begins.
         now: The time at which it begins.
     """
 
-    def __init__(self, update_bytes: Sequence[int], sync_every: int, beat: Beat, now: float) -> None:
-        self.problem = ""
-        """Why the downlink cannot keep up and what to change; empty if it can."""
-        self._update_bytes, self._sync_every = update_bytes, sync_every
+    def __init__(self, model: PublicModel, sync_every: int, beat: Beat, now: float) -> None:
+        self.rate = self.needed = 0.0
+        """Bytes per second that arrive (0 if unknown), and that the updates take."""
+        self.is_slow = False
+        self.is_bottleneck = False
+        """Whether the link has been seen to limit the rate. Otherwise a busy machine may be the cause."""
+        self._backlog_beats: set[float] = set()
+        self._update_bytes, self._model_bytes, self._sync_every = model.update_bytes, model.missing_bytes, sync_every
         self._samples = deque([(now, 0, self._published(beat))])
         """(time, bytes received, bytes of updates published), all cumulative."""
 
-    def advances(self, chunk: Update | Keyframe, beat: Beat, now: float) -> bool:
-        """Record a chunk. It is progress if it was fetched, and the link is faster than the run's updates."""
+    @property
+    def problem(self) -> str:
+        """Why a join cannot keep up and what to change; empty if it can."""
+        if not self.is_slow:
+            return ""
+        seconds = self._model_bytes / (self.rate * (1 - 1 / HEADROOM))
+        advice = downlink_advice(self.rate, self.needed, self._sync_every)
+        return f"{advice}, with which joining takes about {seconds:.0f} s"
+
+    def note_idle(self) -> None:
+        """Discard the measurement: the traffic of an idle link says nothing about its capacity."""
+        self._samples.clear()
+        self.rate, self.is_slow = 0.0, False
+
+    def note_caught_up(self) -> None:
+        self._backlog_beats.clear()
+
+    def record(self, size: int, beat: Beat, now: float, *, has_backlog: bool) -> None:
+        """Record a chunk of `size` bytes."""
+        if has_backlog and not self.is_bottleneck:
+            self._backlog_beats.add(beat.sent_at)
+            self.is_bottleneck = len(self._backlog_beats) >= BACKLOG_BEATS
         samples = self._samples
-        samples.append((now, samples[-1][1] + len(chunk.payload), self._published(beat)))
-        while now - samples[1][0] >= RATE_SECONDS:
+        samples.append((now, samples[-1][1] + size if samples else 0, self._published(beat)))
+        while len(samples) > 1 and now - samples[1][0] >= RATE_SECONDS:
             samples.popleft()
         seconds, received, published = (new - old for new, old in zip(samples[-1], samples[0], strict=True))
         cycle_seconds = self._sync_every * beat.step_seconds
-        needed = sum(self._update_bytes) / cycle_seconds if cycle_seconds > 1e-9 else 0.0
-        self.problem = ""
-        demand = needed * seconds
-        if published:  # rounds may be slower than scheduled, and the next update may be about to appear
+        self.needed = sum(self._update_bytes) / cycle_seconds if cycle_seconds > 1e-9 else 0.0
+        self.rate = received / seconds if seconds >= MIN_RATE_SECONDS else 0.0
+        demand = self.needed * seconds
+        # Once rounds have begun, they may be slower than scheduled. The next update may be about to appear.
+        if published and samples[0][2]:
             demand = min(demand, published + max(self._update_bytes))
-        if beat.state == "running" and seconds >= MIN_RATE_SECONDS and 0 < received < demand:
-            rate = received / seconds
-            self.problem = (
-                f"its downlink delivers {_mbit(rate):g} Mbit/s, but the run's updates need {_mbit(needed):g} Mbit/s; "
-                "use a faster link, or start the run with "
-                f"--sync-every {math.ceil(HEADROOM * self._sync_every * needed / rate)} (now {self._sync_every})"
-            )
-        return isinstance(chunk, Keyframe | Repair) and not self.problem
+        self.is_slow = beat.state == "running" and self.rate > 0 and received < demand
 
     def _published(self, beat: Beat) -> int:
         return sum(version * size for version, size in zip(beat.versions, self._update_bytes, strict=False))
-
-
-def _mbit(bytes_per_second: float) -> float:
-    return float(f"{bytes_per_second * 8 / 1e6:.3g}")

@@ -40,7 +40,7 @@ from .duplicate_work import DuplicateWork
 from .end_of_run import EndOfRun
 from .fragment_store import FragmentStore
 from .lost_work import LostWorkMonitor
-from .rejections import Rejections, describe_rejection, sender_from_topic
+from .rejections import SETTLING_ROUND_TRIPS, Rejections, describe_rejection, sender_from_topic
 from .stall_diagnosis import StallMonitor, broker_stall, seed_stall, stall_reason
 from .start_gate import length_of
 
@@ -313,6 +313,8 @@ class SyncerCore:
             incarnation = known = member.incarnation
             if member.reject(kind, reason):
                 self._reset(member, f"{RESET_AFTER} rejected answers in a row, the last one: {detail}", now)
+            if reason == "late" and now - member.joined_at < SETTLING_ROUND_TRIPS * member.link.rtt_seconds:
+                return
         else:
             known = self.admission.greeted.get(name)
         if known is not None and incarnation in (None, known):

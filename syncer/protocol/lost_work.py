@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from dataclasses import dataclass
 
+from ...common.net.downlink import downlink_advice, mbit
 from ...common.net.messages import Who
 from ..rounds.ledger import TokenAccount
 from ..rounds.membership import Member
@@ -13,35 +15,94 @@ from ..rounds.rounds import Rounds
 WARN_BELOW = 0.5
 WINDOW_CYCLES, WINDOW_SECONDS = 3, 15.0
 """The merged share is measured over at least this many cycles and seconds."""
+WARN_EARLY_BELOW = 0.1
+"""One cycle is enough to report a share below this."""
+CHECKS_PER_CYCLE = 4
+_LEAVES = "it exits before its work is merged; stop it with SIGTERM and enough notice, or use a smaller --sync-every"
+_LATE = "its deltas are late or invalid; see the syncer's `rejected` events, and check its uplink, load and pauses"
+
+
+@dataclass
+class _Window:
+    """A name's counters at the start of a measurement, which may span several incarnations."""
+
+    at: float
+    slot: int
+    account: TokenAccount
+    steps: int
+    who: Who
+    measured: Member
+    """The newest incarnation whose link has been measured."""
 
 
 class LostWorkMonitor:
     """Tracks each learner's recent merged share."""
 
     def __init__(self) -> None:
-        self.warnings: dict[Who, str] = {}
-        """Cause and remedy for each learner that lost most of its work in the last window."""
-        self._accounts: dict[Who, TokenAccount] = {}
-        self._ends_at, self._ends_at_slot = -math.inf, 1
+        self.warnings: dict[str, str] = {}
+        """Cause and remedy for each name that lost most of its work in its last window."""
+        self._windows: dict[str, _Window] = {}
+        self._warned: set[Who] = set()
+        self._next_slot = 1.0
 
     def update(self, rounds: Rounds, now: float) -> Iterator[tuple[Who, str]]:
-        """Close the window if it is over, and yield the warnings that are new."""
-        if rounds.state != "running" or now < self._ends_at or rounds.slot < self._ends_at_slot:
+        """Close the windows that are over, and yield the warnings that are new to their learners."""
+        if rounds.state != "running" or rounds.slot < self._next_slot:
             return
-        self._ends_at, self._ends_at_slot = now + WINDOW_SECONDS, rounds.slot + WINDOW_CYCLES * rounds.schedule.P
-        before, warned, self._accounts, self.warnings = self._accounts, self.warnings, {}, {}
-        for member in rounds.members.awaited():
-            account = self._accounts[member.who] = rounds.ledger.account(member.name)
-            start = before.get(member.who, account)
-            merged, lost = account.merged - start.merged, account.lost - start.lost
-            if lost > 0 and merged < WARN_BELOW * (merged + lost):
-                warning = f"only {merged / (merged + lost):.0%} of the recent work of {member.name} was merged: "
-                self.warnings[member.who] = warning + _cause_and_remedy(rounds, member)
-                if member.who not in warned:
-                    yield member.who, self.warnings[member.who]
+        self._next_slot = rounds.slot + rounds.schedule.P / CHECKS_PER_CYCLE
+        members = rounds.members.by_name
+        self._windows = {name: window for name, window in self._windows.items() if name in members}
+        self.warnings = {name: warning for name, warning in self.warnings.items() if name in members}
+        self._warned &= {members[name].who for name in self.warnings}
+        for name, member in members.items():
+            warning = self._check(rounds, member, now)
+            if warning:
+                self.warnings[name] = warning
+                if member.who not in self._warned:
+                    self._warned.add(member.who)
+                    yield member.who, warning
+            elif warning is not None:
+                self.warnings.pop(name, None)
+
+    def _check(self, rounds: Rounds, member: Member, now: float) -> str | None:
+        """Return the warning for a window that closes now ('' if none is needed), or None if it stays open."""
+        name = member.name
+        account, steps = rounds.ledger.account(name), rounds.members.counters.of(name)["local_steps"]
+        fresh = _Window(now, rounds.slot, account, steps, member.who, member)
+        window = self._windows.setdefault(name, fresh)
+        if account.reported == window.account.reported:  # a window begins when the learner works
+            self._windows[name] = fresh
+            return "" if member.state in ("left", "lost") else None
+        if member.link.seconds_per_parameter or not window.measured.link.seconds_per_parameter:
+            window.measured = member
+        merged, lost = account.merged - window.account.merged, account.lost - window.account.lost
+        share = merged / (merged + lost) if lost > 0 else 1.0
+        cycles = 1 if share < WARN_EARLY_BELOW else WINDOW_CYCLES
+        if now - window.at < WINDOW_SECONDS or rounds.slot - window.slot < cycles * rounds.schedule.P:
+            return None
+        self._windows[name] = fresh
+        has_left = member.who != window.who or member.state in ("left", "lost")
+        # A single crash or pause loses up to a cycle of work, which needs no advice.
+        is_brief = (has_left or member.state != "live") and steps - window.steps < rounds.settings.sync_every
+        if share >= WARN_BELOW or is_brief:
+            return ""
+        cause = _downlink_cause(rounds, member) or _cause_and_remedy(rounds, window.measured, has_left=has_left)
+        return f"only {share:.0%} of the recent work of {name} was merged: {cause}"
 
 
-def _cause_and_remedy(rounds: Rounds, member: Member) -> str:
+def _downlink_cause(rounds: Rounds, member: Member) -> str:
+    rate, needed = member.alive.downlink if member.alive else (0, 0)
+    if not rate:
+        return ""
+    if rate < needed:
+        return downlink_advice(rate, needed, rounds.settings.sync_every)
+    return (
+        f"updates are queued in front of its downlink, which delivers {mbit(rate):g} Mbit/s; "
+        "if it does not catch up, use a faster link or a larger --sync-every"
+    )
+
+
+def _cause_and_remedy(rounds: Rounds, member: Member, *, has_left: bool) -> str:
     link, step, H = member.link, rounds.step_seconds, rounds.settings.sync_every
     upload = link.upload_seconds(sum(rounds.sizes)) / step
     # With this H the model fits through the uplink, and a quarter of the work is overwritten.
@@ -50,9 +111,14 @@ def _cause_and_remedy(rounds: Rounds, member: Member) -> str:
     if not rounds.settings.max_lead:
         return "lead times are disabled, so late deltas are rejected; start the run with the default --max-lead"
     if enough <= H:
-        return "its deltas are late or invalid; see the syncer's `rejected` events, and check for overload or pauses"
-    if upload > H or link.upload_seconds(max(rounds.sizes)) > max(link.rtt_seconds, member.step_seconds):
+        return _LEAVES if has_left else _LATE
+    causes = {
+        member.step_seconds: f"each of its steps takes {member.step_seconds / step:.1f} global steps; "
+        "reduce its batch size",
+        link.rtt_seconds: f"its round trip takes {link.rtt_seconds / step:.0f} steps; use a closer broker",
+        link.jitter_seconds: f"its uplink delays some deltas by {link.jitter_seconds / step:.0f} steps; "
+        "use a steadier link",
+    }
+    if upload > H or link.upload_seconds(max(rounds.sizes)) > max(causes):
         return f"its uplink needs {upload:.0f} steps to carry the model once; use a faster link, or {remedy}"
-    if link.rtt_seconds > member.step_seconds:
-        return f"its round trip takes {link.rtt_seconds / step:.0f} steps; use a closer broker, or {remedy}"
-    return f"each of its steps takes {member.step_seconds / step:.1f} global steps; reduce its batch size, or {remedy}"
+    return f"{causes[max(causes)]}, or {remedy}"

@@ -13,6 +13,8 @@ APART_SECONDS = 1.0
 """Rejections closer together than this count once: the chunks of one answer, or a flood."""
 NOTICE_SECONDS, LONGEST_NOTICE_SECONDS = 10.0, 640.0
 """Interval between two notices to one sender, initial and longest; doubled each time."""
+SETTLING_ROUND_TRIPS = 8
+"""For this many round trips after a join, late deltas are expected: the learner's lead time is still being measured."""
 SENDERS = 1000
 """Maximum number of senders remembered; the one that was rejected first is dropped first."""
 MEANINGS = {

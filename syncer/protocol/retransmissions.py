@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import NamedTuple
 
 from ...common.net.frames import chunk_count, split
 from ...common.net.messages import Fetch, Keyframe, Repair, Update
@@ -17,6 +18,14 @@ MAX_REQUESTERS, MAX_PENDING_CHUNKS = 1024, 512
 """Limits on the names with pending requests, and on the chunks for each name. Learners repeat a dropped request."""
 BATCH_CHUNKS = 16
 """Chunks served per turn of the syncer's loop, so that requests cannot delay rounds."""
+OLDER_UPDATES, OLDER_SECONDS = 3, 5.0
+"""Limits on the superseded updates that are kept per fragment, for cycles that are shorter than a repair."""
+
+
+class _Published(NamedTuple):
+    at: float
+    first: Update
+    payload: memoryview
 
 
 class Retransmissions:
@@ -28,10 +37,10 @@ class Retransmissions:
 
     def __init__(self, model: GlobalModel, epoch: int) -> None:
         self._model, self._epoch = model, epoch
-        self._updates: dict[int, tuple[Update, memoryview]] = {}
-        """Fragment -> the first chunk of its last update, and the whole payload."""
-        self._pending: dict[str, dict[tuple[str, int, int], None]] = {}
-        """Name -> ordered set of (what, fragment, chunk)."""
+        self._updates: dict[int, list[_Published]] = {}
+        """Fragment -> its recent updates, newest first."""
+        self._pending: dict[str, dict[tuple[str, int, int, int], None]] = {}
+        """Name -> ordered set of (what, fragment, version, chunk)."""
         self._budget, self._budget_at = 0.0, -math.inf
 
     @property
@@ -45,7 +54,8 @@ class Retransmissions:
         sent = min(others, int(self._budget))
         self._budget, self._budget_at = self._budget - sent, now
         first = replace(first, withheld=others - sent)
-        self._updates[first.fragment] = first, payload
+        older = [each for each in self._updates.get(first.fragment, ()) if now - each.at < OLDER_SECONDS]
+        self._updates[first.fragment] = [_Published(now, first, payload), *older[:OLDER_UPDATES]]
         return [first, *(replace(first, **part) for part in split(payload, range(1, 1 + sent)))]
 
     def request(self, fetch: Fetch) -> None:
@@ -54,7 +64,7 @@ class Retransmissions:
         if has_room and fetch.chunks and fetch.fragment <= self._model.plan.P:
             queue = self._pending.setdefault(fetch.name, {})
             for chunk in fetch.chunks[: MAX_PENDING_CHUNKS - len(queue)]:
-                queue[fetch.what, fetch.fragment, chunk] = None
+                queue[fetch.what, fetch.fragment, fetch.version if fetch.what == "update" else 0, chunk] = None
 
     def next_batch(self, t: int) -> Iterator[Keyframe | Repair]:
         """Yield the next requested chunks, at global step `t`."""
@@ -63,14 +73,14 @@ class Retransmissions:
                 return
             name = next(iter(self._pending))
             queue = self._pending.pop(name)
-            what, fragment, chunk = key = next(iter(queue))
+            what, fragment, version, chunk = key = next(iter(queue))
             del queue[key]
             if queue:
                 self._pending[name] = queue
             if what == "keyframe":
                 yield from self._keyframe(name, fragment, chunk, t)
-            elif fragment in self._updates:
-                update, payload = self._updates[fragment]
+            elif kept := self._updates.get(fragment):
+                _, update, payload = next((each for each in kept if each.first.version == version), kept[0])
                 yield from (Repair(name=name, **(vars(update) | part)) for part in split(payload, [chunk]))
 
     def _keyframe(self, name: str, fragment: int, chunk: int, t: int) -> Iterator[Keyframe]:

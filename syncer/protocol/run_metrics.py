@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from ...common.net.downlink import mbit
 from ...common.run.metrics import LearnerFigures, RunFigures
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
@@ -132,7 +133,7 @@ def learner_figures(rounds: Rounds, member: Member) -> LearnerFigures:
         loss=member.alive.loss if member.alive else None,
         merged_share=round(account.merged / settled, 4) if settled else None,
         rtt_ms=round(member.link.rtt_seconds * 1000, 1) or None,
-        uplink_mbit=round(member.link.bytes_per_second * 8e-6, 2) or None,
+        uplink_mbit=mbit(member.link.bytes_per_second) or None,
         **account.figures(),
         **rounds.members.counters.of(member.name),
     )

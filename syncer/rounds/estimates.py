@@ -35,16 +35,13 @@ class LinkEstimate:
         self.rtt_seconds = self.seconds_per_parameter = 0.0
         self.jitter_seconds = 0.0
         """How much longer than predicted the second slowest recent upload took."""
+        self.bytes_per_second = 0.0
+        """For display. It keeps its value while uploads are too short to time."""
         self.last_call_at = float("-inf")
         self._rtts: deque[float] = deque(maxlen=SAMPLES)
         self._uploads: deque[_Upload] = deque(maxlen=SAMPLES)
         self._pending: dict[int, tuple[float, int]] = {}
         """Slot -> (time of the call, parameters), in slot order."""
-
-    @property
-    def bytes_per_second(self) -> float:
-        seconds = self.upload_seconds(sum(upload.parameters for upload in self._uploads))
-        return sum(upload.bytes for upload in self._uploads) / seconds if seconds else 0.0
 
     def upload_seconds(self, parameters: float) -> float:
         return parameters * self.seconds_per_parameter
@@ -91,6 +88,8 @@ class LinkEstimate:
         self.seconds_per_parameter = weighted_quantile(((seconds / size, size) for seconds, size in samples), 0.5)
         excess = sorted([0.0, 0.0, *(seconds - self.upload_seconds(size) for seconds, size in samples)])
         self.jitter_seconds = excess[-2]
+        if total_seconds := self.upload_seconds(sum(upload.parameters for upload in self._uploads)):
+            self.bytes_per_second = sum(upload.bytes for upload in self._uploads) / total_seconds
 
 
 class StepRate:

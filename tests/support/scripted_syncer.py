@@ -226,6 +226,7 @@ class ScriptedSyncer:
 
     def _beat(self) -> Beat:
         return Beat(
+            sent_at=time.monotonic(),
             run=self.run,
             epoch=self.epoch,
             state=self.state,

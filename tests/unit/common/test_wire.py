@@ -98,6 +98,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "transit_seconds": SECONDS,
     "waited_seconds": SECONDS,
     "sent_at": SECONDS,
+    "downlink": st.tuples(st.integers(0, 2**53), st.integers(0, 2**53)),
     "echo": st.none() | SECONDS,
     "leaving": st.booleans(),
     "starters": COUNTS,

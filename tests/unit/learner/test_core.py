@@ -107,6 +107,18 @@ def joined() -> Talk:
     return talk
 
 
+def test_a_pause_during_the_download_does_not_fail_the_join() -> None:
+    talk = Talk()
+    for plane in Plane:
+        talk.core.receive(beat(), plane, 100.0)
+    talk.welcome(100.1)
+    for second in range(10):
+        talk.hear(beat(sent_at=second, step_seconds=0.001), 110.0)
+    talk.keyframe(4, 110.0)
+    assert talk.mailbox.wait_joined(0) is not None
+    assert talk.mailbox.slow_downlink == ""
+
+
 def test_a_learner_joins_the_syncer_that_wins_a_tie_of_epochs(joined: Talk) -> None:
     joined.hear(beat(syncer=0), 101.0)
     assert Hello not in joined.kinds(101.0)

@@ -14,8 +14,8 @@ def measured(rate: float, seconds: float = 1.0) -> FetchWindow:
     return window
 
 
-@pytest.mark.parametrize(("rate", "chunks"), [(1e5, 1), (1e6, 1), (2**22, 4), (2**30, 64)])
-def test_as_much_is_under_way_as_arrives_in_a_second_within_limits(rate: float, chunks: int) -> None:
+@pytest.mark.parametrize(("rate", "chunks"), [(2**17, 1 / 8), (2**20, 1), (2**22, 4), (2**30, 64)])
+def test_as_much_is_under_way_as_arrives_in_a_second_within_limits(rate: float, chunks: float) -> None:
     window = measured(rate)
     assert window.room(0) == chunks * CHUNK_BYTES
     assert window.room(CHUNK_BYTES) == (chunks - 1) * CHUNK_BYTES

@@ -146,3 +146,12 @@ def test_an_answer_that_is_not_finite_is_not_made() -> None:
     capture = Capture(call(), 3, torch.zeros(FRAGMENT.length), theta, Counts(), Counts(1, 1), ())
     with pytest.raises(Malformed, match="nonfinite"):
         encode_answer(ME, FRAGMENT, "int4", capture)
+
+
+def test_a_learner_that_keeps_missing_merges_adds_no_copies_to_its_uplink() -> None:
+    answers = answered(call())
+    for _ in range(3):
+        answers.note_merge(contributed=False)
+    assert resent(answers, 9.0, call()) == []
+    answers.note_merge(contributed=True)
+    assert resent(answers, 9.0, call()) == [1]
