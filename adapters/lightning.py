@@ -73,7 +73,9 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         epoch_steps = trainer.num_training_batches
         if math.isfinite(epoch_steps):
             epoch_steps = math.ceil(epoch_steps / trainer.accumulate_grad_batches)
-        options = _length(trainer, epoch_steps) | self._options
+        # With several processes, Lightning repeats SIGTERM, which would count as a second signal.
+        handles_sigterm = trainer.world_size == 1 and threading.current_thread() is threading.main_thread()
+        options = _length(trainer, epoch_steps) | {"leave_on_sigterm": handles_sigterm} | self._options
         self._training = training = Training(pl_module, trainer.optimizers, trainer.global_step, options)
         self.session, self._limits = training.session, _Limits(trainer)
         self._pending, self._steps = PendingTokens(list(pl_module.parameters())), trainer.global_step
@@ -148,8 +150,6 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         if isinstance(exception, SystemExit) and exception.code is None and trainer.received_sigterm:
             exception.code = 128 + signal.SIGTERM  # Lightning would exit with 0, and a scheduler would not restart it
-            if trainer.world_size == 1:  # with several processes, Lightning itself repeats the signal
-                signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a second one exits at once
             self._leave(None)
         else:
             self._leave(exception)
