@@ -68,4 +68,4 @@ def fingerprint(batch: object) -> int:
         values = (values.coalesce() if values.is_sparse else values).values()
     # An odd stride does not select the same few columns in every row.
     sample = values.flatten()[:: values.numel() // SAMPLED_ELEMENTS | 1]
-    return zlib.crc32(sample.cpu().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy())
+    return zlib.crc32(sample.cpu().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy().data)

@@ -53,7 +53,7 @@ def rendezvous(group: dist.ProcessGroup, timeout_seconds: float) -> list[list[St
     """
     rank, size, members = group.rank(), group.size(), dist.get_process_group_ranks(group)
     # Torch has no public accessor for the store. Sibling groups can have the same name, and then share its keys.
-    store = dist.PrefixStore(str(members[0]), dist.distributed_c10d._get_process_group_store(group))  # noqa: SLF001
+    store = dist.PrefixStore(str(members[0]), dist.distributed_c10d._get_process_group_store(group))  # type: ignore[attr-defined]  # noqa: SLF001
     if rank:
         return _connect(store, rank, size, timeout_seconds)
     token, found = secrets.token_bytes(TOKEN_BYTES), dict[tuple[int, int], Stream]()

@@ -63,7 +63,7 @@ def _hidden_state(module: nn.Module, tensors: Mapping[str, Tensor]) -> dict[str,
     if state:
         return state
     try:
-        module._save_to_state_dict(state, "", keep_vars=True)  # type: ignore[no-untyped-call]  # noqa: SLF001
+        module._save_to_state_dict(state, "", keep_vars=True)  # noqa: SLF001
     except NotImplementedError:  # the 8-bit embedding of bitsandbytes
         return {name: getattr(tensor, "SCB", None) for name, tensor in tensors.items()}
     if any(parameter.requires_grad for parameter in module.parameters()):

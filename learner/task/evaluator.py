@@ -139,7 +139,7 @@ class Evaluator:
         """Append the loss of the model, which is that of global step `t`, on held-out part `part`."""
         before = time.process_time()
         loss = self._task.evaluate(self._model, part, size, self._seed)
-        row = {
+        row: dict[str, object] = {
             "seconds": round(self._clock() - self._start, 3),
             "t": t,
             "part": part,

@@ -39,7 +39,7 @@ def test_joining_needs_no_redis_and_no_pictures() -> None:
 def test_wrong_arguments_are_found_before_anything_is_connected(address: str, more: dict[str, str], said: str) -> None:
     model = nn.Linear(2, 2)
     with pytest.raises(SettingError, match=said):
-        join(address, model, torch.optim.SGD(model.parameters(), lr=1), **more)  # type: ignore[arg-type]
+        join(address, model, torch.optim.SGD(model.parameters(), lr=1), **more)  # type: ignore[call-overload]
 
 
 @pytest.mark.parametrize(

@@ -47,6 +47,7 @@ class Learner:
         self.link = VirtualLink(network, LearnerConfig(name=me.name), me)
         self.link.on_joined = self._start
         self.link.mailbox.idle = lambda seconds: self.spend(5 * seconds)  # type: ignore[method-assign]
+        self.session: Session
         self.progress: list[int] = []
         self.outcome: Future[object] = Future()
         self._own_turn, self._loop_turn = Semaphore(0), Semaphore(0)
@@ -61,7 +62,6 @@ class Learner:
                 self.outcome.set_exception(error)
             self._loop_turn.release()
 
-        self.session: Session
         Thread(target=main, daemon=True).start()
         self.network.at(link.now(), self._resume)
 
