@@ -25,7 +25,7 @@ from ..learner.session import Session
 log = get_logger("learner")
 
 
-def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) -> Callable[[], None]:
+def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) -> Callable[..., None]:
     """Set the learning rate to what the script would use at the run's progress.
 
     The rate also warms up after a join in mid-run (see Session.ramp). A schedule that depends on more than its step is
@@ -38,21 +38,23 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
         period: Optimizer steps per step of the scheduler; infinite if unknown.
 
     Returns:
-        The function that sets the rate. Call it after each step of the scheduler.
+        The function that sets the rate. Call it after each step of the scheduler. With `advance=False`, it restores the
+        rate that it set last.
     """
     options_after = _options(scheduler) if math.isfinite(period) else None
     if options_after is None:
         log.warning("schedule_is_local", learner=session.name, schedule=type(scheduler).__name__, sentence=_LOCAL)
-        return lambda: None
+        return lambda **_: None
+    step = 0
 
-    def set_rates() -> None:
+    def set_rates(*, advance: bool = True) -> None:
+        nonlocal step
         groups, ramp = scheduler.optimizer.param_groups, session.ramp
-        step = int(min(round(session.progress.fraction * steps), steps - 1) // period)
+        if advance:
+            step = int(min(round(session.progress.fraction * steps), steps - 1) // period)
         if isinstance(scheduler, OneCycleLR):
             step = min(step, scheduler.total_steps - 1)
-        if isinstance(
-            scheduler, OneCycleLR | LambdaLR
-        ):  # a fast learner would step it past its end, where it may raise
+        if isinstance(scheduler, OneCycleLR | LambdaLR):  # it may raise if a fast learner steps it past its end
             scheduler.last_epoch = step
         for group, options in zip(groups, options_after(step), strict=True):
             rate = ramp * options["lr"]

@@ -44,7 +44,7 @@ class Training:
         self.cleanup = ExitStack()
         """Undoes the changes to the trainer."""
         self._script_steps: int = options["steps"] or session.progress.steps
-        self._schedules: list[Callable[[], None]] = []
+        self._schedules: list[Callable[..., None]] = []
         self._left = False
         reseed_process(session.data_seed)
         if resumed_step:
@@ -68,12 +68,12 @@ class Training:
         """Read `scheduler`, which the script steps every `period` optimizer steps, at the run's progress."""
         self._schedules.append(follow_run(scheduler, self.session, self._script_steps, period))
 
-    def set_rates(self) -> None:
+    def set_rates(self, *, advance: bool = True) -> None:
         for set_rates in self._schedules:
-            set_rates()
+            set_rates(advance=advance)
 
     def step(self, tokens: int, loss: float | Tensor | None, batch: Any) -> None:
-        self.set_rates()  # the session checks the rates, and the trainer's scheduler has just overwritten them
+        self.set_rates(advance=False)  # the session checks this step's rates, which the scheduler has overwritten
         self.session.step(tokens=tokens, loss=loss, batch=main_input(batch))
         self.set_rates()
         if self.session.preempted:  # now, because a checkpoint could use up the notice
