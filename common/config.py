@@ -278,7 +278,12 @@ class ScriptLength(NamedTuple):
         """Describe a run of this script that has `steps` global steps and starts with `learners` learners."""
         passes, data = steps * self.passes_per_step(learners), "the" if self.shared_data else "a learner's own"
         text = f"the run has {steps} global steps and started with {learners} learner{'s' * (learners > 1)}"
-        return f"{text}: {passes:.3g} passes over {data} data" if passes else text
+        if not passes:
+            return text
+        text = f"{text}: {passes:.3g} passes over {data} data"
+        if self.shared_data and learners > 1 and (unseen := max(0.0, 1 - passes / learners) ** learners) >= 0.01:
+            text += f"; learners that shuffle independently leave about {unseen:.0%} of the rows unseen"
+        return text
 
 
 def check_schedule(sync_every: int, fragments: int, overlap: int) -> None:
@@ -397,7 +402,8 @@ NO_OPTIONS = LocalOptions()
 def is_hub_dataset(data: Path) -> bool:
     """Whether --data is OWNER/NAME[:SUBSET[:SPLIT]] on the Hugging Face Hub, rather than a (mistyped) path."""
     is_name = re.fullmatch(r"\w[\w.-]*/\w[\w.-]*(:[\w.-]*){0,2}", str(data)) is not None
-    return is_name and data.suffix not in (".txt", ".json", ".jsonl", ".parquet", ".csv") and not os.path.exists(data)  # noqa: PTH110 never raises
+    is_file_name = data.suffix in (".txt", ".json", ".jsonl", ".parquet", ".csv", ".tsv")
+    return is_name and not is_file_name and not os.path.exists(data)  # noqa: PTH110 never raises
 
 
 @dataclass(frozen=True, kw_only=True)

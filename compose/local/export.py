@@ -13,6 +13,7 @@ from torch import nn
 
 from ...common.errors import SettingError
 from ...common.files import write_json
+from ...common.process.stdio import echo
 from ...common.run.folder import RunFolder
 from ...common.tensors.digests import base_digest
 from ...common.tensors.fragments import Layout, Provenance
@@ -24,6 +25,10 @@ _PEFT_PREFIX = "base_model.model."
 _IMPORTS_CODE = ("auto_mapping", "megatron_config", "megatron_core")
 """Entries of an adapter's configuration that name Python modules. The configuration came from a learner."""
 _PLAIN_FILE = "export the tensors with --to FILE.safetensors"
+_SCRIPT_CHANGES = (
+    "the run did not record changes that your script made to the tokenizer, the configuration or the frozen weights, "
+    "such as a chat template or added tokens; if it made any, save the model in the script instead"
+)
 
 
 def load_weights(model: nn.Module, file: Path) -> None:
@@ -52,9 +57,10 @@ def write_folder(run: RunFolder, file: Path, target: Path, model: str, *, merge:
     name, revision = base.provenance.base, base.provenance.base_revision
     if task is not None and task.model:
         name, revision = task.model, task.model_commit
-    if model not in ("", name):
-        name, revision = full_name(model), ""
     config = _adapter_config(base.provenance)
+    adapter_revision = revision or config.get("revision")
+    if model not in ("", name):
+        name, revision, adapter_revision = full_name(model), "", None
     is_adapter = bool(config) and not merge
     # from_pretrained() would apply an adapter on top of a merged model in the same folder.
     marker, content = ("config.json", "a full model") if is_adapter else ("adapter_config.json", "an adapter")
@@ -62,7 +68,7 @@ def write_folder(run: RunFolder, file: Path, target: Path, model: str, *, merge:
         raise SettingError(f"{target} already holds {content}; choose a different --to")
     with explained(f"cannot export to {target}"):
         if is_adapter:
-            _write_adapter(run, file, config | {"base_model_name_or_path": name, "revision": revision or None}, target)
+            _write_adapter(run, file, config | {"base_model_name_or_path": name, "revision": adapter_revision}, target)
         elif not name:
             raise SettingError(f"{run.name} does not name a Hugging Face model; give it as --model, or {_PLAIN_FILE}")
         elif task is not None and task.model:
@@ -72,6 +78,8 @@ def write_folder(run: RunFolder, file: Path, target: Path, model: str, *, merge:
             _write_model(source, name, file, config, target)
         for written in target.glob("*.safetensors"):  # the library makes them readable by their owner only
             written.chmod(next(target.glob("*config.json")).stat().st_mode)
+    if task is None:
+        echo(f"diloco: {_SCRIPT_CHANGES}", err=True)
 
 
 def _adapter_config(provenance: Provenance) -> dict[str, Any]:

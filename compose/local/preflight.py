@@ -58,10 +58,16 @@ def _check_task(setup: Setup, config: UpConfig) -> None:
     task = make_task(setup.task, config.data, _local_options(setup, config))
     if isinstance(task, HuggingFaceTask):
         used = [*([task.data] if config.learners else []), *([task.evaluation_data] if config.evaluator else [])]
+        if used and config.data:
+            task.check_owners_data()
         task.skeleton()
         if warning := next((data.warning for data in used if data.warning), ""):
             echo(f"diloco: {warning}", err=True)
         model_folder(setup.task, setup.task.model, weights=bool(used) and not setup.task.from_scratch)
+        steps = setup.settings.steps
+        if config.learners and (passes := task.passes(steps * config.learners)):
+            length = f"--steps {steps} with --learners {config.learners}"
+            echo(f"diloco: {length} makes about {passes:.3g} passes over the data", err=True)
 
 
 def prepare(given: Mapping[str, Any]) -> Prepared:

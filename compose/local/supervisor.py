@@ -176,8 +176,7 @@ class Supervisor:
 
     def _handle_exit(self, child: Child, merged: bool) -> str:
         if _has_failed(child.code):
-            # A learner that is refused in mid-run has lost its name to an outside learner, which may leave again.
-            if child.code == Diverged.exit_code and child.name in self.learners:
+            if child.name in self.learners and self._would_fail_again(child):
                 child.restart_at = None
                 self._given_up.add(child.name)
             self._raise_if_pointless(child, merged)
@@ -192,6 +191,13 @@ class Supervisor:
         if child.code == 0 and child.name in ("store", "broker", "syncer"):  # Redis exits with 0 at SIGTERM
             child.schedule_restart(time.monotonic())
         return "" if child.restart_at is None else f"{child.name} was stopped; {child.describe_restart()}"
+
+    def _would_fail_again(self, learner: Child) -> bool:
+        # With --model, exit code 2 during training usually means an invalid row in streamed data. In other runs, the
+        # learner has lost its name to an outside learner, which may leave again.
+        if learner.code == SettingError.exit_code:
+            return bool(self.prepared.local.model) and self._has_joined(learner.name)
+        return learner.code == Diverged.exit_code
 
     def _count_fault(self, child: Child) -> None:
         self.faults += 1

@@ -130,6 +130,8 @@ def _how_to_join(supervisor: Supervisor) -> list[str]:
         return [f"  join:         {shlex.join(['diloco', 'learner', *words])}", *lines]
     if not config.learners:
         lines += ["  note:         learners bring their own script; for `diloco learner`, add --model or --task text"]
+        stop = shlex.join(["diloco", "stop", display_path(supervisor.folder.path)])
+        lines += [f"  end early:    {stop} (a learner that stops early only leaves the run)"]
     variables = " ".join(f"{variable(name)}={shlex.quote(value)}" for name, value in options.items())
     return [f"  join:         {variables} python train.py", *lines]
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
@@ -26,6 +27,7 @@ LORA_LR, FULL_LR, SCRATCH_LR = 2e-4, 2e-5, 3e-4
 _HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*")
 _SMALL_FILES = ["*.json", "*.jinja", "*.txt", "*.model"]
 _WEIGHTS = "model*.safetensors"
+_TOKENIZER_PATHS = ("fast_tokenizer_files", "gguf_file", "init_inputs", "merges", "vocab")
 
 
 def require(*libraries: str) -> None:
@@ -113,6 +115,7 @@ def fetch(name: str, revision: str, *, trusted: bool, weights: bool) -> Path:
         raise SettingError(f"model {name} is an adapter; give --model its base model, or a merged model")
     if not (folder / "config.json").is_file():
         raise SettingError(f"model {name} has no config.json; give --model a model written by save_pretrained()")
+    _check_references(name, folder, trusted=trusted)
     if weights:
         _check_weights(name, folder)
     return folder
@@ -158,6 +161,21 @@ def _diagnosis(error: BaseException, name: str, *, trusted: bool) -> str:
     copy = "give --model a local folder" if trusted else f"pass --model {name} to use a cached copy"
     cause = f"HTTP {status}" if status else shorten(f"{type(error).__name__}: {error}", 120)
     return f"the Hugging Face Hub cannot be reached ({cause}); check the network, or {copy}"
+
+
+def _check_references(name: str, folder: Path, *, trusted: bool) -> None:
+    """Refuse entries that make transformers read files other than those that are checked here."""
+    with explained(f"cannot read model {name}"):
+        if "configuration_files" in _read_json(folder / "config.json"):
+            raise SettingError(f"model {name} sets configuration_files; give --model a copy with a single config.json")
+        for file in () if trusted else ("tokenizer_config.json", "special_tokens_map.json"):
+            for key, value in _read_json(folder / file).items():
+                # Many published tokenizers contain stale paths from their author's machine, which are harmless.
+                if value and (key in _TOKENIZER_PATHS or (key.endswith("_file") and os.path.lexists(str(value)))):
+                    raise SettingError(
+                        f"{file} of model {name} can read local files through {key!r}; if you trust the model, pass "
+                        f"--model {name}"
+                    )
 
 
 def _check_weights(name: str, folder: Path) -> None:

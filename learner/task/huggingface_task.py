@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 LEAST_VOCABULARY = 0.75
 """Minimum share of a model's embeddings that its tokenizer uses. Embeddings are often padded."""
 SAMPLED_ROWS = 200
-"""Number of conversations that are tokenized before training, to report how many are too long."""
+"""Number of rows that are tokenized before training, to estimate their lengths."""
 TEMPERATURE = 0.8
 
 
@@ -183,13 +183,41 @@ class HuggingFaceTask(Task):
                 "--sequence-length"
             )
         sizes = [len(conversation(row, tokenizer)[-1].tokens) - 1 for row in chats[:SAMPLED_ROWS]]
-        warning = ""
+        warnings = []
+        if missing := rows.missing_columns:
+            warnings.append(printable(f"{source} has no column {min(missing)}, so that part of --columns is ignored"))
         if too_long := sum(size > length for size in sizes):
-            warning = (
+            warnings.append(
                 f"{too_long} of {len(sizes)} sampled rows of {printable(source)} exceed --sequence-length {length} "
                 f"(the longest has {max(sizes)} tokens); such rows are truncated, or skipped if no reply remains"
             )
-        return DataSet(source=printable(source), tokens=rows.size_bytes, sha256=rows.sha256, warning=warning)
+        return DataSet(
+            source=printable(source), tokens=rows.size_bytes, sha256=rows.sha256, warning="; ".join(warnings)
+        )
+
+    def check_owners_data(self) -> None:
+        """Check --data against the options that were given with it. Learners that join may have different columns."""
+        rows, eval_data = self._rows, self.local.eval_data
+        if rows.missing_columns:
+            raise SettingError(f"{self.path} has no column {min(rows.missing_columns)}; correct --columns, or omit it")
+        if eval_data is not None:
+            trained, evaluated = {row.content for row in rows.training}, self._held_out_rows
+            if rows.includes(eval_data) or sum(row.content in trained for row in evaluated) > len(evaluated) / 2:
+                raise SettingError(
+                    f"the rows of --eval-data {eval_data} are also in --data {self.path}; give separate files or a "
+                    "different split, such as OWNER/NAME::test, or omit --eval-data to hold out rows"
+                )
+
+    def passes(self, steps: int) -> float | None:
+        """Estimate the passes over the data in `steps` optimizer steps. None for a stream, whose size is unknown."""
+        rows, length = self._rows.training, self.settings.sequence_length
+        sample = rows[:SAMPLED_ROWS]
+        chats = sequences((row for row in sample if row.messages), self.tokenizer, length)
+        texts = sequences((row for row in sample if not row.messages), self.tokenizer, length)
+        positions = sum(length for _ in chats) + sum(len(each.tokens) - 1 for each in texts)
+        if self._rows.is_streamed or not positions:
+            return None
+        return steps * self.settings.tokens_per_step / (positions * len(rows) / len(sample))
 
     def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
         """Each batch holds all micro-batches of one step."""

@@ -6,9 +6,12 @@ part is validated before training and used for evaluation.
 
 from __future__ import annotations
 
+import codecs
 import glob
+import gzip
 import hashlib
 import json
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,7 +30,14 @@ SHUFFLE_ROWS = 2_000
 STREAMED_SHARE = 1 / 16
 """Share of the rows that one pass over a stream samples. Otherwise, all learners and all their restarts would train on
 the same first rows of a large file."""
-_FORMATS = {".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "json", ".parquet": "parquet", ".csv": "csv"}
+_FORMATS = {".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "json", ".parquet": "parquet", ".csv": "csv", ".tsv": "tsv"}
+_FIRST_BYTES = {
+    "parquet": rb"PAR1",
+    "jsonl": rb'\s*\{ ?"',
+    "json": rb'\s*\[\s*\{\s*"',
+    "csv": rb'[\w"]*(,[\w"]+)+\r?\n',
+    "tsv": rb'[\w"]+(\t[\w"]+)+\r?\n',
+}
 _COMPRESSED = (".gz", ".bz2", ".xz", ".zst")
 Message = dict[str, Any]
 
@@ -66,6 +76,8 @@ class Rows:
         self.head: list[Row] = []
         """The rows in memory, sorted by rank."""
         self.size_bytes, self.is_streamed = 0, False
+        self.missing_columns = set(settings.column_names.values())
+        """The columns of --columns that no row has had so far."""
         digest = hashlib.sha256()
         for row in self._read():
             with explained(row.place):  # JSON can spell characters that are not valid Unicode
@@ -84,6 +96,11 @@ class Rows:
         self._cut = cut if settings.hold_out and cut < self.head[-1].rank else -1.0
         self.held_out = [row for row in self.head if row.rank <= self._cut]
         self.training = self.head[len(self.held_out) :]
+
+    def includes(self, path: Path) -> bool:
+        """Whether every file of `path` is read as a part of this source."""
+        own, other = self._path.resolve(), path.resolve()
+        return own == other or (other.exists() and other.is_relative_to(own) and not _is_dataset_repository(own))
 
     def shuffled(self, random: np.random.Generator) -> Iterator[Row]:
         """Yield training rows forever."""
@@ -130,16 +147,22 @@ class Rows:
                         record = json.loads(line.rstrip())
                     except json.JSONDecodeError as error:
                         raise _invalid(place, f"invalid JSON ({error.msg}, column {error.colno})") from error
-                    yield from parse_row(place, record, self._settings.column_names)
+                    yield from self._parse(place, record)
         else:
-            table = _stream_file(kind, file)
+            kind, options = ("csv", {"sep": "\t"}) if kind == "tsv" else (kind, {})
+            table = _stream_file(kind, file, **options)
             if kind == "csv":  # keep answers such as 007 and None as they are written
-                table = _stream_file(kind, file, converters=dict.fromkeys(next(iter(table), ()), str))
+                table = _stream_file(kind, file, converters=dict.fromkeys(next(iter(table), ()), str), **options)
             yield from self._parse_table(f"{file}, row", table)
 
     def _parse_table(self, place: str, records: Iterable[Any]) -> Iterator[Row]:
         for number, record in enumerate(records, 1):
-            yield from parse_row(f"{place} {number}", record, self._settings.column_names)
+            yield from self._parse(f"{place} {number}", record)
+
+    def _parse(self, place: str, record: Any) -> Iterator[Row]:
+        if isinstance(record, dict):
+            self.missing_columns.difference_update(record)
+        return parse_row(place, record, self._settings.column_names)
 
 
 def parse_row(place: str, record: Any, columns: Mapping[str, str]) -> Iterator[Row]:
@@ -211,11 +234,10 @@ def _format_of(file: Path) -> str:
     suffix = (file.with_suffix("") if file.suffix in _COMPRESSED else file).suffix.lower()
     if suffix in ("", ".json"):
         with file.open("rb") as opened:
-            start = opened.read(4)
-        if start == b"PAR1":
-            return "parquet"
-        if start.startswith((b'{"', b'{ "')):
-            return "jsonl"
+            start = (gzip.GzipFile(fileobj=opened) if opened.peek().startswith(b"\x1f\x8b") else opened).read(4096)
+        for kind, pattern in _FIRST_BYTES.items():
+            if re.match(pattern, start.removeprefix(codecs.BOM_UTF8)):
+                return kind
     return _FORMATS.get(suffix, "text")
 
 

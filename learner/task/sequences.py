@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from ...common.errors import SettingError
 from .hub import explained
-from .rows import Row
+from .rows import Message, Row
 
 IGNORED = -100
 """Label of a token that is not trained on."""
@@ -45,18 +46,13 @@ def conversation(row: Row, tokenizer: Any) -> list[Labeled]:
     """
     if not tokenizer.chat_template and not row.needs_template:
         question, answer = (message["content"] for message in row.messages)
-        turns = [(_encode(question, tokenizer, ends=False), _encode(question + answer, tokenizer, ends=True))]
+        tokens = _encode(question + answer, tokenizer, ends=True)
+        turns = [(tokens, _common_length(_encode(question, tokenizer, ends=False), tokens))]
     else:
-
-        def encode(count: int, *, is_prompt: bool) -> list[int]:
-            text = render(row, tokenizer, count, is_prompt=is_prompt)
-            return list(tokenizer.encode(text, add_special_tokens=False, verbose=False))
-
         replies = [i for i in range(row.prompt_messages, len(row.messages)) if row.messages[i]["role"] == "assistant"]
-        turns = [(encode(i, is_prompt=True), encode(i + 1, is_prompt=False)) for i in replies]
+        turns = [_turn(row, tokenizer, i) for i in replies]
     result: list[Labeled] = []
-    for prompt, tokens in turns:
-        start = next((i for i, (a, b) in enumerate(zip(prompt, tokens, strict=False)) if a != b), len(prompt))
+    for tokens, start in turns:
         labels = [IGNORED if i < start else token for i, token in enumerate(tokens)]
         if result and tokens[: len(result[-1].tokens)] == result[-1].tokens:
             earlier = result.pop().labels
@@ -65,8 +61,27 @@ def conversation(row: Row, tokenizer: Any) -> list[Labeled]:
     return result
 
 
-def render(row: Row, tokenizer: Any, count: int | None = None, *, is_prompt: bool = False) -> str:
-    """Apply the chat template to the first `count` messages of a row."""
+def _turn(row: Row, tokenizer: Any, index: int) -> tuple[list[int], int]:
+    """Return the tokens up to the end of the reply at `index`, and the position at which that reply starts."""
+
+    def encode(*reply: Message) -> list[int]:
+        text = render(replace(row, messages=row.messages[:index] + reply), tokenizer, is_prompt=not reply)
+        return list(tokenizer.encode(text, add_special_tokens=False, verbose=False))
+
+    prompt, tokens = encode(), encode(row.messages[index])
+    start = _common_length(prompt, tokens)
+    if start < len(prompt):
+        # Some templates render a prompt differently once it has a reply, so compare with a different reply.
+        start = max(start, _common_length(encode({"role": "assistant", "content": "\0"}), tokens))
+    return tokens, start
+
+
+def _common_length(one: list[int], other: list[int]) -> int:
+    return next((i for i, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), min(len(one), len(other)))
+
+
+def render(row: Row, tokenizer: Any, *, is_prompt: bool = False) -> str:
+    """Apply the chat template to the messages of a row."""
     if not tokenizer.chat_template:
         raise SettingError(
             f"{row.place} is a conversation, but the model has no chat template; use an instruction-tuned --model, "
@@ -74,7 +89,7 @@ def render(row: Row, tokenizer: Any, count: int | None = None, *, is_prompt: boo
         )
     with explained(f"{row.place}: the model's chat template rejects this row"):
         options = {"tools": row.tools, "add_generation_prompt": is_prompt, "tokenize": False}
-        return str(tokenizer.apply_chat_template(list(row.messages[:count]), **options))
+        return str(tokenizer.apply_chat_template(list(row.messages), **options))
 
 
 def _encode(text: str, tokenizer: Any, *, ends: bool) -> list[int]:

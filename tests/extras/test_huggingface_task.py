@@ -219,8 +219,13 @@ REASONING = TEMPLATE.replace("{{ m.content }}", "{{ 'hm ' if loop.last and m.rol
         ),
         ({"question": "W", "completion": "X", "text": "unused"}, TEMPLATE, [("u:W</s>a:X</s>", "X</s>")]),
         ({"prompt": "W", "completion": " X"}, None, [("W X</s>", " X</s>")]),
+        (
+            {"messages": chat(*"WX")},
+            REASONING.replace("!= 'user'", "== 'user'"),
+            [("u:W</s>a:X</s>", "X</s>")],
+        ),
     ],
-    ids=["chat", "rewritten turns", "completion", "renamed", "no template"],
+    ids=["chat", "rewritten turns", "completion", "renamed", "no template", "rewritten prompt"],
 )
 def test_only_replies_are_trained_on(
     folder: Path, record: Any, template: str | None, expected: list[tuple[str, str]]
@@ -249,9 +254,11 @@ def test_all_formats_give_the_same_rows(tmp_path: Path) -> None:
     lines, table = jsonl(tmp_path / "a[1].jsonl", records).read_bytes(), datasets.Dataset.from_list(records)
     (tmp_path / "a.jsonl.gz").write_bytes(gzip.compress(lines))
     (tmp_path / "bom.jsonl").write_bytes(b"\xef\xbb\xbf" + lines.replace(b"\n", b"\r\n\r\n"))
-    (tmp_path / "mounted").write_bytes(lines)
     (tmp_path / "a.json").write_text(json.dumps(records, indent=1))
     table.to_csv(tmp_path / "a.csv")
+    table.to_csv(tmp_path / "a.tsv", sep="\t")
+    for number, file in enumerate(sorted(tmp_path.iterdir())):  # Compose mounts a file without its suffix
+        shutil.copy(file, tmp_path / f"mounted-{number}")
     for name in ("a.parquet", "repository/train.parquet", "repository/test.parquet", "plain/a.parquet"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         table.to_parquet(tmp_path / name)
@@ -300,6 +307,25 @@ def test_eval_data_is_reported_per_token_and_remembered(folder: Path, tmp_path: 
     assert results["perplexity_last"] == pytest.approx(float(expected.exp()), rel=1e-4)
 
 
+def test_evaluation_on_training_rows_is_refused(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    train, test = jsonl(tmp_path / "a.jsonl", CHATS[:50]), jsonl(tmp_path / "b.jsonl", CHATS[49:60])
+    task(folder, data=train, eval_data=test).check_owners_data()
+    with pytest.raises(SettingError, match="are also in --data"):
+        task(folder, data="chats.jsonl", eval_data=test).check_owners_data()
+    monkeypatch.setattr(rows, "MEMORY_BYTES", 500)
+    with pytest.raises(SettingError, match="are also in --data"):
+        task(folder, data=tmp_path, eval_data=test).check_owners_data()
+
+
+def test_passes_over_the_data_are_printed(folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    data = jsonl(tmp_path / "a.jsonl", [{"chat": row["messages"]} for row in CHATS * 2])
+    given = {"model": str(folder / "llama"), "data": data, "columns": "messages=chat", "eval_data": folder / "text"}
+    prepare({**given, "steps": 150, "learners": 2, "directory": tmp_path / "run"}).lock.close()
+    assert "about 3 passes over the data" in capsys.readouterr().err
+    it = task(folder, hold_out=False)
+    assert it.passes(100) == pytest.approx(100 * 4 * LENGTH / len(it.tokenizer.encode(TEXT)), rel=0.01)
+
+
 def test_truncated_rows_are_reported(folder: Path, tmp_path: Path) -> None:
     data = jsonl(tmp_path / "a.jsonl", [*CHATS[:3], {"messages": chat("x " * 99, "y")}])
     assert task(folder, data=data, hold_out=False).data.warning.startswith("1 of 4 sampled rows")
@@ -322,6 +348,7 @@ def test_truncated_rows_are_reported(folder: Path, tmp_path: Path) -> None:
         (b"", "--lora 2 --lora-targets q_proj,vproj", "has no module vproj; choose --lora-targets from down_proj"),
         (b"", "--eval-data data/none.jsonl", "cannot read data/none.jsonl: No such file"),
         (b"", "--no-hold-out", "give --eval-data"),
+        (b"", "--columns prompt=question", "a.jsonl has no column question"),
     ],
 )
 def test_bad_input_is_refused_before_a_run_exists(
@@ -476,11 +503,12 @@ def test_the_adapter_of_a_script_is_exported_with_its_head(folder: Path, tmp_pat
     def classifier() -> Any:
         return transformers.AutoModelForSequenceClassification.from_pretrained(folder / "llama", dtype="float32")
 
-    config = peft.LoraConfig(task_type="SEQ_CLS", r=2, lora_alpha=5, use_dora=True, use_rslora=True)
+    config = peft.LoraConfig(task_type="SEQ_CLS", r=2, lora_alpha=5, use_dora=True, use_rslora=True, revision="v2")
     model = peft.get_peft_model(classifier(), config, adapter_name="mine")
     made = trained(tmp_path, torch.nn.ModuleDict({"net": model}), None)
     assert run_command(["export", made, "--to", str(tmp_path / "out")]) == 0
     loaded = peft.PeftModel.from_pretrained(classifier(), tmp_path / "out")
+    assert loaded.peft_config["default"].revision == "v2"
     torch.testing.assert_close(loaded(TOKENS).logits, model(TOKENS).logits)
 
 

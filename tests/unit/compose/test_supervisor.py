@@ -5,11 +5,13 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.compose.local.child_processes import spawn
@@ -123,6 +125,14 @@ def test_an_interrupted_process_is_restarted_and_is_no_fault(supervisor: Supervi
     child = supervisor.processes.children[name]
     assert child.restart_at is not None
     assert (supervisor.faults, child.false_starts) == (0, 0)
+
+
+def test_a_learner_that_reaches_an_invalid_row_stays_down(supervisor: Supervisor) -> None:
+    setup = replace(supervisor.prepared.setup, task=TaskSettings(model="org/model"))
+    supervisor.prepared = replace(supervisor.prepared, setup=setup)
+    supervisor.folder.log("learner-1").write_text('{"event":"joined"}\n')
+    assert exits(supervisor, "learner-1", 2) == ["learner-1 failed and is not restarted: the reason"]
+    assert "it is restarted" in exits(supervisor, "learner-2", 2)[0], "it was refused, and has not trained"
 
 
 def test_a_diverged_learner_stays_down_and_the_last_one_ends_the_run(supervisor: Supervisor) -> None:

@@ -292,3 +292,9 @@ def test_any_tensor_has_a_fingerprint() -> None:
 def test_an_invalid_length_is_refused(steps: Any) -> None:
     with pytest.raises(SettingError, match="steps must be above 0"):
         script_length(steps, None, None, shared_data=True)
+
+
+def test_the_share_of_unseen_rows_is_reported() -> None:
+    one_epoch = ScriptLength(80, 1 / 80, in_epochs=True)
+    assert "25% of the rows unseen" in one_epoch.describe(40, 2)
+    assert "unseen" not in one_epoch.describe(120, 2) + one_epoch.describe(80, 1)

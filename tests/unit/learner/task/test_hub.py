@@ -11,7 +11,7 @@ from decoupled_diloco.common.config import LocalOptions, TaskSettings, is_hub_da
 from decoupled_diloco.common.errors import MissingLibrary, SettingError
 from decoupled_diloco.compose.local.preflight import syncer_config
 from decoupled_diloco.learner.task.catalogue import make_task
-from decoupled_diloco.learner.task.hub import model_folder, new_task_settings
+from decoupled_diloco.learner.task.hub import _check_references, model_folder, new_task_settings
 
 
 @pytest.fixture
@@ -50,6 +50,7 @@ def test_a_folder_is_read_only_if_the_learners_owner_names_it(settings: TaskSett
         ("config.json", "{", "cannot read model m"),
         ("tokenizer.json", '{"model": {"vocab": {"a": 1, "b": 0}}}', "in its vocabulary"),
         ("chat_template.jinja", "other", "in its chat template"),
+        ("config.json", '{"configuration_files": ["config.1.0.0.json"]}', "sets configuration_files"),
         ("adapter_config.json", "{}", "is an adapter"),
         ("config.json", '{"transformers_weights": "adapter_model.bin"}', "no safetensors file adapter_model.bin"),
         ("model.safetensors.index.json", '{"weight_map": {"w": "config.json"}}', "no safetensors file config.json"),
@@ -77,6 +78,15 @@ def test_a_different_or_unsafe_copy_is_refused(settings: TaskSettings, file: str
 def test_contradictory_options_are_refused(given: dict[str, Any], expected: str) -> None:
     with pytest.raises(SettingError, match=expected):
         make_task(new_task_settings(given), None, LocalOptions.of(given))
+
+
+@pytest.mark.parametrize("file", ["tokenizer_config.json", "special_tokens_map.json"])
+@pytest.mark.parametrize("key", ["gguf_file", "fast_tokenizer_files", "vocab", "tokenizer_file"])
+def test_the_runs_tokenizer_cannot_name_local_files(settings: TaskSettings, file: str, key: str) -> None:
+    Path("m", file).write_text(f'{{"merges_file": "/stale/path", "{key}": "m/config.json"}}')
+    _check_references("m", Path("m"), trusted=True)
+    with pytest.raises(SettingError, match=f"local files through '{key}'"):
+        _check_references("m", Path("m"), trusted=False)
 
 
 def test_a_missing_extra_is_named(settings: TaskSettings, monkeypatch: pytest.MonkeyPatch) -> None:
