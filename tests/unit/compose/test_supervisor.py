@@ -5,13 +5,12 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from decoupled_diloco.common.config import TaskSettings
+from decoupled_diloco.common.config import LocalOptions
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.compose.local.child_processes import spawn
@@ -30,7 +29,9 @@ def supervisor(tmp_path: Path) -> Iterator[Supervisor]:
     (folder.path / "logs").mkdir(parents=True)
     config = SimpleNamespace(learners=2, host=None, broker_port=1, redis=None, data=None)
     setup = SimpleNamespace(settings=SimpleNamespace(run="a", quorum=1))
-    supervisor = Supervisor(cast("Any", SimpleNamespace(folder=folder, config=config, setup=setup)))
+    supervisor = Supervisor(
+        cast("Any", SimpleNamespace(folder=folder, config=config, setup=setup, local=LocalOptions()))
+    )
     yield supervisor
     supervisor.processes.kill()
 
@@ -128,8 +129,7 @@ def test_an_interrupted_process_is_restarted_and_is_no_fault(supervisor: Supervi
 
 
 def test_a_learner_that_reaches_an_invalid_row_stays_down(supervisor: Supervisor) -> None:
-    setup = replace(supervisor.prepared.setup, task=TaskSettings(model="org/model"))
-    supervisor.prepared = replace(supervisor.prepared, setup=setup)
+    cast("Any", supervisor.prepared).local = LocalOptions(model="org/model")
     supervisor.folder.log("learner-1").write_text('{"event":"joined"}\n')
     assert exits(supervisor, "learner-1", 2) == ["learner-1 failed and is not restarted: the reason"]
     assert "it is restarted" in exits(supervisor, "learner-2", 2)[0], "it was refused, and has not trained"
