@@ -39,6 +39,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
 
     Args:
         address: The broker's address, tcp://HOST:PORT. Defaults to DILOCO_BROKER.
+        stop_run: Whether a callback that stops the Trainer ends the run for all learners, if this learner has that
+            right. If False, the learner only leaves, as it should at a job's time limit.
         **options: Keyword arguments for join(), such as `key`, or `shared_data=False` if each learner has its own data.
 
     Example::
@@ -51,8 +53,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     _training: Training
     _trainer: Any
 
-    def __init__(self, address: str | None = None, **options: Any) -> None:
-        self._options = options | {"address": address}
+    def __init__(self, address: str | None = None, *, stop_run: bool = True, **options: Any) -> None:
+        self._options = options | {"address": address, "stop_run": stop_run}
         self._batches: list[Any] = []
         """Micro-batches of the current step."""
         self._loss: float | None = None
@@ -104,9 +106,9 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         reseed_loader(train_dataloader, seed)
         if is_stream(train_dataloader):
             training.wrap(train_dataloader, "set_epoch", lambda set_epoch, epoch: set_epoch(epoch + seed))
-        if args.save_strategy != "no":
-            claimed = training.claim_directory(args.output_dir) if state.is_world_process_zero else None
-            (args.output_dir,) = broadcast_object_list([claimed])
+        # Also without checkpoints, because save_model() writes there.
+        claimed = training.claim_directory(args.output_dir) if state.is_world_process_zero else None
+        (args.output_dir,) = broadcast_object_list([claimed])
 
         for name, wrapper in wrappers.items():
             training.wrap(trainer, name, wrapper)

@@ -38,6 +38,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     Args:
         address: The broker's address, tcp://HOST:PORT. Defaults to DILOCO_BROKER.
+        stop_run: Whether a callback that stops the Trainer ends the run for all learners, if this learner has that
+            right. If False, the learner only leaves, as it should at a job's time limit.
         **options: Keyword arguments for join(), such as `key`, or `shared_data=False` if each learner has its own data.
 
     Example::
@@ -49,12 +51,12 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     _limits: _Limits
     """Both exist only while `session` does, because Lightning pickles callbacks to start processes."""
 
-    def __init__(self, address: str | None = None, **options: Any) -> None:
+    def __init__(self, address: str | None = None, *, stop_run: bool = True, **options: Any) -> None:
         self.session: Session | None = None
         """None unless fit() trains."""
         self.finished = False
         """Whether the last fit() trained until the end of the run."""
-        self._options = options | {"address": address}
+        self._options = options | {"address": address, "stop_run": stop_run}
         self._shown = ExitStack()
         """Open while the model holds the global weights."""
         self._validates = self._epoch_is_empty = False

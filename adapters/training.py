@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import itertools
+import os
 import signal
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -15,6 +16,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
+from ..common.config import COPY_VARIABLE, variable
+from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..learner.checks.training_checks import sample_of
 from ..learner.model.optimizer_groups import Optimizers
@@ -24,6 +27,9 @@ from .learning_rate import follow_run
 
 log = get_logger("learner")
 
+_finished_brokers: set[str] = set()
+"""Brokers of `diloco up` whose run this process has finished. Any other broker may go on to serve a new run."""
+
 
 class Training:
     """A session, and the changes to a trainer that last as long as the session does.
@@ -32,11 +38,17 @@ class Training:
         model: The module to train.
         optimizer: Its optimizers.
         resumed_step: The step of the checkpoint that the trainer has loaded, or 0.
-        options: Keyword arguments for join(), including the script's length in `steps`.
+        options: Keyword arguments for join(), including the script's length in `steps`, and the callback's `stop_run`.
     """
 
     def __init__(self, model: nn.Module, optimizer: Optimizers, resumed_step: int, options: dict[str, Any]) -> None:
-        self._model = model
+        self._model, options = model, dict(options)
+        self._stops_run: bool = options.pop("stop_run")
+        self._copy = int(os.environ.get(COPY_VARIABLE) or 0)
+        """This learner's number under `diloco up`, or 0."""
+        self._broker: str = options["address"] or os.environ.get(variable("broker"), "")
+        if self._broker in _finished_brokers:
+            raise SettingError(f"this script has already finished its run; {_ONE_CALL}")
         # With local statistics, each learner would end with a model that predicts differently.
         if any(isinstance(each, _NormBase) and each.track_running_stats for each in model.modules()):
             options = {"buffers": "mean"} | options
@@ -47,7 +59,9 @@ class Training:
         self._schedules: list[Callable[..., None]] = []
         self._left = False
         reseed_process(session.data_seed)
-        if resumed_step:
+        if session.finished:
+            self.warn("nothing_to_train", f"the run has already finished, and its final model is loaded; {_ONE_CALL}")
+        elif resumed_step:
             self.warn("resumed_into_run", _RESUMED.format(resumed_step, session.progress.step))
 
     @property
@@ -81,7 +95,10 @@ class Training:
 
     def conclude(self, *, stopped_early: bool) -> None:
         """Get the final model after the trainer's last step: end the run, or wait for its end. Leave if that fails."""
-        if self.active and not (self.session.stop_run() if stopped_early else self.session.finish()):
+        if not self.active:
+            return
+        has_final_model = (self._stops_run and self.session.stop_run()) if stopped_early else self.session.finish()
+        if not has_final_model:
             self.leave()
 
     def leave(self) -> None:
@@ -104,6 +121,8 @@ class Training:
 
     def close(self, error: BaseException | None = None) -> None:
         self._left = True
+        if self.session.finished and self._copy and self._broker == os.environ.get(variable("broker")):
+            _finished_brokers.add(self._broker)
         self.cleanup.close()
         self.session.__exit__(type(error), error, None)
 
@@ -116,8 +135,12 @@ class Training:
                 self.warn("callback_copies_weights", _COPY.format(type(callback).__name__))
 
     def claim_directory(self, wanted: str) -> str:
-        """Return `wanted`, or a subdirectory if another learner is saving there and would delete our checkpoints."""
-        for number in itertools.count(1):
+        """Return `wanted`, or a subdirectory if another learner is saving there and would delete our checkpoints.
+
+        Under `diloco up`, `wanted` belongs to the first copy: the others may stop early and save their local weights.
+        """
+        is_own = f"learner-{self._copy}" in wanted  # through {learner} in the command
+        for number in itertools.count(1 if is_own else self._copy or 1):
             directory = Path(wanted, f"learner-{number}" if number > 1 else "")
             directory.mkdir(parents=True, exist_ok=True)
             lock = self.cleanup.enter_context((directory / ".diloco.lock").open("a"))
@@ -142,6 +165,7 @@ class Training:
         return [sample_of(each.detach(), 16).cpu() for each in self._model.parameters() if each.requires_grad]
 
 
+_ONE_CALL = "a run covers one call to train() or fit(), so start a separate run for each stage or fold"
 _RESUMED = (
     "the trainer resumed at its step {} and keeps its optimizer state, but the schedule continues from the run's step "
     "{}, and the weights are the run's; only the first learner of a new run keeps a checkpoint's weights"

@@ -72,6 +72,7 @@ class Script:
     batches: list[tuple[float, ...]] = field(default_factory=list)
     session: Session = field(init=False)
     trainer: Any = None
+    stop_run: bool = True
 
     def train(self, *callbacks: Any, resume: str | None = None, **more: Any) -> Script:
         def observe(x: Tensor) -> None:
@@ -84,7 +85,8 @@ class Script:
         torch.manual_seed(0)
         self.net = Net(observe)
         optimizer = torch.optim.AdamW(self.net.parameters(), lr=0.01)
-        joined: Any = (huggingface if self.library == "huggingface" else lightning).DilocoCallback(self.address)
+        adapter = huggingface if self.library == "huggingface" else lightning
+        joined: Any = adapter.DilocoCallback(self.address, stop_run=self.stop_run)
         train = self._with_huggingface if self.library == "huggingface" else self._with_lightning
         train(optimizer, [joined, *callbacks] if self.address else [*callbacks], resume, {"max_steps": STEPS} | more)
         return self
@@ -228,6 +230,21 @@ def test_early_stopping_finishes_the_run(run: SyncerRun, library: str) -> None:
     assert script.holds_final_model(run)
 
 
+@both
+def test_a_stopped_trainer_can_leave_without_ending_the_run(run: SyncerRun, library: str) -> None:
+    script = Script(library, run.address, during_step=lambda script: script.stop_after(1), stop_run=False).train()
+    assert (script.session.finished, run.coordinator.rounds.state) == (False, "running")
+
+
+def test_a_second_training_under_up_is_refused(run: SyncerRun, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("decoupled_diloco.adapters.training._finished_brokers", set())
+    monkeypatch.setenv("DILOCO_COPY", "1")
+    monkeypatch.setenv("DILOCO_BROKER", run.address)
+    Script("huggingface", run.address).train(max_steps=12)
+    with pytest.raises(SettingError, match="a separate run for each stage"):
+        Script("lightning", run.address).train()
+
+
 def test_a_time_limit_does_not_end_the_run(run: SyncerRun) -> None:
     timer = pl.callbacks.Timer({"hours": 1})
     script = Script("lightning", run.address, during_step=lambda _: setattr(timer, "_offset", 3600)).train(timer)
@@ -301,3 +318,12 @@ def test_learners_do_not_share_a_checkpoint_directory(
     Script(library, broker, during_step=train_another).train(**saves)
     first, second = sorted(path.parent for name in ("checkpoint-1", "*.ckpt") for path in tmp_path.rglob(name))
     assert second == first / "learner-2"
+
+
+def test_the_first_copy_keeps_the_output_directory(
+    broker: str, syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for copy, expected in (("3", "out/learner-3"), ("1", "out")):
+        monkeypatch.setenv("DILOCO_COPY", copy)
+        script = Script("huggingface", broker, during_step=lambda script: script.stop_after(1)).train()
+        assert script.trainer.args.output_dir == expected
