@@ -6,6 +6,7 @@ own Trainer instance until training ends.
 
 from __future__ import annotations
 
+import inspect
 import math
 import sys
 import threading
@@ -14,11 +15,12 @@ import weakref
 from collections.abc import Callable
 from dataclasses import replace
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 from ..common.errors import MissingLibrary, SettingError
 from ..learner.session import Session
-from .batches import count_tokens, is_stream, reseed_loader
+from .batches import count_tokens, is_stream, reseed_loader, reseed_process
 from .training import Training
 
 if find_spec("transformers") is None:
@@ -71,6 +73,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             "get_batch_samples": self._fetch,
             "_maybe_log_save_evaluate": self._with_global_weights,
             "_load_best_model": self._load_best,
+            "_load_rng_state": self._load_rng_state,
+            "_finalize_training": self._finalize,
         }
         if missing := [name for name in wrappers if not hasattr(trainer, name)]:
             raise SettingError(
@@ -79,11 +83,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             )
         if sum(isinstance(each, DilocoCallback) for each in handler.callbacks) > 1:
             raise SettingError("this Trainer has two DilocoCallbacks; a learner needs one")
-        if (state.epoch or 0) >= state.num_train_epochs:
-            raise SettingError(
-                f"none of this Trainer's {state.max_steps} steps is left; raise max_steps or num_train_epochs, or omit "
-                "resume_from_checkpoint: the run supplies the weights"
-            )
+        if state.max_steps <= 0:
+            raise SettingError("this Trainer has no steps to take; raise max_steps or num_train_epochs")
         if hasattr(self, "session"):  # still open if the last train() failed outside its epochs
             self.session.close("failed")
             self._training.close()
@@ -108,7 +109,11 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             training.wrap(train_dataloader, "set_epoch", lambda set_epoch, epoch: set_epoch(epoch + seed))
         # Also without checkpoints, because save_model() writes there.
         claimed = training.claim_directory(args.output_dir) if state.is_world_process_zero else None
-        (args.output_dir,) = broadcast_object_list([claimed])
+        (claimed,) = broadcast_object_list([claimed])
+        if claimed != args.output_dir and Path(state.best_model_checkpoint or "").parent != Path(claimed):
+            # A resumed state names the best checkpoint of a different learner, which may delete it at any time.
+            state.best_model_checkpoint = state.best_metric = state.best_global_step = None
+        args.output_dir = claimed
 
         for name, wrapper in wrappers.items():
             training.wrap(trainer, name, wrapper)
@@ -154,6 +159,19 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             self._training.close(error)
             raise
         trainer.control.should_training_stop = True
+
+    def _finalize(self, finalize: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Train first if the Trainer skipped its loop, because resume_from_checkpoint was past its last epoch."""
+        if self._training.active and not self.session.local_steps:
+            trainer, loop = self._trainer, sys._getframe(1).f_locals  # noqa: SLF001 - only it has the epoch's arguments
+            names = inspect.signature(Trainer._run_epoch).parameters.keys() - {"self", "epoch"}  # noqa: SLF001
+            trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
+            trainer._run_epoch(epoch=loop["epochs_trained"], **{name: loop[name] for name in names})  # noqa: SLF001
+        return finalize(*args, **kwargs)
+
+    def _load_rng_state(self, load: Callable[[str], None], checkpoint: str) -> None:
+        load(checkpoint)
+        reseed_process(self.session.data_seed)  # or all learners that resume from it would draw the same numbers
 
     def _fetch(self, get_batch_samples: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         try:

@@ -59,12 +59,22 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._options = options | {"address": address, "stop_run": stop_run}
         self._shown = ExitStack()
         """Open while the model holds the global weights."""
+        self._resuming = ExitStack()
+        """Open from the start of fit() with a checkpoint until training begins."""
         self._validates = self._epoch_is_empty = False
         self._pending, self._steps = PendingTokens([]), 0
         self._loaders: Any = None
         """The combined loader that was reseeded last."""
 
+    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if trainer.ckpt_path is not None:
+            limits, connector = _Limits(trainer), trainer._checkpoint_connector  # noqa: SLF001
+            connector.restore_loops = partial(limits.resume, connector.restore_loops)
+            self._resuming.callback(delattr, connector, "restore_loops")
+            self._resuming.callback(limits.restore)
+
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._resuming.close()
         if sum(isinstance(each, DilocoCallback) for each in trainer.callbacks) > 1:
             raise SettingError("this Trainer has two DilocoCallbacks; a learner needs one")
         if _callbacks(trainer, "StochasticWeightAveraging"):
@@ -144,10 +154,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self.session is None:
-            raise SettingError(
-                "this Trainer had no steps to take; raise max_steps or max_epochs, give it batches, or omit ckpt_path: "
-                "the run supplies the weights"
-            )
+            raise SettingError("this Trainer had no steps to take; raise max_steps or max_epochs, or give it batches")
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         if isinstance(exception, SystemExit) and exception.code is None and trainer.received_sigterm:
@@ -183,6 +190,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             self._training.leave()
         self._conclude(stopped_early=trainer.should_stop)
         self._continue_or_stop(trainer)
+        if self._training.session.finished:
+            _save_last_step(trainer)
         with self._training.ending():
             on_run_end()
 
@@ -215,6 +224,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         draw(trainer, *others, batch_idx)
 
     def _leave(self, error: BaseException | None) -> None:
+        self._resuming.close()
         self._shown.close()
         self._validates = False
         if self.session is not None:
@@ -246,6 +256,12 @@ class _Limits:
         if self._max_epochs >= 0:
             self._loop.max_epochs = max(self._max_epochs, self._loop.epoch_progress.current.processed + 1)
 
+    def resume(self, restore_loops: Callable[[], None]) -> None:
+        """Load a checkpoint's counters, which a fast learner may have saved beyond the limits."""
+        self._loop.max_epochs = -1
+        restore_loops()
+        self.extend()
+
     def stop(self) -> None:
         self._trainer.should_stop = True
         self._loop.epoch_loop.min_steps = self._loop.min_epochs = 0
@@ -265,6 +281,16 @@ def _length(trainer: Trainer, epoch_steps: float) -> dict[str, Any]:
     if math.isinf(by_steps):
         return {"steps": None, "epochs": trainer.max_epochs if trainer.max_epochs > 0 else None}
     return {"steps": by_steps, "steps_per_epoch": epoch_steps if math.isfinite(epoch_steps) else None}
+
+
+def _save_last_step(trainer: Trainer) -> None:
+    """Save the final model. An interval that ends on the script's last step rarely ends on this learner's."""
+    for saver in _callbacks(trainer, "ModelCheckpoint"):
+        if not saver._should_skip_saving_checkpoint(trainer):  # noqa: SLF001
+            metrics = saver._monitor_candidates(trainer)  # noqa: SLF001
+            if saver.monitor is None and (saver.every_n_epochs or saver._every_n_train_steps):  # noqa: SLF001
+                saver._save_topk_checkpoint(trainer, metrics)  # noqa: SLF001
+            saver._save_last_checkpoint(trainer, metrics)  # noqa: SLF001
 
 
 def _callbacks(trainer: Trainer, kind: str) -> list[Any]:

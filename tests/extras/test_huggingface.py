@@ -184,7 +184,7 @@ def test_a_trainer_with_two_callbacks_is_refused(broker: str, syncer: ScriptedSy
 
 def test_a_trainer_without_steps_is_refused(tmp_path: Path) -> None:
     joined = DilocoCallback("tcp://127.0.0.1:9")
-    with pytest.raises(DilocoError, match=r"^none of this Trainer's 0 steps is left; raise [^\n]*$"):
+    with pytest.raises(DilocoError, match=r"^this Trainer has no steps to take; raise [^\n]*$"):
         trainer(tmp_path, joined, dataset=[next(iter(Rows()))], max_steps=-1, num_train_epochs=0).train()
 
 

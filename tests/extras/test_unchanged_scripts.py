@@ -102,7 +102,7 @@ class Script:
         )
         for callback in callbacks:
             self.trainer.add_callback(callback)
-        self.trainer.train(resume)
+        self.trainer.train(resume_from_checkpoint=resume)
 
     def _with_lightning(self, optimizer: Any, callbacks: list[Any], resume: str | None, more: dict[str, Any]) -> None:
         schedule = {"scheduler": self.schedule(optimizer), "interval": self.interval}
@@ -294,15 +294,46 @@ def test_stochastic_weight_averaging_is_refused() -> None:
 
 
 @both
-def test_a_resumed_trainer_follows_the_run_and_says_so(run: SyncerRun, tmp_path: Path, library: str) -> None:
+@pytest.mark.parametrize(("saved_at", "in_epochs"), [(10, False), (35, False), (35, True)])
+def test_a_resumed_trainer_follows_the_run_and_says_so(
+    run: SyncerRun, tmp_path: Path, library: str, saved_at: int, *, in_epochs: bool
+) -> None:
+    """The script has 20 steps, but a fast learner also saves checkpoints beyond them."""
+    epochs = "num_train_epochs" if library == "huggingface" else "max_epochs"
+    length: dict[str, Any] = {"max_steps": -1, epochs: 2} if in_epochs else {"max_steps": 20}
     saves: dict[str, Any] = {"save_strategy": "epoch"} if library == "huggingface" else {"enable_checkpointing": True}
-    Script(library, None).train(max_steps=10, **saves)
-    (checkpoint,) = [*tmp_path.glob("out/checkpoint-10"), *tmp_path.glob("checkpoints/*.ckpt")]
+    Script(library, None).train(max_steps=saved_at, **saves)
+    (checkpoint,) = [*tmp_path.glob(f"out/checkpoint-{saved_at}"), *tmp_path.glob("checkpoints/*.ckpt")]
     with logged(tmp_path) as events:
-        script = Script(library, run.address).train(resume=str(checkpoint), max_steps=20, **saves)
-        assert "its step 10" in events("resumed_into_run")[0]["sentence"]
+        script = Script(library, run.address).train(resume=str(checkpoint), **length, **saves)
+        assert f"its step {saved_at}" in events("resumed_into_run")[0]["sentence"]
     assert script.rates[0] == 0
+    assert len(script.rates) == pytest.approx(20, rel=0.05)
     assert script.holds_final_model(run)
+
+
+def test_copies_that_resume_from_one_checkpoint_are_independent(
+    broker: str, syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def draw(script: Script) -> None:
+        drawn.add(torch.rand((), dtype=torch.float64).item())
+        script.stop_after(1)
+
+    drawn: set[float] = set()
+    more: dict[str, Any] = {"save_strategy": "epoch", "metric_for_best_model": "loss", "greater_is_better": True}
+    Script("huggingface", None).train(max_steps=20, **more)
+    for copy, best in (("1", "out/checkpoint-10"), ("2", "out/learner-2/checkpoint-21")):
+        monkeypatch.setenv("DILOCO_COPY", copy)
+        script = Script("huggingface", broker, during_step=draw).train(resume="out/checkpoint-20", **more)
+        assert script.trainer.state.best_model_checkpoint == best
+    assert len(drawn) == 2
+
+
+def test_periodic_checkpoints_end_with_the_final_model(run: SyncerRun) -> None:
+    saver = pl.callbacks.ModelCheckpoint(every_n_train_steps=8, save_last=True)
+    Script("lightning", run.address).train(saver, max_steps=12, enable_checkpointing=True)
+    for path in (saver.best_model_path, saver.last_model_path):
+        assert torch.equal(torch.load(path)["state_dict"]["net.linear.weight"], final_weight(run))
 
 
 @both
