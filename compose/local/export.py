@@ -49,6 +49,8 @@ def load_weights(model: nn.Module, file: Path) -> None:
     own = {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
     with explained("the run's weights do not fit this model"):
         model.load_state_dict(own, assign=state[first].is_meta)
+    if outside := [name for name in tensors if not name.startswith(prefix)]:
+        echo(f"diloco: tensors outside the language model, such as {outside[0]}, are omitted; {_PLAIN_FILE}", err=True)
 
 
 def write_folder(run: RunFolder, file: Path, target: Path, model: str, *, merge: bool) -> None:
@@ -62,6 +64,10 @@ def write_folder(run: RunFolder, file: Path, target: Path, model: str, *, merge:
     if model not in ("", name):
         name, revision, adapter_revision = full_name(model), "", None
     is_adapter = bool(config) and not merge
+    if merge and config.get("task_type") not in (None, "CAUSAL_LM"):
+        raise SettingError(
+            "--merge supports only causal language models; export the adapter, load it, and call merge_and_unload()"
+        )
     # from_pretrained() would apply an adapter on top of a merged model in the same folder.
     marker, content = ("config.json", "a full model") if is_adapter else ("adapter_config.json", "an adapter")
     if (target / marker).exists():

@@ -499,6 +499,18 @@ def test_an_adapter_and_its_merge_give_the_same_logits(folder: Path, tmp_path: P
         torch.testing.assert_close(loaded(TOKENS).logits, model(TOKENS).logits)
 
 
+def test_an_export_names_what_it_cannot_write(folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    options = ["--to", str(tmp_path / "out"), "--model", str(folder / "llama")]
+    with_head = torch.nn.ModuleDict({"model": task(folder, "llama").model(3), "value": torch.nn.Linear(2, 1)})
+    assert run_command(["export", trained(tmp_path / "a", with_head, None), *options]) == 0
+    assert "outside the language model, such as value." in capsys.readouterr().err
+
+    classifier = transformers.AutoModelForSequenceClassification.from_pretrained(folder / "llama", dtype="float32")
+    adapted = peft.get_peft_model(classifier, peft.LoraConfig(task_type="SEQ_CLS"))
+    assert run_command(["export", trained(tmp_path / "b", adapted, None), "--merge", *options]) == 2
+    assert "call merge_and_unload()" in capsys.readouterr().err
+
+
 def test_the_adapter_of_a_script_is_exported_with_its_head(folder: Path, tmp_path: Path) -> None:
     def classifier() -> Any:
         return transformers.AutoModelForSequenceClassification.from_pretrained(folder / "llama", dtype="float32")
