@@ -9,8 +9,6 @@ from collections.abc import Mapping
 from contextlib import closing, suppress
 from typing import Any
 
-from rich.text import Text
-
 from ...common.config import variable
 from ...common.errors import DilocoError, SettingError
 from ...common.log import configure, get_logger
@@ -72,7 +70,9 @@ def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
 def _supervisor_of(prepared: Prepared, console: PlainConsole) -> Supervisor:
     if prepared.command is None:
         return Supervisor(prepared)
-    return CommandSupervisor(prepared, prepared.command, lambda lines: console.print(Text(lines), soft_wrap=True))
+    return CommandSupervisor(
+        prepared, prepared.command, lambda lines: console.print(*lines.split("\n"), sep="\n", soft_wrap=True)
+    )
 
 
 def _begin_log(prepared: Prepared, logging: Mapping[str, Any]) -> None:
