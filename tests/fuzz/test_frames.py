@@ -85,10 +85,12 @@ def unharmed(live: Live) -> Iterator[None]:
     print("grown by MiB", grown)
 
 
-def for_seconds(seconds: float, live: Live, strategy: st.SearchStrategy[Any], send: Callable[[Any], None]) -> int:
-    """How many examples of `strategy` were sent."""
+def for_seconds(
+    seconds: float, live: Live, strategy: st.SearchStrategy[Any], send: Callable[[Any], None], more_than: int = 0
+) -> None:
+    """Send examples for `seconds`, and beyond that until enough were sent: Hypothesis starts slowly without caches."""
     sent, due = 0, time.monotonic() + seconds
-    while time.monotonic() < due:
+    while time.monotonic() < due or sent <= more_than:
         number = random.SystemRandom().randrange(2**32)
 
         @hypothesis.seed(number)
@@ -102,7 +104,7 @@ def for_seconds(seconds: float, live: Live, strategy: st.SearchStrategy[Any], se
         @given(strategy)
         def batch(example: Any) -> None:
             nonlocal sent
-            if time.monotonic() < due:
+            if time.monotonic() < due or sent <= more_than:
                 sent += 1
                 send(example)
 
@@ -112,7 +114,6 @@ def for_seconds(seconds: float, live: Live, strategy: st.SearchStrategy[Any], se
         except AssertionError as ended:
             raise AssertionError(f"in or after the batch with seed {number}") from ended
     print(f"{sent} sent in {seconds} s")
-    return sent
 
 
 # --- frames ----------------------------------------------------------------------------------------------------------
@@ -303,7 +304,7 @@ def test_a_learner_that_sends_anything_does_no_harm(live: Live) -> None:
             for message in templates("mallory", list(mallory.heard), mallory.incarnation).values():
                 mallory.publish(altered(message, *example), message.PLANE)
 
-        assert for_seconds(SHARES["learner"], live, changes(), send) > 100
+        for_seconds(SHARES["learner"], live, changes(), send, more_than=100)
     reasons = {row["reason"] for row in live.run.events("rejected")}
     assert {"header", "field", "frames", "checksum"} <= reasons, "hardly anything reached the syncer"
 
@@ -323,7 +324,7 @@ def test_what_no_decoder_takes_does_no_harm_even_from_the_syncer(live: Live) -> 
                     twin.publish(frames, message.PLANE)
                 # else a syncer may say so
 
-        assert for_seconds(SHARES["syncer"], live, changes(), send) > 100
+        for_seconds(SHARES["syncer"], live, changes(), send, more_than=100)
 
 
 def test_subscriptions_of_any_kind_do_no_harm(live: Live) -> None:
