@@ -45,6 +45,10 @@ class DirectoryInUse(SettingError):
     exit_code = 1
 
 
+class LogDamaged(SettingError):
+    """An entry of the syncer's log is missing or corrupt, so the published model cannot be restored from storage."""
+
+
 class TapeError(DilocoError):
     """A tape is damaged, or its replay gives something else."""
 
