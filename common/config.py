@@ -519,3 +519,16 @@ def variable(field: str) -> str:
 def without_options(environment: Mapping[str, str]) -> dict[str, str]:
     """`environment` without the options, for a child process that gets all of them as arguments."""
     return {name: value for name, value in environment.items() if not name.startswith(ENV_PREFIX)}
+
+
+def storage_location(given: str) -> str:
+    """Normalize --storage to an absolute path or a bucket's URL. Errors never repeat it, since it may hold a secret."""
+    scheme, is_url, rest = given.partition("://")
+    if not is_url or (scheme == "file" and rest.startswith("/")):
+        return str(Path(rest if is_url else given).absolute())
+    if scheme not in ("s3", "gs", "az") or not re.fullmatch(r"[\w.-]+(/[^@?#]*)?", rest):
+        raise SettingError(
+            "--storage must be a folder, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX; "
+            "set credentials and the endpoint in environment variables (docs/storage.md)"
+        )
+    return given.rstrip("/")
