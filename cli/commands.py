@@ -9,6 +9,7 @@ import atexit
 import errno
 import os
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -132,7 +133,7 @@ def broker(context: click.Context, /, **options: Any) -> int:
 
 @group.command()
 @options_of(SyncerConfig, "broker", "redis", "init", "key", "threads", "tape", "stop_redis", "learners")
-@options_of(UpConfig, "directory", "data", "preset")
+@options_of(UpConfig, "directory", "storage", "data", "preset")
 @click.option(
     "--own-model",
     is_flag=True,
@@ -331,7 +332,8 @@ def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
 
 
 @group.command()
-@_FOLDER_ARGUMENT
+@_RUN_ARGUMENT
+@click.option("--storage", default="", help="Read the run from this folder or object store, without its run folder.")
 @click.option(
     "--format",
     "kind",
@@ -342,14 +344,23 @@ def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
 @click.option("--to", type=PATH, help="File or folder to write. Without it: one in the run's folder.")
 @click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base, and write the full model.")
 @click.option("--model", default="", help="Hub name or folder of the original model. Without it: the run's.")
-def export(folder: RunFolder, kind: str | None, to: Path | None, model: str, *, merge: bool) -> None:
+def export(run: str, storage: str, kind: str | None, to: Path | None, model: str, *, merge: bool) -> None:
     """Write a run's global model to a file or a Hugging Face folder.
 
-    RUN is its name or folder; without it, the newest run under runs/. For a run that is not finished, the newest
-    checkpoint is written. A LoRA run is written as an adapter for PeftModel.from_pretrained().
+    RUN is its name or folder; without it, the newest run under runs/. For a run that is not finished, the last
+    published model is written. A LoRA run is written as an adapter for PeftModel.from_pretrained().
 
     Example: diloco export my-run --to my-model
+
+    Example: diloco export --storage s3://bucket/my-run --to model.safetensors
     """
+    from ..compose.local.run_storage import borrowed_folder
+
+    with borrowed_folder(storage, run, to) if storage else nullcontext(find_run(run)) as folder:
+        _export(folder, kind, to, model, merge=merge)
+
+
+def _export(folder: RunFolder, kind: str | None, to: Path | None, model: str, *, merge: bool) -> None:
     from ..compose.local.final_report import export_folder, export_model, exports_as_folder
     from ..syncer.storage.model_file import read_base
 

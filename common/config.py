@@ -442,8 +442,11 @@ class SyncerConfig(Settings):
     broker: str = DEFAULT_BROKER
     """Address of the broker: tcp://HOST:PORT."""
     directory: Path
-    """The folder `global` of the run's folder, for version 0 and checkpoints. model.safetensors and summary.json are
-    written into the run's folder itself."""
+    """The folder `global` of the run's folder: local files, and the default storage. model.safetensors and summary.json
+    are written into the run's folder itself."""
+    storage: str = ""
+    """Shared folder or object store (s3://BUCKET/PREFIX, gs://, az://) for the run's checkpoints and log, from which
+    any machine can continue it. Without it: the run's folder."""
     redis: str | None = None
     """URL of the Redis or Valkey in which the run is published, such as redis://HOST:6379/0. Without it: none."""
     init: Path | None = None
@@ -478,6 +481,10 @@ class SyncerConfig(Settings):
         super().__post_init__()
         if self.stop_redis and self.redis is None:
             raise SettingError("--stop-redis needs --redis URL: without it there is no Redis to stop")
+
+    @property
+    def storage_location(self) -> str:
+        return self.storage or str(self.directory)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -241,6 +241,14 @@ def _ended(folder: RunFolder) -> RunStatus:
     status, served = read_summary(folder), folder.is_served()
     if status.figures.step is not None and not served:
         return status
+    if storage := folder.setup().storage:  # the checkpoints are not on this machine, so the step is unknown
+        unknown = RunFigures(
+            run=status.figures.run, state="running" if served else "stopped", steps_total=status.figures.steps_total
+        )
+        trouble = f"its state is in {storage}; give --redis to see the step"
+        if not served:
+            trouble += f". Unless another machine serves the run, continue it with {folder.how_to_continue}"
+        return replace(status, figures=unknown, learners=(), trouble=trouble)
     saved_step = folder.saved_step()
     figures = RunFigures(
         run=status.figures.run,

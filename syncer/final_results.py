@@ -12,9 +12,18 @@ from .protocol.core import Phase, SyncerCore
 from .protocol.end_of_run import describe_missing
 from .protocol.final_buffers import FinalBuffers
 from .protocol.run_metrics import learner_rows, run_figures
+from .storage.backend import patiently
+from .storage.checkpoint import Checkpoints
 from .storage.model_file import save_model
 from .telemetry import Telemetry
 from .transport import Transport
+
+
+def upload(core: SyncerCore, checkpoints: Checkpoints) -> None:
+    """Copy the exported files of a finished run to its --storage, if it has one. OSError if that fails."""
+    if core.config.storage and core.phase is Phase.FINISHED:
+        folder = core.config.directory.parent
+        patiently(lambda: checkpoints.write_results([folder / "model.safetensors", folder / "summary.json"]))
 
 
 def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, telemetry: Telemetry, now: float) -> None:

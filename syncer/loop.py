@@ -23,7 +23,7 @@ from ..common.registry.client import redis_advice
 from ..common.run.folder import RunFolder
 from ..common.tensors.kernels import load_kernels
 from .epoch_discovery import EpochDiscovery
-from .final_results import export, warn_buffers, warn_unconfirmed
+from .final_results import export, upload, warn_buffers, warn_unconfirmed
 from .model.global_model import GlobalModel, MergeResult
 from .protocol import actions
 from .protocol.coordinator import Coordinator
@@ -32,8 +32,10 @@ from .protocol.fragment_store import FragmentStore
 from .rounds.journal import CloseLedger, open_tape
 from .rounds.types import ClosedRound
 from .startup import Start, begin
+from .storage.backend import open_storage, patiently, reported
 from .storage.checkpoint import Checkpoints
 from .storage.model_file import read_model
+from .storage.run_setup import write_setup
 from .storage.writer import CheckpointWriter
 from .telemetry import Telemetry
 from .transport import Transport
@@ -54,7 +56,7 @@ class Syncer:
     ) -> None:
         torch.set_num_threads(1)
         self.config, self.transport, self.telemetry = config, transport, telemetry
-        self.checkpoints = Checkpoints(config.directory)
+        self.checkpoints = Checkpoints(open_storage(config.storage_location))
         self.writer = CheckpointWriter(self.checkpoints)
         self.workers = MergeWorkers(config.threads, transport.wake)
         self.clock = SteadyClock()
@@ -197,11 +199,11 @@ class Syncer:
                     except SettingError as wrong:
                         core.admission.model_read(action, wrong)
                 case actions.StoreVersionZero(model, source):
-                    self.checkpoints.write_version_zero(model)
+                    self._store_version_zero(model)
                     self._serve(core, model)
                     telemetry.event("seeded", source=source, fragments=model.plan.P, parameters=model.plan.parameters)
                 case actions.StoreLength(steps):
-                    RunFolder(self.config.directory.parent).write_length(steps)
+                    self._store_length(steps)
                 case actions.Save(snapshot, bookkeeping, t):
                     self.writer.submit(snapshot, bookkeeping, t=t)
                 case actions.StoreBuffers() as action:
@@ -216,6 +218,23 @@ class Syncer:
                     telemetry.publish_status(core, self.writer, self.clock.now())
                 case actions.End(error):
                     self._error = error
+
+    def _store_version_zero(self, model: GlobalModel) -> None:
+        config = self.config
+        needs_copy = config.storage and config.task is not None  # for an evaluator that starts after the first merge
+        self.checkpoints.write_version_zero(model, open_storage(config.directory) if needs_copy else None)
+
+    def _store_length(self, steps: int) -> None:
+        folder = RunFolder(self.config.directory.parent)
+        setup = folder.setup().with_length(steps)
+
+        def write() -> None:
+            self.checkpoints.log.check()
+            write_setup(self.checkpoints.storage, setup)
+
+        with reported(self.checkpoints.storage):
+            patiently(write)
+        folder.write_setup(setup)
 
     def _take_merged(self, core: SyncerCore) -> None:
         """Take the results of the threads that merge."""
@@ -253,6 +272,7 @@ class Syncer:
         if core.coordinator is not None:
             try:
                 export(core, core.coordinator, self.transport, telemetry, self.clock.now())
+                upload(core, self.checkpoints)
             except (SettingError, OSError) as wrong:
                 telemetry.warn("export_failed", error=str(wrong))
                 saved = False
@@ -264,7 +284,7 @@ class Syncer:
         telemetry.publish_status(core, self.writer, self.clock.now(), None if self.finished else "stopped")
         if not saved:
             error = self.writer.last_error or "see the log"
-            raise SaveFailed(f"the end of the run could not be saved into {self.config.directory}: {error}")
+            raise SaveFailed(f"the end of the run could not be saved into {self.config.storage_location}: {error}")
 
 
 class SteadyClock:

@@ -39,7 +39,6 @@ def begin(
 
     SettingError if the directory is in use, or is empty while the run exists elsewhere.
     """
-    checkpoints.lock()
     restored = checkpoints.restore(config.settings)
     if restored is None and config.init is not None:
         check_model_file(config.init)
@@ -49,8 +48,8 @@ def begin(
     stored_epoch, stored_versions = registry.stored_epoch(), registry.stored_versions()
     if restored is None:
         _refuse_foreign(config, known, stored_versions)
-    epoch = 1 + max(stored_epoch, known.epoch(checkpoints.epoch()))
-    checkpoints.write_epoch(epoch)
+    log = checkpoints.log
+    epoch = log.take_over(above=max(stored_epoch, known.epoch(log.entry(last).epoch if (last := log.last()) else 0)))
     registry.write_epoch(epoch)
     return Start(epoch, restored, _renumber(restored.state, known, stored_versions) if restored else 0)
 

@@ -5,7 +5,7 @@ run.json             ports, process ids and faults of the current or last `diloc
 command.json         the command of `diloco up -- COMMAND`, for --resume
 keys/, learner.key   secret keys of `diloco up --host`: of the local processes, and for remote learners
 up.lock              locked by that `diloco up` while it runs
-global/              written by the syncer: version 0 and checkpoints
+global/              the syncer's directory; without --storage, it holds version 0, checkpoints and the log
 logs/NAME.jsonl      one JSON line per event; logs/NAME.err: the process's stderr
 evaluations.jsonl    written by the evaluator: one line per evaluation
 summary.json         the syncer's figures when it finished or stopped
@@ -35,7 +35,9 @@ REPORTED_PART: Part = "B"
 """Held-out parts of the data: for choosing settings, and for all summaries."""
 _EVALUATION = {"t": int, "part": str, "size": str, "val_loss": int | float, "seconds": int | float}
 CHECKPOINT = "checkpoint-"
-"""Prefix of a checkpoint folder's name, before its number."""
+"""Prefix of a checkpoint folder's name, before its numbers."""
+VERSION_ZERO = "version-0"
+TENSORS, STATE, MANIFEST = "tensors.safetensors", "state.json", "manifest.json"
 RUNS = Path("runs")
 """Where runs are created and searched, relative to the working directory."""
 
@@ -52,6 +54,34 @@ class Setup:
     """No --steps was given, and no learner has determined the length yet."""
     local: Mapping[str, Any] | None = None
     """Options of `diloco up` on this machine (number of learners, device, ...); None without `up`."""
+    storage: str = ""
+    """The run's --storage as this machine reaches it; '' for the default."""
+
+    @staticmethod
+    def from_map(rows: Any, source: str) -> Setup:
+        """Parse the content of the file `source`. Raises SettingError."""
+        try:
+            return Setup(
+                settings=RunSettings.from_map(rows["run"]),
+                task=None if rows.get("task") is None else TaskSettings.from_map(rows["task"]),
+                data_hash=str(rows["data_hash"]),
+                local=rows.get("local"),
+                open_length=bool(rows.get("open_length")),
+                storage=str(rows.get("storage") or ""),
+            )
+        except (KeyError, TypeError, AttributeError, Malformed) as error:
+            raise SettingError(
+                f"{source} is not a run's settings ({error}); if a different version of this package "
+                "wrote it, use that version"
+            ) from error
+
+    def to_map(self) -> dict[str, Any]:
+        task = None if self.task is None else self.task.to_map()
+        rows = {"run": self.settings.to_map(), "task": task, "data_hash": self.data_hash, "local": self.local}
+        return rows | {"open_length": self.open_length, "storage": self.storage}
+
+    def with_length(self, steps: int) -> Setup:
+        return replace(self, settings=replace(self.settings, steps=steps), open_length=False)
 
 
 @dataclass(frozen=True)
@@ -77,9 +107,13 @@ class RunFolder:
         return self.path / "keys"
 
     @property
-    def version_zero(self) -> Path:
-        """Folder of the initial global model, written by the syncer before the first merge."""
-        return self.path / "global" / "version-0"
+    def storage_location(self) -> str:
+        return self.setup().storage or str(self.path / "global")
+
+    def version_zero(self, name: str) -> Path:
+        """Path of a file of the initial global model. Raises FileNotFoundError if this machine has none."""
+        folder = self.path / "global" / VERSION_ZERO
+        return folder / f"{json.loads((folder / MANIFEST).read_bytes())['tag']}{name}"
 
     @property
     def local_options(self) -> LocalOptions:
@@ -127,31 +161,10 @@ class RunFolder:
 
     def setup(self) -> Setup:
         """Read settings.json; SettingError if this version cannot read it."""
-        rows = self._read("settings.json")
-        try:
-            task = None if rows.get("task") is None else TaskSettings.from_map(rows["task"])
-            settings, data_hash = RunSettings.from_map(rows["run"]), str(rows["data_hash"])
-            return Setup(
-                settings=settings,
-                task=task,
-                data_hash=data_hash,
-                local=rows.get("local"),
-                open_length=bool(rows.get("open_length")),
-            )
-        except (KeyError, TypeError, AttributeError, Malformed) as error:
-            raise SettingError(
-                f"{self.name}/settings.json is not a run's settings ({error}); if a different version of this package "
-                "wrote it, use that version"
-            ) from error
+        return Setup.from_map(self._read("settings.json"), f"{self.name}/settings.json")
 
     def write_setup(self, setup: Setup) -> None:
-        task = None if setup.task is None else setup.task.to_map()
-        rows = {"run": setup.settings.to_map(), "task": task, "data_hash": setup.data_hash, "local": setup.local}
-        write_json(self.path / "settings.json", rows | {"open_length": setup.open_length})
-
-    def write_length(self, steps: int) -> None:
-        setup = self.setup()
-        self.write_setup(replace(setup, settings=replace(setup.settings, steps=steps), open_length=False))
+        write_json(self.path / "settings.json", setup.to_map())
 
     # --- state and results --------------------------------------------------------------------------------------------
     def run_map(self) -> dict[str, Any]:

@@ -39,6 +39,9 @@ class UpConfig(LocalOptions):
     new one."""
     directory: Path | None = None
     """Folder of the run. Without it: runs/NAME."""
+    storage: str = ""
+    """Shared folder or object store (s3://BUCKET/PREFIX, gs://, az://) for the run's checkpoints and log, from which
+    any machine can continue it. Without it: the run's folder."""
     resume: Path | None = None
     """Name or folder of a stopped run to continue with its own settings; of these, only --steps can be raised."""
     redis: str | None = None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 from typing import Any
@@ -14,11 +13,13 @@ from torch import nn
 from ...common.errors import SettingError
 from ...common.files import write_json
 from ...common.process.stdio import echo
-from ...common.run.folder import RunFolder
+from ...common.run.folder import VERSION_ZERO, RunFolder
 from ...common.tensors.digests import base_digest
 from ...common.tensors.fragments import Layout, Provenance
 from ...learner.task.hub import explained, fetch, full_name, model_folder, require
 from ...learner.task.huggingface_task import load_model, load_tokenizer
+from ...syncer.storage.atomic_folder import read_folder
+from ...syncer.storage.backend import open_storage, reported
 from ...syncer.storage.model_file import read_base
 
 _PEFT_PREFIX = "base_model.model."
@@ -97,7 +98,8 @@ def _adapter_config(provenance: Provenance) -> dict[str, Any]:
 
 def _write_adapter(run: RunFolder, file: Path, config: dict[str, Any], target: Path) -> None:
     """Write peft's checkpoint format. Unlike save_pretrained(), this needs neither the base model nor its class."""
-    layout = Layout.from_wire(json.loads((run.version_zero / "state.json").read_text())["layout"])
+    with reported(open_storage(run.storage_location)) as storage:
+        layout = Layout.from_wire(read_folder(storage, VERSION_ZERO, files=())[1]["layout"])
     trained = {name for spec in layout.trainable for name in (spec.name, *spec.tied)}
     tensors, adapter = load_file(file), {}
     for name in (name for spec in layout.tensors for name in (spec.name, *spec.tied)):

@@ -19,6 +19,7 @@ from ...monitor.console_without_markup import PlainConsole
 from ...monitor.loss_report import write_report
 from ...monitor.read_status import RunStatus, find_source, read_summary
 from ...monitor.watch import duration, size
+from ...syncer.storage.backend import open_storage, reported
 
 log = get_logger("evaluator")
 
@@ -149,9 +150,12 @@ def export_model(folder: RunFolder, to: Path | None = None) -> Path:
         except OSError as error:
             raise SettingError(f"cannot write {target}: {error.strerror}") from error
         return target
-    restored = Checkpoints(folder.path / "global").restore(folder.setup().settings)
+    with reported(open_storage(folder.storage_location)) as storage:
+        restored = Checkpoints(storage).restore(folder.setup().settings)
     if restored is None:
-        raise SettingError(f"{folder.name} has no model yet; wait until its first learner has joined")
+        raise SettingError(
+            f"{folder.setup().storage or folder.name} has no model yet; wait until its first learner has joined"
+        )
     save_model(restored.state, target)
     return target
 
@@ -204,7 +208,9 @@ def _newest_model(folder: RunFolder) -> Path:
 
 
 def _has_final_model(folder: RunFolder) -> bool:
-    return folder.model.exists() and bool(folder.summary())
+    """The model file of a run that was only stopped is outdated once any syncer continues the run."""
+    has_storage = bool(folder.setup().storage) or (folder.path / "global" / "log").exists()
+    return folder.model.exists() and (is_finished(folder) if has_storage else bool(folder.summary()))
 
 
 def show_report(folder: RunFolder) -> None:

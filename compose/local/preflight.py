@@ -22,6 +22,7 @@ from .command import Command
 from .config import UpConfig
 from .hub import local_host
 from .ports import BROKER_PORTS, LOOPBACK, broker_port, port_of, taken_port
+from .run_storage import check_run_name, create_run, current_setup, required_setup, save_setup, stored_setup
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,6 +79,11 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
     config = UpConfig.of(given)
     if config.resume is not None:
         return _resume(config.resume, given)
+    if stored := stored_setup(config.storage):
+        raise SettingError(
+            f"{config.storage} already holds a run; add `--resume {stored.settings.run}` to continue it, "
+            "or choose a different --storage"
+        )
     command = _given_command(given, config)
     own_model = command is not None or not (config.learners or _task_options(given))
     if own_model:
@@ -89,7 +95,8 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
     config.check(setup.settings)
     _check_task(setup, config)
     config = _with_ports(config, setup.settings.run, {})
-    folder = RunFolder.create(config.directory or RUNS / setup.settings.run, setup)
+    folder = create_run(config.directory or RUNS / setup.settings.run, setup, config.storage)
+    setup = replace(setup, storage=folder.setup().storage)
     return Prepared(folder=folder, setup=setup, config=config, fresh=True, lock=_lock(folder), command=command)
 
 
@@ -123,10 +130,14 @@ def _resumed_command(folder: RunFolder, given: Mapping[str, Any], config: UpConf
 
 
 def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
+    if given.get("storage") and not any(RunFolder(path).holds_run for path in (run, RUNS / run)):
+        stored = required_setup(given["storage"])
+        check_run_name(stored, str(run))
+        create_run(run if len(run.parts) > 1 else RUNS / run, stored, stored.storage, is_stored=True)
     folder = find_run(str(run))
     with ExitStack() as stack:
         lock = stack.enter_context(_lock(folder))
-        setup = continued_setup(folder, given)
+        setup = continued_setup(folder.name, current_setup(folder, given.get("storage", "")), given)
         remembered = dict(setup.local or ({} if setup.task else {"device": "cuda"}))
         for name in ("data", "eval_data", "init"):
             remembered[name] = Path(remembered[name]) if remembered.get(name) else None
@@ -145,8 +156,9 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
         else:
             check_text(folder, setup, config.data)
             _check_task(setup, config)
+            setup = replace(setup, local=setup.local or config.remembered())
         config = _with_ports(config, setup.settings.run, folder.run_map())
-        folder.write_setup(setup)
+        save_setup(folder, setup, may_extend="steps" in given)
         stack.pop_all()
     return Prepared(folder=folder, setup=setup, config=config, fresh=False, lock=lock, command=command)
 
@@ -159,13 +171,19 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
     reached is accepted, since it is only a view of the run: the registry reports that, and fills it once it answers.
     """
     key = held_key(given.get("key"), "syncer")
+    storage, directory = given.get("storage", ""), given.get("directory")
     run = run_of(key, given.get("run", ""), given.get("key")) or given.get("run", RunSettings.run)
-    folder = RunFolder((given.get("directory") or RUNS / check_name("--run", run)).absolute())
+    if key is None and "run" not in given and not directory and (named := stored_setup(storage)):
+        run = named.settings.run
+    folder = RunFolder((directory or RUNS / check_name("--run", run)).absolute())
     is_new = not folder.holds_run
-    if is_new:
+    before = stored_setup(storage) if is_new else current_setup(folder, storage)
+    if before is None:
         setup = new_setup({**given, "run": run}, given.get("quorum"))
     else:
-        setup = continued_setup(folder, given)
+        if is_new:
+            check_run_name(replace(before, storage=storage), key.run if key else given.get("run", ""))
+        setup = continued_setup(f"--storage {storage}" if is_new else folder.name, before, given)
         if key is not None and key.run != setup.settings.run:
             raise SettingError(
                 f"{folder.name} holds run {setup.settings.run}, but the key is for run {key.run}; "
@@ -182,9 +200,9 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
             if isinstance(error, SettingError):
                 raise
     if is_new:
-        RunFolder.create(folder.path, setup)
-    elif "steps" in given:
-        folder.write_setup(setup)
+        create_run(folder.path, setup, storage, is_stored=before is not None)
+        setup = replace(setup, storage=folder.setup().storage)
+    save_setup(folder, setup, may_extend="steps" in given)
     return SyncerConfig.of({**given, **vars(setup), "directory": folder.path / "global"})
 
 
@@ -222,14 +240,13 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
     return Setup(settings=settings, task=task, data_hash=data_hash, local=local)
 
 
-def continued_setup(folder: RunFolder, given: Mapping[str, Any]) -> Setup:
-    """The setup with which the run in `folder` continues: its own, with --steps raised if they are `given`.
+def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup:
+    """The setup with which the run in `where` continues: its own, with --steps raised if they are `given`.
 
     SettingError if another given option would change the run.
     """
     if given.get("preset", "decoupled") != "decoupled":
-        raise SettingError(f"{folder.name} continues with its own settings; omit --preset")
-    setup = folder.setup()
+        raise SettingError(f"{where} continues with its own settings; omit --preset")
     if "model" in given:
         given = {**given, "model": full_name(given["model"])}
     for name, has in {**vars(setup.settings), **(vars(setup.task) if setup.task else {})}.items():
@@ -238,16 +255,16 @@ def continued_setup(folder: RunFolder, given: Mapping[str, Any]) -> Setup:
             remedy = f"omit {option}"
             if name != "run" and name in vars(setup.settings):
                 remedy += (
-                    f", or keep the weights: `diloco export {folder.name} --to model.safetensors`, "
+                    f", or keep the weights: `diloco export {where} --to model.safetensors`, "
                     "then start a new run with --init model.safetensors"
                 )
-            raise SettingError(f"{option} {given[name]} cannot change {folder.name}, which has {has}; {remedy}")
+            raise SettingError(f"{option} {given[name]} cannot change {where}, which has {has}; {remedy}")
     before = setup.settings.steps
     steps = given.get("steps", before)
     if setup.open_length:
         setup = replace(setup, open_length="steps" not in given)
     elif steps < before:
-        raise SettingError(f"--steps {steps} is below the {before} of {folder.name}; it can only be raised")
+        raise SettingError(f"--steps {steps} is below the {before} of {where}; it can only be raised")
     return replace(setup, settings=replace(setup.settings, steps=steps))
 
 

@@ -22,6 +22,7 @@ from .child_processes import Child, ChildProcesses, last_line, spawn
 from .embedded_redis import EmbeddedRedis
 from .hub import FIRST_LEARNER, REMOTE, key_file, local_host
 from .preflight import Prepared
+from .run_storage import may_have_begun
 
 log = get_logger("up")
 
@@ -79,7 +80,7 @@ class Supervisor:
     @property
     def has_begun(self) -> bool:
         """Whether the run has a version 0, and can be continued."""
-        return self.folder.version_zero.exists()
+        return may_have_begun(self.prepared.setup.storage or str(self.folder.path / "global"))
 
     @property
     def is_done(self) -> bool:

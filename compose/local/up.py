@@ -26,6 +26,7 @@ from .final_report import judge_final, show_results
 from .hub import REMOTE, key_file, public_address
 from .ports import port_of
 from .preflight import Prepared, prepare
+from .run_storage import release
 from .signals import StopRequest
 from .supervisor import Supervisor
 
@@ -154,6 +155,8 @@ def _remove_if_never_started(supervisor: Supervisor) -> bool:
     never_started = supervisor.prepared.fresh and not supervisor.has_begun
     if never_started:
         supervisor.processes.kill()
+        if storage := supervisor.prepared.setup.storage:
+            release(storage)
         shutil.rmtree(supervisor.folder.path, ignore_errors=True)
     return never_started
 

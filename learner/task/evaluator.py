@@ -23,7 +23,7 @@ from ...common.errors import SettingError
 from ...common.files import write_json
 from ...common.log import get_logger
 from ...common.process.signals import stop_exit_code
-from ...common.run.folder import REPORTED_PART, Part, RunFolder
+from ...common.run.folder import REPORTED_PART, STATE, TENSORS, Part, RunFolder
 from ...common.run.metrics import perplexity
 from ...common.tensors.fragmentation import balanced_plan
 from ...common.tensors.fragments import Layout
@@ -128,9 +128,11 @@ class Evaluator:
 
     def load_version_zero(self) -> bool:
         """Write version 0, as the syncer has saved it, into the model; False if it is not on this machine."""
-        if not (saved := RunFolder(self._folder).version_zero).exists():
+        saved = RunFolder(self._folder).version_zero
+        try:
+            state, tensors = json.loads(saved(STATE).read_text()), load_file(saved(TENSORS))
+        except FileNotFoundError:
             return False
-        state, tensors = json.loads((saved / "state.json").read_text()), load_file(saved / "tensors.safetensors")
         plan = balanced_plan(Layout.from_wire(state["layout"]), state["P"])
         LocalModel(self._model, plan).show([tensors[f"public.{p}"] for p in range(plan.P)])
         return True

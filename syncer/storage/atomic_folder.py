@@ -1,99 +1,115 @@
-"""Atomically written folders: tensors and one JSON document that are either complete or absent.
+"""Immutable folders on a `Storage`: tensors and one JSON document that are either complete or absent.
 
-    NAME/tensors.safetensors   flat vectors
-    NAME/state.json            everything else
-    NAME/manifest.json         {"format": FORMAT, "files": {name: [bytes, sha256]}}, written last
+    NAME/*.safetensors   flat vectors
+    NAME/state.json      everything else
+    NAME/manifest.json   {"format": FORMAT, "tag": "", "files": {name: [bytes, BLAKE3]}}
 
-A folder is written under a temporary name next to its path; after every file is synced it is renamed.
+A folder is complete while its manifest exists. The manifest is created last, only if absent, and is deleted first.
 """
 
 from __future__ import annotations
 
-import hashlib
+import errno
 import json
-import shutil
-from collections.abc import Callable, Mapping
-from pathlib import Path
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import closing, suppress
 from typing import Any
 
+from blake3 import blake3
 from torch import Tensor
 
 from ...common.errors import Malformed, SettingError
-from ...common.files import WRITING, sync
-from .tensor_file import read_tensors, write_tensors
+from ...common.run.folder import MANIFEST, STATE, TENSORS
+from .backend import Bytes, Storage
+from .tensor_file import read_tensors, tensor_chunks
 
-FORMAT = 4
+FORMAT = 5
 """Increase it when the content of a checkpoint or its meaning changes. Other formats are refused."""
-TENSORS, STATE, MANIFEST = "tensors.safetensors", "state.json", "manifest.json"
-REMOVING = ".removing-"
-"""Prefix of a folder's name while it is being removed."""
 
 
-def write_folder(path: Path, tensors: Mapping[str, Tensor], state: Mapping[str, Any]) -> int:
-    """Create the folder `path`, durable when this returns; its size in bytes.
+def write_folder(
+    storage: Storage, name: str, files: Mapping[str, Mapping[str, Tensor]], state: Mapping[str, Any], tag: str = ""
+) -> int:
+    """Write a folder durably, and return its size in bytes. Repeating a call is harmless.
 
-    OSError if that fails or `path` exists; nothing is left behind then.
+    Args:
+        storage: Where to write.
+        name: The folder's key.
+        files: The tensors of each file.
+        state: JSON data.
+        tag: A prefix for the file names. Writers that may compete for `name` must use different tags.
+
+    Raises:
+        FileExistsError: Another writer has completed the folder.
+        OSError: The storage failed.
     """
-    temporary = path.with_name(WRITING + path.name)
-    shutil.rmtree(temporary, ignore_errors=True)
+    document, listed = json.dumps(state).encode(), {}
+
+    def hashed(file: str, chunks: Iterable[Bytes]) -> Iterator[Bytes]:
+        size, checksum = 0, blake3()
+        for chunk in chunks:
+            size += len(chunk)
+            checksum.update(chunk)
+            yield chunk
+        listed[file] = (size, checksum.hexdigest())
+
+    for file, tensors in files.items():
+        chunks = tensor_chunks({key: (each.dtype, each.shape) for key, each in tensors.items()}, tensors.__getitem__)
+        storage.upload(f"{name}/{tag}{file}", hashed(file, chunks), sum(each.nbytes for each in tensors.values()))
+    storage.upload(f"{name}/{tag}{STATE}", hashed(STATE, [document]), len(document))
+    manifest = json.dumps({"format": FORMAT, "tag": tag, "files": listed}).encode()
     try:
-        temporary.mkdir()
-        forms = {name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}
-        hashes = {TENSORS: write_tensors(temporary / TENSORS, forms, tensors.__getitem__)}
-        (temporary / STATE).write_text(json.dumps(state), "utf-8")
-        hashes[STATE] = _sha256(temporary / STATE)
-        files = {name: ((temporary / name).stat().st_size, sha256) for name, sha256 in hashes.items()}
-        (temporary / MANIFEST).write_text(json.dumps({"format": FORMAT, "files": files}), "utf-8")
-        for name in (TENSORS, STATE, MANIFEST):
-            sync(temporary / name)
-        sync(temporary)
-        temporary.rename(path)
-    except BaseException:
-        shutil.rmtree(temporary, ignore_errors=True)
-        raise
-    sync(path.parent)
-    return sum(size for size, _ in files.values())
+        storage.create(f"{name}/{MANIFEST}", [manifest])
+    except FileExistsError:
+        if storage.get(f"{name}/{MANIFEST}") != manifest:
+            raise
+    with suppress(OSError):  # the other writers' files only take up space
+        for key in storage.list(f"{name}/") if tag else ():
+            if not key.startswith((f"{name}/{tag}", f"{name}/{MANIFEST}")):
+                storage.delete(key)
+    return sum(size for size, _ in listed.values())
 
 
-def read_folder(path: Path, wanted: Callable[[str], bool] = lambda _: True) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """The tensors with a `wanted` name (in memory of their own) and the state. Malformed("damaged") if any byte of the
-    folder differs from what was written; SettingError if it has a different format.
+def read_folder(
+    storage: Storage, name: str, files: Iterable[str] = (TENSORS,)
+) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    """Return the state, and copies of the tensors in `files`.
+
+    Raises:
+        Malformed: A file is missing, or differs from what was written.
+        SettingError: The folder has a different format.
+        OSError: The storage failed, which says nothing about the folder.
     """
+
+    def checked(file: str) -> Generator[Bytes]:
+        key, checksum = f"{name}/{manifest['tag']}{file}", blake3()
+        with closing(storage.download(key)) as chunks:
+            for chunk in chunks:
+                checksum.update(chunk)
+                yield chunk
+        if checksum.hexdigest() != manifest["files"][file][1]:
+            raise Malformed("damaged", f"{storage}/{key} differs from what was written")
+
     try:
-        manifest = json.loads((path / MANIFEST).read_text("utf-8"))
+        manifest = json.loads(storage.get(f"{name}/{MANIFEST}"))
         if manifest["format"] != FORMAT:
             raise SettingError(
-                f"{path} has format {manifest['format']}, but this version of the package reads format {FORMAT}; "
-                "use the version that wrote it, or start a new run in a different directory"
+                f"{storage}/{name} has format {manifest['format']}, but this version of the package reads format "
+                f"{FORMAT}; use the version that wrote it, or start a new run in a different directory"
             )
-        for name in (TENSORS, STATE):
-            size, sha256 = manifest["files"][name]
-            if (path / name).stat().st_size != size or _sha256(path / name) != sha256:
-                raise Malformed("damaged", f"{path / name} differs from what was written")
-        state = json.loads((path / STATE).read_text("utf-8"))
-        return read_tensors(path / TENSORS, wanted), state
-    except (OSError, ValueError, KeyError, TypeError) as error:
-        raise Malformed("damaged", f"{path}: {type(error).__name__}: {error}") from error
+        state, tensors = json.loads(b"".join(checked(STATE))), {}
+        for file in files:
+            with closing(checked(file)) as content:
+                tensors.update(read_tensors(content, manifest["files"][file][0]))
+        return tensors, state
+    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+        if isinstance(error, OSError) and not isinstance(error, FileNotFoundError) and error.errno != errno.EIO:
+            raise
+        raise Malformed("damaged", f"{storage}/{name}: {type(error).__name__}: {error}") from error
 
 
-def remove_folder(path: Path) -> None:
-    """Remove a folder so that no reader sees it in part; `clean` removes what is left."""
-    gone = path.with_name(REMOVING + path.name)
-    shutil.rmtree(gone, ignore_errors=True)
-    try:
-        path.rename(gone)
-    except OSError:
-        return  # it stays complete; the next save tries again
-    shutil.rmtree(gone, ignore_errors=True)
-
-
-def clean(parent: Path) -> None:
-    """Remove folders and files that were not completed, or not completely removed."""
-    for left in parent.iterdir():
-        if left.name.startswith((WRITING, REMOVING)):
-            shutil.rmtree(left, ignore_errors=True) if left.is_dir() else left.unlink(missing_ok=True)
-
-
-def _sha256(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+def remove_folder(storage: Storage, name: str) -> None:
+    """Delete a complete or incomplete folder. Raises OSError."""
+    storage.delete(f"{name}/{MANIFEST}")
+    for key in storage.list(f"{name}/"):
+        storage.delete(key)

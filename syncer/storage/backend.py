@@ -6,23 +6,28 @@ import errno
 import os
 import re
 import secrets
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from ...common.config import storage_location
-from ...common.errors import MissingLibrary, SettingError
+from ...common.errors import MissingLibrary, PeerLost, SettingError
 from ...common.files import WRITING, sync
+from ...common.log import get_logger
 
+T = TypeVar("T")
 Bytes = bytes | memoryview
+PROBE = "probe-"
 CHUNK_BYTES = 2**20
 TIMEOUT_SECONDS = 10.0
 """How long an object store may be silent before a request fails."""
 SLOWEST_BYTES_PER_SECOND = 2**17
 """An upload gets additional time for its size at this rate."""
+PATIENCE_SECONDS = 120.0
 _PART_BYTES, _MOST_PARTS, _PARTS_IN_FLIGHT = 2**23, 9000, 4
 _OWN_TEMPORARY = f"{WRITING}{secrets.token_hex(6)}-"
 
@@ -67,12 +72,12 @@ class Storage(ABC):
 
     def probe(self) -> None:
         """Raise SettingError unless `create` refuses an existing key, or OSError if a basic operation fails."""
-        key, content = f"probe/{secrets.token_hex(8)}", bytes(4096)
+        key, content = f"{PROBE}{secrets.token_hex(8)}", bytes(4096)
         with suppress(FileExistsError):  # the client's own retry
             self.create(key, [content])
         with suppress(FileExistsError):
             self.create(key, [b"replaced"])
-        is_kept, is_listed = self.get(key) == content, key in self.list("probe/")
+        is_kept, is_listed = self.get(key) == content, key in self.list(PROBE)
         self.delete(key)
         if not (is_kept and is_listed):
             lacking = "consistent listings" if is_kept else "conditional writes (If-None-Match)"
@@ -86,6 +91,33 @@ def open_storage(location: str | Path) -> Storage:
     """Open a folder, or an s3://, gs:// or az:// URL, without accessing it yet. Raises SettingError."""
     location = storage_location(str(location))
     return ObjectStorage(location) if "://" in location else FolderStorage(Path(location))
+
+
+@contextmanager
+def reported(storage: Storage) -> Iterator[Storage]:
+    """Turn a failure of the storage into PeerLost if a restart may help, and into SettingError otherwise."""
+    try:
+        yield storage
+    except OSError as error:
+        kind = PeerLost if isinstance(error, ConnectionError | TimeoutError) else SettingError
+        problem = str(error).removeprefix(f"{storage}: ")
+        if error.strerror:
+            problem = f"{error.strerror}; it must be a writable folder with free space"
+        raise kind(f"cannot use {storage}: {problem}") from error
+
+
+def patiently(operation: Callable[[], T]) -> T:
+    """Repeat an idempotent operation while the server is unreachable, for up to PATIENCE_SECONDS."""
+    deadline, pause = time.monotonic() + PATIENCE_SECONDS, 0.5
+    while True:
+        try:
+            return operation()
+        except (ConnectionError, TimeoutError) as error:
+            if time.monotonic() >= deadline:
+                raise
+            get_logger("syncer").warning("storage_unavailable", sentence=f"{error}; retrying")
+        time.sleep(pause)
+        pause = min(2 * pause, 5.0)
 
 
 class FolderStorage(Storage):
@@ -283,7 +315,12 @@ _DIAGNOSES: tuple[tuple[str, type[OSError], str], ...] = (
     ("501 Not Implemented", PermissionError, "the server does not support conditional writes; upgrade it"),
     ("507 Insufficient|QuotaExceeded", OSError, "the store is full; free some space"),
     ("(?i:timed ?out)", TimeoutError, "the server did not respond in time"),
-    ("error sending request", ConnectionError, "the server is unreachable; check the endpoint and the network"),
+    (r"status code: (5\d\d|429)", ConnectionError, "the server is unavailable or overloaded"),
+    (
+        "HTTP error|error sending request",
+        ConnectionError,
+        "the server is unreachable; check the endpoint and the network",
+    ),
 )
 
 

@@ -1,126 +1,62 @@
-"""Checkpoints on the syncer's disk. The files are the authority; all other state is rebuilt from them.
+"""A run's version 0, checkpoints and results on its `Storage`.
 
-    DIRECTORY/lock                 held (flock) by the one syncer that serves this run
-    DIRECTORY/epoch                the highest epoch used with this directory
-    DIRECTORY/version-0/           layout, version 0 of every fragment, static tensors; written once
-    DIRECTORY/checkpoint-N/        public, residual, optimizer state, versions and the loop's bookkeeping; the last two
-    DIRECTORY/buffers-N/           static tensors as one learner's training had left them at the end
-    DIRECTORY/damaged-N/           a checkpoint that was damaged, so that an older one was restored
+    version-0/             layout, version 0 of every fragment, static tensors; written once
+    checkpoint-E-N-L/      public, residual, optimizer state, versions and the loop's bookkeeping; the last two
+    buffers-E-N-L/         static tensors as one learner's training had left them at the end
+    results-E-N-L/         model.safetensors and summary.json of a finished run, with --storage only
 
-Each folder is either complete or absent (`atomic_folder`).
+E is the writer's epoch, N a sequence number, and L the last log entry that the folder covers. A leader can be deposed
+at any moment without noticing. It still cannot harm its successor: it writes only under its own epoch, and deletes only
+what it had found obsolete before it last confirmed its leadership.
 """
 
 from __future__ import annotations
 
-import fcntl
-import os
-from collections.abc import Mapping
+import errno
+import re
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from ...common.config import RunSettings
-from ...common.errors import DirectoryInUse, Malformed, SettingError
-from ...common.files import WRITING, write_text
-from ...common.run.folder import CHECKPOINT
+from ...common.errors import DilocoError, Malformed, SettingError
+from ...common.log import get_logger
+from ...common.run.folder import CHECKPOINT, MANIFEST, TENSORS, VERSION_ZERO
 from ...common.tensors.fragments import Layout, Provenance
 from ...common.tensors.static_tensor_format import replaced
 from ..model.global_model import GlobalModel, Snapshot
 from ..protocol.admission import plan_for
-from . import atomic_folder
+from .atomic_folder import read_folder, remove_folder, write_folder
+from .backend import CHUNK_BYTES, Storage, patiently, reported
+from .log import RESCUE, Log
+
+BUFFERS, RESULTS = "buffers-", "results-"
+STATIC = "static.safetensors"
+"""A separate file, so that restoring a checkpoint does not read version 0's fragments."""
 
 
-class _OwnedDirectory:
-    """A directory with a lock (flock on DIRECTORY/lock) and a persistent epoch number (DIRECTORY/epoch)."""
+class _Name(NamedTuple):
+    """A folder's name. Newer folders of a kind sort last."""
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self._lock: int | None = None
+    kind: str
+    epoch: int
+    number: int
+    position: int
 
-    def lock(self) -> None:
-        """Create the directory if needed, lock it until this process ends, and remove leftovers.
-
-        SettingError, naming the directory, if another process holds the lock or the directory is not writable.
-        """
-        try:
-            os.fsencode(self.directory).decode("utf-8")  # safetensors, with which the model is read, opens no other
-        except UnicodeDecodeError as error:
-            raise SettingError(f"the name of {self.directory} is not valid UTF-8; give another directory") from error
-        lock, probe = self.directory / "lock", self.directory / (WRITING + "probe")
-        try:
-            self.directory.mkdir(parents=True, exist_ok=True)
-            self._lock = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            os.ftruncate(self._lock, 0)
-            os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
-            atomic_folder.clean(self.directory)
-            write_text(probe, " " * 4096)
-            probe.unlink()
-        except BlockingIOError as error:
-            self.unlock()
-            owner = lock.read_bytes()[:20].decode("ascii", "replace").strip() or "?"
-            raise DirectoryInUse(
-                f"{self.directory} is in use by another syncer (process {owner}); "
-                "stop that one, or choose another --run"
-            ) from error
-        except OSError as error:
-            self.unlock()
-            raise self._unwritable(error) from error
-
-    def unlock(self) -> None:
-        """Release the lock."""
-        if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
-
-    def epoch(self) -> int:
-        """The highest epoch written here, 0 if none. SettingError if the file is unreadable."""
-        path = self.directory / "epoch"
-        try:
-            return int(path.read_text("ascii"))
-        except FileNotFoundError:
-            return 0
-        except (OSError, ValueError) as error:
-            raise SettingError(f"{path} does not hold a number; write one above every epoch of this run") from error
-
-    def write_epoch(self, epoch: int) -> None:
-        """Make `epoch` durable before its first use.
-
-        ValueError if it is not above the stored one, SettingError if it cannot be written.
-        """
-        if epoch <= self.epoch():
-            raise ValueError(f"epoch {epoch} after epoch {self.epoch()}")
-        try:
-            self.check_owned()
-            write_text(self.directory / "epoch", f"{epoch}\n")
-        except OSError as error:
-            raise self._unwritable(error) from error
-
-    def check_owned(self) -> None:
-        """OSError unless the directory at this path is still the one that was locked."""
-        if self._lock is None:
-            raise OSError(f"{self.directory} is not locked by this process")
-        if not os.path.samestat(os.fstat(self._lock), (self.directory / "lock").stat()):
-            raise OSError(f"{self.directory} was replaced by another directory while this syncer was running")
-
-    def _unwritable(self, error: OSError) -> SettingError:
-        return SettingError(
-            f"cannot write into {self.directory}: {error.strerror or error}; give a directory with space"
-        )
-
-
-KEPT = 2
-"""Checkpoints to keep: the newest, and the previous one in case the newest is damaged."""
-VERSION_ZERO = "version-0"
-DAMAGED, BUFFERS = "damaged-", "buffers-"
+    def __str__(self) -> str:
+        return f"{self.kind}{self.epoch:06d}-{self.number:06d}-{self.position:012d}"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Checkpoint:
-    """A checkpoint as read from disk."""
+    """A checkpoint as read from storage."""
 
     number: int
     snapshot: Snapshot
@@ -131,7 +67,7 @@ class Checkpoint:
 
 @dataclass(frozen=True, kw_only=True)
 class Restored:
-    """A run restored from disk."""
+    """A run restored from storage."""
 
     state: GlobalModel
     bookkeeping: dict[str, Any] | None = None
@@ -139,43 +75,57 @@ class Restored:
     warnings: tuple[str, ...] = ()
 
 
-class Checkpoints(_OwnedDirectory):
-    """The checkpoints of one run. Writing requires the lock, reading does not."""
+class Checkpoints:
+    """The checkpoints of one run. Writing requires `log.take_over()`, and raises Superseded after another takeover.
 
-    def write_version_zero(self, model: GlobalModel) -> None:
-        """Make version 0 of a run durable.
+    Attributes:
+        saved_at: Unix time of the last checkpoint that was read or written; None if there is none.
+    """
 
-        It is written only once: SettingError if a version 0 or a checkpoint exists, or nothing can be written.
-        """
-        if self.is_seeded():
-            raise SettingError(
-                f"{self.directory} already holds version 0 of a run and is never seeded again; "
-                "resume that run, or start a new one in another directory"
-            )
+    def __init__(self, storage: Storage) -> None:
+        self.storage, self.log = storage, Log(storage)
+        self.saved_at: float | None = None
+        self._intact: _Name | None = None
+        """The last checkpoint that was read or written. A newer one in the storage may be damaged."""
+        self._numbers: dict[str, int] = {}
+
+    def write_version_zero(self, model: GlobalModel, copy_to: Storage | None = None) -> None:
+        """Make version 0 of a run durable, once. Raises a DilocoError if the run has one, or the storage fails."""
         plan = model.plan
-        tensors = {f"public.{p}": vector for p, vector in enumerate(model.public)}
-        if model.static:
-            tensors["static"] = _raw(model.static)
+        files = {
+            TENSORS: {f"public.{p}": vector for p, vector in enumerate(model.public)},
+            STATIC: {"static": _raw(model.static)} if model.static else {},
+        }
         state = {"run": model.settings.run, "plan_digest": plan.digest, "layout": plan.layout.to_wire(), "P": plan.P}
         state["provenance"] = asdict(plan.layout.provenance)
-        try:
-            self.check_owned()
-            atomic_folder.write_folder(self.directory / VERSION_ZERO, tensors, state)
-        except OSError as error:
-            raise self._unwritable(error) from error
+        seeded = f"{self.storage} already holds version 0 of a run and is never seeded again; restart to resume it"
+        with reported(self.storage):
+            patiently(self._remove_leftovers)
+            try:
+                if patiently(self.is_seeded):  # a predecessor's write can arrive after the takeover
+                    raise DilocoError(seeded)
+                patiently(lambda: write_folder(self.storage, VERSION_ZERO, files, state, f"epoch-{self.log.epoch}."))
+            except FileExistsError:
+                raise DilocoError(seeded) from None
+            finally:
+                with suppress(OSError):
+                    self.log.check()
+        if copy_to is not None:
+            with reported(copy_to):
+                remove_folder(copy_to, VERSION_ZERO)
+                write_folder(copy_to, VERSION_ZERO, files, state)
 
     def is_seeded(self) -> bool:
         """Whether there is a version 0, or a checkpoint (which implies one)."""
-        return (self.directory / VERSION_ZERO).exists() or bool(self._numbers(CHECKPOINT))
+        return bool(self.storage.list(f"{VERSION_ZERO}/{MANIFEST}") or self.storage.list(CHECKPOINT))
 
     # --- checkpoints -------------------------------------------------------------------------------------------------
     def save(self, snapshot: Snapshot, bookkeeping: Mapping[str, Any]) -> tuple[int, int]:
-        """Write one checkpoint, durable when this returns, and remove all but the last KEPT; its number and size.
+        """Write one checkpoint durably, and return its number and size.
 
-        OSError if that fails (disk full, directory gone): existing checkpoints are untouched.
+        The previous checkpoint and the log since then are kept, in case this one gets damaged; older ones are deleted.
+        After an OSError, existing checkpoints are untouched.
         """
-        self.check_owned()
-        number = 1 + max(self._numbers(CHECKPOINT) + self._numbers(DAMAGED), default=0)
         fragments = zip(snapshot.public, snapshot.residual, snapshot.optimizer_state, strict=True)
         tensors = {  # dict() refuses a state tensor that has the name of another one
             f"{name}.{p}": tensor
@@ -187,36 +137,33 @@ class Checkpoints(_OwnedDirectory):
             "plan_digest": snapshot.plan_digest,
             "versions": list(snapshot.versions),
             "bookkeeping": dict(bookkeeping),
+            "saved_at": time.time(),
         }
-        size = atomic_folder.write_folder(self._path(CHECKPOINT, number), tensors, state)
-        for old in self._numbers(CHECKPOINT)[:-KEPT]:
-            atomic_folder.remove_folder(self._path(CHECKPOINT, old))
-        return number, size
+        name, older, size = self._write(CHECKPOINT, bookkeeping.get("log_position", 0), tensors, state)
+        kept = self._intact or max(older, default=None)
+        self._intact, self.saved_at = name, time.time()
+        self._prune((old for old in older if old != kept), kept.position if kept else 0)
+        return name.number, size
 
     def newest(self) -> Checkpoint | None:
-        """The newest complete checkpoint, None if there is none yet.
-
-        A damaged one is skipped with a warning and, if this process holds the lock, renamed to damaged-N. SettingError
-        if all of them are damaged: going back to version 0 would silently lose the run.
-        """
-        while numbers := self._numbers(CHECKPOINT):
-            damaged: dict[int, Malformed] = {}
-            for number in reversed(numbers):
+        """The newest intact checkpoint, None if there is none yet. SettingError if all of them are damaged."""
+        while names := self._list(CHECKPOINT)[0]:
+            damaged: list[str] = []
+            for name in reversed(names):
                 try:
-                    return self._read(number, damaged)
+                    return self._read(name, damaged)
                 except Malformed as error:
-                    damaged[number] = error
-            if numbers == self._numbers(CHECKPOINT):
+                    damaged.append(str(error))  # the error's traceback would hold the tensors
+            if names == self._list(CHECKPOINT)[0]:
                 raise SettingError(
-                    f"every checkpoint in {self.directory} is damaged ({damaged[numbers[-1]]}); "
-                    f"restore one from a copy, or remove the folders {CHECKPOINT}* to start again from version 0"
+                    f"every checkpoint in {self.storage} is damaged ({damaged[0]}); restore one from a copy, "
+                    f"or {RESCUE}"
                 )
             # Another process writes here and has removed the listed checkpoints: list again.
         return None
 
-    def _read(self, number: int, damaged: Mapping[int, Malformed]) -> Checkpoint:
-        path = self._path(CHECKPOINT, number)
-        tensors, state = atomic_folder.read_folder(path)
+    def _read(self, folder: _Name, damaged: Iterable[str]) -> Checkpoint:
+        tensors, state = read_folder(self.storage, str(folder))
         try:
             fragments: list[dict[str, Tensor]] = [{} for _ in state["versions"]]
             for name, tensor in tensors.items():
@@ -230,13 +177,11 @@ class Checkpoints(_OwnedDirectory):
                 residual=tuple(tensors.pop("residual") for tensors in fragments),
                 optimizer_state=tuple(fragments),
             )
-            bookkeeping = state["bookkeeping"]
+            bookkeeping, self.saved_at = state["bookkeeping"], state["saved_at"]
         except (KeyError, IndexError, TypeError) as error:
-            raise Malformed("damaged", f"{path} lacks {error}") from error
-        if self._lock is not None:
-            for bad in damaged:
-                self._path(CHECKPOINT, bad).rename(self._path(DAMAGED, bad))
-        warnings = tuple(f"{error}; checkpoint {number} is used instead" for error in damaged.values())
+            raise Malformed("damaged", f"{self.storage}/{folder} lacks {error}") from error
+        self._intact, number = folder, folder.number
+        warnings = tuple(f"{error}; checkpoint {number} is used instead" for error in damaged)
         return Checkpoint(number=number, snapshot=snapshot, bookkeeping=bookkeeping, warnings=warnings)
 
     def restore(self, settings: RunSettings) -> Restored | None:
@@ -244,32 +189,31 @@ class Checkpoints(_OwnedDirectory):
 
         SettingError if version 0 is damaged, or missing although there are checkpoints; if every checkpoint is damaged;
         if they belong to another run or plan than `settings` describe; or if they have a different format.
+        OSError if the storage fails.
         """
         if not self.is_seeded():
             return None
         newest = self.newest()
         try:
-            tensors, state = atomic_folder.read_folder(
-                self.directory / VERSION_ZERO, lambda name: newest is None or name == "static"
-            )
+            tensors, state = read_folder(self.storage, VERSION_ZERO, (STATIC,) if newest else (STATIC, TENSORS))
             vectors = [tensors[f"public.{p}"] for p in range(state["P"])] if newest is None else []
             layout, run, plan_digest = Layout.from_wire(state["layout"]), state["run"], state["plan_digest"]
             layout = replace(layout, provenance=Provenance(**state.get("provenance", {})))
         except (Malformed, KeyError) as error:
             raise SettingError(
-                f"version 0 in {self.directory} is damaged ({error}); restore it from a copy, "
-                "or start a new run in another directory"
+                f"version 0 in {self.storage} is damaged ({error}); restore it from a copy, or {RESCUE}"
             ) from error
         static = tensors["static"].numpy().tobytes() if "static" in tensors else b""
         plan = plan_for(layout, settings)
         if (run, plan_digest) != (settings.run, plan.digest):
             raise SettingError(
-                f"{self.directory} holds run {run!r} with {state['P']} fragments, but "
+                f"{self.storage} holds run {run!r} with {state['P']} fragments, but "
                 f"the settings say run {settings.run!r} with {plan.P} fragments (or another model); "
                 "resume with the run's own settings, or give another directory"
             )
         if newest is None:
-            return Restored(state=GlobalModel.from_version_zero(plan, settings, vectors, static))
+            model = GlobalModel.from_version_zero(plan, settings, vectors, static)
+            return Restored(state=model, warnings=self._restore_buffers(model))
         model = GlobalModel(plan, settings, newest.snapshot, static)
         warnings = newest.warnings + self._restore_buffers(model)
         return Restored(state=model, bookkeeping=newest.bookkeeping, warnings=warnings)
@@ -277,21 +221,18 @@ class Checkpoints(_OwnedDirectory):
     # --- buffers -----------------------------------------------------------------------------------------------------
     def write_buffers(self, layout: Layout, learner: str, moved: Mapping[int, bytes | memoryview]) -> None:
         """Make durable the static tensors that a learner's training changed, by index into the layout's; OSError."""
-        self.check_owned()
-        number = 1 + max(self._numbers(BUFFERS), default=0)
         tensors = {layout.static[index].name: _raw(values) for index, values in moved.items() if len(values)}
         state = {"learner": learner, "layout": layout.fingerprint}
-        atomic_folder.write_folder(self._path(BUFFERS, number), tensors, state)
-        for old in self._numbers(BUFFERS)[:-1]:
-            atomic_folder.remove_folder(self._path(BUFFERS, old))
+        _, older, _ = self._write(BUFFERS, self.log.position, tensors, state)
+        self._prune(older)
 
     def _restore_buffers(self, model: GlobalModel) -> tuple[str, ...]:
         """Put the newest stored static tensors into `model`; returns a warning if they cannot be used."""
-        layout, numbers = model.plan.layout, self._numbers(BUFFERS)
-        if not numbers:
+        layout, names = model.plan.layout, self._list(BUFFERS)[0]
+        if not names:
             return ()
         try:
-            tensors, rows = atomic_folder.read_folder(self._path(BUFFERS, numbers[-1]))
+            tensors, rows = read_folder(self.storage, str(names[-1]))
             indices = {spec.name: index for index, spec in enumerate(layout.static)}
             moved = {indices[name]: tensor.numpy().tobytes() for name, tensor in tensors.items()}
             if rows["layout"] != layout.fingerprint or any(len(v) != layout.static[i].bytes for i, v in moved.items()):
@@ -301,16 +242,67 @@ class Checkpoints(_OwnedDirectory):
             return (f"the final buffers cannot be used ({error}); those of version 0 are used instead",)
         return ()
 
-    # --- helpers -----------------------------------------------------------------------------------------------------
-    def _path(self, kind: str, number: int) -> Path:
-        return self.directory / f"{kind}{number:012d}"
+    def write_results(self, paths: Iterable[Path]) -> None:
+        """Upload the files of a finished run in order, and delete earlier results. Raises OSError."""
+        _, older = self._list(RESULTS)  # they have no manifest
+        self._remove_leftovers()
+        name = self._next_name(RESULTS, older, self.log.position)
+        for path in paths:
+            with path.open("rb") as file:
+                chunks = iter(partial(file.read, CHUNK_BYTES), b"")
+                self.storage.upload(f"{name}/{path.name}", chunks, path.stat().st_size)
+        self._prune(older)
 
-    def _numbers(self, kind: str) -> list[int]:
-        """Numbers of the folders of a kind, ascending."""
-        if not self.directory.is_dir():
-            return []
-        names = [path.name.removeprefix(kind) for path in self.directory.iterdir() if path.name.startswith(kind)]
-        return sorted(int(name) for name in names if name.isdecimal())
+    # --- helpers -----------------------------------------------------------------------------------------------------
+    def _list(self, kind: str) -> tuple[list[_Name], list[_Name]]:
+        """Return the complete and the incomplete folders of a kind, oldest first."""
+        complete, names = set(), set()
+        for key in self.storage.list(kind):
+            if found := re.fullmatch(rf"{kind}(\d+)-(\d+)-(\d+)/(.+)", key):
+                names.add(name := _Name(kind, int(found[1]), int(found[2]), int(found[3])))
+                if found[4] == MANIFEST:
+                    complete.add(name)
+        return sorted(complete), sorted(names - complete)
+
+    def _next_name(self, kind: str, existing: Iterable[_Name], position: int) -> _Name:
+        """A name is never used twice, since the requests of a failed attempt may still arrive."""
+        self._numbers[kind] = 1 + max([self._numbers.get(kind, 0), *(name.number for name in existing)])
+        return _Name(kind, self.log.epoch, self._numbers[kind], position)
+
+    def _write(
+        self, kind: str, position: int, tensors: Mapping[str, Tensor], state: Mapping[str, Any]
+    ) -> tuple[_Name, list[_Name], int]:
+        """Write a new folder. Returns its name, the older complete ones, and its size."""
+        older, incomplete = self._list(kind)
+        self._remove_leftovers(incomplete)
+        name = self._next_name(kind, older, position)
+        try:
+            return name, older, write_folder(self.storage, str(name), {TENSORS: tensors}, state)
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):  # the log needs the space
+                self._remove_leftovers(self._list(kind)[1])
+            raise
+
+    def _remove_leftovers(self, incomplete: Iterable[_Name] = ()) -> None:
+        """Confirm the leadership, and delete unfinished writes that were listed earlier: none is a successor's."""
+        if not self.log.epoch:
+            raise ValueError("only the leader can write; call log.take_over() first")
+        leftovers = self.storage.leftovers()
+        self.log.check()
+        for key in leftovers:
+            self.storage.delete(key)
+        for name in incomplete:
+            remove_folder(self.storage, str(name))
+
+    def _prune(self, obsolete: Iterable[_Name], log_upto: int = 0) -> None:
+        try:
+            self.log.check()  # a successor that took over during the write may not have seen the new folder
+            for name in obsolete:
+                remove_folder(self.storage, str(name))
+            if log_upto:
+                self.log.truncate(log_upto)
+        except OSError as error:
+            get_logger("syncer").warning("prune_failed", sentence=f"the next checkpoint deletes the old files: {error}")
 
 
 def _raw(values: bytes | memoryview) -> Tensor:

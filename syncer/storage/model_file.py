@@ -29,7 +29,7 @@ from ...common.tensors.fragments import (
 )
 from ...common.tensors.static_tensor_format import static_tensors
 from ..model.global_model import GlobalModel
-from .tensor_file import write_tensors
+from .tensor_file import tensor_chunks
 
 _PROVENANCE = ("base", "base_revision", "adapter_config")
 
@@ -68,8 +68,8 @@ def save_model(model: GlobalModel, path: Path) -> None:
         missing = [name for spec in layout.base for name in (spec.name, *spec.tied) if QUANTIZATION_STATE not in name]
         metadata |= {"missing": json.dumps(missing), "base_tensors": json.dumps(Layout(layout.base).to_wire())}
     try:
-        with replacing(path) as aside:
-            write_tensors(aside, forms, tensor, metadata)
+        with replacing(path) as aside, aside.open("wb") as file:
+            file.writelines(tensor_chunks(forms, tensor, metadata))
     except OSError as error:
         raise SettingError(f"cannot write the model to {path}: {error}") from error
 

@@ -4,15 +4,16 @@ all in memory (some versions copy them), and reads one through a map of the whol
 
 from __future__ import annotations
 
-import hashlib
+import io
 import json
-from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
 from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of
+from .backend import Bytes
 
 NAME_OF = {
     "float64": "F64",
@@ -33,12 +34,12 @@ Form = tuple[torch.dtype, Sequence[int]]
 """Dtype and shape of a tensor."""
 
 
-def write_tensors(
-    path: Path, forms: Mapping[str, Form], tensor: Callable[[str], Tensor], metadata: Mapping[str, str] | None = None
-) -> str:
-    """Write a file with the tensors named in `forms`; returns its sha256 (hex). OSError if that fails.
+def tensor_chunks(
+    forms: Mapping[str, Form], tensor: Callable[[str], Tensor], metadata: Mapping[str, str] | None = None
+) -> Iterator[Bytes]:
+    """Yield the content of a file with the tensors named in `forms`.
 
-    tensor: returns the values for a name. It is called once for each, and its result is written before the next call.
+    tensor: returns the values for a name. It is called once for each, after the previous result has been yielded.
     """
     names = sorted(forms, key=lambda name: -forms[name][0].itemsize)  # so that each tensor is aligned
     header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
@@ -48,36 +49,37 @@ def write_tensors(
         begin, end = end, end + dtype.itemsize * torch.Size(shape).numel()
         kind = NAME_OF[str(dtype).removeprefix("torch.")]
         header[name] = {"dtype": kind, "shape": list(shape), "data_offsets": [begin, end]}
-    head, sha256 = json.dumps(header).encode(), hashlib.sha256()
+    head = json.dumps(header).encode()
     head += b" " * (-len(head) % 8)
-    with path.open("wb") as file:
-
-        def write(content: bytes | memoryview) -> None:
-            sha256.update(content)
-            file.write(content)
-
-        write(len(head).to_bytes(8, "little") + head)
-        for name in names:
-            content = bytes_of(tensor(name))
-            for begin in range(0, len(content), PART_BYTES):
-                write(content[begin : begin + PART_BYTES])
-    return sha256.hexdigest()
+    yield len(head).to_bytes(8, "little") + head
+    for name in names:
+        content = bytes_of(tensor(name))
+        for begin in range(0, len(content), PART_BYTES):
+            yield content[begin : begin + PART_BYTES]
 
 
-def read_tensors(path: Path, wanted: Callable[[str], bool]) -> dict[str, Tensor]:
-    """The tensors with a `wanted` name, in memory of their own. For files that `write_tensors` or the safetensors
-    library wrote, and whose hash was checked; OSError, ValueError or KeyError for others.
+def read_tensors(chunks: Iterator[Bytes], size: int) -> dict[str, Tensor]:
+    """Read a file of `size` bytes that `tensor_chunks` produced, and exhaust `chunks`.
+
+    The checksum is known only at the end, so the header may be corrupt: ValueError, LookupError or TypeError.
     """
-    dtypes, tensors = {kind: DTYPE_OF[name] for name, kind in NAME_OF.items()}, {}
-    with path.open("rb") as file:
-        size = int.from_bytes(file.read(8), "little")
-        header = json.loads(file.read(size))
-        header.pop("__metadata__", None)
-        for name in filter(wanted, header):
-            row = header[name]
-            tensors[name] = torch.empty(row["shape"], dtype=dtypes[row["dtype"]], device="cpu")
-            file.seek(8 + size + row["data_offsets"][0])
-            content = bytes_of(tensors[name])
-            if file.readinto(content) != len(content):
-                raise ValueError(f"{path} ends within {name}")
+    dtypes, tensors, current = {kind: DTYPE_OF[name] for name, kind in NAME_OF.items()}, {}, io.BytesIO()
+
+    def read(shape: Sequence[int], dtype: torch.dtype = torch.uint8) -> Tensor:
+        nonlocal current
+        if min(shape, default=0) < 0 or math.prod(shape) * dtype.itemsize > size:
+            raise ValueError("the header does not fit the file's size")
+        tensor = torch.empty(shape, dtype=dtype, device="cpu")
+        missing = bytes_of(tensor)
+        while missing := missing[current.readinto(missing) :]:
+            if (chunk := next(chunks, None)) is None:
+                raise ValueError("the file is truncated")
+            current = io.BytesIO(chunk)
+        return tensor
+
+    header_bytes = int.from_bytes(bytes_of(read([8])), "little")
+    for name, row in json.loads(bytes(bytes_of(read([header_bytes])))).items():
+        tensors[name] = read(row["shape"], dtypes[row["dtype"]])
+    if current.read(1) or any(chunks):
+        raise ValueError("the file is longer than its header says")
     return tensors

@@ -6,14 +6,15 @@ import copy
 import threading
 import time
 from collections import deque
+from functools import partial
 from typing import Any
 
 from ...common.errors import Malformed
-from ...common.run.folder import saved_at
 from ...common.tensors.static_tensor_format import replaced
 from ..model.global_model import Snapshot
 from ..protocol.actions import Event, Save, StoreBuffers, StoredBuffers
 from ..protocol.final_buffers import check
+from .backend import patiently
 from .checkpoint import Checkpoints
 
 RETRY_SECONDS = 5.0
@@ -33,8 +34,6 @@ class CheckpointWriter:
         self.failures = 0
         self.last_error = ""
         """Of the latest write; '' if it succeeded."""
-        self.saved_at = saved_at(checkpoints.directory)
-        """When the newest checkpoint was written, in unix seconds; None if there is none yet."""
         self._checkpoints = checkpoints
         self._retry_seconds = retry_seconds
         self._failures_in_a_row = 0
@@ -50,6 +49,11 @@ class CheckpointWriter:
         self._events: deque[Event] = deque(maxlen=EVENTS_KEPT)
         self._thread = threading.Thread(target=self._run, name="checkpoints", daemon=True)
         self._thread.start()
+
+    @property
+    def saved_at(self) -> float | None:
+        """When the newest checkpoint was written, in unix seconds; None if there is none yet."""
+        return self._checkpoints.saved_at
 
     @property
     def healthy(self) -> bool:
@@ -154,10 +158,14 @@ class CheckpointWriter:
             error = _described(failure)
         return StoredBuffers(received=received, moved=tuple(sorted(moved)), static=whole, error=error)
 
+    def _save(self, job: Save) -> tuple[int, int]:
+        save = partial(self._checkpoints.save, job.snapshot, job.bookkeeping)
+        return patiently(save) if self._closing else save()  # the last checkpoint gets no later retry
+
     def _write(self, job: Save) -> None:
         began, number, size, error = time.monotonic(), 0, 0, ""
         try:
-            number, size = self._checkpoints.save(job.snapshot, job.bookkeeping)
+            number, size = self._save(job)
         except Exception as failure:  # noqa: BLE001 training continues, and the failure is reported
             error = _described(failure)
         now = time.monotonic()
@@ -182,7 +190,6 @@ class CheckpointWriter:
             self._tell("checkpoint", step=job.t, number=number, bytes=size, seconds=round(now - began, 3))
             self._failures_in_a_row = 0
             self.saved += 1
-            self.saved_at = time.time()
 
     def _tell(self, kind: str, **fields: Any) -> None:
         self._events.append(Event(kind, fields, is_warning=kind == "checkpoint_failed"))

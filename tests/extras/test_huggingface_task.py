@@ -42,6 +42,7 @@ from decoupled_diloco.simulator.virtual_run import run
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.storage.atomic_folder import write_folder
+from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.model_file import check_model_file, read_model, save_model
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
@@ -447,9 +448,13 @@ def finish(made: RunFolder, model: torch.nn.Module) -> str:
     local = LocalModel(model, plan)
     vectors = [local.vector(fragment) for fragment in plan.fragments]
     save_model(GlobalModel.from_version_zero(plan, RunSettings(), vectors, local.static_bytes()), made.model)
-    made.version_zero.parent.mkdir()
     tensors = {f"public.{p}": vector for p, vector in enumerate(vectors)}
-    write_folder(made.version_zero, tensors, {"layout": plan.layout.to_wire(), "P": plan.P})
+    write_folder(
+        open_storage(made.path / "global"),
+        "version-0",
+        {"tensors.safetensors": tensors},
+        {"layout": plan.layout.to_wire(), "P": plan.P},
+    )
     (made.path / "summary.json").write_text('{"state": "finished", "t": 5}')
     return str(made.path)
 

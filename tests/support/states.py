@@ -15,6 +15,7 @@ from decoupled_diloco.common.tensors.flat_vectors import cast_through
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Fragment, Layout, Plan, TensorSpec
 from decoupled_diloco.syncer.model.global_model import GlobalModel, MergeResult
+from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from decoupled_diloco.syncer.storage.model_file import save_model
 from safetensors.torch import load_file
@@ -90,11 +91,23 @@ def exported(state: GlobalModel) -> dict[str, Tensor]:
         return load_file(Path(folder) / "model.safetensors")
 
 
+def reader(location: Path | str) -> Checkpoints:
+    return Checkpoints(open_storage(location))
+
+
+def leader(location: Path | str) -> Checkpoints:
+    store = reader(location)
+    store.log.take_over()
+    return store
+
+
+def root(store: Checkpoints) -> Path:
+    return Path(str(store.storage))
+
+
 @contextmanager
-def seeded(directory: Path) -> Iterator[Checkpoints]:
-    """A locked directory with version 0 in it."""
-    store = Checkpoints(directory)
-    store.lock()
+def seeded(location: Path | str) -> Iterator[Checkpoints]:
+    """The leader of a storage with version 0 in it."""
+    store = leader(location)
     store.write_version_zero(fresh())
     yield store
-    store.unlock()

@@ -116,7 +116,6 @@ class SyncerRun:
             self._discovery.close()
             syncer.telemetry.registry.close()
             syncer.transport.close()
-            syncer.checkpoints.unlock()
 
     def stop(self) -> None:
         self.syncer.stop()

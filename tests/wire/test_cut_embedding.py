@@ -13,8 +13,8 @@ from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.session import join
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol import end_of_run
-from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from safetensors.torch import load_file
+from states import leader
 from syncer_run import settings, syncer_run
 from torch import nn
 from waiting import wait_for
@@ -51,11 +51,9 @@ def test_a_run_continues_with_the_plan_of_its_version_zero_to_one_final_model(
 ) -> None:
     plan = balanced_plan(LAYOUT, 3)
     monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.2)
-    local_model, store = LocalModel(Tied(), plan), Checkpoints(tmp_path / "global")
+    local_model, store = LocalModel(Tied(), plan), leader(tmp_path / "global")
     vectors = [local_model.vector(fragment) for fragment in plan.fragments]
-    store.lock()
     store.write_version_zero(GlobalModel.from_version_zero(plan, settings(), vectors, b""))
-    store.unlock()
     learned: list[Tied] = []
     with syncer_run(tmp_path, layout=LAYOUT, steps=12) as run:
         thread = Thread(target=train, args=(run.address, learned), daemon=True)

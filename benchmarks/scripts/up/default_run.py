@@ -23,7 +23,7 @@ def planned_bytes(run: Measured) -> float:
     up and down, in each merge; the whole model in f32 when it joins.
     """
     merges = run.figures["merges"]
-    state = json.loads(next(run.folder.glob("global/version-0/state.json")).read_text())
+    state = json.loads(next(run.folder.glob("global/version-0/*state.json")).read_text())
     parameters = sum(_numel(row[1]) for row in state["layout"] if row[3] == "trainable")
     share = parameters / state["P"] * (0.5 + SCALE_BYTES / BLOCK)
     return float(merges * 2 * share + KEYFRAME_BYTES * parameters)

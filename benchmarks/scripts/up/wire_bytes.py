@@ -20,7 +20,7 @@ from decoupled_diloco.simulator.bandwidth import Traffic, traffic
 
 def predicted(run: Measured, learners: int) -> Traffic:
     settings = json.loads((run.folder / "settings.json").read_text())
-    state = json.loads(next(run.folder.glob("global/version-0/state.json")).read_text())
+    state = json.loads(next(run.folder.glob("global/version-0/*state.json")).read_text())
     plan = balanced_plan(Layout.from_wire(state["layout"]), state["P"])
     lengths = [fragment.length for fragment in plan.fragments]
     return traffic(RunSettings.from_map(settings["run"]), lengths, learners, TaskSettings.from_map(settings["task"]))

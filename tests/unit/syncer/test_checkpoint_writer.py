@@ -21,9 +21,10 @@ from decoupled_diloco.common.tensors.static_tensor_format import pack
 from decoupled_diloco.syncer.model.global_model import GlobalModel, Snapshot
 from decoupled_diloco.syncer.protocol.actions import StoreBuffers
 from decoupled_diloco.syncer.protocol.final_buffers import ReceivedBuffers
+from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from decoupled_diloco.syncer.storage.writer import CheckpointWriter
-from states import LAYOUT, PLAN, STATIC, advance, fresh, seeded, settings
+from states import LAYOUT, PLAN, STATIC, advance, fresh, leader, reader, root, seeded, settings
 from waiting import wait_for
 
 NEVER_SECONDS = 3600.0
@@ -40,7 +41,7 @@ class Gate(Checkpoints):
     """A disk whose writes wait until they are let through, and fail while `broken`."""
 
     def __init__(self, directory: Path) -> None:
-        super().__init__(directory)
+        super().__init__(open_storage(directory))
         self.entered = threading.Semaphore(0)
         self.open = threading.Semaphore(0)
         self.broken = False
@@ -55,12 +56,10 @@ class Gate(Checkpoints):
 
 @pytest.fixture
 def gate(checkpoints: Checkpoints) -> Iterator[Gate]:
-    checkpoints.unlock()
-    gate = Gate(checkpoints.directory)
-    gate.lock()
+    gate = Gate(root(checkpoints))
+    gate.log.take_over()
     yield gate
     gate.open.release(1000)
-    gate.unlock()
 
 
 def test_the_latest_snapshot_wins_and_is_what_it_was_when_given(gate: Gate) -> None:
@@ -130,12 +129,14 @@ def test_when_the_newest_checkpoint_was_written_is_known_after_a_restart(checkpo
     writer = CheckpointWriter(checkpoints)
     writer.submit(fresh().snapshot(), {})
     assert writer.close(60)
-    again = CheckpointWriter(checkpoints)
+    restarted = leader(root(checkpoints))
+    restarted.restore(settings())
+    again = CheckpointWriter(restarted)
     assert again.saved_at == pytest.approx(writer.saved_at, abs=60)
     assert again.saved_at is not None
     assert again.saved_at >= began - 1
     assert again.close(60)
-    assert saved_at(checkpoints.directory.parent / "global") == pytest.approx(again.saved_at, abs=60)
+    assert saved_at(root(checkpoints).parent / "global") == pytest.approx(again.saved_at, abs=60)
 
 
 def test_closing_tries_once_more_and_tells_whether_the_last_snapshot_is_safe(gate: Gate) -> None:
@@ -199,11 +200,9 @@ def test_a_writer_without_work_closes_well(checkpoints: Checkpoints) -> None:
 
 @pytest.mark.parametrize("loss", ["removed", "replaced"])
 def test_training_continues_when_the_directory_is_gone(checkpoints: Checkpoints, loss: str) -> None:
-    shutil.rmtree(checkpoints.directory)
+    shutil.rmtree(root(checkpoints))
     if loss == "replaced":
-        other = Checkpoints(checkpoints.directory)
-        other.lock()
-        other.unlock()
+        root(checkpoints).mkdir()
     writer = CheckpointWriter(checkpoints, retry_seconds=NEVER_SECONDS)
     state: GlobalModel = fresh()
     for failures in (1, 2):
@@ -211,7 +210,7 @@ def test_training_continues_when_the_directory_is_gone(checkpoints: Checkpoints,
         writer.submit(state.snapshot(), {})
         wait_for(lambda failures=failures: writer.failures == failures, "a counted failure")  # type: ignore[misc]
     assert not writer.close(60)
-    assert Checkpoints(checkpoints.directory).newest() is None
+    assert reader(root(checkpoints)).newest() is None
 
 
 @pytest.mark.parametrize("fault", ["", "disk", "digest"])
@@ -230,7 +229,7 @@ def test_buffers_are_checked_and_stored_before_the_writer_closes_and_a_full_disk
         **split(whole)[0],
     )
     if fault == "disk":
-        shutil.rmtree(checkpoints.directory)
+        shutil.rmtree(root(checkpoints))
     writer = CheckpointWriter(checkpoints)
     assert writer.stored() is None
     writer.store_buffers(StoreBuffers(PLAN, ReceivedBuffers(last=last, payload=memoryview(whole)), STATIC))
@@ -242,12 +241,12 @@ def test_buffers_are_checked_and_stored_before_the_writer_closes_and_a_full_disk
     assert bool(stored.error) is (fault == "disk")
     if fault == "digest":
         assert stored.refused is not None
-        assert not list(checkpoints.directory.glob("buffers-*"))
+        assert not list(root(checkpoints).glob("buffers-*"))
         return
     assert stored.refused is None
     assert stored.moved == (2,)
     assert stored.static == STATIC[:-8] + moved[2]
-    assert bool(list(checkpoints.directory.glob("buffers-*"))) is not (fault == "disk")
+    assert bool(list(root(checkpoints).glob("buffers-*"))) is not (fault == "disk")
 
 
 FULL_DISK = """
@@ -257,8 +256,7 @@ from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from decoupled_diloco.syncer.storage.writer import CheckpointWriter
 from waiting import wait_for
-store = Checkpoints(Path(PLACE) / "global")
-store.lock()
+store = leader(Path(PLACE) / "global")
 fill()
 try: store.write_version_zero(fresh())
 except SettingError as wrong: print(wrong)
@@ -304,7 +302,7 @@ def empty(): resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY,)
 
 def check_full_disk(place: Path, how: str, around: Sequence[str], reason: str) -> None:
     out = output_of(f"PLACE = {str(place)!r}", how, FULL_DISK, around=around).splitlines()
-    assert out[0].startswith(f"cannot write into {place}/global: ")
+    assert out[0].startswith(f"cannot use {place}/global: ")
     assert reason in out[1]
     assert out[2] == "done"
 

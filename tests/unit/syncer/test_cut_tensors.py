@@ -12,9 +12,8 @@ from decoupled_diloco.common.tensors.flat_vectors import cast_through, rows_of, 
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan, whole_tensor_plan
 from decoupled_diloco.common.tensors.fragments import Layout, Plan, TensorSpec
 from decoupled_diloco.syncer.model.global_model import GlobalModel
-from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from decoupled_diloco.syncer.storage.model_file import read_model, save_model
-from states import exported, settings
+from states import exported, leader, settings
 from torch import Tensor
 
 LAYOUT = Layout(
@@ -81,8 +80,7 @@ def test_an_exported_model_seeds_a_run_with_other_cuts(tmp_path: Path) -> None:
 
 
 def test_a_run_with_cut_tensors_resumes(tmp_path: Path) -> None:
-    store, model = Checkpoints(tmp_path), model_of(CUT)
-    store.lock()
+    store, model = leader(tmp_path), model_of(CUT)
     store.write_version_zero(model)
     for saves in range(2):
         restored = store.restore(model.settings)
@@ -92,4 +90,3 @@ def test_a_run_with_cut_tensors_resumes(tmp_path: Path) -> None:
         assert all(torch.equal(a, b) for a, b in zip(restored.state.public, model.public, strict=True))
         merged(model, [saves])
         store.save(model.snapshot(), {})
-    store.unlock()

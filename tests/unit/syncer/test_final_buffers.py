@@ -17,8 +17,7 @@ from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
 from decoupled_diloco.common.tensors.static_tensor_format import pack
 from decoupled_diloco.syncer.protocol.final_buffers import STALL_SECONDS, UNDECIDED_SECONDS, FinalBuffers, check
 from decoupled_diloco.syncer.rounds.membership import SILENCE_SECONDS
-from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
-from states import LAYOUT, PLAN, STATIC, advance, fresh, seeded, settings
+from states import LAYOUT, PLAN, STATIC, advance, fresh, reader, seeded, settings
 
 LARGE = Layout(
     (
@@ -179,14 +178,14 @@ def test_buffers_outlive_the_syncer_and_damaged_ones_are_reported(tmp_path: Path
         store.save(state.snapshot(), {})
         store.write_buffers(LAYOUT, "a", {1: b"\0\0\0"})
         store.write_buffers(LAYOUT, "b", MOVED)
-    restored = Checkpoints(tmp_path).restore(settings())
+    restored = reader(tmp_path).restore(settings())
     assert restored is not None
     assert restored.state.static == STATIC[:30] + MOVED[1] + MOVED[2]
     assert restored.state.static_origin is not None
     assert (restored.state.static_origin.learner, restored.state.static_origin.names) == ("b", ("mask", "count"))
     [place] = tmp_path.glob("buffers-*")
     (place / "state.json").write_text("{}")
-    restored = Checkpoints(tmp_path).restore(settings())
+    restored = reader(tmp_path).restore(settings())
     assert restored is not None
     assert restored.state.static == STATIC
     assert "those of version 0 are used instead" in restored.warnings[0]

@@ -11,7 +11,6 @@ from decoupled_diloco.common.errors import SettingError, Superseded
 from decoupled_diloco.common.net.messages import Beat, Update
 from decoupled_diloco.syncer.protocol import end_of_run
 from decoupled_diloco.syncer.protocol.core import SyncerCore
-from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from logged import logged
 from syncer_run import SyncerRun, syncer_run
 from syncer_state import answers_until, finished, versions
@@ -121,7 +120,7 @@ def test_a_syncer_that_comes_back_to_a_finished_run_waits_for_somebody_who_asks_
 def test_a_syncer_that_is_stopped_while_it_still_listens_says_nothing_and_takes_no_epoch(tmp_path: Path) -> None:
     with syncer_run(tmp_path) as run:
         run.stop()
-        before = Checkpoints(tmp_path / "global").epoch()
+        before = run.syncer.checkpoints.log.epoch
         a = run.learner("a")
         run.start(listen_seconds=1000.0)
         run.stop()

@@ -11,8 +11,8 @@ from decoupled_diloco.common.errors import Diverged
 from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import Welcome
 from decoupled_diloco.syncer.rounds.rounds import FAILED_MERGES
-from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from scripted_learner import TOKENS, filled
+from states import reader
 from syncer_run import SyncerRun, syncer_run
 from syncer_state import versions
 from waiting import wait_for
@@ -155,7 +155,7 @@ def test_a_run_whose_merges_are_never_finite_keeps_what_was_good_and_says_why_it
         assert "has diverged: merging fragment 0 gave values that are not finite" in str(failure)
         assert len(sent) == FAILED_MERGES
         assert all_finite(run)
-        assert Checkpoints(run.directory / "global").newest() is not None
+        assert reader(run.directory / "global").newest() is not None
         assert versions(run)[0] == first.version
 
 

@@ -17,6 +17,7 @@ from decoupled_diloco.learner.task.evaluator import Evaluator, follow
 from decoupled_diloco.learner.task.text_task import TextTask
 from decoupled_diloco.monitor.read_status import validation
 from decoupled_diloco.syncer.storage.atomic_folder import write_folder
+from decoupled_diloco.syncer.storage.backend import open_storage
 
 if TYPE_CHECKING:
     from decoupled_diloco.learner.observer import Observer
@@ -90,9 +91,12 @@ def test_an_evaluator_that_comes_too_late_for_version_zero_reads_it_from_the_run
     initial = TextTask(TASK, tmp_path / "text").model(1)
     plan = balanced_plan(layout_of(initial), 2)
     tensors = {f"public.{p}": LocalModel(initial, plan).vector(part) for p, part in enumerate(plan.fragments)}
-    path = RunFolder(tmp_path).version_zero
-    path.parent.mkdir(parents=True)
-    write_folder(path, tensors, {"layout": plan.layout.to_wire(), "P": plan.P, "plan_digest": plan.digest})
+    write_folder(
+        open_storage(tmp_path / "global"),
+        "version-0",
+        {"tensors.safetensors": tensors},
+        {"layout": plan.layout.to_wire(), "P": plan.P, "plan_digest": plan.digest},
+    )
     follow(cast("Observer", run), evaluator, 0.0)
     evaluations = RunFolder(tmp_path).evaluations()
     assert [row["t"] for row in evaluations] == [0, 80, 80]
