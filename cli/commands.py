@@ -132,7 +132,7 @@ def broker(context: click.Context, /, **options: Any) -> int:
 
 
 @group.command()
-@options_of(SyncerConfig, "broker", "redis", "init", "key", "threads", "tape", "stop_redis", "learners")
+@options_of(SyncerConfig, "broker", "redis", "init", "key", "threads", "memory_gb", "tape", "stop_redis", "learners")
 @options_of(UpConfig, "directory", "storage", "data", "preset")
 @click.option(
     "--own-model",

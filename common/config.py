@@ -472,6 +472,9 @@ class SyncerConfig(Settings):
     """Key file of role syncer, for a broker with keys. It also names the run."""
     threads: int = setting(0, at_least=0)
     """Maximum number of threads for merges. 0 = one for each core."""
+    memory_gb: float = setting(0.0, at_least=0, at_most=10**6)
+    """Memory budget of the syncer in GB. State beyond it is kept in temporary files in the run's folder. 0 = three
+    quarters of the memory of the machine or container."""
     tape: Path | None = None
     """Folder for an event tape, for `diloco replay`. Without it: no tape."""
     stop_redis: bool = False

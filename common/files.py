@@ -48,3 +48,8 @@ def sync(path: Path) -> None:
         os.fsync(handle)
     finally:
         os.close(handle)
+
+
+def nearest_existing(path: Path) -> Path:
+    """Return `path` if it exists, and otherwise its closest ancestor that does."""
+    return next(each for each in (path, *path.absolute().parents) if each.exists())

@@ -9,7 +9,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -24,6 +24,7 @@ from ..common.run.folder import RunFolder
 from ..common.tensors.kernels import load_kernels
 from .epoch_discovery import EpochDiscovery
 from .final_results import export, upload, warn_buffers, warn_unconfirmed
+from .model import spill
 from .model.global_model import GlobalModel, MergeResult
 from .protocol import actions
 from .protocol.coordinator import Coordinator
@@ -59,6 +60,7 @@ class Syncer:
         self.checkpoints = Checkpoints(open_storage(config.storage_location))
         self.writer = CheckpointWriter(self.checkpoints)
         self.workers = MergeWorkers(config.threads, transport.wake)
+        spill.configure(config.directory, config.memory_gb, lambda: self._stop_requested or self.workers.is_closed)
         self.clock = SteadyClock()
         self.core: SyncerCore | None = None
         """None until the epoch is known."""
@@ -319,11 +321,12 @@ class MergeWorkers:
     def __init__(self, threads: int, wake: Callable[[], object]) -> None:
         """threads: their maximum number; 0 = one for each core. `wake` is called, in one of them, after each merge."""
         self._wake = wake
+        self.is_closed = False
         self._threads = ThreadPoolExecutor(threads or usable_cores(), "merges")
-        self._in_flight: list[Future[WorkerResult]] = []
+        self._in_flight: list[Future[WorkerResult | None]] = []
 
     def start(self, store: FragmentStore, closed: ClosedRound) -> None:
-        future = self._threads.submit(_compute, store, closed)
+        future = self._threads.submit(_compute, store, closed, self._threads)
         self._in_flight.append(future)
         future.add_done_callback(lambda _: self._wake())
 
@@ -331,17 +334,21 @@ class MergeWorkers:
         """The merges that were finished since the last call. Raises whatever a merge has raised but MergeFailed."""
         done = [future for future in self._in_flight if future.done()]
         self._in_flight = [future for future in self._in_flight if future not in done]
-        return [future.result() for future in done if not future.cancelled()]
+        return [result for future in done if not future.cancelled() and (result := future.result())]
 
     def close(self) -> None:
         """Wait for the merges under way; those that have not begun are dropped."""
-        self._threads.shutdown(cancel_futures=True)
+        self.is_closed = True
+        wait([future for future in self._in_flight if not future.cancel()])  # they still submit tasks
+        self._threads.shutdown()
 
 
-def _compute(store: FragmentStore, closed: ClosedRound) -> WorkerResult:
+def _compute(store: FragmentStore, closed: ClosedRound, pool: Executor) -> WorkerResult | None:
     began = time.perf_counter()
     try:
-        result: MergeResult | MergeFailed = store.merge(closed)
+        result: MergeResult | MergeFailed = store.merge(closed, pool)
+    except spill.SpillAborted:
+        return None
     except MergeFailed as failed:
         result = failed.with_traceback(None)  # whose frame would hold it, and the deltas
     return WorkerResult(closed, result, time.perf_counter() - began)

@@ -223,10 +223,13 @@ class Assembly:
         if message.size != self.size:
             raise Malformed("size", f"{message.size} bytes instead of {self.size}")
         if message.chunk in self.missing:
-            self._payload = self._payload or new_memory(self.size)
-            self._payload[_part_of(message.chunk)] = message.payload
+            self._store(message)
             self.missing.discard(message.chunk)
         return not self.missing
+
+    def _store(self, message: Chunked) -> None:
+        self._payload = self._payload or new_memory(self.size)
+        self._payload[_part_of(message.chunk)] = message.payload
 
     def clear_missing(self) -> None:
         """Set the bytes of all missing chunks to 0; before that they are arbitrary."""

@@ -18,12 +18,14 @@ except ImportError:  # Windows has no such limits
     resource = None  # type: ignore[assignment]
 
 from ..errors import LimitReached
+from ..files import nearest_existing
 
 SPARE_FILES = 8
 """For other needs than sockets: a log file, a tape, a host name's resolution, a module imported late."""
 NO_THREAD = "can't start new thread"
 """Python's text for it, in a RuntimeError."""
 OWN_CGROUPS = Path("/proc/self/cgroup")
+OWN_MOUNTS = Path("/proc/self/mountinfo")
 CGROUP_MOUNT = Path("/sys/fs/cgroup")
 
 
@@ -32,7 +34,18 @@ def usable_memory_bytes() -> int:
     limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
     for group in _cgroups("memory"):
         limits += _read_limit(group, "memory.max") or _read_limit(group, "memory.limit_in_bytes")
+        limits += _read_limit(group, "memory.high")
     return min(limits)
+
+
+def is_memory_backed(path: Path) -> bool:
+    """Return whether files at `path`, which need not exist yet, are on a tmpfs or ramfs. Only Linux can tell."""
+    with suppress(OSError):
+        device = nearest_existing(path).stat().st_dev
+        for line in OWN_MOUNTS.read_bytes().splitlines():
+            if line.split()[2].decode() == f"{os.major(device)}:{os.minor(device)}":
+                return line.partition(b" - ")[2].split()[0] in (b"tmpfs", b"ramfs")
+    return False
 
 
 def usable_cores() -> int:

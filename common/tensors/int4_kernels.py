@@ -168,10 +168,10 @@ def _step(block, public, residual, delta, old_velocity, lr, momentum, velocity, 
     return FINE
 
 
-@kernel("i8(f4[::1], f4[::1], f4[::1], f4[::1], f4, f4, f4[::1], u1[::1], f4[::1], i4[::1])")
-def nesterov_step(public, residual, delta, old_velocity, lr, momentum, velocity, payload, new, tops):
+@kernel("i8(f4[::1], f4[::1], f4[::1], f4[::1], f4, f4, f4[::1], u1[::1], f4[::1], i4[::1], i8, i8)")
+def nesterov_step(public, residual, delta, old_velocity, lr, momentum, velocity, payload, new, tops, begin, end):
     """Nesterov's step from public + residual along `delta` to a target, encoded. Both velocities are empty without
-    momentum.
+    momentum. Covers the pairs of blocks from `begin` to `end`; the two blocks of a pair share their payload bytes.
 
     Writes the new velocity, the payload, the new public vector, the new residual in the place of `delta`, and for each
     block the largest magnitude of the target and of the new public values, as bits. Returns FINE or NOT_FINITE.
@@ -180,7 +180,7 @@ def nesterov_step(public, residual, delta, old_velocity, lr, momentum, velocity,
     middle = (blocks + 1) // 2
     scales, codes = payload[: 2 * blocks].view(np.uint16), payload[2 * blocks :]
     low, high, target = np.zeros(BLOCK, np.float32), np.zeros(BLOCK, np.float32), np.empty(BLOCK, np.float32)
-    for first in range(middle):
+    for first in range(begin, end):
         second = first + middle
         result = _step(
             first, public, residual, delta, old_velocity, lr, momentum, velocity, scales, low, target, new, tops
@@ -247,13 +247,13 @@ def _payload_at(address, blocks):
     return _vector_at(address, blocks, np.uint16), _vector_at(address + 2 * blocks, middle * BLOCK, np.uint8)
 
 
-@kernel("i8(i8[::1], i8[::1], f8[:, :, ::1])")
-def inner_products(addresses, bounds, out):
+@kernel("i8(i8[::1], i8, i8[::1], f8[:, :, ::1])")
+def inner_products(addresses, blocks, bounds, out):
     """Add the inner products of all pairs of payloads to `out`, [tensors, M, M]. addresses: of M payloads with
-    bounds[-1] blocks each. Tensor t consists of the blocks from bounds[t] to bounds[t + 1]. Returns FINE, BAD_SCALE or
+    `blocks` blocks each. Tensor t consists of the blocks from bounds[t] to bounds[t + 1]. Returns FINE, BAD_SCALE or
     BAD_CODE.
     """
-    count, blocks = len(addresses), bounds[-1]
+    count = len(addresses)
     middle = (blocks + 1) // 2
     unpacked, codes, scales = np.empty(BLOCK, np.int8), np.empty((count, BLOCK), np.int16), np.empty(count)
     lowest = np.int8(0)
@@ -282,7 +282,7 @@ def inner_products(addresses, bounds, out):
 @kernel("void(i8[::1], i8[::1], f8[:, ::1], f4[::1])")
 def combine(addresses, bounds, factors, out):
     """Write the sum of factor * value over all payloads to `out`. factors: [tensors, M]; otherwise as above."""
-    count, blocks = len(addresses), bounds[-1]
+    count, blocks = len(addresses), len(out) // BLOCK
     middle = (blocks + 1) // 2
     unpacked, total = np.empty(BLOCK, np.int8), np.empty(BLOCK)
     for tensor in range(len(bounds) - 1):

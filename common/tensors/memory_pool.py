@@ -39,6 +39,12 @@ def new_memory(size: int) -> memoryview:
     return array.data
 
 
+def release_unused() -> None:
+    """Return the unused blocks to the operating system."""
+    for unused in list(_unused.values()):
+        unused.clear()
+
+
 def pool_bytes() -> int:
     """Size of all blocks, whether they are in use or not: the most that was needed at a time, within a few blocks."""
     return sum(map(len, _blocks))

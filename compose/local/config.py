@@ -27,6 +27,9 @@ class UpConfig(LocalOptions):
     With a COMMAND the default is cuda, which divides the visible GPUs, if any, among its copies."""
     threads: int = setting(0, at_least=0)
     """CPU threads per learner. 0 = the number of cores, divided by the number of learners."""
+    memory_gb: float = setting(0.0, at_least=0, at_most=10**6)
+    """Memory budget of the syncer in GB. State beyond it is kept in temporary files in the run's folder. 0 = three
+    quarters of the memory of the machine or container."""
     eval_every: float = setting(15.0, above=0)
     """Seconds between two evaluations of the global model on a small part of the validation text."""
     evaluator: bool = True
@@ -77,7 +80,7 @@ class UpConfig(LocalOptions):
 
     def remembered(self) -> dict[str, Any]:
         """Plain values for settings.json, with which --resume continues."""
-        names = ("learners", "host", "device", "threads", "eval_every", "eval_device", "evaluator", "tape")
+        names = ("learners", "host", "device", "threads", "eval_every", "eval_device", "evaluator", "tape", "memory_gb")
         paths = {"data": self.data, "eval_data": self.eval_data, "init": self.init}
         absolute = {
             name: path and str(path if is_hub_dataset(path) else path.absolute()) for name, path in paths.items()

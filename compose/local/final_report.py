@@ -134,6 +134,7 @@ def judge_final(folder: RunFolder, data: Path | None, local: LocalOptions | None
 
 def export_model(folder: RunFolder, to: Path | None = None) -> Path:
     """Write the global model, or the newest checkpoint, as a safetensors file. SettingError if there is none."""
+    from ...syncer.model import spill
     from ...syncer.storage.checkpoint import Checkpoints
     from ...syncer.storage.model_file import save_model
 
@@ -150,6 +151,7 @@ def export_model(folder: RunFolder, to: Path | None = None) -> Path:
         except OSError as error:
             raise SettingError(f"cannot write {target}: {error.strerror}") from error
         return target
+    spill.configure(target.parent, stopped=lambda: True)  # a full disk ends this command
     with reported(open_storage(folder.storage_location)) as storage:
         restored = Checkpoints(storage).restore(folder.setup().settings)
     if restored is None:

@@ -102,7 +102,7 @@ class Supervisor:
             public = ["--host", config.host, "--keys", str(self.folder.keys)]
         self._add("broker", ["--port", str(config.broker_port), *public])
         init = [] if config.init is None else ["--init", str(config.init)]
-        options = ["--learners", str(config.learners), *init, *self._tape_options]
+        options = ["--learners", str(config.learners), "--memory-gb", str(config.memory_gb), *init, *self._tape_options]
         self._add("syncer", ["--dir", str(self.folder.path), "--broker", self.broker, *options])
         if self.learners:
             self._start_learners()

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from concurrent.futures import Executor
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -30,6 +31,8 @@ from ...common.tensors import kernels
 from ...common.tensors.codec import CODECS, slabs
 from ...common.tensors.flat_vectors import holes, new_vector
 from ...common.tensors.fragments import ALIGN, SMALL_TENSOR, Fragment
+from . import spill
+from .parallel import even_cuts, run_tasks, tensor_cuts
 
 CANCELLED = 1e-6
 """If the sum of unit vectors is shorter than this share of the sum of weights, it has no meaningful direction."""
@@ -72,11 +75,17 @@ class Aggregate(NamedTuple):
 
 
 @torch.no_grad()
-def merge(fragment: Fragment, deltas: Sequence[Tensor], weights: Sequence[float], scale: float = 1.0) -> Aggregate:
+def merge(
+    fragment: Fragment,
+    deltas: Sequence[Tensor],
+    weights: Sequence[float],
+    scale: float = 1.0,
+    pool: Executor | None = None,
+) -> Aggregate:
     """Aggregate outer gradients of one fragment, and multiply the result by `scale`.
 
     deltas: flat f32 or f64 vectors, finite, or checked payloads of codec int4 (uint8). weights: >= 0; deltas of weight
-    0 are left out, and if one is left, the result equals it bit for bit.
+    0 are left out, and if one is left, the result equals it bit for bit. pool: threads that may share the work.
     Malformed ("weights") if all weights are 0, or one is negative or not finite.
     """
     sizes = {torch.uint8: CODECS["int4"].most_bytes(fragment.length)}
@@ -88,12 +97,15 @@ def merge(fragment: Fragment, deltas: Sequence[Tensor], weights: Sequence[float]
     total = math.fsum(weights)
     shares = np.array([weight / total for weight in weights if weight > 0])
     if any(delta.dtype != torch.uint8 for delta in present) or kernels.int4 is None:
-        present = [_decoded(delta, fragment.length) for delta in present]
+        for i, given in enumerate(present):
+            present[i] = _decoded(given, fragment.length)
+            if given.dtype == torch.uint8 and i >= spill.MERGE_VECTORS // 2:  # more than a merge has memory for
+                present[i] = spill.keep(present[i])
     bounds = np.array([*(span.offset for span in fragment.spans), fragment.length]) // ALIGN
-    products = inner_products(present, bounds)
+    products = inner_products(present, bounds, pool)
     factors = np.ones((len(products), 1)) if len(present) == 1 else _factors(fragment, products, shares)
     factors *= scale
-    delta = _combine(present, bounds, factors)
+    delta = _combine(present, bounds, factors, pool)
     for hole in holes(fragment, delta):
         if len(hole):
             hole.zero_()
@@ -120,7 +132,7 @@ def _factors(fragment: Fragment, products: F64, shares: F64) -> F64:
     return np.where(by_mean[:, None], shares, units * stretch[:, None])
 
 
-def inner_products(deltas: Sequence[Tensor], bounds: NDArray[np.int64]) -> F64:
+def inner_products(deltas: Sequence[Tensor], bounds: NDArray[np.int64], pool: Executor | None = None) -> F64:
     """Inner products of all pairs of outer gradients for each tensor, [tensors, M, M].
 
     deltas: flat f32 or f64 vectors; or payloads of codec int4 (uint8), where the kernels are loaded. bounds: the first
@@ -128,35 +140,44 @@ def inner_products(deltas: Sequence[Tensor], bounds: NDArray[np.int64]) -> F64:
     """
     count = len(deltas)
     result = np.zeros((len(bounds) - 1, count, count))
-    if deltas[0].dtype == torch.uint8:
+
+    def of_payloads(first: int, last: int) -> None:
         int4 = _int4_kernels()
-        int4.check(int4.inner_products(_addresses(deltas), bounds, result))
-        return result
-    for tensor, (begin, end) in enumerate(pairwise(bounds * ALIGN)):
-        views = [delta[begin:end] for delta in deltas]
-        for part in slabs(views[0]):
-            rows = torch.stack([view[part].double() for view in views]).view(count, -1, ALIGN).transpose(0, 1)
-            of_blocks = torch.bmm(rows, rows.transpose(1, 2)).numpy()
-            result[tensor] = np.add.accumulate(np.concatenate([result[tensor][None], of_blocks]))[-1]
+        int4.check(int4.inner_products(_addresses(deltas), bounds[-1], bounds[first : last + 1], result[first:last]))
+
+    def of_vectors(first: int, last: int) -> None:
+        for tensor, (begin, end) in enumerate(pairwise(bounds[first : last + 1] * ALIGN), first):
+            views = [delta[begin:end] for delta in deltas]
+            for part in slabs(views[0]):
+                rows = torch.stack([view[part].double() for view in views]).view(count, -1, ALIGN).transpose(0, 1)
+                of_blocks = torch.bmm(rows, rows.transpose(1, 2)).numpy()
+                result[tensor] = np.add.accumulate(np.concatenate([result[tensor][None], of_blocks]))[-1]
+
+    run_tasks(of_payloads if deltas[0].dtype == torch.uint8 else of_vectors, tensor_cuts(bounds.tolist()), pool)
     return result
 
 
-def _combine(deltas: Sequence[Tensor], bounds: NDArray[np.int64], factors: F64) -> Tensor:
+def _combine(deltas: Sequence[Tensor], bounds: NDArray[np.int64], factors: F64, pool: Executor | None) -> Tensor:
     """The sum of factor * outer gradient, with the factors of each tensor, [tensors, M]; otherwise as above."""
-    length = int(bounds[-1]) * ALIGN
-    if deltas[0].dtype == torch.uint8:
-        merged = new_vector(length)
-        _int4_kernels().combine(_addresses(deltas), bounds, factors, merged.numpy())
-        return merged
+    blocks = int(bounds[-1])
     dtype = torch.float64 if any(delta.dtype == torch.float64 for delta in deltas) else torch.float32
-    merged = torch.empty(length, dtype=dtype, device="cpu")
-    for (begin, end), of_tensor in zip(pairwise(bounds * ALIGN), factors.tolist(), strict=True):
-        out, *views = (vector[begin:end] for vector in (merged, *deltas))
-        for part in slabs(out):
-            total = views[0][part].double() * of_tensor[0]
-            for view, factor in zip(views[1:], of_tensor[1:], strict=True):
-                total += view[part].double() * factor
-            out[part] = total
+    merged = new_vector(blocks * ALIGN, dtype)
+
+    def of_payloads(first: int, last: int) -> None:
+        _int4_kernels().combine(_addresses(deltas), bounds.clip(first, last), factors, merged.numpy())
+
+    def of_vectors(first: int, last: int) -> None:
+        own = bounds.clip(first, last) * ALIGN
+        for tensor in np.flatnonzero(np.diff(own)):
+            out, *views = (vector[own[tensor] : own[tensor + 1]] for vector in (merged, *deltas))
+            of_tensor = factors[tensor].tolist()
+            for part in slabs(out):
+                total = views[0][part].double() * of_tensor[0]
+                for view, factor in zip(views[1:], of_tensor[1:], strict=True):
+                    total += view[part].double() * factor
+                out[part] = total
+
+    run_tasks(of_payloads if deltas[0].dtype == torch.uint8 else of_vectors, even_cuts(blocks), pool)
     return merged
 
 

@@ -4,12 +4,13 @@ Theta is what every learner can reconstruct. The outer step starts from Theta + 
 learners, Theta moves by exactly what they decode, and the quantization error becomes the new e.
 
 Tensors are never modified: a merge replaces them. So a snapshot is a list of references, and payloads and keyframes can
-be sent without a copy while the next merge runs.
+be sent without a copy while the next merge runs. Tensors that exceed the memory budget are mapped files (`spill`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from concurrent.futures import Executor
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -22,6 +23,7 @@ from ...common.tensors.codec import CODECS, payload_tensor
 from ...common.tensors.digests import digest, model_hash, version_digest
 from ...common.tensors.flat_vectors import cast_through, check_range, holes
 from ...common.tensors.fragments import Plan
+from . import spill
 from .aggregate import merge as merge_deltas
 from .aggregate import norm
 from .outer_optimizer import Replacement, State, make_outer_optimizer
@@ -103,7 +105,10 @@ class GlobalModel:
         self.outer_optimizer = make_outer_optimizer(settings)
         """May be replaced between merges, by the same one with another lr or momentum."""
         self.optimizer_state: list[State] = [
-            {name: kept.get(name, initial) for name, initial in self.outer_optimizer.initial_state(vector).items()}
+            {
+                name: kept[name] if name in kept else spill.keep(initial)
+                for name, initial in self.outer_optimizer.initial_state(vector).items()
+            }
             for vector, kept in zip(self.public, snapshot.optimizer_state, strict=True)
         ]
         self._digests, self._version_digests = [""] * plan.P, [""] * plan.P
@@ -124,7 +129,7 @@ class GlobalModel:
             plan_digest=plan.digest,
             versions=(0,) * plan.P,
             public=tuple(vectors),
-            residual=tuple(torch.zeros_like(vector) for vector in vectors),
+            residual=tuple(spill.zeros(len(vector)) for vector in vectors),
             optimizer_state=({},) * plan.P,
         )
         return cls(plan, settings, snapshot, bytes(static))
@@ -162,11 +167,16 @@ class GlobalModel:
 
     @torch.no_grad()
     def merge(
-        self, fragment: int, deltas: Sequence[Tensor], weights: Sequence[float], scale: float = 1.0
+        self,
+        fragment: int,
+        deltas: Sequence[Tensor],
+        weights: Sequence[float],
+        scale: float = 1.0,
+        pool: Executor | None = None,
     ) -> MergeResult:
         """Merge outer gradients (sorted by contributor), take the outer step and encode it (arXiv 2604.21428, section
         3). Changes nothing: `commit` makes the result the next version. `scale` multiplies the merged outer gradient
-        of parameters, but not of averaged buffers.
+        of parameters, but not of averaged buffers. The idle threads of `pool` share the work.
 
         MergeFailed if the result is not finite, also after the cast to the parameters' dtypes.
         """
@@ -174,9 +184,9 @@ class GlobalModel:
         optimizer = Replacement(lr=1.0, momentum=0.0) if part.is_averaged else self.outer_optimizer
         codec = CODECS[part.codec(self.settings.codec_down)]
         try:
-            delta, delta_norm = merge_deltas(part, deltas, weights, 1.0 if part.is_averaged else scale)
+            delta, delta_norm = merge_deltas(part, deltas, weights, 1.0 if part.is_averaged else scale, pool)
             step = optimizer.encoded_step(
-                part, old, self.residual[fragment], delta, self.optimizer_state[fragment], codec=codec
+                part, old, self.residual[fragment], delta, self.optimizer_state[fragment], codec=codec, pool=pool
             )
         except Malformed as error:
             raise MergeFailed(f"merging fragment {fragment} failed ({error}); merge new answers") from error
@@ -185,12 +195,12 @@ class GlobalModel:
             fragment=fragment,
             version=version + 1,
             base_version=version,
-            payload=readable(step.payload),
+            payload=readable(spill.keep(step.payload)),
             digest=identity,
             delta_norm=delta_norm,
-            public=step.public,
-            residual=step.residual,
-            optimizer_state=step.state,
+            public=spill.keep(step.public),
+            residual=spill.keep(step.residual),
+            optimizer_state={name: spill.keep(tensor) for name, tensor in step.state.items()},
         )
 
     def commit(self, merged: MergeResult) -> None:

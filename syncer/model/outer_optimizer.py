@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from concurrent.futures import Executor
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -19,6 +20,7 @@ from ...common.tensors import kernels
 from ...common.tensors.codec import CODECS, Codec, slabs
 from ...common.tensors.flat_vectors import check_range, new_vector
 from ...common.tensors.fragments import ALIGN, Fragment
+from .parallel import even_cuts, run_tasks
 
 State = Mapping[str, Tensor]
 """An optimizer's tensors for one fragment, under the names that they have in checkpoints."""
@@ -57,7 +59,15 @@ class OuterOptimizer(ABC):
         """
 
     def encoded_step(
-        self, fragment: Fragment, public: Tensor, residual: Tensor, delta: Tensor, state: State, *, codec: Codec
+        self,
+        fragment: Fragment,
+        public: Tensor,
+        residual: Tensor,
+        delta: Tensor,
+        state: State,
+        *,
+        codec: Codec,
+        pool: Executor | None = None,  # noqa: ARG002 `step` need not be elementwise
     ) -> EncodedStep:
         """`step` from public + residual, encoded by `codec`; `delta` may be overwritten. Malformed if a value is not
         finite, also in its parameter's dtype.
@@ -92,9 +102,17 @@ class Nesterov(OuterOptimizer):
         return target, new
 
     def encoded_step(
-        self, fragment: Fragment, public: Tensor, residual: Tensor, delta: Tensor, state: State, *, codec: Codec
+        self,
+        fragment: Fragment,
+        public: Tensor,
+        residual: Tensor,
+        delta: Tensor,
+        state: State,
+        *,
+        codec: Codec,
+        pool: Executor | None = None,
     ) -> EncodedStep:
-        """As above, to the same bit; for codec int4 in one pass, once the kernels are loaded."""
+        """As above, to the same bit; for codec int4 in one pass on the pool's threads, once the kernels are loaded."""
         int4 = kernels.int4
         if int4 is None or codec is not CODECS["int4"] or delta.dtype != torch.float32:
             return super().encoded_step(fragment, public, residual, delta, state, codec=codec)
@@ -105,11 +123,9 @@ class Nesterov(OuterOptimizer):
         old_velocity = state["momentum"] if self.momentum or state else public[:0]
         velocity = new_vector(len(old_velocity))
         given, results = (public, residual, delta, old_velocity), (velocity, payload, new, tops)
-        int4.check(
-            int4.nesterov_step(
-                *(tensor.numpy() for tensor in given), self.lr, self.momentum, *(tensor.numpy() for tensor in results)
-            )
-        )
+        arguments = (*(each.numpy() for each in given), self.lr, self.momentum, *(each.numpy() for each in results))
+        pairs = even_cuts((len(tops) + 1) // 2)
+        run_tasks(lambda begin, end: int4.check(int4.nesterov_step(*arguments, begin, end)), pairs, pool)
         check_range(fragment, tops.view(torch.float32))
         return EncodedStep(payload, new, delta, {"momentum": velocity} if state else {})
 

@@ -12,18 +12,18 @@ from dataclasses import dataclass, fields, replace
 from functools import lru_cache
 from typing import Any, Literal
 
-import torch
 from torch import Tensor
 
-from ...common.config import RunSettings, SyncerConfig, TaskSettings
+from ...common.config import CHUNK_BYTES, RunSettings, SyncerConfig, TaskSettings
 from ...common.errors import Malformed, SettingError
 from ...common.net.frames import Assembly, most_learners, unpack_layout
-from ...common.net.messages import Alive, Hello, Seed, Welcome, Who
+from ...common.net.messages import Alive, Chunked, Hello, Seed, Welcome, Who
 from ...common.printable import printable
-from ...common.process.limits import usable_memory_bytes
 from ...common.tensors.digests import digest
+from ...common.tensors.flat_vectors import bytes_of
 from ...common.tensors.fragmentation import balanced_plan, default_fragments
 from ...common.tensors.fragments import Layout, Plan, Provenance
+from ..model import spill
 from ..model.global_model import GlobalModel
 from ..rounds.journal import Join
 from ..rounds.membership import SILENCE_SECONDS, Membership
@@ -49,6 +49,24 @@ class Reply:
     received: int = 0
 
 
+class VectorAssembly(Assembly):
+    """Collects an f32 vector within the memory budget. After lost chunks, every fragment can be incomplete at once."""
+
+    vector: Tensor
+    """Available once no chunk is missing."""
+    _writer: spill.VectorWriter | None = None
+
+    def _store(self, message: Chunked) -> None:
+        try:
+            self._writer = self._writer or spill.VectorWriter(self.size // 4)
+            self._writer.write(message.chunk * CHUNK_BYTES, message.payload)
+            if len(self.missing) == 1:
+                self.vector = self._writer.finish()
+                self._payload = bytes_of(self.vector)
+        except OSError as error:  # the chunk stays missing, so it is sent again
+            raise Malformed("disk", spill.describe_failure(error)) from error
+
+
 class SeedAssembly:
     """Version 0 as received so far from the chosen learner."""
 
@@ -56,8 +74,7 @@ class SeedAssembly:
         self.who, self.plan = who, plan
         self.heard_at = self.progress_at = now
         """Time of its last message, and of its last chunk or the choice."""
-        sizes = [f.length * 4 for f in plan.fragments] + [plan.layout.static_bytes]
-        self.parts = [Assembly(size) for size in sizes]
+        self.parts = [*(VectorAssembly(f.length * 4) for f in plan.fragments), Assembly(plan.layout.static_bytes)]
 
     @property
     def missing(self) -> tuple[int, ...]:
@@ -88,17 +105,6 @@ def plan_for(layout: Layout, settings: RunSettings) -> Plan:
 def most_members(fragments: int, calls: int) -> int:
     """Maximum number of live learners; a tenth is reserved for learners that are replaced while a call is open."""
     return max(1, most_learners(fragments, calls) * 9 // 10)
-
-
-def _check_memory(plan: Plan) -> None:
-    """SettingError if the run exceeds this process's memory limit. Checked before any memory is allocated."""
-    needed = COPIES * 4 * sum(f.length for f in plan.fragments) + plan.layout.static_bytes
-    limit = usable_memory_bytes()
-    if needed > limit:
-        raise SettingError(
-            f"a model of {plan.parameters:,} parameters needs at least {needed / 2**30:,.2f} GiB of memory, but the "
-            f"syncer is limited to {limit / 2**30:,.2f} GiB; give its machine or container more memory"
-        )
 
 
 class Admission:
@@ -183,13 +189,13 @@ class Admission:
         seeding.progress_at = now
         part = seeding.parts[message.fragment]
         if part.missing and part.add(message) and digest(part.payload) != message.digest:
-            seeding.parts[message.fragment] = Assembly(part.size)
+            seeding.parts[message.fragment] = type(part)(part.size)
             raise Malformed("digest", f"version 0 of fragment {message.fragment}")
         if seeding.missing:
             return
         self.seeding = None  # also if what follows fails
-        *fragments, static = [part.payload for part in seeding.parts]
-        vectors = [torch.frombuffer(fragment, dtype=torch.float32) for fragment in fragments]
+        vectors = [part.vector for part in seeding.parts if isinstance(part, VectorAssembly)]
+        static = seeding.parts[-1].payload
         try:
             model = GlobalModel.from_version_zero(seeding.plan, self._config.settings, vectors, static)
         except Malformed as wrong:
@@ -241,7 +247,8 @@ class Admission:
         if self.seeding is None:
             try:
                 plan = plan_for(layout_of(hello), self._config.settings)
-                _check_memory(plan)
+                copies = COPIES + bool(self._config.settings.outer_momentum)
+                spill.check_capacity(plan, copies, self._config.directory, self._config.memory_gb)
             except SettingError as wrong:
                 return Reply("refused", str(wrong))
             self.seeding = SeedAssembly(hello.who, plan, now)

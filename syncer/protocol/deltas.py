@@ -14,6 +14,7 @@ from ...common.errors import Malformed
 from ...common.net.frames import Assembly
 from ...common.net.messages import LAST_DELTA, RESEND_CHUNKS, Delta, Resend, Who
 from ...common.tensors.codec import CODECS
+from ..model import spill
 from ..model.global_model import GlobalModel
 from ..rounds.types import ClosedRound, Contribution
 
@@ -169,4 +170,4 @@ class DeltaAssembler:
         steps = self._steps(announced)
         if self._norm_filter.is_implausible(announced.fragment, length, steps, announced.who[0], live):
             raise Malformed("norm", f"{length:.3g}, per step over 100 times the usual norm of this fragment's merges")
-        return replace(announced, outer_gradient=gradient, norm=length)
+        return replace(announced, outer_gradient=spill.keep_delta(gradient), norm=length)

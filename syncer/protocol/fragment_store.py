@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection
+from concurrent.futures import Executor
 
 from ...common.net.frames import split
 from ...common.net.messages import Alive, Delta, Update
+from ..model import spill
 from ..model.aggregate import step_scale, token_weight
 from ..model.global_model import GlobalModel, MergeResult
 from ..rounds.types import ClosedRound, Contribution
@@ -43,16 +45,19 @@ class FragmentStore:
         """
         return self.deltas.take(delta, live)
 
-    def merge(self, closed: ClosedRound) -> MergeResult:
+    def merge(self, closed: ClosedRound, pool: Executor | None = None) -> MergeResult:
         """Compute the fragment's next version. This has no side effects, so it may run in a worker thread.
 
         Raises:
             MergeFailed: The result is not finite.
+            SpillAborted: The syncer was stopped while its disk was full.
 
         """
         weights = [token_weight(a.tokens, a.steps) for a in closed.answers]
         scale = step_scale([a.steps for a in closed.answers], weights) if self.model.settings.max_lead else 1.0
-        return self.model.merge(closed.call.fragment, [a.outer_gradient for a in closed.answers], weights, scale)
+        deltas = [a.outer_gradient for a in closed.answers]
+        with spill.merging():
+            return self.model.merge(closed.call.fragment, deltas, weights, scale, pool)
 
     def commit(self, closed: ClosedRound, result: MergeResult, t: int, now: float) -> list[Update]:
         """Make `result` the current version at global step `t`, and return the messages that publish it."""

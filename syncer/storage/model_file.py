@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
 
 import torch
@@ -14,12 +15,13 @@ from torch import Tensor
 from ...common.errors import Malformed, SettingError
 from ...common.files import replacing
 from ...common.tensors.digests import base_digest
-from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of, rows_of, views
+from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of, new_vector, rows_of, views
 from ...common.tensors.fragments import (
     DTYPE_LETTERS,
     MERGED_KINDS,
     QUANTIZATION_STATE,
     WRAPPER_NAMES,
+    Fragment,
     Layout,
     Plan,
     Provenance,
@@ -28,6 +30,7 @@ from ...common.tensors.fragments import (
     tensor_from_wire,
 )
 from ...common.tensors.static_tensor_format import static_tensors
+from ..model import spill
 from ..model.global_model import GlobalModel
 from .tensor_file import tensor_chunks
 
@@ -99,7 +102,7 @@ def read_model(plan: Plan, path: Path) -> tuple[list[Tensor], bytes]:
 
     A tied tensor may have any of its names, a trained one any floating dtype. Names that the layout does not have and
     the prefixes of a wrapper in which the model was saved are ignored. SettingError names the file and the first wrong
-    tensor. No more than one tensor is in memory beside the result. Base tensors may be absent; if the file has them or
+    tensor. Fragments are read one at a time, within the budget. Base tensors may be absent; if the file has them or
     their digests, they must match the learner's.
     """
     places = _places_of(path)
@@ -111,24 +114,24 @@ def read_model(plan: Plan, path: Path) -> tuple[list[Tensor], bytes]:
         elif spec.kind != "base":
             raise SettingError(f"{path} has no {spec.describe()}; give a file of the same model")
     _check_base(plan.layout, members, path)
-    vectors = [torch.zeros(part.length, dtype=torch.float32, device="cpu") for part in plan.fragments]
-    targets = defaultdict(list)
-    for part, vector in zip(plan.fragments, vectors, strict=True):
-        for span in part.spans:
-            targets[span.tensor.name].append((span, vector[span.offset : span.stop]))
-    static: dict[str, bytes] = {}
-    try:
-        for place, wanted in members.items():
+    sources = {spec.name: (place, name) for place, wanted in members.items() for spec, name in wanted}
+
+    def tensors(specs: Iterable[TensorSpec]) -> Iterator[Tensor]:
+        for place, group in groupby(specs, lambda spec: sources[spec.name][0]):
             with safe_open(place, framework="pt") as file:
-                for spec, name in (pair for pair in wanted if pair[0].kind != "base"):
-                    tensor = _checked(spec, file.get_tensor(name), path)
-                    if spec.kind != "trainable" and spec.numel:
-                        static[spec.name] = bytes(bytes_of(tensor))
-                    for span, target in targets[spec.name]:
-                        target.copy_(rows_of(span, tensor).reshape(-1))
+                yield from (_checked(spec, file.get_tensor(sources[spec.name][1]), path) for spec in group)
+
+    def vector(part: Fragment) -> Tensor:
+        flat = new_vector(part.length).zero_()
+        for span, tensor in zip(part.spans, tensors(span.tensor for span in part.spans), strict=True):
+            flat[span.offset : span.stop] = rows_of(span, tensor).reshape(-1)
+        return spill.keep(flat)
+
+    try:
+        vectors = [vector(part) for part in plan.fragments]
+        return vectors, b"".join(bytes(bytes_of(tensor)) for tensor in tensors(plan.layout.static) if tensor.numel())
     except (OSError, SafetensorError) as error:
         raise SettingError(f"cannot read {path}: {error}") from error
-    return vectors, b"".join(static[spec.name] for spec in plan.layout.static if spec.numel)
 
 
 def _check_base(layout: Layout, members: Mapping[Path, Sequence[tuple[TensorSpec, str]]], path: Path) -> None:
@@ -208,6 +211,6 @@ def _checked(spec: TensorSpec, tensor: Tensor, path: Path) -> Tensor:
             f"{path} has {spec.name} {actual}, the model {spec.describe()}; give a file of the same model"
         )
     tensor = tensor.to(DTYPE_OF[spec.dtype])
-    if is_merged and not torch.isfinite(tensor).all():
+    if is_merged and spec.numel and not all(end.isfinite() for end in torch.aminmax(tensor)):  # needs no temporary
         raise SettingError(f"{path} has a value in {spec.name} that is not finite in {spec.dtype}")
     return tensor

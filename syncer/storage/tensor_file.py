@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of
+from ..model import spill
 from .backend import Bytes
 
 NAME_OF = {
@@ -79,7 +80,7 @@ def read_tensors(chunks: Iterator[Bytes], size: int) -> dict[str, Tensor]:
 
     header_bytes = int.from_bytes(bytes_of(read([8])), "little")
     for name, row in json.loads(bytes(bytes_of(read([header_bytes])))).items():
-        tensors[name] = read(row["shape"], dtypes[row["dtype"]])
+        tensors[name] = spill.keep(read(row["shape"], dtypes[row["dtype"]]))
     if current.read(1) or any(chunks):
         raise ValueError("the file is longer than its header says")
     return tensors

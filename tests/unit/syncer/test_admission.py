@@ -55,16 +55,17 @@ def test_a_model_that_this_machine_cannot_hold_is_refused_and_the_next_learner_i
     assert joining.reply(hello("b", layout(100)), Membership(), 0.0).verdict == "seed"
 
 
-def test_a_model_above_the_memory_limit_of_the_container_is_refused(
+def test_a_fragment_above_the_memory_limit_of_the_container_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "cgroup").write_text("0::/\n")
     (tmp_path / "memory.max").write_text(f"{2**28}\n")
     monkeypatch.setattr(limits, "OWN_CGROUPS", tmp_path / "cgroup")
     monkeypatch.setattr(limits, "CGROUP_MOUNT", tmp_path)
+    monkeypatch.setattr(limits, "OWN_MOUNTS", Path("/dev/null"))
     reply = admission().reply(hello("a", layout(2**26)), Membership(), 0.0)
     assert reply.verdict == "refused"
-    assert "at least 0.50 GiB of memory, but the syncer is limited to 0.25 GiB" in reply.reason
+    assert "at least 0.54 GB of memory, but the syncer is limited to 0.27 GB; raise --fragments" in reply.reason
 
 
 def test_no_more_learners_are_let_in_than_messages_can_name_and_those_who_are_in_stay() -> None:

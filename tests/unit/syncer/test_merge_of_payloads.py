@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 import pytest
@@ -14,6 +16,7 @@ from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import ALIGN, Fragment, Layout, TensorSpec
+from decoupled_diloco.syncer.model import parallel
 from decoupled_diloco.syncer.model.aggregate import merge, norm
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from hypothesis import given, settings
@@ -98,6 +101,44 @@ def test_versions_and_all_that_follows_from_them_have_the_same_bits(
 
     fast, slow = on_both_paths(work)
     assert fast == slow
+
+
+@pytest.mark.parametrize("dtype", [torch.uint8, torch.float32, torch.float64])
+@pytest.mark.parametrize("threads", [1, 4])
+def test_any_number_of_threads_gives_the_same_bits(
+    threads: int, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(parallel, "TASK_BLOCKS", 7)
+    sizes = (1, 33_001, 129, 31, 1000, 5000, 128)
+    specs = tuple(TensorSpec(name=f"{i}", shape=(n,), dtype="float32") for i, n in enumerate(sizes))
+    plan = balanced_plan(Layout(specs), 1)
+    (fragment,) = plan.fragments
+    run = RunSettings(run="one", fragments=1, overlap=1, outer_momentum=0.9)
+    model = GlobalModel.from_version_zero(plan, run, [torch.zeros(fragment.length)], b"")
+    deltas = [payload(fragment, seed, 1.0) for seed in range(5)]
+    if dtype != torch.uint8:  # with inexact products, so that the order of the sums matters
+        deltas = [INT4.decode_delta(model.public[0], each).to(dtype).sin() for each in deltas]
+    model.commit(model.merge(0, deltas[:1], [1.0]))
+
+    def work(pool: ThreadPoolExecutor | None = None) -> tuple[list[str], str, float]:
+        merged = model.merge(0, deltas, [1.0, 3.0, 2.0, 1.0, 7.0], pool=pool)
+        tensors = (merged.public, merged.residual, *merged.optimizer_state.values())
+        return [digest(tensor) for tensor in tensors], merged.digest, merged.delta_norm
+
+    with ThreadPoolExecutor(threads) as pool:
+        assert on_both_paths(lambda: pool.submit(work, pool).result()) == on_both_paths(work)
+
+
+def test_tasks_run_concurrently_and_an_error_in_another_thread_is_raised() -> None:
+    all_running, caller = threading.Barrier(3, timeout=30), threading.current_thread()
+
+    def task(_begin: int, _end: int) -> None:
+        all_running.wait()
+        if threading.current_thread() is not caller:
+            raise Malformed("code")
+
+    with ThreadPoolExecutor(2) as pool, pytest.raises(Malformed):
+        parallel.run_tasks(task, range(4), pool)
 
 
 @pytest.mark.parametrize("at", [1, 12, -1])

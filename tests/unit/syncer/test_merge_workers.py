@@ -18,7 +18,7 @@ class SlowStore:
     def __init__(self) -> None:
         self.may_end = threading.Event()
 
-    def merge(self, merge: Any) -> Any:
+    def merge(self, merge: Any, _pool: object) -> Any:
         self.may_end.wait(30)
         if isinstance(merge, Exception):
             raise merge
