@@ -12,7 +12,7 @@ import sys
 import threading
 import traceback
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -40,7 +40,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     work after the current step, and train() raises SystemExit(143).
 
     Args:
-        address: The broker's address, tcp://HOST:PORT. Defaults to DILOCO_BROKER.
+        address: The broker's address, tcp://HOST:PORT, or a list of addresses. Defaults to DILOCO_BROKER.
         stop_run: Whether a callback that stops the Trainer ends the run for all learners, if this learner has that
             right. If False, the learner only leaves, as it should at a job's time limit.
         **options: Keyword arguments for join(), such as `key`, or `shared_data=False` if each learner has its own data.
@@ -55,7 +55,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     _training: Training
     _trainer: Any
 
-    def __init__(self, address: str | None = None, *, stop_run: bool = True, **options: Any) -> None:
+    def __init__(self, address: str | Sequence[str] | None = None, *, stop_run: bool = True, **options: Any) -> None:
         self._options = options | {"address": address, "stop_run": stop_run}
         self._batches: list[Any] = []
         """Micro-batches of the current step."""

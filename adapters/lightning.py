@@ -6,7 +6,7 @@ import math
 import signal
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from importlib import import_module
@@ -37,7 +37,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     work after the current batch, and fit() raises SystemExit(143).
 
     Args:
-        address: The broker's address, tcp://HOST:PORT. Defaults to DILOCO_BROKER.
+        address: The broker's address, tcp://HOST:PORT, or a list of addresses. Defaults to DILOCO_BROKER.
         stop_run: Whether a callback that stops the Trainer ends the run for all learners, if this learner has that
             right. If False, the learner only leaves, as it should at a job's time limit.
         **options: Keyword arguments for join(), such as `key`, or `shared_data=False` if each learner has its own data.
@@ -51,7 +51,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     _limits: _Limits
     """Both exist only while `session` does, because Lightning pickles callbacks to start processes."""
 
-    def __init__(self, address: str | None = None, *, stop_run: bool = True, **options: Any) -> None:
+    def __init__(self, address: str | Sequence[str] | None = None, *, stop_run: bool = True, **options: Any) -> None:
         self.session: Session | None = None
         """None unless fit() trains."""
         self.finished = False

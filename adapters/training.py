@@ -19,6 +19,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from ..common.config import COPY_VARIABLE, variable
 from ..common.errors import SettingError
 from ..common.log import get_logger
+from ..learner.arguments import address_text
 from ..learner.checks.training_checks import sample_of
 from ..learner.model.optimizer_groups import Optimizers
 from ..learner.session import join
@@ -46,7 +47,7 @@ class Training:
         self._stops_run: bool = options.pop("stop_run")
         self._copy = int(os.environ.get(COPY_VARIABLE) or 0)
         """This learner's number under `diloco up`, or 0."""
-        self._broker: str = options["address"] or os.environ.get(variable("broker"), "")
+        self._broker = address_text(options["address"] or os.environ.get(variable("broker"), ""))
         if self._broker in _finished_brokers:
             raise SettingError(f"this script has already finished its run; {_ONE_CALL}")
         # With local statistics, each learner would end with a model that predicts differently.

@@ -237,7 +237,7 @@ def ping(broker: str, key: Path | None, run: str, timeout_seconds: float, *, bea
     """Send a message through the broker and back.
 
     Prints the round-trip time, in milliseconds, of control and bulk messages. Exit code 0 if they return, 3 if not, as
-    for a health check.
+    for a health check. With a list of brokers, one that answers is enough.
 
     Example: diloco ping --broker tcp://HOST:5550 --beat
     """
@@ -248,7 +248,10 @@ def ping(broker: str, key: Path | None, run: str, timeout_seconds: float, *, bea
 
 @group.command()
 @click.argument("run")
-@click.option("--broker", help="Address of the broker. Without it: that of the run's `diloco up`, or the default one.")
+@click.option(
+    "--broker",
+    help="Broker addresses, separated by commas. Without it: that of the run's `diloco up`, or the default one.",
+)
 @click.option("--key", type=PATH, help="The syncer's key file, or one that was created with --may-stop.")
 @click.option(
     "--timeout", "timeout_seconds", default=10.0, show_default=True, help="Seconds to wait for a silent syncer."

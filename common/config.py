@@ -495,7 +495,8 @@ class LearnerConfig(Settings):
     """Configuration of a learner process, or of one join() in a user's script."""
 
     broker: str = DEFAULT_BROKER
-    """Address of the broker: tcp://HOST:PORT."""
+    """Address of the broker: tcp://HOST:PORT. If spare syncers have their own brokers, list all of them,
+    separated by commas."""
     name: str
     run: str = ""
     """Name of the run to join. Without it: the only run on the broker."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import wraps
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar, cast, overload
@@ -19,7 +19,7 @@ class WithLeadingAddress(Protocol[P, R_co]):
     """A function whose keyword argument `address` may also be passed as the first positional argument."""
 
     @overload
-    def __call__(self, leading_address: str | None, /, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    def __call__(self, leading_address: str | Sequence[str] | None, /, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
     @overload
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
 
@@ -30,11 +30,17 @@ def with_leading_address(function: Callable[P, R_co]) -> WithLeadingAddress[P, R
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        if args and isinstance(args[0], str | None):
+        if args and _is_address(args[0]):
             return untyped(*args[1:], address=args[0], **kwargs)
         return untyped(*args, **kwargs)
 
     return cast("WithLeadingAddress[P, R_co]", call)
+
+
+def _is_address(value: object) -> bool:
+    if isinstance(value, list | tuple):
+        return all(isinstance(each, str) for each in value)
+    return isinstance(value, str | None)
 
 
 class Target(NamedTuple):
@@ -46,7 +52,7 @@ class Target(NamedTuple):
     key: Path | str | None
 
 
-def resolve_target(address: str | None, run: str, name: str | None, key: Path | str | None) -> Target:
+def resolve_target(address: str | Sequence[str] | None, run: str, name: str | None, key: Path | str | None) -> Target:
     """Fill in missing arguments from the variables that `diloco learner` reads. SettingError if there is no address."""
     address = _variable("broker") if address is None else address
     if address is None:
@@ -55,7 +61,12 @@ def resolve_target(address: str | None, run: str, name: str | None, key: Path | 
             f"{variable('broker')}, or pass address='tcp://HOST:{DEFAULT_PORT}'"
         )
     name = _variable("name") if name is None else name
-    return Target(address, run or _variable("run") or "", name, _variable("key") if key is None else key)
+    return Target(address_text(address), run or _variable("run") or "", name, _variable("key") if key is None else key)
+
+
+def address_text(address: str | Sequence[str]) -> str:
+    """Return one address or several as a comma-separated list."""
+    return address if isinstance(address, str) else ",".join(map(str, address))
 
 
 def _variable(field: str) -> str | None:

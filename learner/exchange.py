@@ -18,8 +18,6 @@ class ModelExchange:
         self.local_model, self.counters = local_model, counters
         self.public: list[PublicFragment] = list(joined.public)
         """The public fragments that were adopted last: the anchors of the deltas."""
-        self.epoch = joined.epoch
-        """That of the newest adoption."""
         self._mailbox = mailbox
         self._captures: dict[int, Capture] = {}
         """The last capture of each fragment, kept where a rebase needs it."""
@@ -68,8 +66,7 @@ class ModelExchange:
         for arrival in arrivals:
             since = self._write(arrival, how)
             self.public[arrival.fragment] = arrival.public
-            self.counters.adopted(arrival.fragment, arrival.epoch, arrival.public.version, since)
-        self.epoch = arrivals[-1].epoch
+            self.counters.adopted(arrival.fragment, arrival.public.version, since)
 
     def _write(self, arrival: Arrival, how: str) -> Counts | None:
         """Write one fragment. Returns the counters since which the learner's own progress was kept, if it was."""

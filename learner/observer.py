@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Self
 
@@ -12,6 +13,7 @@ from ..common.config import RunSettings, TaskSettings
 from ..common.errors import DilocoError
 from ..common.net.messages import Beat
 from ..common.tensors.fragments import Plan
+from .arguments import address_text
 from .checks.owner import Owner
 from .model.base import with_base
 from .model.layout import BufferChoice, inventory
@@ -28,7 +30,7 @@ class Observer:
     The constructor blocks until the global model has arrived. A network thread then keeps it up to date.
 
     Args:
-        address: The broker's address, tcp://HOST:PORT.
+        address: The broker's address, tcp://HOST:PORT, or a list of addresses.
         model: A module with the same layout and base model as the run's. The constructor writes its small frozen
             parameters and its buffers; afterwards only `load` modifies it.
         run: The run's name, as in `join`.
@@ -53,7 +55,7 @@ class Observer:
     @outside_inference_mode
     def __init__(
         self,
-        address: str,
+        address: str | Sequence[str],
         model: nn.Module,
         *,
         run: str = "",
@@ -65,7 +67,7 @@ class Observer:
     ) -> None:
         self._link, joined = connect(
             with_base(model, inventory(model, buffers=buffers), send_frozen=send_frozen),
-            address,
+            address_text(address),
             run=run,
             name=name,
             key=key,

@@ -7,7 +7,7 @@ It waits for the network only after its last step.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Self, cast
@@ -84,7 +84,7 @@ def join(
     model: nn.Module,
     optimizer: Optimizers,
     *,
-    address: str | None = None,
+    address: str | Sequence[str] | None = None,
     name: str | None = None,
     run: str = "",
     masters: Mapping[str, Tensor] | None = None,
@@ -122,6 +122,7 @@ def join(
             parameters. An optimizer that is created later for the same parameters is detected. If None, every call
             to step() counts as a step.
         address: The broker's address, tcp://HOST:PORT. Defaults to DILOCO_BROKER, which `diloco up -- COMMAND` sets.
+            Given several (a list, or separated by commas), the learner uses the broker of the leading syncer.
             It may also be passed first: `join(address, model, optimizer)`.
         name: The learner's name, [a-z0-9-]. Defaults to DILOCO_NAME, or else to the key's name, the host name and
             four random characters.
@@ -486,10 +487,12 @@ class Session:
             if pending.failure is not None:
                 log.warning("left_without_answers", learner=self.name, sentence=str(pending.failure))
             elif pending.final is None and not self._swapped:
-                self._journal.boundary(self._counters.now, (), answered=self._answer(pending.calls))
+                overwritten = {arrival.fragment for arrival in pending.arrivals}
+                calls = tuple(call for call in pending.calls if call.fragment not in overwritten)
+                self._journal.boundary(self._counters.now, (), answered=self._answer(calls))
                 deadline = (self._mailbox.preempted_at or now) + self._link.config.notice_seconds
                 if not (self._resetting or pending.nonfinite):
-                    self._exchange.hand_in(deadline, {arrival.fragment for arrival in pending.arrivals})
+                    self._exchange.hand_in(deadline, overwritten)
             if self._mailbox.preempted_at is None:
                 log.warning("left_before_the_end", learner=self.name, sentence=_EARLY)
         reason = "finished" if self.finished else reason
@@ -540,7 +543,7 @@ class Session:
         self.preempted = pending.preempted and not self.finished
 
     def _await_end(self, *, has_data: bool) -> None:
-        """Answer calls without training. With `has_data`, return if the run needs more steps after a rollback."""
+        """Answer calls without training. With `has_data`, return if the run needs more steps after all."""
         began, is_idle = self._link.now(), True
         try:
             while is_idle and not (self.finished or self.preempted):
@@ -631,10 +634,10 @@ class Session:
         raise failure
 
     def _report_status(self, *, is_idle: bool = False) -> None:
-        counters, epoch = self._counters, self._exchange.epoch
+        counters = self._counters
         remaining = counters.unmerged() if is_idle else None
         self._mailbox.post_status(
             TrainingStatus(
-                counters.now, self._timer.times, self._losses.value, epoch, counters.versions, remaining, self._batches
+                counters.now, self._timer.times, self._losses.value, counters.versions, remaining, self._batches
             )
         )

@@ -7,6 +7,8 @@ from __future__ import annotations
 import random
 import secrets
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import zmq
@@ -34,15 +36,33 @@ NUMBERS = random.SystemRandom()
 def ping(
     address: str, *, key: Path | None = None, run: str = "", wants_beat: bool = False, timeout_seconds: float = 5.0
 ) -> str:
-    """One line with the round-trip times to the broker at `address`.
+    """One line for each broker in `address`, with its round-trip times or its problem.
 
     wants_beat: also wait for a Beat of `run`, or of the key's run, or of any run. SettingError for a wrong argument,
-    PeerLost if something is missing after `timeout_seconds`; it says what, and why if known.
+    PeerLost if something is missing at every broker after `timeout_seconds`; it says what, and why if known.
     """
     check_bounds("timeout_seconds", timeout_seconds, above=0)
     if run:
         check_name("--run", run)
-    parsed, held = Address.parse(address), held_key(key)
+    places = Address.parse_list(address)
+    ping_one = partial(_ping_one, key=key, run=run, wants_beat=wants_beat, timeout_seconds=timeout_seconds)
+    if len(places) == 1:
+        return ping_one(places[0])
+    with ThreadPoolExecutor(len(places)) as threads:
+        results = {place: threads.submit(ping_one, place) for place in places}
+    lines = []
+    for place, result in results.items():
+        try:
+            lines.append(f"{place}: {result.result()}")
+        except PeerLost as error:
+            lines.append(str(error))
+    if all(result.exception() for result in results.values()):
+        raise PeerLost("; ".join(lines))
+    return "\n".join(lines)
+
+
+def _ping_one(parsed: Address, *, key: Path | None, run: str, wants_beat: bool, timeout_seconds: float) -> str:
+    address, held = str(parsed), held_key(key)
     run = run_of(held, run, key)
     check_sockets("a ping", 4)
     with zmq.Context[zmq.Socket[bytes]](io_threads=1) as context:

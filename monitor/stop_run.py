@@ -3,26 +3,18 @@
 from __future__ import annotations
 
 import time
+from contextlib import ExitStack, closing
 from pathlib import Path
-
-import zmq
 
 from ..common.config import DEFAULT_BROKER, NAME_PATTERN, check_bounds
 from ..common.errors import PeerLost, SettingError
 from ..common.net.auth_keys import held_key, run_of
-from ..common.net.messages import Beat, Stop, beat_topic
-from ..common.net.sockets import (
-    CONTROL_MESSAGES,
-    Address,
-    PublishSocket,
-    SubscribeSocket,
-    check_sockets,
-    refusal_of,
-    unresolved_of,
-)
+from ..common.net.brokers import BrokerList, contexts_for
+from ..common.net.messages import Beat, Stop
+from ..common.net.sockets import CONTROL_MESSAGES, Address, PublishSocket, check_sockets
 from ..common.run.folder import find_run
 
-POLL_MS = 200
+POLL_SECONDS = 0.2
 
 
 def locate(run: str, broker: str | None, key: Path | None) -> tuple[str, str, Path | None]:
@@ -49,32 +41,30 @@ def stop_run(address: str, run: str, key: Path | None = None, timeout_seconds: f
         PeerLost: The syncer neither finished nor reported its last rounds for `timeout_seconds`.
     """
     check_bounds("timeout_seconds", timeout_seconds, above=0)
-    parsed, held = Address.parse(address), held_key(key)
+    places, held = Address.parse_list(address), held_key(key)
     if held is not None and not held.can_stop:
         raise SettingError(
             f"the key {key} may not end run {run}; use the syncer's key, or one from `diloco keys new --may-stop`"
         )
-    check_sockets("stopping a run", 2)
+    check_sockets("stopping a run", 2 * len(places), contexts=len(places))
     request = Stop(run=run, name=held.name if held else "operator")
     problem = f"no syncer of run {run} answers at {address}; is the run up, and is --broker right?"
-    with zmq.Context[zmq.Socket[bytes]](io_threads=1) as context:
-        try:
-            up = PublishSocket(context, parsed.control_in, hwm_messages=CONTROL_MESSAGES, key=held)
-            down = SubscribeSocket(context, parsed.control_out, hwm_messages=CONTROL_MESSAGES, key=held)
-            down.subscribe(beat_topic(run))
-            deadline = time.monotonic() + timeout_seconds
-            while time.monotonic() < deadline:
-                down.socket.poll(POLL_MS)
-                up.look()
-                down.look()
-                while isinstance(beat := down.receive(), Beat):
-                    if beat.model_hash:
-                        return beat
-                    if beat.state in ("waiting", "seeding"):
-                        raise SettingError(f"run {run} has no model yet, so it cannot finish; stop it with Ctrl-C")
-                    if beat.state == "draining":
-                        deadline = time.monotonic() + timeout_seconds
-                up.send(request)
-        finally:
-            context.destroy(linger=0)
-    raise PeerLost(refusal_of([up, down], address, key) or unresolved_of([up, down]) or problem)
+    with contexts_for(places) as contexts, closing(BrokerList(contexts, run, held)) as brokers, ExitStack() as stack:
+        uplinks = {}
+        for place, context in contexts.items():
+            uplinks[place] = PublishSocket(context, place.control_in, hwm_messages=CONTROL_MESSAGES, key=held)
+            stack.callback(uplinks[place].close, linger=False)
+        deadline = time.monotonic() + timeout_seconds
+        while time.monotonic() < deadline:
+            brokers.wait(POLL_SECONDS)
+            for beat in brokers.leader_beats():
+                if beat.model_hash:
+                    return beat
+                if beat.state in ("waiting", "seeding"):
+                    raise SettingError(f"run {run} has no model yet, so it cannot finish; stop it with Ctrl-C")
+                if beat.state == "draining":
+                    deadline = time.monotonic() + timeout_seconds
+            if brokers.leader is not None:
+                uplinks[brokers.leader].look()
+                uplinks[brokers.leader].send(request)
+    raise PeerLost("; ".join(brokers.problems(key)) or problem)

@@ -106,11 +106,11 @@ class CountingTrainee:
         self._rebases, self._share = joined.settings.adopt == "rebase", 1.0
         self._counters, self._timer = Counters(link.me.who, joined.plan.P), StepTimer(link.now())
         self._public = list(joined.public)
-        self._epoch, self._finished = joined.epoch, False
+        self._finished = False
         self._captured: dict[int, object] = {}
         """Fragment -> end of its last capture that is not adopted yet."""
         for fragment, public in enumerate(joined.public):
-            self._counters.adopted(fragment, joined.epoch, public.version)
+            self._counters.adopted(fragment, public.version)
         self._report()
 
     def begin_step(self, share: float) -> None:
@@ -154,8 +154,8 @@ class CountingTrainee:
         until = self._captured.pop(arrival.fragment, None)
         kept = arrival.own if self._rebases and not reset and until is not None and until == arrival.own else None
         self._public[arrival.fragment] = arrival.public
-        self._counters.adopted(arrival.fragment, arrival.epoch, arrival.public.version, kept)
+        self._counters.adopted(arrival.fragment, arrival.public.version, kept)
 
     def _report(self) -> None:
         counters = self._counters
-        self._mailbox.post_status(TrainingStatus(counters.now, self._timer.times, None, self._epoch, counters.versions))
+        self._mailbox.post_status(TrainingStatus(counters.now, self._timer.times, None, counters.versions))

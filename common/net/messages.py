@@ -323,6 +323,9 @@ class Welcome(Identified, kind="welcome"):
     fragments: int = _f(_whole(0, MAX_FRAGMENTS), default=0)
     """P, the number of fragments."""
     plan_digest: str = _f(_digest, default="")
+    versions: tuple[int, ...] = _f(_list(_version, MAX_FRAGMENTS), default=())
+    digests: tuple[str, ...] = _f(_list(_text(16), MAX_FRAGMENTS), default=())
+    """Each fragment's current version and the first 16 hex digits of its digest. The receiver keeps what agrees."""
     static_dtypes: str = _f(_text(MAX_TENSORS), default="")
     """The dtypes in which the run sends static tensors (`Layout.static_dtypes`); empty = the receiver's own."""
     static_digest: str = _f(_text(16), default="")
@@ -342,7 +345,7 @@ class Alive(Identified, kind="alive"):
     """Learner -> syncer, each second: counters, cumulative since the learner's start."""
 
     epoch: int = _f(_epoch)
-    """Epoch of the versions below."""
+    """Epoch of the syncer that last welcomed this learner."""
     local_steps: int = _f(_count)
     tokens: int = _f(_count)
     step_seconds: float = _f(_seconds)
@@ -402,7 +405,7 @@ class Fetch(Identified, kind="fetch"):
 
     epoch: int = _f(_epoch)
     what: str = _f(_one_of(("update", "keyframe")))
-    """update: the Update to `version` if it is still kept, otherwise the last one. keyframe: its current f32 values."""
+    """update: the Update to `version` if it is still kept, otherwise a keyframe. keyframe: its current f32 values."""
     fragment: int = _f(_fragment)
     """P = the static tensors (what = keyframe)."""
     version: int = _f(_version)

@@ -65,6 +65,10 @@ class Address:
     @classmethod
     def parse(cls, text: str) -> Self:
         """The address in `tcp://HOST:PORT`; SettingError if `text` has another form."""
+        if "," in text:
+            raise SettingError(
+                f"a syncer uses one broker, not the list {text[:200]!r}; give it its own broker's address"
+            )
         wrong = SettingError(
             f"the broker's address {text[:200]!r} must look like tcp://HOST:{DEFAULT_PORT} (IPv6: tcp://[::1]:{DEFAULT_PORT})"
         )
@@ -82,6 +86,15 @@ class Address:
                 f"the broker's port must be between 1 and 65532, not {port}: it uses four consecutive ports"
             )
         return cls(host, port)
+
+    @classmethod
+    def parse_list(cls, text: str) -> list[Self]:
+        """The distinct addresses in a comma-separated list; SettingError if one is invalid.
+
+        >>> [address.host for address in Address.parse_list("tcp://a:5550, tcp://b:5550")]
+        ['a', 'b']
+        """
+        return list(dict.fromkeys(cls.parse(part) for part in re.split(r"\s*,\s*", text)))
 
     @property
     def control_in(self) -> str:
@@ -132,13 +145,17 @@ PYZMQ_FILES, PYZMQ_THREADS = 7, 3
 """What pyzmq takes at the first payload sent without a copy, to be notified when its memory may be freed."""
 
 
-def check_sockets(who: str, sockets: int, *, io_threads: int = 1, threads: int = 0, zero_copy: bool = False) -> None:
-    """Raise LimitReached unless `who` can open a context with `sockets` sockets, and start `threads` threads.
+def check_sockets(
+    who: str, sockets: int, *, contexts: int = 1, io_threads: int = 1, threads: int = 0, zero_copy: bool = False
+) -> None:
+    """Raise LimitReached unless `who` can open `contexts` with `sockets` sockets in all, and start `threads` threads.
 
     zero_copy: as of PublishSocket.
     """
-    files = CONTEXT_FILES + FILES_A_THREAD * io_threads + FILES_A_SOCKET * sockets + PYZMQ_FILES * zero_copy
-    check_room(who, files=files, threads=1 + io_threads + threads + PYZMQ_THREADS * zero_copy)
+    files = (
+        contexts * (CONTEXT_FILES + FILES_A_THREAD * io_threads) + FILES_A_SOCKET * sockets + PYZMQ_FILES * zero_copy
+    )
+    check_room(who, files=files, threads=contexts * (1 + io_threads) + threads + PYZMQ_THREADS * zero_copy)
 
 
 class BrokerConnection:
@@ -182,10 +199,10 @@ class BrokerConnection:
         """Why the broker's host name cannot be resolved, in a sentence; "" if it can, or that is not known."""
         return self._host.unresolved
 
-    def close(self) -> None:
-        """Close the socket; queued messages are still sent during the linger time while the context is closed."""
+    def close(self, *, linger: bool = True) -> None:
+        """Close the socket. With `linger`, queued messages are still sent while the context is closed."""
         self._monitor.close()
-        self.socket.close()
+        self.socket.close(None if linger else 0)
 
 
 def refusal_of(connections: Iterable[BrokerConnection], broker: str, key: Path | None) -> str:

@@ -4,21 +4,20 @@ as in its key. Does not load torch.
 
 from __future__ import annotations
 
-import math
 import re
 import secrets
 import socket
 import time
+from contextlib import closing
 from pathlib import Path
-
-import zmq
 
 from ...common.config import check_name
 from ...common.errors import PeerLost, Refused, SettingError
 from ...common.log import get_logger
 from ...common.net.auth_keys import Key, Role, check_called, held_key, run_of
-from ...common.net.messages import Beat, beat_topic
-from ...common.net.sockets import CONTROL_MESSAGES, Address, SubscribeSocket, check_sockets, refusal_of, unresolved_of
+from ...common.net.brokers import BrokerList, contexts_for
+from ...common.net.messages import Beat
+from ...common.net.sockets import Address, check_sockets
 from ..protocol.syncer_contact import other_version
 
 log = get_logger("learner")
@@ -31,7 +30,7 @@ NAME_CHARACTERS = 40
 
 
 def discover(address: str, run: str = "", timeout_seconds: float = 60.0, key: Path | None = None) -> Beat:
-    """A beat of run `run`, or of the key's run, or of the only run with beats at `address` (tcp://HOST:PORT).
+    """A beat of run `run`, or of the key's run, or of the only run with beats at the brokers in `address`.
 
     Raises SettingError if there are several runs (it lists them) or the key is of another run, PeerLost without a beat
     within `timeout_seconds`, or Refused if the broker still rejects the key by then.
@@ -39,16 +38,11 @@ def discover(address: str, run: str = "", timeout_seconds: float = 60.0, key: Pa
     """
     if run:
         check_name("--run", run)
-    place, held = Address.parse(address), held_key(key)
+    places, held = Address.parse_list(address), held_key(key)
     run = run_of(held, run, key)
-    check_sockets("looking for a run", 1)
-    with zmq.Context[zmq.Socket[bytes]](io_threads=1) as context:
-        downlink = SubscribeSocket(context, place.control_out, hwm_messages=CONTROL_MESSAGES, key=held)
-        try:
-            downlink.subscribe(beat_topic(run))
-            beats = _listen(downlink, address, run, timeout_seconds, key)
-        finally:
-            downlink.close()
+    check_sockets("looking for a run", len(places), contexts=len(places))
+    with contexts_for(places) as contexts, closing(BrokerList(contexts, run, held)) as brokers:
+        beats = _listen(brokers, address, run, timeout_seconds, key)
     if len(beats) > 1:
         raise SettingError(
             f"several runs are at {address}: {', '.join(sorted(beats))}; choose one by --run, or in a script by run="
@@ -56,42 +50,39 @@ def discover(address: str, run: str = "", timeout_seconds: float = 60.0, key: Pa
     return next(iter(beats.values()))
 
 
-def _listen(
-    downlink: SubscribeSocket, address: str, run: str, timeout_seconds: float, key: Path | None
-) -> dict[str, Beat]:
+def _listen(brokers: BrokerList, address: str, run: str, timeout_seconds: float, key: Path | None) -> dict[str, Beat]:
     start = time.monotonic()
     until, logged_at = start + timeout_seconds, start
     beats: dict[str, Beat] = {}
-    problem = ""
-    missing, rejected = f"syncer of run {run}" if run else "syncer", downlink.rejected
+    problem = hint = ""
+    missing = f"syncer of run {run}" if run else "syncer"
     while (now := time.monotonic()) < until:
-        downlink.socket.poll(min(100, math.ceil((until - now) * 1000)))
-        downlink.look()
-        while (message := downlink.receive()) is not None:
-            if isinstance(message, Beat):
-                if message.run == run:
-                    return {run: message}
-                if message.state == "stopping":
-                    continue
-                if not beats:
-                    until = now + SINCE_FIRST_SECONDS
-                if message.run not in beats or message.epoch >= beats[message.run].epoch:
-                    beats[message.run] = message
-        problem = refusal_of([downlink], address, key) or unresolved_of([downlink])
+        brokers.wait(min(0.1, until - now))
+        for _, beat in brokers.beats():
+            if beat.run == run:
+                return {run: beat}
+            if beat.state == "stopping":
+                continue
+            if not beats:
+                until = now + SINCE_FIRST_SECONDS
+            if beat.run not in beats or beat.epoch >= beats[beat.run].epoch:
+                beats[beat.run] = beat
+        hint = max(other_version(downlink.rejected) for downlink in brokers.downlinks.values())
+        problem = "; ".join(brokers.problems(key))
         if not beats and now - logged_at >= SAY_SECONDS:
             logged_at = now
             log.info(
                 "waiting",
-                waits_for=problem or f"a {missing}{other_version(rejected)}",
+                waits_for=problem or f"a {missing}{hint}",
                 address=address,
                 seconds=round(now - start),
             )
     if not beats:
         if problem:
-            error = Refused if refusal_of([downlink], address, key) else PeerLost
+            error = Refused if brokers.all_refuse else PeerLost
             raise error(f"{problem}; nothing arrived for {timeout_seconds:g} s")
         raise PeerLost(
-            f"no {missing} answered at {address} within {timeout_seconds:g} s{other_version(rejected)}; "
+            f"no {missing} answered at {address} within {timeout_seconds:g} s{hint}; "
             "are the broker and the syncer running, and is the address right?"
         )
     return beats

@@ -1,5 +1,5 @@
 """Network thread of a learner or observer: owns its four sockets, passes messages between them and the protocol core,
-and supplies the time.
+and supplies the time. Given several brokers, it listens to all of them and connects those sockets to the leader's.
 
 It is a daemon thread, so it never keeps a program alive. The session's next call raises any failure of it.
 
@@ -13,7 +13,7 @@ import math
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Protocol
 
 import torch
@@ -23,6 +23,7 @@ from ...common.config import LearnerConfig
 from ...common.errors import DilocoError
 from ...common.log import get_logger
 from ...common.net.auth_keys import held_key
+from ...common.net.brokers import BrokerList, contexts_for
 from ...common.net.messages import ADDRESSED_KINDS, MESSAGES, Alive, Hello, Plane, beat_topic, prefix
 from ...common.net.sockets import (
     CONTROL_MESSAGES,
@@ -89,10 +90,16 @@ class Link:
 
     def __init__(self, config: LearnerConfig, me: Identity, initial_model: InitialModelOf | None = None) -> None:
         """Raises LimitReached if this process may not open its sockets or start its threads."""
-        check_sockets(f"{me.role} {me.name}", 4, threads=3)
+        self._addresses = Address.parse_list(config.broker)
+        count = len(self._addresses)
+        check_sockets(f"{me.role} {me.name}", 4 + (count if count > 1 else 0), contexts=count, threads=3)
         self.config, self.me = config, me
         self._key = held_key(config.key)
-        self.address = Address.parse(config.broker)
+        self.address = self._addresses[0]
+        """The broker in use."""
+        self._earlier_traffic = ByteCounts()
+        """Through the brokers that were used before."""
+        self._problems: list[str] = []
         self.mailbox, self.core = self.new_core(initial_model)
         self.mailbox.allow_stop(allowed=may_stop(self._key))
         self._waker = Waker()
@@ -137,14 +144,12 @@ class Link:
             one_thread_for_torch()
             give_way_to_training()
             torch.set_flush_denormal(False)  # threads inherit it, and all processes must compute the same bits
-            context: Context = zmq.Context(io_threads=1)
-            try:
-                with own_stream(self.me.public_device):
-                    self._serve(context)
-            except BaseException as failure:  # noqa: BLE001 the training thread raises it
-                self._report(failure)  # a waiting join must not depend on how long closing takes
-            finally:
-                context.destroy()
+            with contexts_for(self._addresses) as contexts:
+                try:
+                    with own_stream(self.me.public_device):
+                        self._follow_leader(contexts)
+                except BaseException as failure:  # noqa: BLE001 the training thread raises it
+                    self._report(failure)  # a waiting join must not depend on how long closing takes
         except BaseException as failure:  # noqa: BLE001 as above
             self._report(failure)
         finally:
@@ -167,8 +172,13 @@ class Link:
         self.mailbox.fail(error)
         log.error("link_failed", exc_info=failure)
 
-    def _serve(self, context: Context) -> None:
-        """Open the sockets, loop, close them. Their linger time lets messages that were sent go out."""
+    def _follow_leader(self, contexts: dict[Address, Context]) -> None:
+        with closing(BrokerList(contexts if len(contexts) > 1 else {}, self.config.run, self._key)) as brokers:
+            while not self.core.over and not self._abandoned:
+                self._serve(contexts[self.address], brokers)
+
+    def _serve(self, context: Context, brokers: BrokerList) -> None:
+        """Exchange messages through the broker at `address`, until the session ends or the leader's broker changes."""
         address, run = self.address, self.config.run
         topics = {Plane.CONTROL: [prefix(run, "call")], Plane.BULK: [prefix(run, "fragment")]}
         for kind in ADDRESSED_KINDS:
@@ -190,11 +200,11 @@ class Link:
             poller.register(socket, zmq.POLLIN)
         try:
             with self._heartbeat_thread(up, down):
-                while not self.core.over and not self._abandoned:
+                while not (self.core.over or self._abandoned or self._switch_broker(brokers)):
                     with self._control_lock:
                         poller.poll(BUSY_MS if self.core.busy else POLL_MS)
                         self._waker.clear()
-                        self._check_connections(connections)
+                        self._check_connections(connections, brokers)
                     self._stuck_at = time.monotonic() + STUCK_SECONDS
                     self._receive(down)
                     self._answer_calls()
@@ -202,8 +212,19 @@ class Link:
                         self._send_control(up, down)
                     self._send_bulk(up[Plane.BULK])
         finally:
+            self._earlier_traffic = self._traffic(up, down)
             for connection in connections:
-                connection.close()
+                connection.close(linger=self.address == address)
+
+    def _switch_broker(self, brokers: BrokerList) -> bool:
+        """Set `address` to the leader's broker. Returns whether that changed it."""
+        beats = brokers.leader_beats()
+        if brokers.leader is None or brokers.leader == self.address:
+            return False
+        self.address = brokers.leader
+        log.info("broker_changed", learner=self.me.name, broker=str(self.address), epoch=beats[-1].epoch)
+        self.core.receive(beats[-1], Plane.CONTROL, time.monotonic())  # drops what was queued for the old leader
+        return True
 
     @contextmanager
     def _heartbeat_thread(self, up: dict[Plane, PublishSocket], down: dict[Plane, SubscribeSocket]) -> Iterator[None]:
@@ -216,7 +237,7 @@ class Link:
                     with self._control_lock:
                         if (now := time.monotonic()) >= self._overdue_at:
                             self._overdue_at = now + OVERDUE_SECONDS
-                            if now < self._stuck_at and (message := self.core.heartbeat(now, _traffic(up, down))):
+                            if now < self._stuck_at and (message := self.core.heartbeat(now, self._traffic(up, down))):
                                 up[Plane.CONTROL].send(message)
             except Exception as failure:  # noqa: BLE001 the training thread raises it
                 self._report(failure)
@@ -241,15 +262,21 @@ class Link:
             socket.subscribe(topic)
         return socket
 
-    def _check_connections(self, connections: list[BrokerConnection]) -> None:
+    def _check_connections(self, connections: list[BrokerConnection], brokers: BrokerList) -> None:
         """Note whether the broker rejects this learner or cannot be found, and log it when that changes."""
         for connection in connections:
             connection.look()
-        refusal = refusal_of(connections, self.config.broker, self.config.key)
-        problem = refusal or unresolved_of(connections)
-        if problem and problem != self.mailbox.refusal:
-            log.warning("broker_refuses" if refusal else "host_unresolved", learner=self.me.name, sentence=problem)
-        self.mailbox.note_refusal(problem, by_broker=bool(refusal))
+        if brokers.downlinks:  # report a spare's broker now, not when it is needed
+            problems, is_refused, event = brokers.problems(self.config.key), brokers.all_refuse, "broker_unusable"
+        else:
+            refusal = refusal_of(connections, self.config.broker, self.config.key)
+            problems, is_refused = [refusal or unresolved_of(connections)], bool(refusal)
+            event = "broker_refuses" if refusal else "host_unresolved"
+        for problem in problems:
+            if problem and problem not in self._problems:
+                log.warning(event, learner=self.me.name, sentence=problem)
+        self._problems = problems
+        self.mailbox.note_refusal("" if brokers.has_leader else "; ".join(problems), by_broker=is_refused)
 
     def _receive(self, down: dict[Plane, SubscribeSocket]) -> None:
         for plane, downlink in down.items():
@@ -273,7 +300,7 @@ class Link:
         for uplink in up.values():
             uplink.read_subscriptions()
         proven = {"control_proven": up[Plane.CONTROL].proven, "bulk_proven": up[Plane.BULK].proven}
-        for message in core.tick(now, **proven, traffic=_traffic(up, down)):
+        for message in core.tick(now, **proven, traffic=self._traffic(up, down)):
             if up[Plane.CONTROL].send(message):
                 core.sent(message, now)
                 if isinstance(message, Alive | Hello):
@@ -290,10 +317,10 @@ class Link:
                 break
             core.sent(bulk, time.monotonic())
 
-
-def _traffic(up: dict[Plane, PublishSocket], down: dict[Plane, SubscribeSocket]) -> ByteCounts:
-    return ByteCounts(
-        bytes_up=sum(uplink.bytes_sent for uplink in up.values()),
-        bytes_down=sum(downlink.bytes_received for downlink in down.values()),
-        gaps=sum(downlink.gaps for downlink in down.values()),
-    )
+    def _traffic(self, up: dict[Plane, PublishSocket], down: dict[Plane, SubscribeSocket]) -> ByteCounts:
+        earlier = self._earlier_traffic
+        return ByteCounts(
+            bytes_up=earlier.bytes_up + sum(uplink.bytes_sent for uplink in up.values()),
+            bytes_down=earlier.bytes_down + sum(downlink.bytes_received for downlink in down.values()),
+            gaps=earlier.gaps + sum(downlink.gaps for downlink in down.values()),
+        )

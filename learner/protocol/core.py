@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 from enum import Enum
 
 from ...common.config import LearnerConfig
@@ -67,7 +68,7 @@ class LearnerCore:
         self.phase = Phase.JOINING
         self.epoch = self._syncer = -1
         self.public_model: PublicModel | None = None
-        """None until welcomed under this epoch."""
+        """None until welcomed. It outlives the syncer, but changes only in the phase FOLLOWING."""
         self.outbox = Outbox(me)
         self.rejected: Counter[str] = Counter()
         """Received messages that were not valid, by reason."""
@@ -79,6 +80,8 @@ class LearnerCore:
         self._admitted: Admitted | None = None
         self._fetching_all = False
         """The whole model is being fetched; it is handed over once all of it is here."""
+        self._outdated: set[int] = set()
+        """Fragments that differed from a new syncer's. Their calls are held back until their next version arrives."""
         self._joined = False
         """The mailbox has the result of the join."""
         self._downlink: DownlinkMeter | None = None
@@ -104,7 +107,7 @@ class LearnerCore:
                 self._on_call(message, now)
             elif isinstance(message, Resend) and (message.who, message.epoch) == (self.me.who, self.epoch):
                 self.outbox.resend(message)
-            elif isinstance(message, Update | Keyframe) and self.public_model is not None:
+            elif isinstance(message, Update | Keyframe) and self.public_model and self.phase is not Phase.JOINING:
                 self._on_fragment(message, self.public_model, now)
             self._take_own_parts(now)
         except Malformed as error:
@@ -119,6 +122,8 @@ class LearnerCore:
             log.warning("rejected", reason=error.reason, detail=str(error)[:200], times=self.rejected[error.reason])
 
     def _on_beat(self, beat: Beat, plane: Plane, now: float) -> None:
+        if beat.epoch < self.epoch:
+            return
         if plane is Plane.BULK:  # proves the path; its content may be older than that of the control plane
             self._contact.bulk_beat = beat
             if self.public_model is not None and beat.syncer == self._syncer:
@@ -126,11 +131,10 @@ class LearnerCore:
             if self._downlink is not None and not self._contact.has_backlog:
                 self._downlink.note_caught_up()
             return
-        if beat.epoch < self.epoch:
-            return
         self._contact.receive(beat, now)
         self.mailbox.post_beat(beat, now, is_pacer=beat.pacer == self.me.who)
         if self.phase is Phase.FINISHED:
+            self.epoch = beat.epoch
             self._departure.send_buffers(beat, now)
             return  # nothing is newer than the final model
         if (beat.epoch, beat.syncer) > (self.epoch, self._syncer):  # in a tie of epochs, the higher number wins
@@ -146,13 +150,20 @@ class LearnerCore:
         self._publish_calls()
 
     def _enter_epoch(self, epoch: int) -> None:
-        """Another syncer process serves the run, from its newest checkpoint: join again, fetch everything."""
+        """A new syncer serves the run: join it. Its Welcome shows which fragments can be kept."""
         if self.epoch >= 0:
             log.info("epoch_changed", epoch=epoch, before=self.epoch)
         self.epoch = epoch
-        self._join_again()
+        if not self._joined:
+            self._join_again()
+            return
+        self.phase = Phase.JOINING
+        self.outbox.drop()
+        self.mailbox.drop_calls()
+        self.join_request.restart()
 
     def _join_again(self) -> None:
+        """Discard the public model and all unmerged work, and ask for membership."""
         self.phase, self.public_model, self._own_parts = Phase.JOINING, None, None
         self._drop_work()
         self.join_request.restart()
@@ -161,6 +172,7 @@ class LearnerCore:
         """Drop calls, answers, and what waits for the training thread: all are obsolete."""
         self.outbox.drop()
         self.mailbox.drop()
+        self._outdated.clear()
         if (last := self._departure.last_deltas) is not None:
             last.cancel()
 
@@ -171,8 +183,8 @@ class LearnerCore:
             self._publish_calls()
 
     def _publish_calls(self) -> None:
-        if self.me.role == "learner" and not self._fetching_all:
-            self.mailbox.open_calls(list(self.outbox.calls.values()))
+        if self.me.role == "learner" and self.phase is Phase.FOLLOWING and not self._fetching_all:
+            self.mailbox.open_calls([c for c in self.outbox.calls.values() if c.fragment not in self._outdated])
 
     # --- joining -----------------------------------------------------------------------------------------------------
     def _on_welcome(self, welcome: Welcome, now: float) -> None:
@@ -208,13 +220,18 @@ class LearnerCore:
                 self._follow(admitted, welcome, beat, now)
 
     def _follow(self, admitted: Admitted, welcome: Welcome, beat: Beat, now: float) -> None:
-        """Fetch the whole public model, and follow it from then on."""
+        """Fetch what is missing of the public model, and follow it from then on."""
         plan, self._admitted = admitted.plan, admitted
         self._welcomed_at_step = beat.t
-        static_bytes = 0 if self._joined else plan.layout.static_bytes
-        self.public_model = self.new_model(plan, admitted.settings.codec_down, self.epoch, static_bytes)
-        self.phase, self._fetching_all = Phase.FOLLOWING, True
-        self.mailbox.note_wait("the public model")
+        if self.public_model is None:
+            static_bytes = 0 if self._joined else plan.layout.static_bytes
+            self.public_model = self.new_model(plan, admitted.settings.codec_down, self.epoch, static_bytes)
+            self._fetching_all = True
+            self.mailbox.note_wait("the public model")
+        else:
+            self._outdated = self.public_model.resume(self.epoch, welcome.versions, welcome.digests)
+            log.info("rejoined", epoch=self.epoch, fragments=plan.P, fragments_kept=plan.P - len(self._outdated))
+        self.phase = Phase.FOLLOWING
         self.public_model.note_versions(beat.versions, now)
         self.public_model.window.round_trip_seconds = self.join_request.round_trip_seconds or 0.0
         self.public_model.drained_at = min(now, self._contact.drained_at)
@@ -223,6 +240,8 @@ class LearnerCore:
         # Once the model trains, this thread must not read it.
         if self._initial_model is not None and not self._joined and welcome.static_digest:
             self._own_parts = OwnParts(self.me, plan, welcome, self._initial_model(plan))
+        self._publish_calls()
+        self._conclude()
 
     def _take_own_parts(self, now: float) -> None:
         if self._own_parts is None or self.public_model is None:
@@ -241,6 +260,8 @@ class LearnerCore:
 
     # --- the public model --------------------------------------------------------------------------------------------
     def _on_fragment(self, message: Update | Keyframe, public_model: PublicModel, now: float) -> None:
+        if message.epoch != self.epoch:
+            return
         self._measure_downlink(message, public_model, now)
         if isinstance(message, Update):
             public = public_model.take_update(message, now)
@@ -254,6 +275,9 @@ class LearnerCore:
                 self._complete_fetch(public_model)
         elif public is not None:
             self.mailbox.deliver([self._arrival(message.fragment, public)])
+            if message.fragment in self._outdated:
+                self._outdated.remove(message.fragment)
+                self._publish_calls()
         self._conclude()
 
     def _measure_downlink(self, chunk: Update | Keyframe, public_model: PublicModel, now: float) -> None:
@@ -284,6 +308,7 @@ class LearnerCore:
         """Every fragment is here: the join is complete, or the whole model is handed over again."""
         fragments = tuple(public_model.fragments())
         self._fetching_all, self._own_parts = False, None
+        self._outdated.clear()
         self._conclude()
         if self._fetching_all:
             return  # the final model did not match its hash and is fetched again
@@ -388,21 +413,24 @@ class LearnerCore:
             self._contact.log_silence(now)
 
     def _hellos(self, now: float, *, bulk_proven: bool) -> Iterator[Message]:
-        if self._contact.beat is None:
+        beat, bulk_beat = self._contact.beat, self._contact.bulk_beat
+        if beat is None:
             self.mailbox.note_wait("a beat of the syncer" + other_version(self.rejected))
-        elif not (bulk_proven and self._contact.bulk_beat):
+        elif not (bulk_proven and bulk_beat and bulk_beat.epoch == beat.epoch):
             self.mailbox.note_wait("its path for bulk messages (the last two of the broker's four ports) to be open")
         else:
             yield from self.join_request.hello(now)
 
     def take_captures(self, now: float) -> Iterator[tuple[Fragment, Capture]]:
         """Take the captures whose calls are still open, or else one last delta. A requested reset drops all."""
-        if self.mailbox.take_reset_request() and self.phase is Phase.FOLLOWING:
+        if self.mailbox.take_reset_request() and self.phase is not Phase.FINISHED:
             self._reset()
         for capture in self.mailbox.take_captures():
             if self._admitted is not None and self.outbox.wanted(capture.call):
                 yield self._admitted.plan.fragments[capture.call.fragment], capture
-        last = self._departure.last_capture(now, is_current=self.phase is Phase.FOLLOWING and not self._fetching_all)
+        is_current = self.public_model is not None and self.phase is not Phase.FINISHED and not self._fetching_all
+        is_member = self.phase is Phase.FOLLOWING
+        last = self._departure.last_capture(now, self._outdated, is_current=is_current, is_member=is_member)
         if last is not None and self._admitted is not None:
             yield self._admitted.plan.fragments[last.call.fragment], last
 
@@ -418,7 +446,7 @@ class LearnerCore:
                 last.cancel()
             return
         if capture.call.attempt == LAST_DELTA:
-            self.outbox.queue.extend(deltas)
+            self.outbox.queue.extend(replace(delta, epoch=self.epoch) for delta in deltas)
         else:
             self.outbox.keep(EncodedDelta(capture.call, deltas), now)
             self._heartbeats.note_answer()
@@ -431,7 +459,7 @@ class LearnerCore:
     @property
     def busy(self) -> bool:
         """Bulk messages wait to be sent."""
-        last = self._departure.last_deltas
+        last = self._departure.last_deltas if self.phase is Phase.FOLLOWING else None
         return bool(self.outbox.queue or (last and last.queue)) or self.join_request.seed_sender.sending
 
     def next_bulk(self) -> Delta | Seed | Buffers | None:

@@ -11,7 +11,7 @@ import torch
 from ...common.config import CHUNK_BYTES
 from ...common.errors import Malformed
 from ...common.net.frames import Assembly, chunk_count
-from ...common.net.messages import Keyframe, Repair, Update
+from ...common.net.messages import Keyframe, Update
 from ...common.tensors.codec import Codec
 from ...common.tensors.fragments import Fragment
 from ..state.mailbox import PublicFragment
@@ -52,6 +52,8 @@ class FragmentReceiver:
     held: PublicFragment | None = None
     latest: int = 0
     """Newest known version."""
+    missed: int = 0
+    """Updates up to this version will not be broadcast again, so they are fetched without waiting."""
     wants_keyframe: bool = True
     floor: int = 0
     """Keyframes below this version are obsolete."""
@@ -106,6 +108,22 @@ class FragmentReceiver:
         for base in [base for base in self.updates if base < public.version]:
             del self.updates[base]
 
+    def resume(self, version: int, digest_prefix: str) -> None:
+        """Keep whatever can lead to a new syncer's current version.
+
+        An older version is kept too: if its history differs, the next update fails its digest check.
+        """
+
+        def is_current(other: PublicFragment | Update) -> bool:
+            return (other.version, other.digest[:16]) == (version, digest_prefix)
+
+        self.latest = self.missed = self.floor = version
+        self.forget_requests()
+        if self.held is None or self.wants_keyframe or not (self.held.version < version or is_current(self.held)):
+            self.held, self.updates = None, {}
+            self.want_keyframe(version)
+        self.updates = {base: each for base, each in self.updates.items() if is_current(each.first)}
+
     # --- received chunks ---------------------------------------------------------------------------------------------
     def check_update(self, message: Update) -> None:
         """Malformed if this fragment has no such update."""
@@ -117,14 +135,13 @@ class FragmentReceiver:
 
     def add_update(self, message: Update) -> None:
         """Take a chunk of an update that was checked, and drop the oldest updates if there are too many."""
-        if isinstance(message, Repair) and self.held is not None and message.base_version > self.held.version:
-            self.tries = UPDATE_TRIES  # the syncer no longer has the update that was requested
         incoming = self.updates.get(message.base_version)
         if incoming is None or not _same(incoming.first, message):
             incoming = self.updates[message.base_version] = Incoming(message, Assembly(message.size))
             if len(self.updates) > UPDATES_KEPT:
                 self._advance_keyframe(message.base_version)
-            for base in sorted(self.updates)[:-UPDATES_KEPT]:
+            needed = self.held.version if self.held is not None and not self.wants_keyframe else None
+            for base in sorted(self.updates, key=lambda base: (base == needed, base))[:-UPDATES_KEPT]:
                 del self.updates[base]
         incoming.assembly.add(message)
 
@@ -139,6 +156,12 @@ class FragmentReceiver:
         """Take a chunk of a keyframe. Returns what has arrived of it; None if the chunk is obsolete, or not wanted.
         Raises Malformed.
         """
+        is_newer = self.held is not None and message.version > self.held.version
+        if is_newer and not self.wants_keyframe and ("update", message.chunk) in self.requested:
+            # The syncer no longer has the update, and sends the same chunks of a keyframe instead.
+            in_flight = {("keyframe", chunk): at for (_, chunk), at in self.requested.items()}
+            self.want_keyframe(message.version)
+            self.requested = in_flight
         if not self.wants_keyframe or message.version < self.floor:
             return None
         if message.size != self.keyframe_bytes:
@@ -185,13 +208,17 @@ class FragmentReceiver:
         """
         held, is_quiet = self.held, now - self.quiet_since >= GAP_SECONDS and drained_at >= self.quiet_since
         if (update := self._partial_update()) is not None:
-            return "update", self.latest, update.assembly.missing if is_quiet else self.withheld()
+            is_lost = is_quiet or self.latest <= self.missed
+            return "update", self.latest, update.assembly.missing if is_lost else self.withheld()
         if not self.wants_keyframe and held is not None and self.behind:
             version = held.version + 1
-            is_overtaken = version in self.updates  # updates arrive in order, so there is no need to wait
-            if not (is_quiet or is_overtaken):
+            # Updates arrive in order, so there is no need to wait for those before one that has arrived.
+            self.missed = max(self.missed, *self.updates, self.latest if is_quiet else 0)
+            if version > self.missed:
                 return "update", version, set()
-            if (is_overtaken or version == self.latest) and self.tries < UPDATE_TRIES:
+            absent = self.latest - held.version - sum(each.complete for each in self.updates.values())
+            is_cheaper = absent <= 1 or absent * self.most_update_bytes < self.keyframe_bytes
+            if is_cheaper and self.tries < UPDATE_TRIES:
                 if (update := self.updates.get(held.version)) is not None:
                     return "update", version, update.assembly.missing
                 return "update", version, set(range(chunk_count(self.most_update_bytes)))

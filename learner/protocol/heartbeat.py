@@ -7,7 +7,7 @@ is clamped to its range here.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from ...common.log import get_logger
@@ -107,14 +107,14 @@ class Heartbeats:
             yield self._alive(model, traffic, now)
 
     def _alive(self, model: PublicModel, traffic: ByteCounts, now: float) -> Alive:
-        before_join = TrainingStatus(Counts(), StepTimes(now, now), None, model.epoch, (0,) * model.plan.P)
-        counts, times, loss, epoch, versions, remaining, batches = self._mailbox.status or before_join
+        before_join = TrainingStatus(Counts(), StepTimes(now, now), None, (0,) * model.plan.P)
+        counts, times, loss, versions, remaining, batches = self._mailbox.status or before_join
         fragments = model.fragments()
         held = fragments if len(fragments) == model.plan.P else []
         rate, needed = self.downlink
         return Alive(
             **self._me.sender,
-            epoch=_count(epoch),
+            epoch=model.epoch,
             local_steps=_count(counts.steps),
             tokens=_count(counts.tokens),
             step_seconds=_seconds(times.step_seconds),
@@ -150,12 +150,22 @@ class Departure:
         self._buffers_due, self._buffers_wait = 0.0, RESEND_SECONDS
         """When the buffers are sent again if the syncer still requests them, and the last wait before that."""
 
-    def last_capture(self, now: float, *, is_current: bool) -> Capture | None:
-        """Capture the next last delta, if one is due. `is_current` is False if the run has discarded this model."""
+    def last_capture(
+        self, now: float, outdated: Collection[int], *, is_current: bool, is_member: bool
+    ) -> Capture | None:
+        """Capture the next last delta, if one is due.
+
+        Args:
+            now: The time in seconds.
+            outdated: Fragments to skip, because their anchors may not be the run's.
+            is_current: False if the run has discarded this whole model.
+            is_member: False while a new syncer has yet to welcome this learner.
+        """
         work, beat = self._mailbox.unmerged, self._contact.beat
         if work is None or beat is None:
             return None
         last = self.last_deltas = self.last_deltas or LastDeltas(work)
+        last.skip(outdated)
         if not is_current or self._mailbox.failure or beat.state not in ("running", "draining"):
             last.cancel()
         elif last.missing and (now >= work.deadline or not self._contact.is_live(now)):
@@ -163,7 +173,7 @@ class Departure:
             why = why if now >= work.deadline else "the syncer is silent"
             log.warning("last_deltas_unconfirmed", learner=self._me.name, fragments=len(last.missing), sentence=why)
             last.cancel()
-        return None if self._outbox.queue else last.next_capture(now)
+        return None if self._outbox.queue or not is_member else last.next_capture(now)
 
     def due_goodbye(self, final_hash: str, now: float) -> Goodbye | None:
         """The goodbye, if one is due. A learner that holds the final model, with hash `final_hash`, sends one each

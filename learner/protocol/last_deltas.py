@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Collection
 
 from ...common.log import get_logger
 from ..state.mailbox import Capture, UnmergedWork
@@ -42,6 +43,12 @@ class LastDeltas:
             log.info("last_deltas_delivered", fragments=len(self.work.calls))
         if fragment in self.queue:
             self.queue.remove(fragment)
+
+    def skip(self, fragments: Collection[int]) -> None:
+        for fragment in fragments:
+            self.missing.pop(fragment, None)
+            if fragment in self.queue:
+                self.queue.remove(fragment)
 
     def cancel(self) -> None:
         self.missing.clear()

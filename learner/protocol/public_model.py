@@ -50,7 +50,7 @@ class Request:
 
 
 class PublicModel:
-    """The public model as one process holds it, under one epoch. At first nothing is held and everything is wanted.
+    """The public model as one process holds it. At first nothing is held and everything is wanted.
 
     static_bytes: size of the static part, which is then fetched too; 0 = there is none, or it is held already.
     device: holds the vectors.
@@ -139,6 +139,21 @@ class PublicModel:
                 copy.quiet_since = now
             copy.latest = version
             self._unsettled.add(copy.index)
+
+    def resume(self, epoch: int, versions: Sequence[int], digests: Sequence[str]) -> set[int]:
+        """Continue under a new syncer that holds these versions. Returns the fragments that differ from them.
+
+        Raises:
+            Malformed: There is not exactly one version and one digest per fragment.
+        """
+        if not len(versions) == len(digests) == len(self._copies):
+            raise Malformed("field", f"{len(versions)} versions of {len(self._copies)} fragments in a welcome")
+        self.epoch, self.window = epoch, FetchWindow()
+        for copy, version, prefix in zip(self._copies, versions, digests, strict=True):
+            copy.resume(version, prefix)
+        outdated = {copy.index for copy in self._copies if copy.behind}
+        self._unsettled |= outdated
+        return outdated
 
     def want_all(self) -> None:
         """Drop everything held and fetch every fragment again (a reset)."""

@@ -81,7 +81,8 @@ class SyncerContact:
             sentence += (
                 f"; the run was at step {beat.t} of {beat.steps} and has probably finished: its final model is "
                 "model.safetensors in the folder of its syncer; while "
-                f"`diloco syncer --broker {config.broker} --dir FOLDER` runs there, a restarted learner receives it"
+                f"`diloco syncer --broker {config.broker.split(',')[0]} --dir FOLDER` runs there, "
+                "a restarted learner receives it"
             )
         return Orphaned(sentence)
 

@@ -25,9 +25,8 @@ class Counts(NamedTuple):
 class FragmentCounters:
     """State of one fragment."""
 
-    epoch: int = -1
     version: int = 0
-    """Adopted, under `epoch`."""
+    """The adopted version."""
     since: Counts = field(default_factory=Counts)
     """Start of the next delta's interval."""
     captured_steps: int = 0
@@ -44,19 +43,19 @@ class Counters:
         self.now = Counts()
         self.fragments = [FragmentCounters() for _ in range(fragments)]
         self.versions = (0,) * fragments
-        """The version of each fragment that was adopted under the newest epoch; 0 = none yet."""
+        """The adopted version of each fragment."""
 
     def count(self, tokens: int) -> None:
         """One inner step was made, on `tokens` tokens."""
         self.now = Counts(self.now.steps + 1, self.now.tokens + tokens)
 
-    def adopted(self, fragment: int, epoch: int, version: int, since: Counts | None = None) -> None:
+    def adopted(self, fragment: int, version: int, since: Counts | None = None) -> None:
         """The fragment was written into the model. With `since`, progress from that capture on was kept."""
         state = self.fragments[fragment]
-        state.epoch, state.version = epoch, version
+        state.version = version
         state.since = self.now if since is None else since
         state.captured_steps = self.now.steps
-        self.versions = tuple(each.version if each.epoch == epoch else 0 for each in self.fragments)
+        self.versions = tuple(each.version for each in self.fragments)
 
     def reset(self) -> None:
         """Deltas that were not merged are dropped, so the open calls may be answered again."""
@@ -70,8 +69,7 @@ class Counters:
         state = self.fragments[call.fragment]
         lag = call.version - state.version
         return (
-            state.epoch == call.epoch
-            and (call.epoch, call.slot, call.attempt) > state.answered
+            (call.epoch, call.slot, call.attempt) > state.answered
             and (is_idle or self.now.steps > state.captured_steps)
             and self.now.tokens > state.since.tokens  # its weight in the merge
             and 0 <= lag <= MAX_LAG
@@ -83,9 +81,12 @@ class Counters:
         return tuple(p for p, state in enumerate(self.fragments) if self.now.tokens > state.since.tokens)
 
     def last_calls(self, run: str) -> list[Call]:
-        """The calls that a leaving learner issues to itself: one per trained fragment, most unmerged work first."""
+        """The calls that a leaving learner issues to itself: one per trained fragment, most unmerged work first.
+
+        The network thread fills in the epoch, which may change during the upload.
+        """
         return [
-            Call(run=run, epoch=state.epoch, slot=p, t=0, fragment=p, version=state.version, attempt=LAST_DELTA)
+            Call(run=run, epoch=0, slot=p, t=0, fragment=p, version=state.version, attempt=LAST_DELTA)
             for p, state in sorted(enumerate(self.fragments), key=lambda item: item[1].captured_steps)
             if self.now.tokens > state.since.tokens
         ]

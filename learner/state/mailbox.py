@@ -103,9 +103,8 @@ class TrainingStatus(NamedTuple):
     counts: Counts
     times: StepTimes
     loss: float | None
-    epoch: int
     versions: tuple[int, ...]
-    """Adopted under `epoch`."""
+    """The adopted version of each fragment."""
     remaining: tuple[int, ...] | None = None
     batches: tuple[int, ...] = ()
     """See `Alive` for both."""
@@ -232,11 +231,17 @@ class Mailbox:
             self._calls = tuple(calls)
 
     def drop(self) -> None:
-        """Drop everything that waits: it is obsolete (another epoch, a reset)."""
+        """Drop everything that waits, because the whole model will be replaced."""
         with self._changed:
+            self.drop_calls()
             self._arrivals.clear()
+            self._reset = False
+
+    def drop_calls(self) -> None:
+        """Drop the open calls and their captures. The next deltas include that work."""
+        with self._changed:
             self._captures.clear()
-            self._calls, self._reset = (), False
+            self._calls = ()
 
     def report_nonfinite(self) -> None:
         with self._changed:
@@ -290,9 +295,7 @@ class Mailbox:
     def _counted(self, boundary: Boundary) -> Boundary:
         """Count the boundary's step, if it has one, and add what concerns the end of the run."""
         with self._changed:
-            # After a restart of the syncer, steps are discarded until the learner has adopted the restored model.
-            status, beat = self.status, self.beat
-            if boundary.tokens is not None and status and beat and status.epoch == beat.epoch:
+            if boundary.tokens is not None and (status := self.status) and self.beat:
                 self._clock.count_step(status.times.step_seconds)
             return boundary._replace(is_over=self._clock.is_over and not boundary.exhausted, may_stop=self.may_stop)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 from itertools import pairwise
+from operator import lt
 from typing import NamedTuple
 
 from ...common.config import BEAT_SECONDS
@@ -37,7 +38,7 @@ class Progress:
 
 
 class RunClock:
-    """The global step between two messages of the syncer. It does not decrease within an epoch.
+    """The global step between two messages of the syncer. It decreases only if the model is rolled back.
 
     The run's pacer counts its own steps. The other learners scale theirs by their speed relative to the pacer. In a run
     that does not count steps, all learners extrapolate by time.
@@ -55,8 +56,12 @@ class RunClock:
         """Global and local step at each recent merge."""
 
     def receive(self, beat: Beat, now: float, *, is_pacer: bool = False) -> None:
-        if self._beat is not None and beat.epoch != self._beat.epoch:
-            self._t, self._reported = -1, 0.0  # a resume from an older checkpoint sets the run's clock back
+        if (
+            self._beat is not None
+            and beat.epoch != self._beat.epoch
+            and any(map(lt, beat.versions, self._beat.versions))
+        ):
+            self._t, self._reported = -1, 0.0  # for example, the storage was restored from a backup
             self._merges.clear()
         if self._beat is None or self._beat.pacer is None or beat.t > self._t + self._trained:
             self._t, self._received_at, self._trained = beat.t, now, 0.0

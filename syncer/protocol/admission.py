@@ -164,6 +164,8 @@ class Admission:
 
     def _describe(self, model: GlobalModel) -> dict[str, Any]:
         return {
+            "versions": tuple(model.versions),
+            "digests": tuple(model.version_digest(p)[:16] for p in range(model.plan.P)),
             "static_dtypes": model.plan.layout.static_dtypes,
             "static_digest": model.keyframe(model.plan.static_index).digest[:16],
             "unmerged": tuple((p, version, content[:16]) for p, version, content in model.unmerged()),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import NamedTuple
 
 from ...common.net.frames import chunk_count, split
 from ...common.net.messages import Fetch, Keyframe, Repair, Update
@@ -18,14 +17,10 @@ MAX_REQUESTERS, MAX_PENDING_CHUNKS = 1024, 512
 """Limits on the names with pending requests, and on the chunks for each name. Learners repeat a dropped request."""
 BATCH_CHUNKS = 16
 """Chunks served per turn of the syncer's loop, so that requests cannot delay rounds."""
-OLDER_UPDATES, OLDER_SECONDS = 3, 5.0
-"""Limits on the superseded updates that are kept per fragment, for cycles that are shorter than a repair."""
-
-
-class _Published(NamedTuple):
-    at: float
-    first: Update
-    payload: memoryview
+VERSIONS_KEPT = 8
+"""Updates per fragment that can be fetched. Eight int4 updates are larger than a keyframe."""
+CACHE_BYTES, CACHE_UPDATES = 64 * 2**20, 4
+"""Updates are evicted from memory while both limits are exceeded."""
 
 
 class Retransmissions:
@@ -37,8 +32,9 @@ class Retransmissions:
 
     def __init__(self, model: GlobalModel, epoch: int) -> None:
         self._model, self._epoch = model, epoch
-        self._updates: dict[int, list[_Published]] = {}
-        """Fragment -> its recent updates, newest first."""
+        self._cache: dict[tuple[int, int], tuple[Update, memoryview]] = {}
+        """(fragment, version) -> first chunk and payload, oldest first."""
+        self._cache_bytes = 0
         self._pending: dict[str, dict[tuple[str, int, int, int], None]] = {}
         """Name -> ordered set of (what, fragment, version, chunk)."""
         self._budget, self._budget_at = 0.0, -math.inf
@@ -54,8 +50,8 @@ class Retransmissions:
         sent = min(others, int(self._budget))
         self._budget, self._budget_at = self._budget - sent, now
         first = replace(first, withheld=others - sent)
-        older = [each for each in self._updates.get(first.fragment, ()) if now - each.at < OLDER_SECONDS]
-        self._updates[first.fragment] = [_Published(now, first, payload), *older[:OLDER_UPDATES]]
+        self._evict((first.fragment, first.version - VERSIONS_KEPT))
+        self._keep(first, payload)
         return [first, *(replace(first, **part) for part in split(payload, range(1, 1 + sent)))]
 
     def request(self, fetch: Fetch) -> None:
@@ -77,11 +73,22 @@ class Retransmissions:
             del queue[key]
             if queue:
                 self._pending[name] = queue
-            if what == "keyframe":
-                yield from self._keyframe(name, fragment, chunk, t)
-            elif kept := self._updates.get(fragment):
-                _, update, payload = next((each for each in kept if each.first.version == version), kept[0])
+            if what == "update" and (fragment, version) in self._cache:
+                update, payload = self._cache[fragment, version]
                 yield from (Repair(name=name, **(vars(update) | part)) for part in split(payload, [chunk]))
+            else:
+                yield from self._keyframe(name, fragment, chunk, t)
+
+    def _keep(self, first: Update, payload: memoryview) -> None:
+        self._cache[first.fragment, first.version] = first, payload
+        self._cache_bytes += len(payload)
+        for fragment, version in list(self._cache)[:-CACHE_UPDATES]:
+            if self._cache_bytes > CACHE_BYTES and version < self._model.versions[fragment]:
+                self._evict((fragment, version))
+
+    def _evict(self, key: tuple[int, int]) -> None:
+        if key in self._cache:
+            self._cache_bytes -= len(self._cache.pop(key)[1])
 
     def _keyframe(self, name: str, fragment: int, chunk: int, t: int) -> Iterator[Keyframe]:
         content = self._model.keyframe(fragment)

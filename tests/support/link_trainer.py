@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import DilocoError
+from decoupled_diloco.common.net.auth_keys import Key
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Plan
 from decoupled_diloco.learner.model.layout import layout_of
@@ -78,10 +79,12 @@ def plan_of(model: nn.Module) -> Plan:
 
 
 @contextmanager
-def syncer_at(address: str, **more: Any) -> Iterator[ScriptedSyncer]:
+def syncer_at(address: str, key: Key | None = None, epoch: int = 1, **more: Any) -> Iterator[ScriptedSyncer]:
     """A seeded run: every fragment at version 1, all values 5, the static ones 0."""
-    with ScriptedSyncer(address, settings(**more), layout_of(Model())) as syncer:
-        syncer.put(vectors(5.0), 1, static=bytes(12))
+    syncer = ScriptedSyncer(address, settings(**more), layout_of(Model()), key)
+    syncer.put(vectors(5.0), 1, static=bytes(12))
+    syncer.new_epoch(epoch)
+    with syncer:
         yield syncer
 
 

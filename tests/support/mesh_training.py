@@ -273,21 +273,31 @@ def nonfinite(session: decoupled_diloco.Session) -> None:
     raise DilocoError(f"resetting: {session._resetting}")
 
 
-def another_epoch() -> bool:
-    """Another syncer process serves the run: whether all adopt its model, and none of their own progress is left."""
-    model = sharded(Model(), "fsdp")
+def another_epoch() -> list[bool]:
+    """A new syncer agrees on fragment 0 only. Returns, in rank 0, whether that one is kept and the other replaced."""
+    model, gathered = sharded(Model(), "fsdp"), Model()
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
-    before, batch = state_of(model), next(batches())
     with run() as (address, syncer):
-        session = decoupled_diloco.join(address, model, optimizer, name="me")
-        step_on(model, optimizer, batch)
-        session.step(1)
-        if syncer:
-            syncer.new_epoch(2, versions=5)
-        while session.versions != (5, 5):
+        with decoupled_diloco.join([address], model, optimizer, name="me") as session:
+            step_on(model, optimizer, next(batches()))
             session.step(1)
-        session.close("failed")
-    return all(map(torch.equal, before.values(), state_of(model).values()))
+            if syncer:
+                with syncer._lock:
+                    syncer.versions[1] = 50
+                    syncer.new_epoch(2)
+                    syncer.call(0, slot=0)
+            while session.versions != (0, 50):
+                session.step(1)
+        gathered.load_state_dict(state_of(model))
+        if not (syncer and syncer.plan):
+            return []
+        kept, replaced = map(LocalModel(gathered, syncer.plan).vector, syncer.plan.fragments)
+        answer, delta = syncer.delta(slot=0, name="me")
+        return [
+            answer.steps_from == 0 and bool(delta.any()),
+            torch.equal(delta, syncer.public[0].double() - kept.double()),
+            torch.equal(replaced, syncer.public[1]),
+        ]
 
 
 def preempted() -> tuple[bool, list[bool]]:

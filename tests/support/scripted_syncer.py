@@ -7,12 +7,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Self, TypeVar
 
 import torch
 import zmq
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig, RunSettings
+from decoupled_diloco.common.net.auth_keys import Key
 from decoupled_diloco.common.net.frames import Assembly, split, unpack_layout
 from decoupled_diloco.common.net.messages import (
     LAST_DELTA,
@@ -45,10 +47,10 @@ BEAT_SECONDS = 0.05
 
 
 @contextlib.contextmanager
-def running_broker(port: int = 0) -> Iterator[str]:
+def running_broker(port: int = 0, keys: Path | None = None) -> Iterator[str]:
     """A real broker's address."""
     port = port or free_ports()
-    broker = Broker(BrokerConfig(port=port))
+    broker = Broker(BrokerConfig(port=port, keys=keys))
     broker.start()
     try:
         yield f"tcp://127.0.0.1:{port}"
@@ -59,7 +61,9 @@ def running_broker(port: int = 0) -> Iterator[str]:
 class ScriptedSyncer:
     """Holds a model, beats, welcomes, answers fetches; merges when the test says so. Use as a context manager."""
 
-    def __init__(self, address: str, settings: RunSettings, layout: Layout | None = None) -> None:
+    def __init__(
+        self, address: str, settings: RunSettings, layout: Layout | None = None, key: Key | None = None
+    ) -> None:
         self.settings, self.run = settings, settings.run
         self.layout, self.plan = layout, balanced_plan(layout, settings.fragments) if layout else None
         self.epoch, self.state, self.t = 1, "running", 0
@@ -79,7 +83,7 @@ class ScriptedSyncer:
         """Fields of a Beat that a test adds."""
         self.seeds: dict[int, Assembly] = {}
         self.model_hash = ""
-        self._address = Address.parse(address)
+        self._address, self._key = Address.parse(address), key
         self._lock = threading.RLock()
         self._outbox: list[Message] = []
         self._stopping = False
@@ -160,13 +164,12 @@ class ScriptedSyncer:
         with self._lock:
             self.model_hash, self.state = model_hash(self.public), "finished"
 
-    def new_epoch(self, epoch: int, versions: int) -> None:
-        """As if another syncer process served the run: it knows nobody."""
+    def new_epoch(self, epoch: int) -> None:
+        """As if a new syncer had restored the model and its last updates."""
         with self._lock:
-            self.epoch, self.versions = epoch, [versions] * len(self.public)
-            self.digests.clear()
+            self.epoch = epoch
             self.calls.clear()
-            self.last.clear()
+            self.last = {p: [replace(chunk, epoch=epoch) for chunk in chunks] for p, chunks in self.last.items()}
 
     def say(self, message: Message) -> None:
         with self._lock:
@@ -220,6 +223,8 @@ class ScriptedSyncer:
 
     def _welcome(self, hello: Hello, rows: dict[str, Any]) -> Welcome:
         plan = {"fragments": self.plan.P, "plan_digest": self.plan.digest} if self.plan else {}
+        digests = tuple(self._version_digest(p)[:16] for p in range(len(self.public)))
+        rows = {"versions": tuple(self.versions), "digests": digests} | rows
         return Welcome(
             run=self.run, name=hello.name, incarnation=hello.incarnation, epoch=self.epoch, **{**plan, **rows}
         )
@@ -252,11 +257,15 @@ class ScriptedSyncer:
 
     def _serve(self, context: zmq.Context[Any]) -> None:
         inward = {Plane.CONTROL: self._address.control_in, Plane.BULK: self._address.bulk_in}
-        up = {plane: PublishSocket(context, endpoint, hwm_messages=1000) for plane, endpoint in inward.items()}
+        up = {
+            plane: PublishSocket(context, endpoint, hwm_messages=1000, key=self._key)
+            for plane, endpoint in inward.items()
+        }
         down = [
-            SubscribeSocket(context, e, hwm_messages=1000) for e in (self._address.control_out, self._address.bulk_out)
+            SubscribeSocket(context, e, hwm_messages=1000, key=self._key)
+            for e in (self._address.control_out, self._address.bulk_out)
         ]
-        for kind in ("hello", "alive", "goodbye", "fetch"):
+        for kind in ("hello", "alive", "goodbye", "fetch", "stop"):
             down[0].subscribe(prefix(self.run, kind))
         for kind in ("delta", "seed", "buffers"):
             down[1].subscribe(prefix(self.run, kind))

@@ -84,7 +84,15 @@ class Talk:
     def welcome(self, now: float, epoch: int = 1, verdict: str = "welcome") -> None:
         self.hear(
             Welcome(
-                run="r", name="me", incarnation=7, epoch=epoch, verdict=verdict, fragments=1, plan_digest=PLAN.digest
+                run="r",
+                name="me",
+                incarnation=7,
+                epoch=epoch,
+                verdict=verdict,
+                fragments=1,
+                plan_digest=PLAN.digest,
+                versions=(4,),
+                digests=(digest(VECTOR)[:16],),
             ),
             now,
         )
@@ -157,13 +165,30 @@ def test_the_end_is_acknowledged_each_second_whatever_comes_later(joined: Talk) 
 
 
 def test_while_it_asks_under_a_new_epoch_a_learner_says_nothing_else(joined: Talk) -> None:
-    joined.hear(beat(epoch=2), 101.0)
+    for plane in Plane:
+        joined.core.receive(beat(epoch=2), plane, 101.0)
     assert joined.kinds(101.1) == [Hello]
     assert joined.kinds(101.2) == []
     joined.welcome(101.3, epoch=1)
     assert joined.kinds(101.4) == []
     joined.welcome(101.5, epoch=2)
-    assert Fetch in joined.kinds(101.6)
+    assert joined.kinds(101.6) == [Alive]
+
+
+def test_a_reset_that_is_requested_between_two_syncers_is_carried_out(joined: Talk) -> None:
+    joined.hear(beat(epoch=2), 101.0)
+    joined.mailbox.request_reset()
+    joined.tick(101.1)
+    joined.welcome(101.2, epoch=2)
+    assert Fetch in joined.kinds(101.3)
+    joined.keyframe(4, 101.4, epoch=2)
+    assert joined.mailbox.boundary().reset
+
+
+def test_a_learner_that_holds_the_final_model_finishes_under_a_new_syncer_without_fetching(joined: Talk) -> None:
+    joined.hear(beat(epoch=2, state="finished", model_hash=model_hash([VECTOR])), 101.0)
+    joined.welcome(101.1, epoch=2, verdict="finished")
+    assert joined.kinds(101.2) == [Goodbye]
 
 
 def test_a_learner_that_knows_the_end_tells_its_last_figures_says_goodbye_and_is_alive_no_more(joined: Talk) -> None:

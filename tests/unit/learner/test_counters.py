@@ -20,7 +20,7 @@ def books(version: int = 3, steps: int = 1) -> Counters:
     """Everything adopted at `version` under epoch 1, and so many steps of 10 tokens taken since."""
     made = Counters(ME, 2)
     for fragment in range(2):
-        made.adopted(fragment, 1, version)
+        made.adopted(fragment, version)
     for _ in range(steps):
         made.count(10)
     return made
@@ -31,14 +31,14 @@ def test_nothing_is_answered_before_the_first_step_after_an_adoption() -> None:
     assert not kept.may_answer(call())
     kept.count(10)
     assert kept.may_answer(call())
-    kept.adopted(0, 1, 3)
+    kept.adopted(0, 3)
     assert not kept.may_answer(call())
 
 
 def test_an_answer_covers_what_was_done_since_the_adoption() -> None:
     kept = books(steps=3)
     assert kept.captured(call()) == (Counts(0, 0), Counts(3, 30))
-    kept.adopted(0, 1, 4)
+    kept.adopted(0, 4)
     kept.count(5)
     assert kept.captured(call(slot=5, version=4)) == (Counts(3, 30), Counts(4, 35))
 
@@ -47,7 +47,7 @@ def test_after_a_rebase_the_interval_begins_at_the_merged_capture() -> None:
     kept = books(steps=2)
     _, at = kept.captured(call())
     kept.count(10)
-    kept.adopted(0, 1, 4, since=at)
+    kept.adopted(0, 4, since=at)
     kept.count(10)
     assert kept.captured(call(slot=9, version=4)) == (Counts(2, 20), Counts(4, 40))
 
@@ -79,15 +79,8 @@ def test_a_contributor_adopts_first() -> None:
     assert books(version=4).may_answer(call(version=4, contributors=(ME,)))
 
 
-def test_calls_of_another_epoch_and_of_unknown_fragments_are_not_answered() -> None:
-    assert not books().may_answer(call(epoch=2))
+def test_calls_of_unknown_fragments_are_not_answered() -> None:
     assert not books().may_answer(call(fragment=2))
-
-
-def test_versions_adopted_under_an_older_epoch_count_as_none() -> None:
-    kept = books()
-    kept.adopted(1, 2, 9)
-    assert kept.versions == (0, 9)
 
 
 def test_steps_on_no_tokens_are_not_answered_for() -> None:

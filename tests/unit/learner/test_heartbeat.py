@@ -54,7 +54,7 @@ LOSSES: list[Any] = [
 
 
 def figures(counts: Counts = Counts(3, 30), loss: float | None = None, **times: float) -> TrainingStatus:  # noqa: B008 it is frozen
-    return TrainingStatus(counts, StepTimes(0.0, 0.0)._replace(**times), loss, 0, (4,))
+    return TrainingStatus(counts, StepTimes(0.0, 0.0)._replace(**times), loss, (4,))
 
 
 def told(counters: TrainingStatus | None, traffic: ByteCounts = ByteCounts(), now: float = 10.0) -> Alive:  # noqa: B008 it is frozen

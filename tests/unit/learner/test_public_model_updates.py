@@ -124,7 +124,7 @@ def test_a_call_tells_of_a_gap_as_well() -> None:
     assert [r.what for r in asked(follower, 20.0)] == ["update"]
 
 
-def test_a_learner_that_is_more_than_one_version_behind_fetches_a_keyframe() -> None:
+def test_a_learner_that_is_two_f32_updates_behind_fetches_a_keyframe() -> None:
     plan = plan_of(300)
     source = Source(plan)
     follower = joined(source, plan)
@@ -218,3 +218,31 @@ def test_frequent_later_updates_do_not_hide_a_gap() -> None:
     for now in (10.0, 10.5, 11.0, 11.5):
         follower.take_update(source.update()[0], now)
     assert asked(follower, 11.5) == [Request("keyframe", 0, 10, (0,))]
+
+
+@pytest.mark.parametrize(("codec", "most"), [("int4", 7), ("int8", 3), ("bf16", 1)])
+def test_missed_updates_are_fetched_as_long_as_they_are_smaller_than_a_keyframe(codec: str, most: int) -> None:
+    plan = plan_of(1024)
+    source = Source(plan, codec=codec)
+    follower = joined(source, plan)
+    updates = [source.update()[0] for _ in range(most)]
+    follower.note_versions((source.version,), 10.0)
+    for update in updates:
+        assert asked(follower, 12.0) == [Request("update", 0, update.version, (0,))]
+        follower.take_update(update, 12.0)
+    assert torch.equal(held(follower)[1], source.public)
+    follower.note_versions((source.version + most + 1,), 20.0)
+    assert [request.what for request in asked(follower, 22.0)] == ["keyframe"]
+
+
+def test_a_keyframe_is_accepted_in_place_of_an_update_that_the_syncer_lacks() -> None:
+    plan = plan_of(2 * CHUNK)
+    source = Source(plan)
+    follower = joined(source, plan)
+    follower.take_update(source.update()[0], 1.0)
+    follower.resume(2, [6], [source.digest[:16]])
+    assert asked(follower, 1.0) == [Request("update", 0, 6, (1,))]
+    follower.take_keyframe(source.keyframe(epoch=2)[1], 1.1)
+    assert asked(follower, 1.1) == [Request("keyframe", 0, 6, (0,))]
+    follower.take_keyframe(source.keyframe(epoch=2)[0], 1.2)
+    assert torch.equal(held(follower)[1], source.public)

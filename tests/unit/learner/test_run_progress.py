@@ -38,12 +38,14 @@ def test_progress_waits_when_no_beat_comes_and_never_goes_back() -> None:
     assert clock.progress(1000.0).exact == 14.0
 
 
-def test_progress_goes_back_with_a_run_that_was_resumed() -> None:
+def test_progress_goes_back_only_with_the_model() -> None:
     clock = RunClock()
-    clock.receive(beat(t=50), 0.0)
+    clock.receive(beat(t=50, versions=(5,)), 0.0)
     assert clock.progress(0.0).step == 50
-    clock.receive(beat(t=30, epoch=2), 1.0)
-    assert clock.progress(1.0).step == 30
+    clock.receive(beat(t=48, epoch=2, versions=(5,)), 1.0)
+    assert clock.progress(1.0).step == 50
+    clock.receive(beat(t=30, epoch=3, versions=(3,)), 2.0)
+    assert clock.progress(2.0).step == 30
 
 
 def test_progress_never_passes_the_end_and_does_not_move_while_the_run_drains() -> None:

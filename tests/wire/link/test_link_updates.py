@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import torch
-from decoupled_diloco.common.net.messages import Alive, Call, Delta, Fetch, Hello, Message, Update
+from decoupled_diloco.common.net.messages import Alive, Call, Fetch, Hello, Message, Update
 from link_trainer import WIDTH, Trainer, syncer_at, talk_of, trainer, vectors
 from scripted_syncer import ScriptedSyncer
 from waiting import wait_for
@@ -57,39 +57,14 @@ def test_an_update_with_another_digest_is_never_adopted(syncer: ScriptedSyncer, 
 
 
 def test_messages_under_a_lower_epoch_are_ignored(syncer: ScriptedSyncer, me: Trainer) -> None:
-    syncer.new_epoch(5, versions=9)
-    wait_for(lambda: me.session._mailbox._arrivals, "the learner has gone over to epoch 5")
+    syncer.new_epoch(5)
+    syncer.wait_for(Alive, epoch=5)
     me.step()
-    old = Call(run="r", epoch=4, slot=70, t=0, fragment=1, version=9, attempt=1)
+    old = Call(run="r", epoch=4, slot=70, t=0, fragment=1, version=1, attempt=1)
     syncer.say(old)
     syncer.call(1, slot=3)
     me.hears_call(3)
     assert 70 not in [call.slot for call in me.session._mailbox._calls]
-
-
-def test_under_a_new_epoch_the_learner_says_hello_again_and_takes_the_whole_model(
-    syncer: ScriptedSyncer, me: Trainer
-) -> None:
-    me.step()
-    syncer.call(1, slot=0)
-    me.hears_call(0)
-    me.step()
-    syncer.delta(slot=0, name="me")
-    with syncer._lock:
-        syncer.put(vectors(2.0))
-        syncer.new_epoch(3, versions=12)
-        heard = len(syncer.all_of(Hello))
-    me.gets(0, 12)
-    assert len(syncer.all_of(Hello)) == heard + 1
-    assert len({hello.incarnation for hello in syncer.all_of(Hello)}) == 1
-    me.step()
-    assert (me.model.wide == 2).all()
-    assert me.session.versions == (12, 12)
-    syncer.call(1, slot=0)
-    me.hears_call(0)
-    me.step()
-    answer = syncer.wait_for(Delta, slot=0, epoch=3)[0]
-    assert (answer.base_version, answer.steps_from, answer.steps_to) == (12, 3, 4)
 
 
 def test_a_reset_takes_the_whole_model_at_once_and_drops_the_answers(syncer: ScriptedSyncer, me: Trainer) -> None:

@@ -166,8 +166,8 @@ def test_a_base_is_compared_as_a_whole_however_it_is_sharded(found: Found) -> No
         assert "rank 1 of this learner differs from rank 0 in the frozen tensor frozen.weight" in uneven
 
 
-def test_a_mesh_follows_another_syncer_process(found: Found) -> None:
-    assert found("another-epoch") == [True] * SIZE
+def test_a_mesh_keeps_the_fragments_on_which_a_new_syncer_agrees(found: Found) -> None:
+    assert found("another-epoch") == [[True] * 3, []]
 
 
 def test_a_mesh_that_joins_a_finished_run_gets_the_final_model(found: Found) -> None:

@@ -1,0 +1,97 @@
+"""Finds the broker of the leading syncer in a list of brokers, by listening to the heartbeats at each of them."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import zmq
+
+from ..config import BEAT_SECONDS, SILENT_BEATS
+from .auth_keys import Key
+from .messages import Beat, beat_topic
+from .sockets import CONTROL_MESSAGES, Address, Context, SubscribeSocket, refusal_of
+
+BATCH = 64
+"""Maximum number of heartbeats read from one broker at a time, so that a flood cannot block the caller."""
+
+
+@contextmanager
+def contexts_for(addresses: Sequence[Address]) -> Iterator[dict[Address, Context]]:
+    """Create a ZeroMQ context per broker, and close them and their sockets on exit.
+
+    libzmq resolves host names in a context's I/O thread, so a slow lookup would stall the other brokers' traffic.
+    """
+    with ExitStack() as stack:
+        contexts: dict[Address, Context] = {}
+        for address in addresses:
+            contexts[address] = zmq.Context(io_threads=1)
+            stack.callback(contexts[address].destroy)
+        yield contexts
+
+
+class BrokerList:
+    """Subscribes to heartbeats at several brokers.
+
+    Args:
+        contexts: From `contexts_for`.
+        run: The run to listen to; empty for all runs.
+        key: Used at all brokers.
+    """
+
+    def __init__(self, contexts: dict[Address, Context], run: str, key: Key | None) -> None:
+        self.leader: Address | None = None
+        """The broker with the highest epoch, as of the last `leader_beats`."""
+        self.downlinks = {
+            address: SubscribeSocket(context, address.control_out, hwm_messages=CONTROL_MESSAGES, key=key)
+            for address, context in contexts.items()
+        }
+        for downlink in self.downlinks.values():
+            downlink.subscribe(beat_topic(run))
+        self._epoch, self._heard_at = -1, -math.inf
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether the leader's heartbeats still arrive."""
+        return time.monotonic() - self._heard_at < SILENT_BEATS * BEAT_SECONDS
+
+    def wait(self, seconds: float) -> None:
+        """Block until a message arrives, for at most `seconds`."""
+        zmq.select([downlink.socket for downlink in self.downlinks.values()], [], [], seconds)
+
+    def beats(self) -> Iterator[tuple[Address, Beat]]:
+        """Yield the heartbeats that have arrived, with their brokers."""
+        for address, downlink in self.downlinks.items():
+            downlink.look()
+            for _ in range(BATCH):
+                if not isinstance(beat := downlink.receive(), Beat):
+                    break
+                yield address, beat
+
+    def leader_beats(self) -> list[Beat]:
+        """Update `leader` and return its new heartbeats. Requires a `run`."""
+        beats, now = [], time.monotonic()
+        for address, beat in sorted(self.beats(), key=lambda each: (-each[1].epoch, each[0] != self.leader)):
+            # Two addresses may be different routes to one broker.
+            is_usable = address == self.leader or not self.has_leader
+            if beat.epoch > self._epoch or (beat.epoch == self._epoch and is_usable):
+                self.leader, self._epoch, self._heard_at = address, beat.epoch, now
+                beats.append(beat)
+        return beats
+
+    def problems(self, key: Path | None) -> list[str]:
+        """Return a message for each broker that rejects the key in the file `key`, or cannot be resolved."""
+        found = (refusal_of([each], str(address), key) or each.unresolved for address, each in self.downlinks.items())
+        return [problem for problem in found if problem]
+
+    @property
+    def all_refuse(self) -> bool:
+        """Whether every broker rejects the connection, so that retrying cannot help."""
+        return all(downlink.refusal is not None for downlink in self.downlinks.values())
+
+    def close(self) -> None:
+        for downlink in self.downlinks.values():
+            downlink.close()
