@@ -92,6 +92,8 @@ class Log:
             previous = self.entry(after) if after else Entry(0, 0, [], ())
         except FileNotFoundError:
             raise self._superseded() from None
+        if after:
+            self._check_history(previous)
         takeovers = (*previous.takeovers, (after + 1, secrets.randbits(63)))
         entry = Entry(after + 1, max(previous.epoch, above) + 1, [], takeovers)
         self._create(entry, _encode(entry))
@@ -168,6 +170,11 @@ class Log:
             f"entry {entry_key(number)} in {self.storage} {problem}; the checkpoints and other entries are untouched. "
             f"Restore the entry from a copy, or {RESCUE}; without learners, see 'A damaged log' in docs/failover.md"
         )
+
+    def _check_history(self, last: Entry) -> None:
+        """A takeover inherits the last entry's history, so that entry must not come from a different run."""
+        if self._required(last.takeovers[-1][0]).takeovers != last.takeovers:
+            raise self.damaged(last.number, "was not written by this run's leader")
 
     def _numbers(self) -> list[int]:
         names = (key.removeprefix(PREFIX) for key in self.storage.list(PREFIX))

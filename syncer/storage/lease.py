@@ -1,0 +1,255 @@
+"""The leader's lease, which tells spare syncers when to take over.
+
+The lease only affects availability: the log (log.py) keeps a run consistent even if a spare takes over from a healthy
+leader. It holds no timestamp. The leader keeps changing it, and a spare measures on its own monotonic clock for how
+long it has not changed.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import math
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from enum import Enum, auto
+from pathlib import Path
+from typing import IO
+
+from ...common.errors import DilocoError, SettingError, Superseded
+from .log import RESCUE, Log
+
+KEY, LOCK = "lease", "lock"
+RENEWALS = 4
+"""Renewals per lease period."""
+POLL_SECONDS = 0.5
+"""Maximum interval at which a spare reads the lease."""
+PATIENCE = 6
+"""Lease periods that a leader gets to recover from a stalled loop, a lost broker, or a storage outage."""
+BUSY_SECONDS = 3600.0
+"""Time allowed for an operation on the whole model that blocks the loop, such as recovery."""
+RELEASE_SECONDS = 5.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class LeaseRecord:
+    holder: str
+    epoch: int
+    seconds: float
+    lock: str
+    """Identifies the file that the holder keeps locked for as long as its process lives."""
+    position: int
+    """The log has at least this many entries."""
+    renewal: int = 0
+    state: str = "held"
+    """held, released, or finished (released at the end of the run)."""
+
+    @staticmethod
+    def parse(data: bytes) -> LeaseRecord | None:
+        """Return None for a missing or damaged lease, which expires like any other."""
+        try:
+            record = LeaseRecord(**json.loads(data))
+            seconds = min(BUSY_SECONDS, max(0.1, record.seconds))
+            return replace(record, epoch=int(record.epoch), position=int(record.position), seconds=seconds)
+        except (ValueError, TypeError, OverflowError):
+            return None
+
+
+def process_name() -> str:
+    return f"{socket.gethostname()}:{os.getpid()}"
+
+
+class Lease:
+    """The leader's side: a thread that renews the lease, and checks that no other syncer has taken over.
+
+    Attributes:
+        superseded: Set once another syncer has taken over.
+    """
+
+    def __init__(self, log: Log, directory: Path, seconds: float, warn: Callable[..., None]) -> None:
+        """`log` must have taken over. `directory` is the syncer's local directory."""
+        self.superseded: Superseded | None = None
+        self._log, self._seconds, self._warn = log, seconds, warn
+        self._lock = _lock(directory, log.epoch)
+        self._record = LeaseRecord(
+            holder=process_name(), epoch=log.epoch, seconds=seconds, lock=_identity(self._lock), position=log.position
+        )
+        self._connected_at = time.monotonic()
+        self._renew_until = self._connected_at + BUSY_SECONDS
+        self._state, self._is_lapsing = "held", False
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="lease", daemon=True)
+        self._thread.start()
+
+    def turn(self, *, connected: bool) -> None:
+        """Call in each turn of the loop: renewals pause if it hangs or has no broker for long. Raises Superseded."""
+        if self.superseded is not None:
+            raise self.superseded
+        if connected:
+            self._connected_at = time.monotonic()
+        self._renew_until = self._connected_at + PATIENCE * self._seconds
+
+    def busy(self) -> None:
+        """Keep renewing until the next turn, although that may take long."""
+        self._renew_until = time.monotonic() + BUSY_SECONDS
+
+    def release(self, *, finished: bool = False) -> None:
+        """Let a spare take over at once, or exit if the run has finished. Without storage the lease just expires."""
+        self._state = "finished" if finished else "released"
+        self._closing.set()
+        self._thread.join(RELEASE_SECONDS)
+        self._lock.close()
+
+    def _run(self) -> None:
+        try:
+            self._renew()
+            while not self._closing.wait(self._seconds / RENEWALS):
+                self._renew()
+            self._renew()
+        except Superseded as error:
+            self.superseded = error
+
+    def _renew(self) -> None:
+        problem = ""
+        try:
+            self._log.check()
+            if self._state == "held" and time.monotonic() > self._renew_until:
+                problem = "this syncer is stalled or has no broker"
+            else:
+                renewal = self._record.renewal + 1
+                self._record = replace(self._record, renewal=renewal, position=self._log.position, state=self._state)
+                self._log.storage.put(KEY, json.dumps(asdict(self._record)).encode())
+        except Superseded:
+            raise
+        except (OSError, DilocoError) as error:
+            problem = str(error)
+        if problem and not self._is_lapsing:
+            self._warn("lease_not_renewed", sentence=f"a spare, if there is one, may take over: {problem}")
+        self._is_lapsing = bool(problem)
+
+
+class Expiry:
+    """Decides when a lease has expired. Only time during which the observer saw it unchanged counts."""
+
+    def __init__(self) -> None:
+        self._seen: object = None
+        self._seen_at = math.inf
+        self._unchanged_seconds = 0.0
+        self._periods = 1
+
+    def observe(self, seen: object, seconds: float, now: float) -> bool:
+        """Record one reading of a lease of `seconds`, and return whether it has expired."""
+        gap, self._seen_at = max(0.0, now - self._seen_at), now
+        if seen != self._seen:
+            self._seen, self._unchanged_seconds, self._periods = seen, 0.0, 1
+        else:  # storage that is slow for this reader is probably slow for the leader too
+            self._unchanged_seconds += min(gap, seconds / RENEWALS)
+        if gap > seconds:  # after an outage, the leader's request may still be waiting for its timeout
+            self._periods = PATIENCE
+        return self._unchanged_seconds >= self._periods * seconds
+
+
+class Leader(Enum):
+    """What a candidate knows about the current leader."""
+
+    UNKNOWN = auto()
+    ALIVE = auto()
+    GONE = auto()
+    FINISHED = auto()
+
+
+class LeaseWatch:
+    """A candidate's side. It only reads.
+
+    Attributes:
+        record: The lease at the last poll.
+        last: The log's last entry at the last poll, for `Log.take_over`.
+        is_local: The leader has used the same local directory.
+    """
+
+    def __init__(self, log: Log, directory: Path, seconds: float) -> None:
+        """`seconds` applies if the lease is missing; otherwise the holder's period does."""
+        self.record: LeaseRecord | None = None
+        self.last, self.is_local = 0, False
+        self._log, self._directory, self._seconds = log, directory, seconds
+        self._expiry = Expiry()
+
+    @property
+    def interval(self) -> float:
+        """Seconds to wait between polls."""
+        return min(POLL_SECONDS, self._seconds / (2 * RENEWALS))
+
+    def restart(self) -> None:
+        """Give the leader a full period again."""
+        self._expiry = Expiry()
+
+    def poll(self, now: float) -> Leader:
+        """Read the lease and the end of the log. Raises OSError or LogDamaged."""
+        log, previous, record = self._log, self.record, None
+        with suppress(FileNotFoundError):
+            record = LeaseRecord.parse(log.storage.get(KEY))
+        last = log.last()
+        is_rescued = record is not None and previous is not None and record.epoch > previous.epoch
+        if last < self.last and not is_rescued:
+            raise OSError(f"{log.storage} no longer holds the run's log; restore it, or {RESCUE}")
+        self.record, self.last = record, last
+        if record is None:
+            return Leader.GONE if not last or self._expiry.observe(last, self._seconds, now) else Leader.UNKNOWN
+        self._seconds = record.seconds
+        self.is_local, is_locked = _probe(self._directory, record.lock)
+        has_expired = self._expiry.observe((record, last), record.seconds, now)
+        has_left = record.state != "held" or (self.is_local and not is_locked)
+        if (has_expired or has_left) and last < record.position:
+            raise log.damaged(record.position, "is missing")
+        if has_left and log.entry(last).epoch == record.epoch:  # otherwise a successor has yet to write its lease
+            return Leader.FINISHED if record.state == "finished" else Leader.GONE
+        if has_expired:
+            return Leader.GONE
+        return Leader.ALIVE if is_locked or previous not in (None, record) else Leader.UNKNOWN
+
+    def live_holder(self) -> str | None:
+        """Wait until the lease is renewed or expires, and return its holder if it is alive."""
+        while (leader := self.poll(time.monotonic())) is Leader.UNKNOWN:
+            time.sleep(self.interval)
+        return self.record.holder if self.record and leader is Leader.ALIVE else None
+
+
+def _lock(directory: Path, epoch: int) -> IO[bytes]:
+    """Lock a new file and rename it to DIRECTORY/lock, because a frozen predecessor may still hold the old one."""
+    path, file = directory / f"{LOCK}-{epoch}", None
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        file = path.open("wb", buffering=0)
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        file.write(f"{os.getpid()}\n".encode())
+        path.replace(directory / LOCK)
+    except OSError as error:
+        if file is not None:
+            file.close()
+        raise SettingError(f"cannot write into {directory}: {error.strerror}; give a directory with space") from error
+    return file
+
+
+def _identity(file: IO[bytes]) -> str:
+    """Differs for a copy of the file, and on another host, which may not see its lock."""
+    status = os.fstat(file.fileno())
+    return f"{socket.gethostname()}:{status.st_dev}:{status.st_ino}:{status.st_mtime_ns}"
+
+
+def _probe(directory: Path, identity: str) -> tuple[bool, bool]:
+    """Return whether DIRECTORY/lock is the file with this identity, and if so, whether it is still locked."""
+    try:
+        with (directory / LOCK).open("rb") as file:
+            if _identity(file) != identity:
+                return False, False
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True, True
+    except OSError:
+        return False, False
+    return True, False
