@@ -86,6 +86,15 @@ class RunStatus:
         return f"last checkpoint {max(0.0, time.time() - saved_at):.0f} s ago{failing}"
 
     @property
+    def leader(self) -> str:
+        """The syncer that serves the run, and the last durable version; '' if unknown."""
+        figures = self.figures
+        if not figures.leader:
+            return ""
+        durable = "" if figures.durable_version is None else f", last durable version {figures.durable_version}"
+        return f"{printable(figures.leader)} (epoch {figures.epoch}){durable}"
+
+    @property
     def troubles(self) -> list[str]:
         """Problems to show: why nothing new could be read, the run is blocked, nothing is saved, or work is lost."""
         failing = self.saving if self.figures.save_error else ""
@@ -136,6 +145,9 @@ class RunStatus:
                 "state": figures.state,
                 "steps_total": figures.steps_total,
                 "processes": dict(self.processes),
+                "leader": figures.leader,
+                "epoch": figures.epoch,
+                "durable_version": figures.durable_version,
                 "saved_at": figures.saved_at,
                 "save_error": figures.save_error or "",
                 "blocked": self.blocked,

@@ -226,6 +226,8 @@ def _check_rights(connection: Any, url: str, keys: RedisKeys) -> None:
 
     several = (keys.run, keys.learners, keys.fragments, keys.events, keys.epoch)
     send("EXISTS", *several)  # a cluster replies that they are not on one node
+    send("WATCH", keys.epoch)
+    send("UNWATCH")
     if send("MULTI") and send("EXEC"):
         send("MULTI")
         for command in _commands(keys):
@@ -247,6 +249,7 @@ def _commands(keys: RedisKeys) -> list[tuple[object, ...]]:
         *(("HSET", key, "state", "") for key in (keys.run, learner, fragment)),
         ("HGETALL", fragment),
         *(("ZADD", key, 0, "a") for key in (keys.learners, keys.fragments)),
+        ("ZRANGE", keys.learners, 0, -1),
         ("ZREM", keys.learners, "a"),
         ("DEL", learner),
         ("XADD", keys.events, "MAXLEN", "~", 1, "*", "kind", ""),

@@ -23,7 +23,7 @@ from ..printable import printable
 from ..run.metrics import TEXTS
 from .client import FAILURES, connect, connected, explain, foreign_key, is_wrong_type
 from .keys import PREFIX, RedisKeys
-from .writer import RegistryWriter, Snapshot
+from .writer import COUNTER, RegistryWriter, Snapshot, parse_counter
 
 Value = object
 """Text, a number, a flag, None, or a list of them; anything else is converted to text, except bytes."""
@@ -34,10 +34,6 @@ TEXT_CHARACTERS = 1_000
 
 _WHOLE = re.compile(r"-?[0-9]{1,20}")
 _REAL = re.compile(r"-?[0-9]{1,40}(\.[0-9]{1,40})?(e[+-]?[0-9]{1,4})?")
-_COUNTER = re.compile(r"[0-9]{1,14}")
-"""Counters of a run have no more digits. A larger value in Redis, written by other programs, would raise epochs and
-versions above what messages can hold.
-"""
 _TEXTS = {"kind", "learner", "learners", "reason", "sentence", *TEXTS}
 """Fields that are text, even if their value looks like a number. All other fields of a hash are numbers."""
 _FRAGMENTS_AT_ONCE = 256
@@ -79,7 +75,7 @@ class Registry:
         self._put(self._keys.fragments, {str(int(fragment)): merged_at})
 
     def write_epoch(self, epoch: int) -> None:
-        """Queued for the thread like everything else: the syncer's file is the authority."""
+        """Set this syncer's epoch. Nothing is written while Redis has a higher one."""
         self._put(self._keys.epoch, {"epoch": epoch})
 
     def forget_learner(self, name: str) -> None:
@@ -113,12 +109,14 @@ class Registry:
 
     def stored_epoch(self) -> int:
         """The epoch in Redis; 0 if there is none or Redis does not answer within a second."""
-        return _count(self._read(lambda view: view.read([("get", self._keys.epoch)])[0]))
+        return parse_counter(self._read(lambda view: view.read([("get", self._keys.epoch)])[0]))
 
     def stored_versions(self) -> dict[int, int]:
         """Fragment -> version, as far as Redis has them; empty if it does not answer within a second."""
         rows = self._read(lambda view: view.fragments(self._keys)) or {}
-        return {p: _count(row["version"]) for p, row in rows.items() if _COUNTER.fullmatch(row.get("version", ""))}
+        return {
+            p: parse_counter(row["version"]) for p, row in rows.items() if COUNTER.fullmatch(row.get("version", ""))
+        }
 
     def close(self) -> None:
         """Write what is pending; waits 3 s at most."""
@@ -164,7 +162,7 @@ def read_status(url: str, run: str, events: int = 50) -> dict[str, Any]:
         fragments = view.fragments(keys)
     return {
         "run": view.values(keys.run, run_row),
-        "epoch": _count(epoch),
+        "epoch": parse_counter(epoch),
         "learners": {
             name: view.values(keys.learner(name), row) | {"last_seen": seen[name]}
             for name, row in zip(seen, learners, strict=True)
@@ -271,8 +269,3 @@ def _value(name: str, text: str) -> int | float | str | None:
     if _REAL.fullmatch(text):
         return number if math.isfinite(number := float(text)) else None
     return text[:TEXT_CHARACTERS]
-
-
-def _count(text: str | None) -> int:
-    """A stored counter; 0 if there is none or it is not a plausible number."""
-    return int(text) if text is not None and _COUNTER.fullmatch(text) else 0

@@ -1,18 +1,21 @@
 """Background thread that writes the registry to Redis: everything, at most twice a second, as one transaction.
 
 So a Redis that was flushed, restarted or frozen, or that lost a single key, is complete again within a second of its
-return.
+return. The transaction is conditional on the epoch in Redis, so a deposed syncer cannot overwrite its successor.
 """
 
 from __future__ import annotations
 
 import math
+import re
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from redis import WatchError
 from structlog.typing import FilteringBoundLogger
 
 from ..errors import SettingError
@@ -29,6 +32,15 @@ STREAM_EVENTS = 10_000
 """Approximate length of the stream."""
 WARNING_SECONDS = 60.0
 """Minimum interval between warnings about keys that vanish (for example, because Redis evicts them)."""
+COUNTER = re.compile(r"[0-9]{1,14}")
+"""Counters of a run have no more digits. A larger value in Redis, written by other programs, would raise epochs above
+what messages can hold.
+"""
+
+
+def parse_counter(text: str | None) -> int:
+    """A stored counter; 0 if there is none or it is not a plausible number."""
+    return int(text) if text is not None and COUNTER.fullmatch(text) else 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,6 +80,7 @@ class RegistryWriter(threading.Thread):
         """Number of events up to the newest one of the last write, and its time, which identifies it."""
         self._lost_since: float | None = None
         self._warned_at = -math.inf
+        self._fenced_by = 0
 
     def run(self) -> None:
         closing = False
@@ -75,6 +88,8 @@ class RegistryWriter(threading.Thread):
             closing, started = self._closing.is_set(), time.thread_time()
             try:
                 vanished, dropped_events = self._write()
+            except WatchError:  # nothing was written, or the connection broke, which the next attempt reports
+                self._closing.wait(WRITE_SECONDS)
             except (*FAILURES, SettingError) as error:  # a file that the URL names may be missing for a while
                 self._disconnect()
                 self._report_lost(error)
@@ -107,7 +122,9 @@ class RegistryWriter(threading.Thread):
         waiting, kept = snapshot.event_count - self._arrived, len(snapshot.events)
         events = snapshot.events if is_stream_lost else snapshot.events[max(0, kept - waiting) :]
         self._sent, self._sent_at = snapshot.event_count, snapshot.events[-1]["at"] if kept else ""
-        vanished = self._execute(snapshot.rows, events)
+        with self._client.pipeline(transaction=True) as pipe:
+            self._begin(pipe, snapshot.rows)
+            vanished = self._execute(pipe, snapshot.rows, events)
         self._arrived = self._sent
         return [self._keys.events] * is_stream_lost + vanished, max(0, waiting - kept)
 
@@ -121,8 +138,31 @@ class RegistryWriter(threading.Thread):
             return ""  # the key is another program's; the other keys are written all the same
         return str(newest[0][1].get("at")) if newest else None
 
-    def _execute(self, rows: Mapping[str, Mapping[str, str]], events: tuple[Mapping[str, str], ...]) -> list[str]:
-        pipe = self._client.pipeline(transaction=True)
+    def _begin(self, pipe: Any, rows: Mapping[str, Mapping[str, str]]) -> None:
+        """Begin a transaction that fails if another syncer writes first. WatchError if Redis has a higher epoch."""
+        keys = self._keys
+        epoch = int(rows.get(keys.epoch, {}).get("epoch", 0))
+        pipe.watch(keys.epoch)
+        stored = parse_counter(_unless_foreign(pipe.get, keys.epoch))
+        if stored > epoch:
+            if epoch and stored != self._fenced_by:  # a spare has no epoch yet
+                self._fenced_by = stored
+                reason = (
+                    f"Redis has epoch {stored}, so this syncer (epoch {epoch}) does not write to it; "
+                    f"if no other syncer serves this run, delete the keys {keys.all}"
+                )
+                self._log.warning("registry_fenced", reason=reason)
+            raise WatchError
+        inherited = _unless_foreign(pipe.zrange, keys.learners, 0, -1) if stored < epoch else None
+        pipe.multi()
+        for name in set(inherited or ()) - set(rows.get(keys.learners, ())):  # not in this syncer's ledger
+            pipe.zrem(keys.learners, name)
+            with suppress(SettingError):
+                pipe.delete(keys.learner(name))
+
+    def _execute(
+        self, pipe: Any, rows: Mapping[str, Mapping[str, str]], events: tuple[Mapping[str, str], ...]
+    ) -> list[str]:
         checks: list[tuple[int, str, int]] = []  # index of the reply, key, names that it adds if nothing has vanished
         for key in {**self._held, **rows}:
             row, held = rows.get(key, {}), self._held.get(key, frozenset())
@@ -170,3 +210,13 @@ class RegistryWriter(threading.Thread):
             reason = f"keys vanished from Redis and were written again, such as {vanished[0]}"
             self._log.warning("registry_lost", url=redact_url(self._url), reason=reason, keys=len(vanished))
             self._report("registry_lost", reason=reason)
+
+
+def _unless_foreign(read: Callable[..., Any], *arguments: object) -> Any:
+    """The reply to a command, or None if another program has given its key a different type."""
+    try:
+        return read(*arguments)
+    except FAILURES as error:
+        if not is_wrong_type(error):
+            raise
+        return None

@@ -86,6 +86,12 @@ class RunFigures(_Figures):
     """Bytes that data-parallel training with an f32 all-reduce at each step would have moved."""
     model_hash: str | None = None
     """SHA-256 of the final model; empty before the end."""
+    leader: str | None = field(default=None, metadata=WHILE_UP)
+    """HOST:PID of the syncer that serves the run."""
+    leader_broker: str | None = field(default=None, metadata=WHILE_UP)
+    """Address of that syncer's broker."""
+    durable_version: int | None = field(default=None, metadata=WHILE_UP)
+    """Last durable version of the whole model: the sum of its fragments' versions."""
     blocked: str | None = field(default=None, metadata=WHILE_UP)
     """Why the run makes no progress, in a sentence; empty while it does."""
     blocked_seconds: int | None = field(default=None, metadata=WHILE_UP)

@@ -85,6 +85,35 @@ def test_two_runs_with_a_common_prefix_do_not_mix(pair: RegistryAndRedis) -> Non
     assert list_runs(pair.store.url) == ["run2"]
 
 
+@pytest.mark.parametrize("pause", ["_begin", "_execute"], ids=["before its check", "after its check"])
+def test_a_deposed_syncer_cannot_overwrite_its_successor(
+    full_pair: RegistryAndRedis, monkeypatch: pytest.MonkeyPatch, pause: str
+) -> None:
+    old, paused, resumed = full_pair.registry, threading.Event(), threading.Event()
+    original = getattr(old._writer, pause)
+
+    def delayed(*arguments: Any) -> Any:
+        paused.set()
+        resumed.wait(60)
+        return original(*arguments)
+
+    monkeypatch.setattr(old._writer, pause, delayed)
+    assert paused.wait(60)
+    new = Registry(full_pair.store.url, "run", logger_into([]))
+    new.publish_run(step=50)
+    new.publish_learner("b", 2.0, tokens_reported=7)
+    new.write_epoch(6)
+    wait_for(lambda: full_pair.client.get(KEYS.epoch) == "6", "the successor has written")
+    new.close()
+    expected = full_pair.seen()
+    assert (expected[KEYS.run]["step"], expected["learners"], expected[KEYS.learner("a")]) == ("50", ["b"], {})
+    old.event("merged")
+    resumed.set()
+    wait_for(lambda: full_pair.logged("registry_fenced"), "the deposed syncer notices")
+    old.close()
+    assert full_pair.seen() == expected
+
+
 def test_a_forgotten_learner_is_gone_and_starts_again(full_pair: RegistryAndRedis) -> None:
     full_pair.registry.forget_learner("a")
     wait_for(lambda: full_pair.client.zrange(KEYS.learners, 0, -1) == ["b"], "the learner left the set")
