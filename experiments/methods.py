@@ -57,7 +57,17 @@ MAX_STRETCH = 32
 """Maximum factor by which a run is lengthened."""
 
 
-_HASHED_IF_SET = ("outer_optimizer", "task", "merge_ns", "max_lead", "machines", *MODEL_SETTINGS)
+_HASHED_IF_SET = (
+    "outer_optimizer",
+    "task",
+    "merge_ns",
+    "max_lead",
+    "machines",
+    "storage_seconds",
+    "kill_seconds",
+    "outage_seconds",
+    *MODEL_SETTINGS,
+)
 """Settings whose defaults are not part of a cell's identity, so that adding one does not invalidate docs/results/."""
 
 
@@ -246,8 +256,9 @@ def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
         settings = replace(settings, steps=_steps_for_equal_time(plan, unseeded, cut.parameters, cell.steps))
     state = version_zero(settings, task, cell.variant.merge, model)
     trainee_of = partial(RetainingTrainee if cell.variant.keeps else TaskTrainee, task=task)
-    outcome = in_cluster(VirtualRun(AblatedStore(state, cell.variant), trainee_of, ()), plan, failures).run()
-    LocalModel(model, state.plan).show(state.public)
+    store = AblatedStore(state, cell.variant)
+    outcome = in_cluster(VirtualRun(store, trainee_of, ()), plan, failures).run()
+    LocalModel(model, state.plan).show(store.model.public)
     names = ("uptime", "merge_participation", "useful_share", "tokens_merged", "merges", "cycles")
     figures = {name: getattr(outcome.figures, name) for name in names}
     figures["goodput"] = outcome.goodput

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import Any
 
 from ..common.net.messages import Call, Delta, Keyframe, Message, Update
@@ -83,7 +84,13 @@ class CountingStore(FragmentStore):
         return Contribution.announced(delta)
 
     def merge(self, closed: ClosedRound) -> MergeResult:
-        model, fragment = self.model, closed.call.fragment
+        return self._next_version(closed.call.fragment)
+
+    def replay(self, first: Update, payload: memoryview, now: float) -> None:  # noqa: ARG002
+        self.commit(replace(first, epoch=self._epoch), self._next_version(first.fragment), now)
+
+    def _next_version(self, fragment: int) -> MergeResult:
+        model = self.model
         version, public = model.versions[fragment], model.public[fragment]
         return MergeResult(
             fragment=fragment,

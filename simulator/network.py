@@ -6,11 +6,12 @@ equal times in the order in which they were scheduled: the same seed gives the s
 
 from __future__ import annotations
 
+import copy
 import heapq
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 from typing import Any
@@ -20,16 +21,18 @@ from torch import Tensor
 from ..common.config import BEAT_SECONDS, LearnerConfig, SyncerConfig
 from ..common.errors import DilocoError, MergeFailed
 from ..common.net.messages import Beat, Message, Plane, Who
+from ..common.run.journal import JournalWriter
 from ..learner.protocol.core import LearnerCore
 from ..learner.protocol.heartbeat import ByteCounts
 from ..learner.protocol.public_model import PublicModel
 from ..learner.state.identity import Identity
 from ..learner.state.mailbox import Joined, Mailbox, PublicFragment
-from ..syncer.model.global_model import MergeResult
-from ..syncer.protocol.actions import End, Save, Send, StartMerge
+from ..syncer.model.global_model import GlobalModel, MergeResult
+from ..syncer.protocol.actions import AppendLog, End, Save, Send, StartMerge
 from ..syncer.protocol.coordinator import Coordinator
 from ..syncer.protocol.core import SyncerCore
 from ..syncer.protocol.fragment_store import FragmentStore
+from ..syncer.protocol.write_ahead import Records
 from ..syncer.rounds.types import ClosedRound
 from .settings import Machine
 
@@ -70,6 +73,24 @@ class NetworkPath:
         return (self.latency_of(learner),)
 
 
+@dataclass
+class VirtualStorage:
+    """The newest checkpoint and the log, which outlive a syncer."""
+
+    latency_seconds: float = 0.0
+    """Duration of a write. An entry is durable after half of it, so a kill can separate it from its publication."""
+    away_until: float = 0.0
+    """Writes wait until this time."""
+    checkpoint: Save | None = None
+    entries: dict[int, Records] = field(default_factory=dict)
+
+    def save(self, checkpoint: Save) -> None:
+        """Replace the checkpoint, and truncate the log to the previous one."""
+        covered = self.checkpoint.bookkeeping.get("log_position", 0) if self.checkpoint else 0
+        self.entries = {number: records for number, records in self.entries.items() if number > covered}
+        self.checkpoint = checkpoint
+
+
 def payload_bytes(message: Message) -> int:
     """Bytes of a message without its header."""
     return len(getattr(message, "payload", b""))
@@ -90,9 +111,11 @@ class VirtualNetwork:
         merge_seconds: float = LEAST_MERGE_SECONDS,
         size_of: Callable[[Message], int] = payload_bytes,
         on_beat: Callable[[float, int], object] = lambda now, t: None,  # noqa: ARG005
+        storage: VirtualStorage | None = None,
     ) -> None:
         """store: with version 0. core: of the learners. beat_seconds: longer for long steps. merge_seconds: of each
         merge. size_of: bytes that a message takes on a line. on_beat: called with the time and global step t.
+        storage: None = writes take no time and are discarded, so the syncer cannot be killed.
         """
         self.now = 0.0
         self.path, self._size_of, self._on_beat = path, size_of, on_beat
@@ -100,6 +123,11 @@ class VirtualNetwork:
         self.syncer = SyncerCore(config, EPOCH, number=1, real=0.0, beat_seconds=beat_seconds)
         self.coordinator, self.store = coordinator, store
         self.syncer.serve(coordinator, store)
+        self.storage, self.is_down = storage, False
+        if storage is not None:
+            storage.save(Save(store.model.snapshot(), {}, 0))
+        self.tape_of: Callable[[int], JournalWriter | None] = lambda _: None
+        """Opens the tape of a restarted syncer, given its epoch."""
         self.at_finish: Callable[[], object] = lambda: None
         """Called when the final model is there; learners have yet to confirm it."""
         self.vectors: OrderedDict[str, Tensor] = OrderedDict()
@@ -126,8 +154,42 @@ class VirtualNetwork:
             raise self._error
 
     # --- the syncer --------------------------------------------------------------------------------------------------
+    def kill_syncer(self, away_seconds: float) -> None:
+        """Kill the syncer unless it is down already, and start a new one from the storage after `away_seconds`."""
+        if not self.is_down:
+            self.is_down = True
+            self.coordinator.close()
+            self.at(self.now + away_seconds, self._restart)
+
+    def _restart(self) -> None:
+        old, model, storage = self.syncer, self.store.model, self.storage
+        if storage is None or storage.checkpoint is None:
+            raise ValueError("a syncer cannot restart without a storage")
+        epoch, saved = old.epoch + 1, storage.checkpoint
+        config = replace(old.config, settings=old.settings, open_length=not old.steps)
+        core = self.syncer = SyncerCore(config, epoch, number=epoch, real=self.now, beat_seconds=self.beat_seconds)
+        model = GlobalModel(model.plan, config.settings, saved.snapshot, model.static)
+        FragmentStore.__init__(self.store, model, epoch)  # resets its state, but keeps a subclass's behavior
+        entries = [entry for entry in storage.entries.items() if entry[0] > saved.bookkeeping.get("log_position", 0)]
+        resumed = core.wal.replay(self.store, saved.bookkeeping or None, entries, self.now)
+        sizes, tape = self.coordinator.rounds.sizes, self.tape_of(epoch)
+        self.coordinator = Coordinator(config.settings, sizes, epoch, tape, resumed=resumed, now=self.now)
+        core.serve(self.coordinator, self.store)
+        if resumed is not None:
+            core.resume(resumed, self.now)
+        if core.end_of_run.model_hash:
+            self.at_finish()
+        self.is_down, self._tick_at = False, math.inf
+        self._tick_by(self.now)
+
+    def _unless_killed(self, when: float, action: Callable[[], object]) -> None:
+        syncer = self.syncer
+        self.at(when, lambda: action() if self.syncer is syncer and not self.is_down else None)
+
     def _receive(self, message: Message) -> None:
         """The syncer ticks after everything that arrives at this moment, as in its own loop."""
+        if self.is_down:
+            return
         self.syncer.receive(message, self.now, self.now)
         self._carry_out()
         self._tick_by(self.now)
@@ -136,7 +198,7 @@ class VirtualNetwork:
         """Tick at `due` at the latest. One tick is scheduled at a time; one that was overtaken does nothing."""
         if due < self._tick_at:
             self._tick_at = due
-            self.at(due, lambda: self._tick() if self._tick_at <= self.now else None)
+            self._unless_killed(due, lambda: self._tick() if self._tick_at <= self.now else None)
 
     def _tick(self) -> None:
         self._tick_at = math.inf
@@ -152,12 +214,31 @@ class VirtualNetwork:
                     self._broadcast(message, plane or message.PLANE)
                 case StartMerge(closed):
                     result = self._computed(closed)
-                    self.at(self.now + self.merge_seconds, partial(self._merged, closed, result))
-                case Save() if self.syncer.awaits_save:
-                    self.syncer.finish(self.now)
-                    self.at_finish()
+                    self._unless_killed(self.now + self.merge_seconds, partial(self._merged, closed, result))
+                case AppendLog():
+                    self._append(self.syncer.wal.position + 1)
+                case Save() as save if self.storage is not None:
+                    written_at = max(self.now, self.storage.away_until) + self.storage.latency_seconds
+                    save = replace(save, bookkeeping=copy.deepcopy(save.bookkeeping))
+                    self._unless_killed(written_at, partial(self.storage.save, save))
                 case End(error):
                     self._error = error
+        if self.syncer.awaits_save:
+            self.syncer.finish(self.now)
+            self.at_finish()
+
+    def _append(self, number: int) -> None:
+        if (storage := self.storage) is None:
+            self.syncer.logged(number, self.now)
+            return
+        entry, begins_at = {number: self.syncer.log_entry()}, max(self.now, storage.away_until)
+        self._unless_killed(begins_at + storage.latency_seconds / 2, lambda: storage.entries.update(entry))
+        self._unless_killed(begins_at + storage.latency_seconds, partial(self._logged, number))
+
+    def _logged(self, number: int) -> None:
+        self.syncer.logged(number, self.now)
+        self._carry_out()
+        self._tick_by(self.now)
 
     def _computed(self, closed: ClosedRound) -> MergeResult | MergeFailed:
         try:
@@ -195,7 +276,7 @@ class VirtualNetwork:
             self._beat = message
             if plane is Plane.CONTROL:  # it comes back from the broker
                 self._on_beat(self.now, message.t)
-                self.at(self.now, lambda: self.syncer.receive(message, self.now, self.now))
+                self._unless_killed(self.now, lambda: self.syncer.receive(message, self.now, self.now))
         for (name, _), link in sorted(self._links.items()):
             if getattr(message, "name", name) == name:
                 self._to_learner(link, message, plane)

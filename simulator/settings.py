@@ -111,6 +111,12 @@ class ClusterPlan(Settings):
     merge_ns: float = setting(MERGE_NS, at_least=0, at_most=10**6)
     """Time that the syncer takes to merge a fragment, in nanoseconds a parameter, but at least 1 ms. `diloco bench
     merge` measures it; the default is one core's for 4 learners."""
+    storage_seconds: float = setting(0.0, at_least=0, at_most=MOST_SECONDS)
+    """Latency of a write to the syncer's log, in virtual seconds."""
+    kill_seconds: float = setting(0.0, at_least=0, at_most=MOST_SECONDS)
+    """Time at which the syncer is killed, in virtual seconds. 0 = never. A tape ends there."""
+    outage_seconds: float = setting(0.0, at_least=0, at_most=MOST_SECONDS)
+    """Time from --kill-seconds until the syncer restarts, in virtual seconds."""
     cost_only: bool = False
     """Train no model and read no text: simulate counters and message sizes only."""
     params: float = setting(1e9, above=0, below=MAX_COUNT)
@@ -121,6 +127,8 @@ class ClusterPlan(Settings):
         if self.chips and self.learners > self.chips:
             raise SettingError(f"{self.learners} learners cannot share {self.chips} chips; a learner has at least one")
         parse_machines(self.machines, self.learners + self.late)
+        if self.outage_seconds and not self.kill_seconds:
+            raise SettingError("--outage-seconds has no effect without --kill-seconds, the time at which it begins")
         if self.stragglers > self.learners:
             raise SettingError(f"--stragglers {self.stragglers} are more than there are learners, {self.learners}")
         if self.params != ClusterPlan.params and not self.cost_only:

@@ -45,7 +45,7 @@ from ..syncer.rounds.journal import open_tape
 from .cost_only import CountingCore, CountingStore, CountingTrainee
 from .learner_lifetimes import VirtualMember, members_of
 from .learners import Population, TaskTrainee, Trainee
-from .network import EPOCH, LEAST_MERGE_SECONDS, NetworkPath, VirtualCore, VirtualNetwork, payload_bytes
+from .network import EPOCH, LEAST_MERGE_SECONDS, NetworkPath, VirtualCore, VirtualNetwork, VirtualStorage, payload_bytes
 from .settings import ClusterPlan, FailureModel
 
 MAX_STRETCH = 40.0
@@ -97,6 +97,9 @@ class VirtualRun:
     """Of the learners."""
     size_of: Callable[[Message], int] = payload_bytes
     syncer_tape: JournalWriter | None = None
+    storage: VirtualStorage | None = None
+    kills: Sequence[tuple[float, float]] = ()
+    """When the syncer is killed, and for how many seconds it stays away. Requires a `storage`."""
 
     def __post_init__(self) -> None:
         model = self.store.model
@@ -105,14 +108,14 @@ class VirtualRun:
 
     def run(self) -> RunOutcome:
         """SettingError if the learners cannot finish the run, Diverged if a model is repeatedly not finite."""
-        settings, coordinator, began = self.store.model.settings, self.coordinator, time.perf_counter()
+        settings, began = self.store.model.settings, time.perf_counter()
         check_quorum(settings, len(self.members))
         config = SyncerConfig(
             settings=settings, task=None, broker="tcp://virtual:1", directory=Path(), data_hash=self.data_hash
         )
         network = VirtualNetwork(
             config,
-            coordinator,
+            self.coordinator,
             self.store,
             self.path,
             core=self.core,
@@ -120,7 +123,10 @@ class VirtualRun:
             merge_seconds=self.merge_seconds,
             size_of=self.size_of,
             on_beat=self._check,
+            storage=self.storage,
         )
+        for at, away_seconds in self.kills:
+            network.at(at, partial(network.kill_syncer, away_seconds))
         self._population = Population(
             network,
             self.members,
@@ -130,8 +136,11 @@ class VirtualRun:
         self._outcome: RunOutcome | None = None
 
         def finish() -> None:
+            if self._outcome is not None:
+                return
+            coordinator = self.coordinator = network.coordinator
             rounds = copy.copy(coordinator.rounds)
-            rounds.ledger = copy.deepcopy(rounds.ledger)
+            rounds.ledger = rounds.ledger.copy()
             rounds.ledger.close_all()
             figures = run_figures(rounds, coordinator.metrics, "finished", network.now)
             goodput, worked = self._population.goodput(), self._population.worked_seconds
@@ -252,6 +261,10 @@ def in_cluster(
     settings = run.store.model.settings
     step_seconds = plan.step(failures.step_seconds) * plan.slowest
     horizon = MAX_STRETCH * (settings.steps * step_seconds + ROUND_TRIPS * 2 * plan.latency_seconds)
+    horizon += plan.outage_seconds + MAX_STRETCH * settings.steps * plan.storage_seconds
+    if plan.storage_seconds or plan.kill_seconds:
+        run.storage = VirtualStorage(plan.storage_seconds)
+        run.kills = [(plan.kill_seconds, plan.outage_seconds)] if plan.kill_seconds else []
     run.members, run.horizon_seconds = members_of(plan, failures, settings.seed, horizon), horizon
     machines = {member.name: plan.machine(number) for number, member in enumerate(run.members, 1)}
     run.path = NetworkPath(latency_seconds=plan.latency_seconds, megabit=plan.megabit, machines=machines)

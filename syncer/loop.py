@@ -8,8 +8,9 @@ from __future__ import annotations
 import secrets
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
+from contextlib import closing
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -17,6 +18,7 @@ import torch
 
 from ..common.config import SyncerConfig
 from ..common.errors import DilocoError, MergeFailed, SaveFailed, SettingError, Superseded
+from ..common.log import Repeats
 from ..common.net.messages import Plane
 from ..common.process.limits import usable_cores
 from ..common.registry.client import redis_advice
@@ -30,11 +32,15 @@ from .protocol import actions
 from .protocol.coordinator import Coordinator
 from .protocol.core import Phase, SyncerCore
 from .protocol.fragment_store import FragmentStore
+from .protocol.stall_diagnosis import describe_storage_outage
+from .protocol.write_ahead import Records
 from .rounds.journal import CloseLedger, open_tape
 from .rounds.types import ClosedRound
 from .startup import Start, begin
 from .storage.backend import open_storage, patiently, reported
 from .storage.checkpoint import Checkpoints
+from .storage.log import Log
+from .storage.log_writer import MAX_RETRY_SECONDS, LogWriter
 from .storage.model_file import read_model
 from .storage.run_setup import write_setup
 from .storage.writer import CheckpointWriter
@@ -45,6 +51,8 @@ SLOW_SAVE_SECONDS = 30.0
 """Interval of the warnings that the last checkpoint is still being written."""
 SAVED_SECONDS = 0.05
 """Interval at which the loop checks whether a write is done that the end of the run waits for."""
+FLUSH_SECONDS = 10.0
+"""How long a stopping syncer waits for a log entry. Abandoning one is safe, because it has not been published."""
 PAUSE_SECONDS = 2.0
 """A turn of the loop that took longer than this was a pause (suspended, swapped out, a very long merge)."""
 
@@ -66,6 +74,7 @@ class Syncer:
         """None until the epoch is known."""
         self._discovery = discovery
         self._stop_requested = False
+        self._log_writer: LogWriter
         self._error: DilocoError | None = None
 
     def run(self) -> None:
@@ -80,14 +89,12 @@ class Syncer:
             return
         core = self.core = self._core_of(start)
         self.transport.on_malformed = lambda topic, wrong: core.undecodable(topic, wrong, self.clock.now())
-        try:
-            while not core.ended:
-                self._turn(core)
-        finally:
-            self.workers.close()
-        if not isinstance(self._error, Superseded):
-            self._take_merged(core)
-            self._save_end(core)
+        with closing(LogWriter(start.log, self.transport.wake)) as self._log_writer:
+            with closing(self.workers):
+                while not core.ended:
+                    self._turn(core)
+            if not isinstance(self._error, Superseded):
+                self._save_end(core)
         if self._error is not None:
             raise self._error
 
@@ -107,12 +114,12 @@ class Syncer:
         if restored is not None:
             for warning in restored.warnings:
                 telemetry.warn("checkpoint_damaged", sentence=warning)
-            t = self._serve(core, restored.state, restored.bookkeeping)
-            is_over = t >= config.settings.steps or core.phase is Phase.DRAINING
-            if restored.bookkeeping and restored.bookkeeping["phase"] == "finished" and is_over:
-                core.finish(time.monotonic(), is_resumed=True)
-        if start.undone:
-            telemetry.warn("rolled_back", merges=start.undone, epoch=start.epoch, step=t)
+            store = FragmentStore(restored.state, start.epoch)
+            resumed = core.wal.replay(store, restored.bookkeeping, self._read_log(start.log, core), self.clock.now())
+            self.clock.turn(connected=False)  # the recovery must not shorten the wait for the learners
+            t = self._serve(core, store, resumed)
+            if resumed is not None:
+                core.resume(resumed, time.monotonic())
         telemetry.event("syncer_started", epoch=start.epoch, resumed=restored is not None, step=t)
         if core.phase is Phase.FINISHED:
             sentence = (
@@ -124,9 +131,25 @@ class Syncer:
             telemetry.warn("advice", sentence=sentence)
         return core
 
-    def _serve(self, core: SyncerCore, model: GlobalModel, resumed: dict[str, Any] | None = None) -> int:
-        """Start serving version 0, or a checkpoint with its bookkeeping. Returns the global step."""
-        plan, task, epoch = model.plan, self.config.task, core.epoch
+    def _read_log(self, log: Log, core: SyncerCore) -> Iterator[tuple[int, Records]]:
+        """Yield the entries that `core` has not replayed yet, waiting for the storage if necessary."""
+        warnings = Repeats(SLOW_SAVE_SECONDS)
+        while True:
+            try:
+                yield from ((entry.number, entry.records) for entry in log.read(core.wal.position))
+            except OSError as error:
+                problem = f"the log in {log.storage} cannot be read ({error})"
+                if self._stop_requested:
+                    raise DilocoError(f"{problem}; start the syncer again once the storage is back") from error
+                if warnings.due(time.monotonic()):
+                    self.telemetry.warn("log_failed", sentence=f"{problem}; retrying")
+                time.sleep(MAX_RETRY_SECONDS)
+            else:
+                return
+
+    def _serve(self, core: SyncerCore, store: FragmentStore, resumed: dict[str, Any] | None = None) -> int:
+        """Start serving version 0, or a recovered model with its bookkeeping. Returns the global step."""
+        model, plan, task, epoch = store.model, store.model.plan, self.config.task, core.epoch
         if "int4" in (model.settings.codec_up, model.settings.codec_down):
             # In a thread, since compiling takes seconds and learners wait for beats. Until then, torch merges.
             threading.Thread(target=load_kernels, args=(plan.parameters,), daemon=True).start()
@@ -143,7 +166,7 @@ class Syncer:
         coordinator = Coordinator(
             model.settings, sizes, epoch, tape, versions=model.versions, resumed=resumed, now=self.clock.now()
         )
-        core.serve(coordinator, FragmentStore(model, epoch))
+        core.serve(coordinator, store)
         self.telemetry.publish_fragments(model, coordinator.rounds.t)
         return coordinator.rounds.t
 
@@ -155,6 +178,7 @@ class Syncer:
             core.stop(real)
         self._note_broker(core)
         self._take_merged(core)
+        self._take_logged(core)
         for message in self.transport.receive():
             core.receive(message, now, real)
             self._carry_out(core)
@@ -195,6 +219,8 @@ class Syncer:
                     self.transport.send(message, plane)
                 case actions.StartMerge(closed):
                     self.workers.start(core.store, closed)
+                case actions.AppendLog():
+                    self._log_writer.submit(core.log_entry())
                 case actions.ReadModel() as action:
                     try:
                         core.admission.model_read(action, read_model(action.plan, action.path))
@@ -202,7 +228,7 @@ class Syncer:
                         core.admission.model_read(action, wrong)
                 case actions.StoreVersionZero(model, source):
                     self._store_version_zero(model)
-                    self._serve(core, model)
+                    self._serve(core, FragmentStore(model, core.epoch))
                     telemetry.event("seeded", source=source, fragments=model.plan.P, parameters=model.plan.parameters)
                 case actions.StoreLength(steps):
                     self._store_length(steps)
@@ -242,11 +268,33 @@ class Syncer:
         """Take the results of the threads that merge."""
         for closed, result, seconds in self.workers.finished():
             core.merged(closed, result, self.clock.now(), seconds)
-            if isinstance(result, MergeResult) and core.coordinator is not None:
-                self.telemetry.report_merge(core.store.model, closed, result, core.coordinator.rounds.t, seconds)
             self._carry_out(core)
 
+    def _take_logged(self, core: SyncerCore, wait_seconds: float = 0.0) -> None:
+        """Publish the merges that have become durable. Raises Superseded if another syncer has taken over the log."""
+        number, problem = self._log_writer.result(wait_seconds), self._log_writer.error
+        if problem and not core.storage_problem:
+            self.telemetry.warn("log_failed", sentence=describe_storage_outage(problem))
+        elif core.storage_problem and not problem:
+            self.telemetry.event("log_recovered", seconds=round(self.clock.now() - core.wal.began_at, 1))
+        core.storage_problem = problem
+        if number is not None:
+            merges = core.logged(number, self.clock.now())
+            self._carry_out(core)
+            for merge in merges:
+                self.telemetry.report_merge(core.store.model, merge.closed, merge.result, merge.update.t, merge.seconds)
+
     # --- the end -----------------------------------------------------------------------------------------------------
+    def _flush_log(self, core: SyncerCore) -> str:
+        """Log and publish the remaining merges. Returns why that is not possible, or ''."""
+        self._take_merged(core)
+        while core.wal.is_writing:
+            self._take_logged(core, SAVED_SECONDS)
+            seconds = self.clock.now() - core.wal.began_at
+            if core.wal.is_writing and seconds >= (self.config.stop_seconds if core.storage_problem else FLUSH_SECONDS):
+                return core.storage_problem or f"no answer for {seconds:.0f} s"
+        return ""
+
     def _close_writer(self) -> bool:
         """Wait for the last checkpoint; returns whether it is durable.
 
@@ -259,22 +307,24 @@ class Syncer:
 
     def _save_end(self, core: SyncerCore) -> None:
         """Write the last checkpoint, the model and the summary. SaveFailed if any of it cannot be written."""
-        telemetry, saved = self.telemetry, True
+        telemetry, outage = self.telemetry, self._flush_log(core)
         if not self.finished:  # no call is open: a learner that leaves need not wait until its answers are accepted
             self.transport.send(core.beat(self.clock.now()), Plane.CONTROL)
         if core.coordinator is not None:
             if self.finished:
                 core.coordinator.handle(CloseLedger())
             core.coordinator.close()
-            core.save()
+            if not outage:
+                core.save()
             self._carry_out(core)
-        saved = self._close_writer() or core.coordinator is None
+        saved = not outage and (self._close_writer() or core.coordinator is None)
         self._take_written(core)
         self._carry_out(core)
         if core.coordinator is not None:
             try:
                 export(core, core.coordinator, self.transport, telemetry, self.clock.now())
-                upload(core, self.checkpoints)
+                if not outage:
+                    upload(core, self.checkpoints)
             except (SettingError, OSError) as wrong:
                 telemetry.warn("export_failed", error=str(wrong))
                 saved = False
@@ -284,6 +334,12 @@ class Syncer:
         warn_buffers(core, telemetry)
         telemetry.event("syncer_stopped", state="finished" if self.finished else "stopped", saved=saved)
         telemetry.publish_status(core, self.writer, self.clock.now(), None if self.finished else "stopped")
+        if outage:
+            raise SaveFailed(
+                f"the syncer stopped while its log could not be written ({outage}); every published update was stored "
+                f"before that, so restart it once the storage works to continue from step {core.wal.durable.t}, or run "
+                "`diloco rescue` if the storage is lost"
+            )
         if not saved:
             error = self.writer.last_error or "see the log"
             raise SaveFailed(f"the end of the run could not be saved into {self.config.storage_location}: {error}")

@@ -10,8 +10,8 @@ from ..common.errors import SettingError
 from ..common.registry.keys import RedisKeys
 from ..common.registry.registry import Registry
 from .epoch_discovery import EpochDiscovery, KnownEpochs
-from .model.global_model import GlobalModel
 from .storage.checkpoint import Checkpoints, Restored
+from .storage.log import Log
 from .storage.model_file import check_model_file
 
 
@@ -22,9 +22,8 @@ class Start:
     epoch: int
     """Durable, and above all others."""
     restored: Restored | None
-    """The newest checkpoint, with versions above every one that any process has received; None in a new run."""
-    undone: int
-    """Merges after that checkpoint, which are lost."""
+    """The newest checkpoint; None in a new run."""
+    log: Log
 
 
 def begin(
@@ -51,7 +50,7 @@ def begin(
     log = checkpoints.log
     epoch = log.take_over(above=max(stored_epoch, known.epoch(log.entry(last).epoch if (last := log.last()) else 0)))
     registry.write_epoch(epoch)
-    return Start(epoch, restored, _renumber(restored.state, known, stored_versions) if restored else 0)
+    return Start(epoch, restored, log)
 
 
 def _refuse_foreign(config: SyncerConfig, known: KnownEpochs, stored: Mapping[int, int]) -> None:
@@ -72,11 +71,3 @@ def _refuse_foreign(config: SyncerConfig, known: KnownEpochs, stored: Mapping[in
             f"Redis has a model of run {name}, but {where} holds nothing of it; give the directory in which it began, "
             f"or delete the keys {RedisKeys(name).all} and start the run again"
         )
-
-
-def _renumber(model: GlobalModel, known: KnownEpochs, stored: Mapping[int, int]) -> int:
-    """Continue above every version that any process has received; returns the number of merges that are undone."""
-    versions = [1 + max(stored.get(p, 0), known.version(p, v)) for p, v in enumerate(model.versions)]
-    undone = sum(new - 1 - old for new, old in zip(versions, model.versions, strict=True))
-    model.renumber(versions)
-    return undone

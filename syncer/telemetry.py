@@ -123,6 +123,7 @@ class Telemetry:
             return
         figures = replace(
             run_figures(coordinator.rounds, coordinator.metrics, state, now),
+            step=coordinator.rounds.t if core.ended else core.wal.durable.t,  # so that a restart cannot lower it
             steps_total=core.steps,
             model_hash=core.end_of_run.model_hash,
             saved_at=writer.saved_at and round(writer.saved_at, 3),

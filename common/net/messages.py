@@ -12,7 +12,7 @@ from ..config import CODEC_NAMES, MAX_FRAGMENTS, MAX_STEPS, MAX_TENSORS, NAME_PA
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 7
+PROTOCOL = 8
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""

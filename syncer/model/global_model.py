@@ -112,8 +112,8 @@ class GlobalModel:
             for vector, kept in zip(self.public, snapshot.optimizer_state, strict=True)
         ]
         self._digests, self._version_digests = [""] * plan.P, [""] * plan.P
-        """Of the public fragments' contents, and of their versions; '' where none was needed yet. A version that no
-        merge of this process has made has the digest of its content."""
+        """Of the public fragments' contents, and of their versions; '' where none was needed yet. Version 0 has the
+        digest of its content."""
         self._anchors = self._current_anchors()
 
     @classmethod
@@ -203,6 +203,30 @@ class GlobalModel:
             optimizer_state={name: spill.keep(tensor) for name, tensor in step.state.items()},
         )
 
+    @torch.no_grad()
+    def replayed(self, fragment: int, codec: str, payload: memoryview) -> MergeResult:
+        """Reconstruct a merge from its logged payload. Raises Malformed if the payload is invalid.
+
+        The public fragment is exact. The residual becomes zero: the old one is part of this step already, and the new
+        one is not logged.
+        """
+        version, old = self.versions[fragment], self.public[fragment]
+        new = CODECS[codec].apply_step(old, payload)
+        state = self.optimizer_state[fragment]
+        if not self.plan.fragments[fragment].is_averaged:
+            state = self.outer_optimizer.replayed_state(old, new, state)
+        return MergeResult(
+            fragment=fragment,
+            version=version + 1,
+            base_version=version,
+            payload=payload,
+            digest=version_digest(version + 1, self.version_digest(fragment), payload, new),
+            delta_norm=0.0,
+            public=new,
+            residual=torch.zeros_like(new),
+            optimizer_state=state,
+        )
+
     def commit(self, merged: MergeResult) -> None:
         """Make a merge's result the fragment's current version. ValueError if that has changed since the merge."""
         fragment = merged.fragment
@@ -230,6 +254,10 @@ class GlobalModel:
             self._version_digests[fragment] = self._digests[fragment]
         return self._version_digests[fragment]
 
+    def restore_digests(self, digests: Sequence[str]) -> None:
+        """Take a checkpoint's version digests. They depend on each fragment's history, so they cannot be recomputed."""
+        self._version_digests = list(digests)
+
     def unmerged(self) -> list[tuple[int, int, str]]:
         """(fragment, version, digest) of the versions that their content alone identifies, such as version 0."""
         return [
@@ -247,16 +275,6 @@ class GlobalModel:
     def model_hash(self) -> str:
         """sha256 (hex) over the public fragments, in order."""
         return model_hash(self.public)
-
-    def renumber(self, versions: Sequence[int]) -> None:
-        """Continue from `versions` after a resume, above every version ever published. Contents stay.
-
-        ValueError if a version would decrease.
-        """
-        if len(versions) != self.plan.P or any(new < old for new, old in zip(versions, self.versions, strict=True)):
-            raise ValueError(f"versions cannot go from {self.versions} to {list(versions)}")
-        self.versions, self._version_digests = list(versions), [""] * self.plan.P
-        self._anchors = self._current_anchors()
 
     def snapshot(self) -> Snapshot:
         """The current state. Copies nothing: merges replace tensors, they do not modify them."""

@@ -58,6 +58,10 @@ class OuterOptimizer(ABC):
         the result must be, too.
         """
 
+    def replayed_state(self, old: Tensor, new: Tensor, state: State) -> State:  # noqa: ARG002
+        """Estimate the state after a logged step from `old` to `new`. By default, the checkpoint's state is kept."""
+        return state
+
     def encoded_step(
         self,
         fragment: Fragment,
@@ -100,6 +104,14 @@ class Nesterov(OuterOptimizer):
                 step = velocity.mul_(self.momentum).add_(step)
             torch.sub(begin, step if self.lr == 1 else step.mul(self.lr), out=target[part])
         return target, new
+
+    def replayed_state(self, old: Tensor, new: Tensor, state: State) -> State:
+        """Solve the step for the momentum: b' = ((old - new) / lr + mu b) / (1 + mu).
+
+        This is exact up to the step's quantization error, of which each later step keeps less than half.
+        """
+        mu = self.momentum
+        return {name: (old - new).div_(self.lr).add_(b * mu).div_(1 + mu) for name, b in state.items()}
 
     def encoded_step(
         self,

@@ -31,6 +31,11 @@ class StartMerge:
 
 
 @dataclass(frozen=True)
+class AppendLog:
+    """Make the records of SyncerCore.log_entry durable, then call SyncerCore.logged."""
+
+
+@dataclass(frozen=True)
 class ReadModel:
     """Read version 0 from a file, for the learner that described its layout; then call Admission.model_read."""
 
@@ -124,6 +129,7 @@ class End:
 Action = (
     Send
     | StartMerge
+    | AppendLog
     | ReadModel
     | StoreVersionZero
     | StoreLength

@@ -269,7 +269,7 @@ class Admission:
         return now - seeding.heard_at >= SILENCE_SECONDS
 
     def _join(self, hello: Hello, coordinator: Coordinator, now: float) -> None:
-        is_new = coordinator.members.get(hello.who) is None
+        is_new = (known := coordinator.members.get(hello.who)) is None or known.is_restored
         member = coordinator.handle(Join(now, hello.name, hello.incarnation))
         member.host, member.device, member.pid = hello.host, hello.device, hello.pid
         if is_new:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from ...common.config import CHUNK_BYTES, RunSettings
@@ -24,8 +25,8 @@ class Coordinator:
         parameters: Number of elements in each fragment.
         epoch: The syncer's epoch.
         tape: Where events are recorded, if anywhere.
-        versions: Current version of each fragment. Defaults to zeros.
-        resumed: The `bookkeeping` of a checkpoint.
+        versions: Current version of each fragment, unless `resumed` is given. Defaults to zeros.
+        resumed: The `bookkeeping` of a checkpoint or a log entry.
         now: Time of the resume, in seconds.
 
     """
@@ -48,7 +49,7 @@ class Coordinator:
         self._recorded_since_tick = False
         if resumed is not None:
             self.metrics.load_json(resumed["figures"], now)
-        self.handle(Begin(list(versions or self.rounds.versions), resumed and resumed["rounds"]))
+        self.handle(Begin(list(versions or self.rounds.versions), resumed and resumed["rounds"], now))
 
     def handle(self, event: RoundEvent) -> Any:
         """Apply an event to the rounds and return its result. Events without any effect are left off the tape."""
@@ -94,20 +95,24 @@ class Coordinator:
             member.rejected_in_a_row = 0
         return self.rounds.counts(contribution)
 
-    def commit(self, closed: ClosedRound, digest: str, now: float, seconds: float) -> int:
-        """Book a merge that took `seconds` and produced the version `digest`. Returns the global step."""
-        t, live, able = self.rounds.step(now), len(self.members.live()), self.rounds.may_answer()
-        self.handle(Commit(closed.call.slot, seconds, digest))
-        self.metrics.record_step(t, live)
-        answered = sum(not answer.is_last for answer in closed.answers)
-        self.metrics.record_merge(
-            now, contributors=answered, live=able, typical_seconds=self.rounds.step_seconds, seconds=seconds
-        )
-        return t
+    def commit(self, closed: ClosedRound, digest: str, now: float, seconds: float, log_seconds: float) -> None:
+        """Book the version `digest`, which took `seconds` to compute and `log_seconds` to become durable."""
+        self.handle(Commit(closed.call.slot, seconds, digest, log_seconds))
+        self._count_merge(self.metrics, closed, now, seconds)
 
-    def bookkeeping(self) -> Row:
-        """The state that a checkpoint stores next to the model."""
-        return {"rounds": self.rounds.to_json(), "figures": self.metrics.to_json()}
+    def _count_merge(self, metrics: RunMetrics, closed: ClosedRound, now: float, seconds: float) -> None:
+        rounds, answered = self.rounds, sum(not answer.is_last for answer in closed.answers)
+        metrics.record_step(rounds.t, len(self.members.live()))
+        metrics.record_merge(
+            now, contributors=answered, live=rounds.may_answer(), typical_seconds=rounds.step_seconds, seconds=seconds
+        )
+
+    def bookkeeping(self, merges: Sequence[tuple[ClosedRound, float, float]] = ()) -> Row:
+        """Return the state to store next to the model, as it will be after `merges` (round, time, duration)."""
+        metrics = replace(self.metrics)
+        for merge in merges:
+            self._count_merge(metrics, *merge)
+        return {"rounds": self.rounds.to_json([merge[0] for merge in merges]), "figures": metrics.to_json()}
 
     def close(self) -> None:
         """Flush and close the tape."""

@@ -3,10 +3,14 @@
 Inputs are method calls with the time; what is to be done collects in `actions`, for the caller to carry out in order.
 Two clocks are passed in: `now` stands still while no broker is connected, so that peers are not timed out for it;
 `real` never does, so that beats, a stop and the end of the run are not held up.
+
+A merge takes effect only once it is in the write-ahead log (`merged`, then `logged`). Everything that reads the model
+or the ledger, such as beats, keyframes and checkpoints, therefore sees durable versions only.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from enum import Enum
 from typing import Any
@@ -32,8 +36,9 @@ from ..model.global_model import MergeResult
 from ..rounds.journal import End as RunEnded
 from ..rounds.journal import EndEarly, Failed, Forget, Leave, Pause, SetLength, Tick
 from ..rounds.membership import RESET_AFTER, Member
+from ..rounds.rounds import OUTAGE_SECONDS
 from ..rounds.types import Called, ClosedRound, Drained, Lost, Unmet
-from .actions import Actions, End, PublishStatus, Rejected, Save, StartMerge, StoredBuffers, StoreLength
+from .actions import Actions, AppendLog, End, PublishStatus, Rejected, Save, StartMerge, StoredBuffers, StoreLength
 from .admission import Admission, Reply
 from .coordinator import Coordinator
 from .duplicate_work import DuplicateWork
@@ -41,8 +46,9 @@ from .end_of_run import EndOfRun
 from .fragment_store import FragmentStore
 from .lost_work import LostWorkMonitor
 from .rejections import SETTLING_ROUND_TRIPS, Rejections, describe_rejection, sender_from_topic
-from .stall_diagnosis import StallMonitor, broker_stall, seed_stall, stall_reason
+from .stall_diagnosis import StallMonitor, broker_stall, seed_stall, stall_reason, storage_stall
 from .start_gate import length_of
+from .write_ahead import Milestone, PendingMerge, Records, WriteAhead, encode_entry
 
 
 class Phase(Enum):
@@ -73,6 +79,7 @@ class SyncerCore:
         self.coordinator: Coordinator | None = None
         """None until there is a version 0."""
         self._store: FragmentStore | None = None
+        self.wal = WriteAhead()
         self.end_of_run = EndOfRun(config, epoch, self.actions)
         self.rejections = Rejections()
         self.lost_work = LostWorkMonitor()
@@ -80,6 +87,8 @@ class SyncerCore:
         self.stall_monitor = StallMonitor()
         self.broker_problem = "it has not answered yet"
         """Why the broker does not forward messages, as a sentence; '' while it does. Set by the caller."""
+        self.storage_problem = ""
+        """Why the log cannot be written; '' while it can. Set by the caller."""
         self.bulk_blocked = False
         """The bulk socket is full, so fetches wait and updates go first. Set by the caller."""
         self.ended = False
@@ -108,7 +117,7 @@ class SyncerCore:
             return Phase.STOPPING
         if self.coordinator is None:
             return Phase.SEEDING if self.admission.seeding else Phase.WAITING
-        return Phase.RUNNING if self.coordinator.rounds.state == "running" else Phase.DRAINING
+        return Phase.RUNNING if self.wal.durable.state == "running" else Phase.DRAINING
 
     @property
     def store(self) -> FragmentStore:
@@ -121,13 +130,20 @@ class SyncerCore:
         self.coordinator, self._store, self._saved_step = coordinator, store, coordinator.rounds.t
         self.admission.plan, self.admission.seeding = store.model.plan, None
         self.admission.gate.is_open = coordinator.rounds.slot > 0 or coordinator.rounds.starters > 0
+        self.wal.durable = Milestone.of(coordinator.rounds)
+
+    def resume(self, bookkeeping: dict[str, Any], real: float) -> None:
+        """After `serve`: continue from the bookkeeping that `wal.replay` returned."""
+        self.store.deltas.norm_filter.restore(bookkeeping.get("norms", ()))
+        if bookkeeping["phase"] == Phase.FINISHED.value and self.phase is Phase.DRAINING:
+            self.finish(real, is_resumed=True)
 
     def finish(self, real: float, *, is_resumed: bool = False) -> None:
         """The final model is saved, or its saving failed, for which the end does not wait."""
         assert self.coordinator is not None  # noqa: S101 only a seeded run has a final model
         model_hash = self.store.model.model_hash()
         # A run that was interrupted in its last rounds finishes before its learners have restarted.
-        is_alone = self.epoch > 1 and not self.coordinator.members.by_name
+        is_alone = self.epoch > 1 and all(m.is_restored for m in self.coordinator.members.by_name.values())
         self.end_of_run.finish(model_hash, real, is_resumed=is_resumed or is_alone)
         self.coordinator.handle(RunEnded(model_hash))
         self._beat_at = real
@@ -254,6 +270,8 @@ class SyncerCore:
     def _alive(self, alive: Alive, coordinator: Coordinator, now: float) -> None:
         members = coordinator.members
         was = members.get(alive.who)
+        if was is not None and was.is_restored:
+            return  # it was sent to the previous syncer
         was_lost = was is not None and was.state == "lost"
         member = coordinator.report(alive, now)
         if member is None:
@@ -276,6 +294,7 @@ class SyncerCore:
         if coordinator is None or member is None or member.state == "left":
             return  # a repeated Goodbye
         coordinator.handle(Leave(*goodbye.who, goodbye.local_steps, goodbye.tokens))
+        self.wal.is_requested = True  # nobody would repeat these counters to the next syncer
         self.actions.event("left", learner=goodbye.name, reason=goodbye.reason, tokens=goodbye.tokens)
         if goodbye.reason == "finished" and not confirms:
             self.actions.warn("model_hash_differs", learner=goodbye.name, theirs=goodbye.model_hash[:16])
@@ -341,9 +360,37 @@ class SyncerCore:
             except Diverged as diverged:
                 self._end(diverged)
             return
-        t = self.coordinator.commit(closed, result.digest, now, seconds)
-        for update in self.store.commit(closed, result, t, now):
+        update = self.store.update_of(closed, result, self.coordinator.rounds.step(now))
+        self.wal.waiting.append(PendingMerge(closed, result, seconds, now, update))
+        self._log_if_due(self.coordinator, now)
+
+    def _log_if_due(self, coordinator: Coordinator, now: float) -> None:
+        if self.phase is not Phase.FINISHED and self.wal.is_due(coordinator.rounds):
+            self.wal.begin(coordinator.rounds, now)
+            self.actions.append(AppendLog())
+
+    def log_entry(self) -> Records:
+        """Return the records for an AppendLog."""
+        merges = self.wal.writing
+        return encode_entry(self._bookkeeping(merges), [(merge.update, merge.result.payload) for merge in merges])
+
+    def logged(self, number: int, now: float) -> list[PendingMerge]:
+        """The result of an AppendLog: entry `number` is durable. Publishes its merges, and returns them."""
+        assert self.coordinator is not None  # noqa: S101 nothing is logged before version 0
+        merges = self.wal.complete(number)
+        for merge in merges:
+            self._commit(self.coordinator, merge, now)
+        self._log_if_due(self.coordinator, now)
+        return merges
+
+    def _commit(self, coordinator: Coordinator, merge: PendingMerge, now: float) -> None:
+        closed, fragment, log_seconds = merge.closed, merge.result.fragment, now - merge.computed_at
+        coordinator.commit(closed, merge.result.digest, now, merge.seconds, log_seconds)
+        for update in self.store.commit(merge.update, merge.result, now):
             self.actions.send(update)
+        self.store.deltas.merged(closed)
+        if log_seconds >= OUTAGE_SECONDS:
+            self.store.deltas.norm_filter.note_outage()
         for answer in closed.answers:
             self.rejections.accepted(answer.who, Delta.KIND)
             if (watch := self.store.deltas.zero_watch).completes_cycle(answer):
@@ -361,16 +408,12 @@ class SyncerCore:
     # --- time --------------------------------------------------------------------------------------------------------
     @property
     def awaits_save(self) -> bool:
-        """Every fragment had its last round, and the final model is being saved; then call `finish`."""
-        return (
-            self.coordinator is not None
-            and self.coordinator.rounds.state == "drained"
-            and self.phase is not Phase.FINISHED
-        )
+        """The end of the last rounds is in the log, and the final model is being saved; then call `finish`."""
+        return self.wal.durable.state == "drained" and self.phase is not Phase.FINISHED
 
     def idle_seconds(self, now: float, real: float) -> float:
         """Seconds until something is due without a message."""
-        due = [self._beat_at - real]
+        due = [self._beat_at - real if self._announcements() == self._published else 0.0]
         if self.coordinator is not None and self.phase is not Phase.FINISHED:
             due.append(self.coordinator.rounds.next_deadline(now) - now)
         if self.coordinator is not None and self.store.retransmissions.pending and not self.bulk_blocked:
@@ -390,6 +433,8 @@ class SyncerCore:
         self.end_of_run.buffers.select_source(now)
         if real >= self._beat_at or self._announcements() != self._published:
             self._publish_beat(now, real)
+        if self.coordinator is not None:
+            self._log_if_due(self.coordinator, now)
         self._end_if_over(now, real)
 
     def _tick_rounds(self, coordinator: Coordinator, now: float) -> None:
@@ -406,10 +451,12 @@ class SyncerCore:
                 case Drained():
                     if reason := coordinator.rounds.ended_early:
                         self.actions.event("ended_early", step=coordinator.rounds.t, reason=reason)
-                    self.save(phase=Phase.FINISHED)
+                    self.save()
         if coordinator.rounds.state != "running":
             self.end_of_run.confirmations.expect(member.who for member in coordinator.members.live())
-        if self.settings.checkpoint_every and coordinator.rounds.t - self._saved_step >= self.settings.checkpoint_every:
+        every = self.settings.checkpoint_every
+        is_due = every and self.wal.durable.t // every > self._saved_step // every
+        if is_due or self.wal.needs_checkpoint(coordinator.metrics.parameters):
             self.save()
 
     def _end_if_over(self, now: float, real: float) -> None:
@@ -429,12 +476,23 @@ class SyncerCore:
         self.ended = True
         self.actions.append(End(error))
 
-    def save(self, phase: Phase | None = None) -> None:
+    def save(self) -> None:
         """Write a checkpoint."""
         if self.coordinator is not None:
             self._saved_step = self.coordinator.rounds.t
-            bookkeeping = {"phase": (phase or self.phase).value, "epoch": self.epoch, **self.coordinator.bookkeeping()}
+            self.wal.note_checkpoint()
+            digests = [self.store.model.version_digest(p) for p in range(self.store.model.plan.P)]
+            bookkeeping = self._bookkeeping() | {"log_position": self.wal.position, "digests": digests}
             self.actions.append(Save(self.store.model.snapshot(), bookkeeping, self._saved_step))
+
+    def _bookkeeping(self, merges: Sequence[PendingMerge] = ()) -> dict[str, Any]:
+        assert self.coordinator is not None  # noqa: S101 nothing is stored before version 0
+        return {
+            "phase": (Phase.FINISHED if self.coordinator.rounds.state == "drained" else self.phase).value,
+            "epoch": self.epoch,
+            "norms": list(self.store.deltas.norm_filter.usual),
+            **self.coordinator.bookkeeping([(merge.closed, merge.computed_at, merge.seconds) for merge in merges]),
+        }
 
     # --- beats -------------------------------------------------------------------------------------------------------
     def beat(self, now: float) -> Beat:
@@ -450,7 +508,7 @@ class SyncerCore:
                 "calls": coordinator.rounds.wire_calls(),
                 "starters": coordinator.rounds.starters,
                 "pacer": coordinator.rounds.pacer and coordinator.rounds.pacer.who,
-                "ended_early": coordinator.rounds.ended_early,
+                "ended_early": self.wal.durable.ended_early,
             }
         beat = Beat(
             state=self.phase.value,
@@ -469,7 +527,7 @@ class SyncerCore:
         buffers, rounds = self.end_of_run.buffers, self.coordinator.rounds if self.coordinator else None
         # Learning-rate schedules stay at step 0 until a beat says that the clock has started.
         has_started = rounds is not None and rounds.slot > 0
-        counting = (rounds.pacer and rounds.pacer.who, rounds.state) if rounds and rounds.starters else None
+        counting = (rounds.pacer and rounds.pacer.who, self.wal.durable.state) if rounds and rounds.starters else None
         return buffers.source, buffers.held, self.steps, has_started, counting
 
     def _publish_beat(self, now: float, real: float) -> None:
@@ -477,11 +535,15 @@ class SyncerCore:
         beat = self.beat(now)
         self.actions.send(beat, Plane.CONTROL)
         self.actions.send(beat, Plane.BULK)
+        if self.coordinator is not None and now - self.wal.began_at >= self._beat_seconds / 2:
+            self.wal.is_requested |= Milestone.of(self.coordinator.rounds) != self.wal.durable
         if self.phase in (Phase.FINISHED, Phase.STOPPING):
             self.stall_monitor = StallMonitor()
         else:
             rounds = self.coordinator.rounds if self.coordinator else None
             reason = broker_stall(self.config.broker, self.broker_problem, real - self._echo_at)
+            if reason is None and self.wal.is_writing:
+                reason = storage_stall(self.storage_problem, now - self.wal.began_at)
             if reason is None:
                 reason = (
                     stall_reason(rounds, self.rejections, now) if rounds else seed_stall(self.admission.seeding, now)

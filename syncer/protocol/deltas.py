@@ -5,7 +5,7 @@ and finite but far beyond the usual norm are filtered out.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from statistics import median
 from typing import TypeVar
@@ -24,6 +24,8 @@ NORM_FACTOR = 100.0
 NORM_WINDOW = 32
 NORM_AFTER = 8
 """Merged deltas before the filter judges: at the start the usual norm is unknown."""
+OUTAGE_FACTOR = 1000
+"""After an outage, a fragment's first deltas may cover this many times the usual limit of steps."""
 PERSISTENT_AFTER = 8
 """Consecutive rejections of one learner at one fragment after which its norms count as persistent: more than
 twice those that lead to its reset."""
@@ -42,16 +44,26 @@ class NormFilter:
         """most_steps: upper bound of the steps used for a delta, since a larger claim would permit a larger norm."""
         self._most_steps = most_steps
         self._norms: list[deque[float]] = [deque(maxlen=NORM_WINDOW) for _ in range(fragments)]
+        self.usual = [0.0] * fragments
+        """The median of each fragment's norms; 0 while too few are known."""
+        self._after_outage: set[int] = set()
         self._refused: list[dict[str, tuple[int, float]]] = [{} for _ in range(fragments)]
         """For each fragment, since its last merge: learner -> (rejections, norm of the last one)."""
+
+    def restore(self, usual: Sequence[float]) -> None:
+        """Continue with the `usual` norms of the previous syncer."""
+        for fragment, norm in enumerate(usual):
+            self._assume(fragment, norm)
+        self.note_outage()
+
+    def note_outage(self) -> None:
+        self._after_outage = set(range(len(self.usual)))
 
     def is_implausible(self, fragment: int, norm: float, steps: int, name: str, live: Collection[str]) -> bool:
         """Whether the norm of `name`'s delta over `steps` exceeds 100 times the median, among the `live` learners.
         False while the median is 0.
         """
-        norm = self._a_step(norm, steps)
-        known = self._norms[fragment]
-        usual = median(known) if len(known) >= NORM_AFTER else 0.0
+        norm, usual = self._per_step(fragment, norm, steps), self.usual[fragment]
         if not usual or norm <= NORM_FACTOR * usual:
             return False
         refused = self._refused[fragment]
@@ -59,17 +71,24 @@ class NormFilter:
         persistent = [last for who, (times, last) in refused.items() if who in live and times >= PERSISTENT_AFTER]
         if 2 * len(persistent) <= len(live):
             return True
-        known.clear()
-        known.extend([median(persistent)] * NORM_AFTER)
+        self._assume(fragment, median(persistent))
         refused.clear()
         return norm > NORM_FACTOR * median(persistent)
 
     def merged(self, fragment: int, norm: float, steps: int) -> None:
-        self._norms[fragment].append(self._a_step(norm, steps))
+        known = self._norms[fragment]
+        known.append(self._per_step(fragment, norm, steps))
+        self.usual[fragment] = median(known) if len(known) >= NORM_AFTER else 0.0
         self._refused[fragment].clear()
 
-    def _a_step(self, norm: float, steps: int) -> float:
-        return norm / min(max(1, steps), self._most_steps)
+    def end_round(self, fragment: int) -> None:
+        self._after_outage.discard(fragment)
+
+    def _assume(self, fragment: int, norm: float) -> None:
+        self._norms[fragment], self.usual[fragment] = deque([norm] * NORM_AFTER if norm else [], NORM_WINDOW), norm
+
+    def _per_step(self, fragment: int, norm: float, steps: int) -> float:
+        return norm / min(max(1, steps), self._most_steps * (OUTAGE_FACTOR if fragment in self._after_outage else 1))
 
 
 class ZeroDeltaWatch:
@@ -116,7 +135,7 @@ class DeltaAssembler:
 
     def __init__(self, model: GlobalModel) -> None:
         self._model = model
-        self._norm_filter = NormFilter(model.plan.P, most_steps=2 * model.settings.sync_every)
+        self.norm_filter = NormFilter(model.plan.P, most_steps=2 * model.settings.sync_every)
         self.zero_watch = ZeroDeltaWatch([f.index for f in model.plan.fragments if not f.is_averaged])
         self._assemblies: dict[tuple[Who, int], tuple[tuple[int, int, int], Assembly]] = {}
         """One for each learner and fragment, with the slot, attempt and size that it belongs to."""
@@ -147,7 +166,8 @@ class DeltaAssembler:
     def merged(self, closed: ClosedRound) -> None:
         """These answers were merged, and their call is closed: drop what belongs to it."""
         for answer in closed.answers:
-            self._norm_filter.merged(answer.fragment, answer.norm, self._steps(answer))
+            self.norm_filter.merged(answer.fragment, answer.norm, self._steps(answer))
+        self.norm_filter.end_round(closed.call.fragment)
         for key in [k for k in self._assemblies if k[1] == closed.call.fragment]:
             del self._assemblies[key]
 
@@ -168,6 +188,6 @@ class DeltaAssembler:
     def _decoded(self, announced: Contribution, codec: str, payload: memoryview, live: Collection[str]) -> Contribution:
         gradient, length = self._model.decode(announced.fragment, codec, payload, announced.base_version)
         steps = self._steps(announced)
-        if self._norm_filter.is_implausible(announced.fragment, length, steps, announced.who[0], live):
+        if self.norm_filter.is_implausible(announced.fragment, length, steps, announced.who[0], live):
             raise Malformed("norm", f"{length:.3g}, per step over 100 times the usual norm of this fragment's merges")
         return replace(announced, outer_gradient=spill.keep_delta(gradient), norm=length)

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection
 from concurrent.futures import Executor
+from dataclasses import replace
 
+from ...common.errors import Malformed
 from ...common.net.frames import split
 from ...common.net.messages import Alive, Delta, Update
 from ..model import spill
@@ -15,8 +17,8 @@ from ..rounds.types import ClosedRound, Contribution
 from .deltas import DeltaAssembler
 from .retransmissions import Retransmissions
 
-DIGESTS_KEPT = 4
-"""Versions of each fragment whose digests are compared with those that learners report."""
+DIGESTS_KEPT = 3
+"""Superseded versions of each fragment whose digests are compared with those that learners report."""
 
 
 class FragmentStore:
@@ -26,8 +28,8 @@ class FragmentStore:
         self.model, self._epoch = model, epoch
         self.deltas = DeltaAssembler(model)
         self.retransmissions = Retransmissions(model, epoch)
-        self._digests = [deque([(v, model.version_digest(p))], DIGESTS_KEPT) for p, v in enumerate(model.versions)]
-        """For each fragment: (version, digest) of its last versions."""
+        self._digests = [deque[tuple[int, str]](maxlen=DIGESTS_KEPT) for _ in model.versions]
+        """For each fragment: (version, digest) of the versions before the current one."""
 
     def assemble(self, delta: Delta, live: Collection[str]) -> Contribution | None:
         """Add a chunk that passed `Coordinator.check_header`.
@@ -59,14 +61,11 @@ class FragmentStore:
         with spill.merging():
             return self.model.merge(closed.call.fragment, deltas, weights, scale, pool)
 
-    def commit(self, closed: ClosedRound, result: MergeResult, t: int, now: float) -> list[Update]:
-        """Make `result` the current version at global step `t`, and return the messages that publish it."""
+    def update_of(self, closed: ClosedRound, result: MergeResult, t: int) -> Update:
+        """Return the first chunk of the update that publishes `result` at global step `t`."""
         settings, fragment = self.model.settings, closed.call.fragment
-        self.model.commit(result)
-        self.deltas.merged(closed)
-        self._digests[fragment].append((result.version, result.digest))
         codec = self.model.plan.fragments[fragment].codec(settings.codec_down)
-        first = Update(
+        return Update(
             run=settings.run,
             epoch=self._epoch,
             slot=closed.call.slot,
@@ -79,9 +78,28 @@ class FragmentStore:
             digest=result.digest,
             **split(result.payload, [0])[0],
         )
+
+    def commit(self, first: Update, result: MergeResult, now: float) -> list[Update]:
+        """Make a durable `result` the current version, and return the messages that publish it."""
+        self._digests[result.fragment].append(self._current(result.fragment))
+        self.model.commit(result)
         return self.retransmissions.publish(first, result.payload, now)
+
+    def replay(self, first: Update, payload: memoryview, now: float) -> None:
+        """Apply a logged update, and keep it for learners that missed it. Raises Malformed unless it comes next."""
+        model, p = self.model, first.fragment
+        if first.run != model.settings.run or p >= model.plan.P or first.base_version != model.versions[p]:
+            raise Malformed("version", f"it holds version {first.version} of fragment {p} of run {first.run}")
+        result = model.replayed(p, first.codec, payload)
+        if result.digest != first.digest:
+            raise Malformed("digest", f"version {first.version} of fragment {p}")
+        self.commit(replace(first, epoch=self._epoch), result, now)
 
     def differs(self, alive: Alive) -> bool:
         """Whether the learner reports a different digest for a recent version."""
-        rows = zip(self._digests, alive.digest_versions, alive.digests, strict=False)
+        recent = ([*older, self._current(p)] for p, older in enumerate(self._digests))
+        rows = zip(recent, alive.digest_versions, alive.digests, strict=False)
         return any(v == version and not ours.startswith(theirs) for known, version, theirs in rows for v, ours in known)
+
+    def _current(self, fragment: int) -> tuple[int, str]:
+        return self.model.versions[fragment], self.model.version_digest(fragment)

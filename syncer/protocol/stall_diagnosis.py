@@ -11,7 +11,7 @@ from ...common.log import Repeats
 from ...common.printable import NAMES, first_names
 from ..rounds.length import RETURN_SECONDS
 from ..rounds.membership import Member
-from ..rounds.rounds import Rounds, about_to_begin
+from ..rounds.rounds import OUTAGE_SECONDS, Rounds, about_to_begin
 from ..rounds.types import OpenCall
 from .actions import Event
 from .admission import SeedAssembly
@@ -35,7 +35,7 @@ REPEAT_SECONDS, LONGEST_REPEAT_SECONDS = 30.0, 600.0
 class StallReason:
     """What the run is waiting for. The run is blocked if this lasts `patience_seconds` without a merge."""
 
-    kind: Literal["broker", "seed", "quorum", "answers"]
+    kind: Literal["broker", "storage", "seed", "quorum", "answers"]
     text: str
     patience_seconds: float
 
@@ -48,6 +48,20 @@ def broker_stall(broker: str, problem: str, silent_seconds: float) -> StallReaso
             "the broker hangs; the run continues once it answers"
         )
     return StallReason("broker", problem, SURE_SECONDS) if problem else None
+
+
+def storage_stall(problem: str, writing_seconds: float) -> StallReason | None:
+    """Why no update can be published, if a log write has been in flight for too long."""
+    if writing_seconds < OUTAGE_SECONDS:
+        return None
+    return StallReason("storage", describe_storage_outage(problem or f"no answer for {writing_seconds:.0f} s"), 0.0)
+
+
+def describe_storage_outage(problem: str) -> str:
+    return (
+        f"the log cannot be written ({problem}); learners continue training, and merging resumes once the storage is "
+        "reachable and has space; if it is lost for good, stop this syncer and run `diloco rescue`"
+    )
 
 
 def seed_stall(seeding: SeedAssembly | None, now: float) -> StallReason | None:
@@ -65,6 +79,8 @@ def stall_reason(rounds: Rounds, rejections: Rejections, now: float) -> StallRea
     """What a seeded run is waiting for, other than time; None if nothing is wrong."""
     if rounds.paused or rounds.state == "drained":
         return None
+    if rounds.returning:
+        return StallReason("quorum", f"waiting for {first_names(sorted(rounds.returning))} to reconnect", SURE_SECONDS)
     able, quorum = rounds.may_answer(), rounds.settings.quorum
     if able < quorum:
         live = rounds.members.live()

@@ -43,6 +43,13 @@ class LinkEstimate:
         self._pending: dict[int, tuple[float, int]] = {}
         """Slot -> (time of the call, parameters), in slot order."""
 
+    def to_json(self) -> list[float]:
+        return [self.rtt_seconds, self.seconds_per_parameter, self.jitter_seconds, self.bytes_per_second]
+
+    def load_json(self, row: list[float]) -> None:
+        """Use the previous syncer's estimates until the first new samples replace them."""
+        self.rtt_seconds, self.seconds_per_parameter, self.jitter_seconds, self.bytes_per_second = row
+
     def upload_seconds(self, parameters: float) -> float:
         return parameters * self.seconds_per_parameter
 

@@ -69,11 +69,12 @@ class Begin(RoundEvent):
     versions: Sequence[int]
     resumed: Row | None
     """Rounds.to_json of a run that continues."""
+    at: float = 0.0
 
     def apply(self, rounds: Rounds) -> None:
-        if self.resumed is not None:
-            rounds.load_json(self.resumed)
         rounds.versions = list(self.versions)
+        if self.resumed is not None:
+            rounds.load_json(self.resumed, self.at)
 
 
 @dataclass(frozen=True)
@@ -184,16 +185,17 @@ class Tick(RoundEvent):
 
 @dataclass(frozen=True)
 class Commit(RoundEvent):
-    """The merge of this slot's call is done."""
+    """The merge of this slot's call is durable."""
 
     what = "merged"
     slot: int
     seconds: float
     digest: str
     """Identifies the new version, see `version_digest`."""
+    log_seconds: float = 0.0
 
     def apply(self, rounds: Rounds) -> None:
-        rounds.merged(self.slot, self.seconds)
+        rounds.merged(self.slot, self.seconds, self.log_seconds)
 
 
 @dataclass(frozen=True)

@@ -38,7 +38,7 @@ def choose_pacer(members: Membership, current: Member | None, quorum: int, now: 
 
 def is_out_of_data(members: Membership, quorum: int, now: float, *, is_restarted: bool) -> bool:
     """Whether a quorum of learners has no data left, and no other learner is training or likely to return."""
-    everyone = members.by_name.values()
+    everyone = [member for member in members.by_name.values() if not member.is_restored]
     if sum(m.is_idle and m.state == "live" and not m.leaving for m in everyone) < quorum:
         return False
     if is_restarted and now - min(member.joined_at for member in everyone) < REJOIN_SECONDS:

@@ -4,6 +4,7 @@ of the syncer's steady clock.
 hello -> (wait | refused | joined) -> live <-> stalled (alive, but no steps)
 silent for 3 beats -> lost, and live again at its next report
 goodbye -> left
+restart of the syncer -> lost, and live again at its next hello
 """
 
 from __future__ import annotations
@@ -135,6 +136,8 @@ class Member:
     """When it was last the best choice of pacer (length.py)."""
     leaving: bool = False
     """It has stopped training and is uploading its last deltas."""
+    is_restored: bool = False
+    """It is known from the previous syncer only, and has not sent a Hello to this one."""
 
     @property
     def who(self) -> Who:
@@ -242,6 +245,8 @@ class Membership:
         member = self.by_name.get(name)
         if member is not None and member.incarnation == incarnation:
             member.heard_at, member.state = now, "live"
+            if member.is_restored:
+                member.joined_at, member.is_restored = now, False
         else:
             member = self.by_name[name] = Member(name, incarnation, joined_at=now, heard_at=now)
         return member
@@ -291,6 +296,14 @@ class Membership:
         for member in removed:
             del self.by_name[member.name]
         return removed
+
+    def to_json(self) -> list[Any]:
+        return [[*m.who, m.state == "left", m.link.to_json()] for m in self.by_name.values()]
+
+    def load_json(self, rows: list[Any], now: float) -> None:
+        for name, incarnation, has_left, link in rows:
+            self.by_name[name] = Member(name, incarnation, now, now, "left" if has_left else "lost", is_restored=True)
+            self.by_name[name].link.load_json(link)
 
     def typical_step_seconds(self) -> float:
         """Median step time of the awaited members, weighted by token rate; 0 while there are none."""

@@ -13,10 +13,14 @@ A round opens, calls its far and slow learners (lead_times.py), begins by callin
 fragment has one round at a time. At the end of the run every fragment is called once more, without lead times.
 
 The last deltas of a learner that leaves are held for each fragment's next merge. They do not count toward the quorum.
+
+Learners train through an outage of the syncer or its storage, and a merge overwrites the work of those that miss it. So
+after a restart no round opens until the learners are back, and each fragment's first round has a longer grace window.
 """
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -52,6 +56,15 @@ HORIZON_GROWTH = 0.05
 """Share of an interval by which a round may be postponed to make room for longer lead times."""
 MAX_HELD_INT4, MAX_HELD_DECODED = 16, 2
 """Most last deltas held per fragment. Only int4 deltas stay encoded, so the other codecs need far more memory."""
+RECONNECT_SECONDS = 8.0
+"""How long a restarted syncer waits for the next of the learners that were live before."""
+OUTAGE_SECONDS = 3.0
+"""A log write that takes this long is a storage outage."""
+MAX_LOG_SHARE = 1 / 8
+"""Largest share of a cycle for which extra open rounds hide the log's latency. Work on a fragment is overwritten while
+its update is in flight, so slower storage lengthens the cycle instead."""
+_BOOKED = ("ledger", "versions", "contributors", "_drained")
+"""The containers that `Rounds._book` modifies."""
 
 RoundState = Literal["running", "draining", "drained"]
 
@@ -83,6 +96,8 @@ class Rounds:
         self.t = 0
         self.xi_quorum, self.xi_sync, self.xi_answer = (Ema(share=0.25) for _ in range(3))  # the paper gives no share
         """Seconds from a call to its quorum, of a merge, and from an attempt to its quorum."""
+        self.xi_log = Ema(share=0.25)
+        """Seconds from the end of a merge until it is durable."""
         self.sizes = list(parameters)
         self._slot_at: float | None = None
         """When the newest round begins."""
@@ -106,6 +121,12 @@ class Rounds:
         """Learners at the start of a run that counts its pacer's steps (length.py); 0 = global steps are timed."""
         self.pacer: Member | None = None
         self.ended_early = ""
+        self.returning: set[str] = set()
+        """Learners that were live under the previous syncer and have not reported to this one yet."""
+        self._return_by = 0.0
+        self._after_outage: set[int] = set()
+        """Fragments that have not been called since an outage."""
+        self._merged_slot = -1
 
     # --- length ------------------------------------------------------------------------------------------------------
     def set_length(self, steps: int, starters: int, passes_per_step: float) -> None:
@@ -126,12 +147,19 @@ class Rounds:
             self.t = max(self.t, min(member.alive.t + ahead, self.settings.steps - bool(ahead)))
 
     def _choose_pacer(self, now: float) -> None:
+        pacer = self.pacer
+        if self.returning and pacer is not None and pacer is self.members.get(pacer.who) and pacer.state != "left":
+            return  # it has counted the steps of the outage
         if self.starters:
             self.pacer = choose_pacer(self.members, self.pacer, self.settings.quorum, now)
 
     # --- members -----------------------------------------------------------------------------------------------------
     def join(self, name: str, incarnation: int, now: float) -> Member:
         """Add a learner, or return it if it is a member. All other incarnations of its name have ended."""
+        if self.members.get((name, incarnation)) is None:
+            self.returning.discard(name)
+        elif name in self.returning and self.members.by_name[name].is_restored:
+            self._return_by = now + RECONNECT_SECONDS
         member = self.members.join(name, incarnation, now)
         self._retired.discard(member.who)
         self._retired |= {other for other in self.ledger.open_incarnations(name) if other != member.who}
@@ -142,6 +170,9 @@ class Rounds:
         """Take a report; None if the sender is not a member."""
         member = self.members.alive(alive, now)
         if member is not None:
+            if member.name in self.returning:
+                self.returning.remove(member.name)
+                self._after_outage = set(range(self.schedule.P))
             self.ledger.report(member.who, alive.tokens)
             self._set_clock(now)
             self._count(member, alive.local_steps)
@@ -153,10 +184,11 @@ class Rounds:
         self.ledger.report(who, tokens)
         self.members.leave(who, local_steps, tokens)
         self._retired.add(who)
+        self.returning.discard(who[0])
 
     def forget_oldest(self) -> list[Member]:
         """Remove the oldest members that ended, beyond the limit; only their share of the totals is kept."""
-        gone = self.members.forget_oldest()
+        gone = [] if self.returning else self.members.forget_oldest()
         self._retired |= {member.who for member in gone}
         self._forgotten |= {member.name for member in gone}
         return gone
@@ -231,6 +263,9 @@ class Rounds:
     def tick(self, now: float) -> list[Action]:
         """All actions due at `now`, in the order in which they must be carried out."""
         actions: list[Action] = [Lost(member) for member in self.members.silent(now)]
+        if self.returning and now >= self._return_by:
+            actions += [Lost(self.members.by_name[name]) for name in sorted(self.returning)]
+            self.returning.clear()
         if self.pacer is not None and self.pacer.state in ("left", "lost"):
             self._choose_pacer(now)
         if self.starters and self.t >= self.settings.steps:
@@ -242,7 +277,7 @@ class Rounds:
                 actions += self._settle(call, now)
         if self.state == "running":
             actions += self._open_due(now)
-        if self.state == "draining" and not self.paused:
+        if self.state == "draining" and not (self.paused or self.returning):
             actions += self._drain(now)
         self._close_books()
         return actions
@@ -295,23 +330,32 @@ class Rounds:
         """The merge under way for this slot's call. LookupError if there is none."""
         return {call.slot: call.merge for call in self.calls.values() if call.merge is not None}[slot]
 
-    def merged(self, slot: int, seconds: float) -> None:
-        """The merge of this slot's call made the next version: book its intervals and close the call."""
+    def merged(self, slot: int, seconds: float, log_seconds: float = 0.0) -> None:
+        """The merge of this slot's call is durable: book its intervals and close the call."""
         merge = self.merge_of(slot)
         call = merge.call
-        for a in merge.answers:
-            self.ledger.merge(a.who, a.fragment, a.tokens_from, a.tokens_to)
-        self.versions[call.fragment] = call.version + 1
-        self.contributors[call.fragment] = tuple(a.who for a in merge.answers)
-        self.ledger.overwrite(
-            call.fragment, self.contributors[call.fragment] if self.settings.adopt == "rebase" else ()
-        )
+        self._book(merge)
+        latency = min(log_seconds, MAX_LOG_SHARE * self.schedule.P * self._interval())
+        if self.settings.max_lead:
+            self.xi_log.take(latency)
+        else:  # the overlap is fixed, so the latency shortens the grace window
+            seconds += latency
         self.xi_sync.take(seconds)
+        if log_seconds >= OUTAGE_SECONDS:
+            self._after_outage, self._drain_at = set(range(self.schedule.P)), None
         del self.calls[call.fragment]
         call.merge = None  # else both would hold each other, and the deltas, until the next garbage collection
+        self.held[call.fragment] = {name: a for name, a in self.held[call.fragment].items() if self._is_mergeable(a)}
+
+    def _book(self, merge: ClosedRound) -> None:
+        call, contributors = merge.call, tuple(a.who for a in merge.answers)
+        for a in merge.answers:
+            self.ledger.merge(a.who, a.fragment, a.tokens_from, a.tokens_to)
+        self.ledger.overwrite(call.fragment, contributors if self.settings.adopt == "rebase" else ())
+        self.versions[call.fragment], self.contributors[call.fragment] = call.version + 1, contributors
+        self._merged_slot = max(self._merged_slot, call.slot)
         if call.drains:
             self._drained.add(call.fragment)
-        self.held[call.fragment] = {name: a for name, a in self.held[call.fragment].items() if self._is_mergeable(a)}
 
     def failed(self, slot: int, now: float) -> Called:
         """The merge was unusable: repeat the call with new captures. Diverged after FAILED_MERGES in a row."""
@@ -366,7 +410,7 @@ class Rounds:
                 # Deltas that were called early must not start the grace window before the others are due.
                 if self.xi_quorum.value is None:  # or the window would stay at its limit if they never answer
                     self.xi_quorum.take(0.0)
-                call.closes_at = max(now, call.begins_at + plan.response) + self._grace_seconds()
+                call.closes_at = max(now, call.begins_at + plan.response) + self._grace_seconds(call)
             if complete or (call.closes_at is not None and now >= call.closes_at):
                 unreported = tuple(a for w, a in sorted(call.answers.items()) if a not in counted)
                 counted += [a for a in self.held[call.fragment].values() if a.who not in answered]
@@ -399,13 +443,15 @@ class Rounds:
         limit = self.settings.grace_seconds
         if call.attempt == 1 and not call.drains:
             self.xi_quorum.take(max(0.0, now - expected_from))
-        grace = limit if call.drains else self._grace_seconds()
+        grace = limit if call.drains else self._grace_seconds(call)
         call.closes_at = min(max(now, expected_from) + grace, max(now, call.begins_at) + limit)
         if limit and call.plan.response:  # long steps or slow merges leave a window that ends before deltas are due
             due_at = call.begins_at + call.plan.response + min(limit, JITTER_STEPS * self._step_seconds)
             call.closes_at = max(call.closes_at, due_at)
 
-    def _grace_seconds(self) -> float:
+    def _grace_seconds(self, call: OpenCall) -> float:
+        if call.follows_outage:
+            return min(self.settings.grace_seconds, max(OUTAGE_SECONDS, self.schedule.H * self._step_seconds))
         return grace_seconds(
             tau=self.tau,
             step=self.members.slowest_step_seconds(within=GRACE_SPREAD),
@@ -439,13 +485,13 @@ class Rounds:
 
     def _opens_at(self, now: float) -> float | None:
         """Time at which the next slot opens; None while it waits for anything but time."""
-        if self.state != "running" or self.paused or self.may_answer() < self.settings.quorum:
+        if self.state != "running" or self.paused or self.returning or self.may_answer() < self.settings.quorum:
             return None
         horizon, interval = self._plan.horizon, self._interval()
         if not interval:  # no report has set the clock yet
             return None
         transit = max(self._plan.transit, self._plan.response - self._step_seconds)  # tau allows for one typical step
-        overlap = self.tau + round((horizon + transit) / interval)
+        overlap = self.tau + round((horizon + transit + (self.xi_log.value or 0.0)) / interval)
         room = max(self.tau, most_calls(self.schedule.P, len(self.members.by_name)))
         if len(self.calls) >= min(overlap, room) or self.schedule.fragment_of(self.slot) in self.calls:
             return None
@@ -491,6 +537,8 @@ class Rounds:
         call = OpenCall(
             self.slot, t, fragment, self.versions[fragment], begins_at, plan, attempt_at=begins_at, drains=drains
         )
+        call.follows_outage = fragment in self._after_outage
+        self._after_outage.discard(fragment)
         self.calls[fragment] = call
         self.slot += 1
         for member in self.members.live():
@@ -540,26 +588,48 @@ class Rounds:
                 self.ledger.forget(name)
                 self.members.counters.forget(name)
 
-    # --- checkpoints -------------------------------------------------------------------------------------------------
-    def to_json(self) -> dict[str, Any]:
-        """State for a resumed run. Open calls are not kept; their slots are called again."""
+    # --- recovery ----------------------------------------------------------------------------------------------------
+    def to_json(self, merges: Sequence[ClosedRound] = ()) -> dict[str, Any]:
+        """Return the state from which another syncer continues, as it will be once `merges` are booked.
+
+        Open calls and held deltas are not kept. An open slot is called again unless a later one has been merged.
+        """
+        if merges:
+            after = copy.copy(self)
+            vars(after).update({name: getattr(self, name).copy() for name in _BOOKED})
+            for merge in merges:
+                after._book(merge)  # noqa: SLF001
+            return after.to_json()
         return {
-            "slot": min([self.slot, *(c.slot for c in self.calls.values())]),
+            "slot": min([self.slot, *(c.slot for c in self.calls.values() if c.slot > self._merged_slot)]),
             "t": self.t,
             "length": [self.settings.steps, self.starters, self.passes_per_step, self.ended_early],
+            "drained": None if self.state == "running" else sorted(self._drained),
             "versions": list(self.versions),
+            "contributors": list(self.contributors),
             "ledger": self.ledger.to_json(),
+            "retired": sorted(self._retired),
             "lives": self.members.counters.to_json(),
+            "members": self.members.to_json(),
+            "live": sorted(self.returning | {m.name for m in self.members.live() if not m.leaving}),
+            "pacer": self.pacer and self.pacer.name,
+            "timing": [self._plan.stretch, self._plan.horizon, self._horizon],
         }
 
-    def load_json(self, rows: dict[str, Any]) -> None:
+    def load_json(self, rows: dict[str, Any], now: float = 0.0) -> None:
         self.slot, self.t = rows["slot"], min(rows["t"], self.settings.steps)
         steps, self.starters, self.passes_per_step, ended_early = rows["length"]
-        if ended_early and steps >= self.settings.steps:  # only a higher --steps continues the run
-            self.state, self.ended_early = "draining", ended_early
+        if rows["drained"] is not None and steps >= self.settings.steps:  # only a higher --steps continues the run
+            self.state, self.ended_early, self._drained = "draining", ended_early, set(rows["drained"])
         self.versions = list(rows["versions"])
+        self.contributors = [tuple((name, number) for name, number in each) for each in rows["contributors"]]
         self.ledger.load_json(rows["ledger"])
+        self._retired = {(name, number) for name, number in rows["retired"]}
         self.members.counters.load_json(rows["lives"])
+        self.members.load_json(rows["members"], now)
+        self.returning, self._return_by = set(rows["live"]), now + RECONNECT_SECONDS
+        self.pacer = self.members.by_name.get(rows["pacer"])
+        self._plan.stretch, self._plan.horizon, self._horizon = rows["timing"]
 
 
 @dataclass(frozen=True)

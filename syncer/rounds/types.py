@@ -73,6 +73,8 @@ class OpenCall:
     closes_at: float | None = None
     drains: bool = False
     """One of the last calls of the run."""
+    follows_outage: bool = False
+    """The fragment's first round after an outage. A learner that misses it loses all its work of that time."""
     failures: int = 0
     """Unusable merges of it."""
     merge: ClosedRound | None = None

@@ -85,7 +85,7 @@ def killed(stopped: Run) -> Run:
     with Run(stopped.place, resumes=True) as run:
         wait_for(lambda: run.figure("merges") > 0, "it is resumed", START_SECONDS)
         shown = run.redis_hash("dd:it:run")
-        assert all(now > versions[p] for p, now in enumerate(run.versions()))
+        assert all(now >= versions[p] for p, now in enumerate(run.versions()))
         for name in ("tokens_reported", "tokens_merged", "merges"):
             assert int(shown[name]) >= figures[name], name
         run.wait_for_versions(1, "the resumed run merges")
@@ -150,13 +150,10 @@ def test_the_final_model_is_evaluated_although_the_evaluator_was_killed_before(f
 
 
 def test_versions_never_go_back(finished: Run) -> None:
-    """Except after epoch 3, at whose end all processes were killed: the last checkpoint is what is left."""
-    for epochs in ((1, 2, 3), (4,)):
-        seen: dict[int, int] = {}
-        for row in merged_rounds(finished):
-            if row["epoch"] in epochs:
-                assert row["version"] > seen.get(row["fragment"], 0), row
-                seen[row["fragment"]] = row["version"]
+    seen: dict[int, int] = {}
+    for row in merged_rounds(finished):
+        assert row["version"] > seen.get(row["fragment"], 0), row
+        seen[row["fragment"]] = row["version"]
     assert [row["epoch"] for row in finished.events("syncer", "syncer_started")] == [1, 2, 3, 4]
 
 

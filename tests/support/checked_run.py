@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from operator import le
 from pathlib import Path
@@ -14,8 +15,9 @@ from unittest.mock import patch
 
 import torch
 from decoupled_diloco.common.config import LearnerConfig, SyncerConfig, TaskSettings
+from decoupled_diloco.common.errors import MergeFailed
 from decoupled_diloco.common.net import frames
-from decoupled_diloco.common.net.messages import Message, Who
+from decoupled_diloco.common.net.messages import Beat, Message, Plane, Update, Who
 from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.learner.net.link import SessionLink
@@ -25,11 +27,13 @@ from decoupled_diloco.learner.protocol.public_model import MOST_PATIENCE, RETRY_
 from decoupled_diloco.learner.task.task import Batch, DataSet, Task
 from decoupled_diloco.simulator.learner_lifetimes import VirtualMember
 from decoupled_diloco.simulator.learners import Population, Trainee, incarnation_of
-from decoupled_diloco.simulator.network import VirtualCore, VirtualLink, VirtualNetwork
+from decoupled_diloco.simulator.network import VirtualCore, VirtualLink, VirtualNetwork, VirtualStorage
 from decoupled_diloco.simulator.virtual_run import VirtualRun, counting_run, training_run
+from decoupled_diloco.syncer.model.global_model import MergeResult
 from decoupled_diloco.syncer.protocol.end_of_run import LINGER_SECONDS
-from decoupled_diloco.syncer.rounds.journal import ReplayedRounds
+from decoupled_diloco.syncer.rounds.journal import ReplayedRounds, open_tape
 from decoupled_diloco.syncer.rounds.rounds import Rounds
+from decoupled_diloco.syncer.rounds.types import ClosedRound
 from fault_schedules import Schedule, TroubledPath
 from torch import Tensor, nn
 
@@ -109,7 +113,42 @@ class CheckedNetwork(VirtualNetwork):
         self._vectors: dict[int, Tensor] = {}
         config = SyncerConfig(settings=schedule.settings, task=None, broker="tcp://virtual:1", directory=Path())
         self._troubled = TroubledPath.of(schedule)
-        super().__init__(config, run.coordinator, run.store, self._troubled, core=run.core, size_of=run.size_of)
+        self._published: dict[object, object] = {}
+        self._published_step = 0
+        self._rounds: dict[tuple[int, int], ClosedRound] = {}
+        """(fragment, base version) -> the round that was computed last. Any earlier one was lost with its syncer."""
+        storage = VirtualStorage(schedule.storage_seconds) if schedule.kills else None
+        super().__init__(
+            config, run.coordinator, run.store, self._troubled, core=run.core, size_of=run.size_of, storage=storage
+        )
+        for at, seconds in schedule.kills:
+            self.at(at, partial(self.kill_syncer, seconds))
+        for at, seconds in schedule.storage_outages:
+            self.at(at, partial(setattr, storage, "away_until", at + seconds))
+
+    def _merged(self, closed: ClosedRound, result: MergeResult | MergeFailed) -> None:
+        self._rounds[closed.call.fragment, closed.call.version] = closed
+        super()._merged(closed, result)
+
+    def merged_intervals(self) -> Intervals:
+        merged = defaultdict[tuple[Who, int], list[tuple[int, int]]](list)
+        for fragment, version in enumerate(self.store.model.versions):
+            for delta in (delta for base in range(version) for delta in self._rounds[fragment, base].answers):
+                merged[delta.who, fragment].append((delta.tokens_from, delta.tokens_to))
+        return merged
+
+    def _broadcast(self, message: Message, plane: Plane) -> None:
+        if isinstance(message, Update):
+            key = message.fragment, message.version, message.chunk
+            content = message.digest, message.contributors, message.t, bytes(message.payload)
+            assert self._published.setdefault(key, content) == content, f"a version has one content: {key}"
+            self._published_step = max(self._published_step, message.t)
+            self._check_model("syncer", self.store.model.versions, self.store.model.public)
+        elif isinstance(message, Beat):
+            assert message.t >= self._published_step, "no published step is rolled back"
+            if message.model_hash or "final" in self._published:
+                assert self._published.setdefault("final", message.model_hash) == message.model_hash, "the end is final"
+        super()._broadcast(message, plane)
 
     def to_syncer(self, link: VirtualLink, message: Message) -> float:
         return super().to_syncer(link, self._troubled.forge(message, link.name, self.now))
@@ -180,11 +219,15 @@ def check_run(schedule: Schedule, *, trains: bool) -> Intervals:
             lambda link, joined: Learner(run.trainee_of(link, joined), link, *leaves.get(link.me.who, (math.inf, ""))),
             lambda name: LearnerConfig(broker="tcp://virtual:1", name=name, run=settings.run),
         )
+        sizes = run.coordinator.rounds.sizes
+        network.tape_of = lambda epoch: open_tape(tape, settings, sizes, epoch=epoch)
         network.run()
         network.check()
         _check_learners(schedule, network)
-        merged = _replayed(tape, run.coordinator.rounds)
-        _check_ledger(run.coordinator.rounds, network, merged)
+        merged, coordinator = network.merged_intervals(), network.coordinator
+        _check_tape(tape, coordinator.rounds)
+        _check_ledger(coordinator.rounds, network, merged)
+        assert coordinator.metrics.merges == sum(network.store.model.versions), "every merge is counted once"
         return merged
 
 
@@ -215,19 +258,11 @@ def _check_learners(schedule: Schedule, network: CheckedNetwork) -> None:
         assert status is None or status.times.session_seconds == 0, f"an inner loop never waits: {link.name}"
 
 
-def _replayed(tape: Path, rounds: Rounds) -> Intervals:
-    """Replay the decisions; returns what was merged."""
-    replayed, merged = (
-        ReplayedRounds(read_journal(tape).syncer),
-        defaultdict[tuple[Who, int], list[tuple[int, int]]](list),
-    )
+def _check_tape(tape: Path, rounds: Rounds) -> None:
+    replayed = ReplayedRounds(read_journal(tape).syncer)
     for number, row in enumerate(replayed.file.rows, 2):
-        if row["what"] == "merged":
-            for delta in replayed.rounds.merge_of(row["slot"]).answers:
-                merged[delta.who, delta.fragment].append((delta.tokens_from, delta.tokens_to))
         replayed.take(number, row)
     assert replayed.rounds.to_json() == rounds.to_json(), "decisions replay from the tape"
-    return merged
 
 
 def _check_ledger(rounds: Rounds, network: CheckedNetwork, merged: Intervals) -> None:

@@ -14,6 +14,7 @@ from decoupled_diloco.common.net.messages import MAX_SECONDS, Delta, Message
 from decoupled_diloco.simulator.failures import Stretch
 from decoupled_diloco.simulator.learner_lifetimes import StepStream
 from decoupled_diloco.simulator.network import NetworkPath
+from decoupled_diloco.syncer.rounds.rounds import RECONNECT_SECONDS
 
 UP, DOWN = (
     ("hello", "alive", "goodbye", "delta", "fetch"),
@@ -85,6 +86,10 @@ class Schedule:
     """By learner. At least as many as the quorum have a last one without an end."""
     troubles: tuple[Trouble, ...]
     latency_seconds: float
+    kills: tuple[tuple[float, float], ...] = ()
+    """When the syncer is killed, and for how long."""
+    storage_outages: tuple[tuple[float, float], ...] = ()
+    storage_seconds: float = 0.0
 
     @property
     def calm_at(self) -> float:
@@ -99,7 +104,8 @@ class Schedule:
             )
             for each in self.lives.values()
         ]
-        return max(*lives, *(each.begins + each.seconds + each.delay_seconds for each in self.troubles), 0.0)
+        outages = [at + seconds + RECONNECT_SECONDS for at, seconds in (*self.kills, *self.storage_outages)]
+        return max(*lives, *outages, *(each.begins + each.seconds + each.delay_seconds for each in self.troubles), 0.0)
 
     @property
     def ends_by(self) -> float:
@@ -111,7 +117,7 @@ class Schedule:
         H, P, slowest = self.settings.sync_every, self.settings.fragments, max(self.step_seconds.values())
         slots = math.ceil(self.settings.steps * P / H) + P
         round_seconds = max(H / P, 2) * slowest + self.settings.grace_seconds + 4 * self.latency_seconds
-        return self.calm_at + 60 + slots * round_seconds
+        return self.calm_at + 60 + slots * (round_seconds + 2 * self.storage_seconds)
 
 
 def any_schedule(random: Random) -> Schedule:
@@ -138,6 +144,24 @@ def any_schedule(random: Random) -> Schedule:
         lives={name: _any_lives(random, stays=number < quorum) for number, name in enumerate(names)},
         troubles=tuple(_any_trouble(random, names) for _ in range(random.choice([0, 1, 2, 4]))),
         latency_seconds=random.choice([0.01, 0.0, 0.3]),
+    )
+
+
+def any_syncer_faults(random: Random) -> Schedule:
+    """Any schedule, in which the syncer is also killed at random moments, and its storage is slow or away."""
+    schedule = any_schedule(random)
+    kills, at = [], 0.0
+    for _ in range(random.randint(1, 8)):
+        kills.append((at + random.uniform(0, random.choice([0.5, 5, 15, 15])), random.choice(DURATIONS[:-1])))
+        at = sum(kills[-1])
+    return replace(
+        schedule,
+        settings=replace(
+            schedule.settings, checkpoint_every=random.choice([0, 1, 7]), outer_momentum=random.choice([0.0, 0.5])
+        ),
+        kills=tuple(kills),
+        storage_outages=tuple((random.uniform(0, at), random.choice(DURATIONS)) for _ in range(random.randint(0, 1))),
+        storage_seconds=random.choice([0.01, 0.3, 1.0]),
     )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -80,29 +79,6 @@ def test_the_length_and_an_early_end_survive_restarts(
         with join(run.address, model, None, run="run") as session:
             train(session, model, 5)
             assert (session.stop_run(), session.progress.step) == (True, 75)
-
-
-def test_a_learner_at_its_last_step_trains_on_after_a_rollback(tmp_path: Path) -> None:
-    model = nn.Linear(4, 4)
-    with (
-        syncer_run(tmp_path, steps=20, fragments=0, checkpoint_every=0) as run,
-        join(run.address, model, None, run="run", steps=20) as session,
-        ThreadPoolExecutor() as pool,
-    ):
-
-        def restart_at_the_end() -> None:
-            wait_for(lambda: session.local_steps == 20, "the learner waits for the final model")
-            run.start()
-
-        run.crash()
-        restarted = pool.submit(restart_at_the_end)
-        before = model.weight.clone()
-        train(session, model, 10**9)
-        restarted.result()
-        assert session.finished
-        assert session.local_steps >= 40
-        assert run.coordinator.rounds.ledger.total().merged > 0
-        assert torch.all(model.weight > before)
 
 
 def test_a_learner_key_may_end_the_run_only_if_granted(

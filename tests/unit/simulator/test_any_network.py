@@ -8,7 +8,7 @@ from statistics import mean
 
 import pytest
 from checked_run import TOKENS, check_run
-from fault_schedules import Schedule, any_bad_neighbor, any_schedule
+from fault_schedules import Schedule, any_bad_neighbor, any_schedule, any_syncer_faults
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from searching import examples
@@ -28,6 +28,13 @@ def test_learners_that_count_keep_all_rules_on_any_network(schedule: Schedule) -
 @given(schedules)
 def test_learners_that_train_keep_all_rules_on_any_network(schedule: Schedule) -> None:
     check_run(schedule, trains=True)
+
+
+@pytest.mark.timeout(0)
+@settings(max_examples=examples(12))
+@given(st.integers(0, 2**32), st.booleans())
+def test_nothing_published_is_undone_by_syncer_kills_on_any_network(seed: int, trains: bool) -> None:
+    check_run(any_syncer_faults(Random(seed)), trains=trains)
 
 
 @pytest.mark.timeout(0)

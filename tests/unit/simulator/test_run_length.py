@@ -24,7 +24,7 @@ from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Joined
-from decoupled_diloco.simulator.network import EPOCH, NetworkPath, VirtualLink, VirtualNetwork
+from decoupled_diloco.simulator.network import EPOCH, NetworkPath, VirtualLink, VirtualNetwork, VirtualStorage
 from decoupled_diloco.simulator.replay import replay_decisions
 from decoupled_diloco.simulator.settings import Machine
 from decoupled_diloco.syncer.model.global_model import GlobalModel
@@ -96,7 +96,12 @@ class Learner:
 
 class Run:
     def __init__(
-        self, learners: int = 0, path: NetworkPath | None = None, tape: Path | None = None, **given: Any
+        self,
+        learners: int = 0,
+        path: NetworkPath | None = None,
+        tape: Path | None = None,
+        storage: VirtualStorage | None = None,
+        **given: Any,
     ) -> None:
         settings = RunSettings(codec_up="f32", codec_down="f32", adopt="rebase", **given)
         plan = plan_for(layout_of(new_model()), settings)
@@ -105,7 +110,9 @@ class Run:
             settings=settings, task=None, directory=Path(), learners=learners, open_length="steps" not in given
         )
         coordinator = Coordinator(settings, [128] * 4, EPOCH, open_tape(tape, settings, [128] * 4, epoch=EPOCH))
-        self.network = VirtualNetwork(config, coordinator, FragmentStore(self.model, EPOCH), path or NetworkPath())
+        self.network = VirtualNetwork(
+            config, coordinator, FragmentStore(self.model, EPOCH), path or NetworkPath(), storage=storage
+        )
         self.network.at(200, partial(pytest.fail, "the run does not end"))
         self.rounds = coordinator.rounds
         self.learners: list[Learner] = []
@@ -120,7 +127,7 @@ class Run:
     def finish(self, *present: Learner) -> list[float]:
         """Run to the end, check that these learners hold the final model, and return the steps in each fragment."""
         self.network.run()
-        final = sorted(float(vector[0]) for vector in self.model.public)
+        final = sorted(float(vector[0]) for vector in self.network.store.model.public)
         for learner in present:
             assert learner.session.finished
             assert sorted(float(parameter.data[0]) for parameter in learner.model.parameters()) == final
@@ -298,3 +305,13 @@ def test_the_share_of_unseen_rows_is_reported() -> None:
     one_epoch = ScriptLength(80, 1 / 80, in_epochs=True)
     assert "25% of the rows unseen" in one_epoch.describe(40, 2)
     assert "unseen" not in one_epoch.describe(120, 2) + one_epoch.describe(80, 1)
+
+
+@pytest.mark.parametrize("away_seconds", [3, 20], ids=["mid-run", "past the end"])
+def test_steps_during_a_syncer_outage_are_counted_and_merged_once(away_seconds: float) -> None:
+    run = Run(storage=VirtualStorage(0.01))
+    learner = run.add("a", ScriptLength(steps=100), Learner.train)
+    run.network.at(4, partial(run.network.kill_syncer, away_seconds))
+    assert run.finish(learner) == [100] * 4
+    assert learner.progress == list(range(100))
+    assert run.network.coordinator.rounds.ledger.total().merged == 100

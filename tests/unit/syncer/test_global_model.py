@@ -94,7 +94,6 @@ def test_payloads_and_keyframes_are_read_only_and_never_change_after_they_were_h
                 for view in (merged.payload, state.keyframe(p)[1]):
                     assert (view.readonly, view.format, view.ndim) == (True, "B", 1)
                     handed_out.append((view, bytes(view)))
-        state.renumber([9] * PLAN.P)
         advance(state)
         assert all(view == copy for view, copy in handed_out)
 
@@ -107,7 +106,6 @@ def test_a_snapshot_stays_what_it_was_while_merges_continue(generator: torch.Gen
     assert all(len(group) == PLAN.P for group in groups)
     before = [tensor.clone() for group in groups for tensor in group]
     advance(state, rounds=3)
-    state.renumber([50, 50, 50])
     assert snapshot.versions == (2, 2, 2)
     after = [tensor for group in groups for tensor in group]
     assert all(torch.equal(old, new) for old, new in zip(before, after, strict=True))
@@ -291,20 +289,3 @@ def test_static_tensors_are_hashed_once_until_they_are_replaced() -> None:
         assert digests[0] == blake3(static).hexdigest()
         assert len(set(map(id, digests))) == 1, "each hash would create a new string"
         state.replace_static("a", [0], STATIC[::-1])
-
-
-def test_numbering_continues_above_everything_ever_seen_and_never_backwards() -> None:
-    state = fresh(codec_up="f32")
-    advance(state, rounds=2)
-    contents = state.model_hash()
-    state.renumber([10, 2, 7])
-    assert state.model_hash() == contents
-    assert [state.keyframe(p)[0] for p in range(3)] == [10, 2, 7]
-    assert state.anchor(0, 10) is not None
-    with pytest.raises(Malformed, match="stale"):
-        state.anchor(0, 2)
-    advance(state)
-    assert state.versions == [11, 3, 8]
-    for bad in ([10, 3, 8], [20, 20]):
-        with pytest.raises(ValueError, match="cannot go"):
-            state.renumber(bad)

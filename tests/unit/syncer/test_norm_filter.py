@@ -58,3 +58,12 @@ def test_a_merge_that_others_bring_about_forgets_who_was_refused(norm_filter: No
     for _ in range(10 * PERSISTENT_AFTER):
         assert norm_filter.is_implausible(0, 1e4, 1, "a", "a")
         norm_filter.merged(0, 1.0, 1)
+
+
+def test_a_restored_filter_allows_for_the_outage_in_one_round_only() -> None:
+    norm_filter = NormFilter(1, most_steps=48)
+    norm_filter.restore([1.0])
+    assert norm_filter.is_implausible(0, 10_000.0, 24, "a", "ab")
+    assert not norm_filter.is_implausible(0, 10_000.0, 10_000, "a", "ab")
+    norm_filter.end_round(0)
+    assert norm_filter.is_implausible(0, 10_000.0, 10_000, "a", "ab")

@@ -148,18 +148,15 @@ class AnyOrder(RuleBasedStateMachine):
     def time_passes(self, seconds: float) -> None:
         self._carry_out(seconds)
 
-    @rule(lost=st.integers(0, 3))
-    def the_syncer_is_killed_and_resumed(self, lost: int) -> None:
+    @rule()
+    def the_syncer_is_killed_and_resumed(self) -> None:
         saved = json.loads(json.dumps(self.h.rounds.to_json()))
         made = Rounds(self.h.rounds.settings, SIZES, self.h.rounds.epoch + 1)
-        made.load_json(saved)
-        made.versions = [v + 1 + lost for v in made.versions]
+        made.load_json(saved, self.h.now)
         self.h.rounds = made
-        for worker in self.h.workers.values():  # all fetch keyframes under the new epoch
-            made.members.join(*worker.who, self.h.now)
+        for worker in self.h.workers.values():
+            made.join(*worker.who, self.h.now)
             self.h.hear(worker)
-            for p in range(P):
-                worker.adopt(p, made.versions[p])
 
     def _worker(self, pick: int) -> Worker | None:
         names = sorted(self.h.workers)

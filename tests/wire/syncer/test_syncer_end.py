@@ -98,18 +98,23 @@ def test_the_end_is_published_also_where_the_disk_takes_nothing_any_more(
         assert isinstance(run.failure.pop(), SaveFailed)
 
 
-def test_checkpoints_that_fail_are_logged_once_and_so_is_the_end_of_the_trouble(tmp_path: Path) -> None:
+def test_checkpoints_that_fail_are_logged_once_and_so_is_the_end_of_the_trouble(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: Any) -> None:
+        raise OSError("No space left on device")
+
     with logged(tmp_path) as events, syncer_run(tmp_path / "run") as run:
-        writer, folder = run.syncer.writer, run.directory / "global"
+        writer = run.syncer.writer
         a = run.learner("a")
         a.join()
         wait_for(answers_until(run, a, lambda: events("checkpoint")), "a first checkpoint")
         saved_at = writer.saved_at
         assert saved_at is not None
-        folder.rename(tmp_path / "away")
+        monkeypatch.setattr(run.syncer.checkpoints.storage, "upload", full)  # log entries still fit
         wait_for(answers_until(run, a, lambda: writer.failures >= 3), "checkpoints fail, and merging goes on")
         last_good = writer.saved_at
-        (tmp_path / "away").rename(folder)
+        monkeypatch.delattr(run.syncer.checkpoints.storage, "upload")
         wait_for(answers_until(run, a, lambda: events("checkpoint_recovered")), "checkpoints are written again")
         assert len(events("checkpoint_failed")) == 1
         (recovered,) = events("checkpoint_recovered")

@@ -27,25 +27,28 @@ def test_a_lost_update_is_sent_again_with_the_same_bytes_and_captures(run: Synce
     assert (again.version, again.digest) == (update.version, update.digest)
 
 
-def test_a_killed_syncer_resumes_under_a_higher_epoch_with_higher_versions(tmp_path: Path) -> None:
-    with syncer_run(tmp_path) as run:
+@pytest.mark.parametrize("checkpoint_every", [0, 2])
+def test_a_killed_syncer_continues_with_the_published_model_and_ledger(tmp_path: Path, checkpoint_every: int) -> None:
+    with syncer_run(tmp_path, checkpoint_every=checkpoint_every) as run:
+
+        def state() -> tuple[object, ...]:
+            model, merged = run.store.model, run.coordinator.rounds.ledger.total().merged
+            return versions(run), model.model_hash(), [model.version_digest(p) for p in range(run.plan.P)], merged
+
         a = run.learner("a")
         a.join()
         call = a.call()
         for _ in range(4):
-            a.answer(call)
+            last = a.answer(call)
             call = a.call(after=call.slot)
-        epoch, before = a.epoch, versions(run)
+        epoch, before = a.epoch, state()
         run.crash()
         run.start()
-        a.wait(Beat, lambda b: b.epoch > epoch and b.versions != ())
-        after = versions(run)
-        assert all(new > old for new, old in zip(after, before, strict=True))
-        a.versions = after
-        a.since = [a.steps] * run.plan.P
+        assert a.wait(Beat, lambda b: b.epoch > epoch).t >= last.t
+        assert state() == before
         wait_for(lambda: a.hello().verdict == "welcome", "it is welcomed again")
         a.step()
-        a.answer(a.call())
+        assert a.answer(a.call()).slot > last.slot
 
 
 def test_an_empty_directory_never_begins_a_run_that_is_served_elsewhere(tmp_path: Path) -> None:

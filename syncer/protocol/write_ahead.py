@@ -1,0 +1,162 @@
+"""The write-ahead log's contents: what an entry holds, when one is written, and how entries are replayed. No I/O.
+
+An entry's first record is JSON, with the headers of its updates and the complete bookkeeping after them. The other
+records are the updates' payloads, exactly as learners receive them. Recovery therefore applies the updates of every
+entry since the checkpoint, and takes the bookkeeping of the last one.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+from ...common.errors import Malformed, SettingError
+from ...common.net.frames import split
+from ...common.net.messages import Update
+from ...common.run.journal import Row
+from ..model.global_model import MergeResult
+from ..rounds.rounds import Rounds
+from ..rounds.types import ClosedRound
+from .fragment_store import FragmentStore
+
+MAX_ENTRIES, MAX_BYTES_PER_PARAMETER, MIN_BYTES = 1000, 16, 2**28
+"""Log growth that triggers a checkpoint regardless of --checkpoint-every. It bounds disk use and recovery time."""
+MAX_ENTRY_BYTES = 2**28
+"""Limit of an entry with several updates, since recovery reads a whole entry into memory."""
+_HEADER = ("run", "epoch", "slot", "t", "fragment", "version", "base_version", "contributors", "codec", "digest")
+
+Records = Sequence[bytes | memoryview]
+
+
+def encode_entry(bookkeeping: Row, updates: Sequence[tuple[Update, memoryview]]) -> Records:
+    """Return an entry's records. Each update is given as its first chunk and its whole payload, which is not copied."""
+    headers = [{name: getattr(update, name) for name in _HEADER} for update, _ in updates]
+    head = json.dumps({"bookkeeping": bookkeeping, "updates": headers}, separators=(",", ":"))
+    return [head.encode(), *(payload for _, payload in updates)]
+
+
+def decode_entry(records: Records) -> tuple[Row, list[tuple[Update, memoryview]]]:
+    """Invert `encode_entry`. Raises Malformed."""
+    try:
+        head, updates = json.loads(bytes(records[0])), []
+        for header, payload in zip(head["updates"], records[1:], strict=True):
+            header["contributors"] = tuple(map(tuple, header["contributors"]))
+            updates.append((Update(**header, **split(payload, [0])[0]), memoryview(payload)))
+        return head["bookkeeping"], updates
+    except (LookupError, TypeError, ValueError) as error:
+        raise Malformed("entry", repr(error)) from error
+
+
+class PendingMerge(NamedTuple):
+    """A computed merge that is not durable yet. Its round stays open, which bounds the number of these."""
+
+    closed: ClosedRound
+    result: MergeResult
+    seconds: float
+    computed_at: float
+    update: Update
+    """The first chunk."""
+
+
+class Milestone(NamedTuple):
+    """The part of the bookkeeping that gets an entry of its own when it changes between merges."""
+
+    t: int = 0
+    state: str = "running"
+    ended_early: str = ""
+    starters: int = 0
+    members: tuple[tuple[int, str, int], ...] = ()
+
+    @classmethod
+    def of(cls, rounds: Rounds) -> Milestone:
+        members = tuple((m.incarnation, m.state, m.tokens) for m in rounds.members.by_name.values())
+        return cls(rounds.t, rounds.state, rounds.ended_early, rounds.starters, members)
+
+
+class WriteAhead:
+    """Group commit: one entry is in flight at a time, and the merges that finish meanwhile share the next one."""
+
+    def __init__(self) -> None:
+        self.position = 0
+        """Number of the last entry that the model includes."""
+        self.durable = Milestone()
+        self.waiting: list[PendingMerge] = []
+        self.writing: list[PendingMerge] = []
+        self.is_requested = False
+        """An entry is due even if no merge is waiting."""
+        self.began_at = float("-inf")
+        """When the newest write began."""
+        self._in_flight: Milestone | None = None
+        self._entries = self._bytes = 0
+        """Growth since the last checkpoint."""
+
+    @property
+    def is_writing(self) -> bool:
+        return self._in_flight is not None
+
+    def is_due(self, rounds: Rounds) -> bool:
+        has_changed = (rounds.state, rounds.starters) != (self.durable.state, self.durable.starters)
+        return not self.is_writing and (bool(self.waiting) or self.is_requested or has_changed)
+
+    def begin(self, rounds: Rounds, now: float) -> None:
+        sizes = accumulate(len(merge.result.payload) for merge in self.waiting)
+        count = max(1, sum(size <= MAX_ENTRY_BYTES for size in sizes))
+        self.writing, self.waiting, self.is_requested = self.waiting[:count], self.waiting[count:], False
+        self._in_flight, self.began_at = Milestone.of(rounds), now
+
+    def complete(self, number: int) -> list[PendingMerge]:
+        """Record that the entry in flight is durable, and return its merges."""
+        assert self._in_flight is not None  # noqa: S101 `begin` comes first
+        merges, self.writing = self.writing, []
+        self.durable, self._in_flight = self._in_flight, None
+        self._advance(number, [merge.result.payload for merge in merges])
+        return merges
+
+    def needs_checkpoint(self, parameters: int) -> bool:
+        return self._entries >= MAX_ENTRIES or self._bytes >= max(MIN_BYTES, MAX_BYTES_PER_PARAMETER * parameters)
+
+    def note_checkpoint(self) -> None:
+        self._entries = self._bytes = 0
+
+    def replay(
+        self, store: FragmentStore, bookkeeping: Row | None, entries: Iterable[tuple[int, Records]], now: float = 0.0
+    ) -> Row | None:
+        """Bring a checkpoint up to date, holding one entry in memory at a time.
+
+        Args:
+            store: Holds the checkpoint's model, and receives the updates.
+            bookkeeping: The checkpoint's bookkeeping, or None for version 0.
+            entries: Number and records of each entry after the checkpoint.
+            now: The syncer's clock.
+
+        Returns:
+            The newest bookkeeping.
+
+        Raises:
+            SettingError: An entry does not continue the model.
+
+        """
+        if bookkeeping is not None:
+            self.position = bookkeeping["log_position"]
+            store.model.restore_digests(bookkeeping["digests"])
+        for number, records in entries:
+            try:
+                bookkeeping, updates = decode_entry(records)
+                for update, payload in updates:
+                    store.replay(update, payload, now)
+                if bookkeeping["rounds"]["versions"] != store.model.versions:
+                    raise Malformed("version", "updates are missing")
+            except Malformed as error:
+                raise SettingError(
+                    f"log entry {number} does not continue the stored model ({error}); restore the run's storage from "
+                    "a copy, or run `diloco rescue` to continue from the learners' copies"
+                ) from error
+            self._advance(number, records[1:])
+        return bookkeeping
+
+    def _advance(self, number: int, payloads: Records) -> None:
+        self.position = number
+        self._entries += 1
+        self._bytes += sum(map(len, payloads))
