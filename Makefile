@@ -4,6 +4,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 DONE := $(VENV)/.installed
 EXTRAS := $(VENV)/.extras-installed
+S3 := $(VENV)/.s3-installed
+CONDA_TOOL ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 INSTALL := pip install --quiet --disable-pip-version-check --constraint constraints.txt
 UPGRADE ?= --upgrade
 # Three test processes, also on two cores, a file at a time, the slowest files first: tests spend much of their time waiting.
@@ -11,7 +13,7 @@ SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Each of the hundreds of processes that the tests start would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast check setup test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-gpu test-search test-network test-fuzz test-bench test-wheel pins tapes clean
+.PHONY: help run test test-fast check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-gpu test-search test-network test-fuzz test-bench test-wheel pins tapes clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -41,6 +43,16 @@ check: setup     ## check lint, format, import rules and types
 
 test-tools: setup ## run the tests that need a C++ compiler, redis-cli or a private mount (skipped without)
 	$(BIN)/pytest -m tools
+
+$(S3): $(DONE)
+	$(BIN)/$(INSTALL) obstore
+	@command -v minio >/dev/null || test -x $(VENV)/minio/bin/minio || { \
+		test -n "$(CONDA_TOOL)" || { echo "put minio on the PATH, or install micromamba or conda" >&2; exit 1; }; \
+		"$(CONDA_TOOL)" create --quiet --yes --prefix "$(abspath $(VENV))/minio" --override-channels -c conda-forge minio-server; }
+	@touch $(S3)
+
+test-storage: $(S3) ## install an S3 server (MinIO, from conda-forge), and test --storage against it
+	$(BIN)/pytest -m storage tests/storage
 
 $(EXTRAS): $(DONE)
 	$(BIN)/$(INSTALL) --editable '.[huggingface,lightning,test-extras]'

@@ -535,7 +535,7 @@ def without_options(environment: Mapping[str, str]) -> dict[str, str]:
 def storage_location(given: str) -> str:
     """Normalize --storage to an absolute path or a bucket's URL. Errors never repeat it, since it may hold a secret."""
     scheme, is_url, rest = given.partition("://")
-    if not is_url or (scheme == "file" and rest.startswith("/")):
+    if not (is_url or re.match(r"\w+:/", given)) or (scheme == "file" and rest.startswith("/")):
         return str(Path(rest if is_url else given).absolute())
     if scheme not in ("s3", "gs", "az") or not re.fullmatch(r"[\w.-]+(/[^@?#]*)?", rest):
         raise SettingError(

@@ -160,6 +160,12 @@ services:
     environment:
       <<: [*client, *settings]
       DILOCO_KEY: /keys/syncer/key
+      DILOCO_STORAGE:
+      AWS_ACCESS_KEY_ID:
+      AWS_SECRET_ACCESS_KEY:
+      AWS_SESSION_TOKEN:
+      AWS_REGION:
+      AWS_ENDPOINT_URL:
       DILOCO_REDIS: redis://redis:6379/0?password_file=/keys/redis-client/password
       DILOCO_DIRECTORY: /results/${DILOCO_RUN:-run}
     volumes:

@@ -21,7 +21,7 @@ jobs:
       fail-fast: false
       matrix:
         # The same targets as .ci/run.
-        target: [check, test, test-fuzz, test-network, test-tools, test-wheel, test-compose, test-extras-smoke]
+        target: [check, test, test-fuzz, test-network, test-tools, test-storage, test-wheel, test-compose, test-extras-smoke]
     env:
       # The default build of PyTorch includes several GB of CUDA libraries.
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu

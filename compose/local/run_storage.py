@@ -22,6 +22,7 @@ def stored_setup(given: str) -> Setup | None:
     if not given:
         return None
     with reported(open_storage(given)) as storage:
+        _refuse_run_folder(str(storage))
         return read_setup(storage)
 
 
@@ -37,7 +38,15 @@ def external_location(folder: RunFolder, given: str) -> str:
     location = storage_location(given) if given else ""
     if location and folder.path.is_relative_to(location):
         raise SettingError(f"--storage {location} contains the run's folder; choose a different one, or another --dir")
+    _refuse_run_folder(location)
     return "" if location == str(folder.path / "global") else location
+
+
+def _refuse_run_folder(location: str) -> None:
+    """A run's folder has a settings.json too, but no checkpoints next to it: the run would start from scratch."""
+    folder = RunFolder(Path(location))
+    if folder.path.is_absolute() and folder.holds_run and (folder.path / "logs").is_dir():
+        raise SettingError(f"--storage {location} is a run's folder; its storage is {folder.storage_location}")
 
 
 def create_run(path: Path, setup: Setup, given: str, *, is_stored: bool = False) -> RunFolder:

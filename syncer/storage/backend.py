@@ -131,7 +131,10 @@ class FolderStorage(Storage):
         return str(self.root)
 
     def create(self, key: str, parts: Sequence[Bytes]) -> None:
-        self._write(key, parts, _link)
+        self._write_whole(key, parts, _link)
+
+    def put(self, key: str, data: Bytes) -> None:
+        self._write_whole(key, [data], os.replace)
 
     def upload(self, key: str, parts: Iterable[Bytes], size: int) -> None:  # noqa: ARG002
         self._write(key, parts, os.replace)
@@ -167,6 +170,12 @@ class FolderStorage(Storage):
                 key = folder + entry.name
                 if key.startswith(prefix) and not entry.name.startswith(".") and key != "lost+found":
                     yield from self._walk(f"{key}/", prefix) if entry.is_dir() else [key]
+
+    def _write_whole(self, key: str, parts: Sequence[Bytes], commit: Callable[[Path, Path], None]) -> None:
+        try:
+            self._write(key, parts, commit)
+        except FileNotFoundError:  # a new leader has taken a spare's temporary file for a leftover
+            self._write(key, parts, commit)
 
     def _write(self, key: str, parts: Iterable[Bytes], commit: Callable[[Path, Path], None]) -> None:
         path, temporary = self.root / key, self.root / (_OWN_TEMPORARY + secrets.token_hex(6))
@@ -231,6 +240,8 @@ class ObjectStorage(Storage):
             import obstore.store  # noqa: PLC0415
         except ImportError as error:
             raise MissingLibrary.of(f"--storage {url}", "obstore", extra="storage") from error
+        if url.startswith("s3:"):
+            _check_aws_variables()
         self._obstore: Any = obstore
         self._url, self._seconds = url, timeout_seconds
         self._writers: dict[int, Any] = {}
@@ -296,6 +307,15 @@ class ObjectStorage(Storage):
         except (errors.BaseError, FileNotFoundError, NotImplementedError, ValueError) as error:
             kind, problem = _diagnose(error)
             raise kind(f"{self}: {problem}") from None
+
+
+def _check_aws_variables() -> None:
+    """Refuse values for which obstore panics instead of raising an error."""
+    for name, value in os.environ.items():
+        if re.fullmatch("AWS_ENDPOINT(_URL(_S3)?)?", name) and not re.fullmatch(r"https?://\S+", value):
+            raise SettingError(f"{name} must start with http:// or https://; correct it, or unset it for Amazon S3")
+        if name.startswith("AWS_") and not value.isprintable():
+            raise SettingError(f"{name} contains a line break or another control character; remove it")
 
 
 _DIAGNOSES: tuple[tuple[str, type[OSError], str], ...] = (

@@ -88,6 +88,7 @@ class Checkpoints:
         self._intact: _Name | None = None
         """The last checkpoint that was read or written. A newer one in the storage may be damaged."""
         self._numbers: dict[str, int] = {}
+        self._has_cleaned = False
 
     def write_version_zero(self, model: GlobalModel, copy_to: Storage | None = None) -> None:
         """Make version 0 of a run durable, once. Raises a DilocoError if the run has one, or the storage fails."""
@@ -287,10 +288,11 @@ class Checkpoints:
         """Confirm the leadership, and delete unfinished writes that were listed earlier: none is a successor's."""
         if not self.log.epoch:
             raise ValueError("only the leader can write; call log.take_over() first")
-        leftovers = self.storage.leftovers()
+        leftovers = () if self._has_cleaned else self.storage.leftovers()
         self.log.check()
         for key in leftovers:
             self.storage.delete(key)
+        self._has_cleaned = True
         for name in incomplete:
             remove_folder(self.storage, str(name))
 

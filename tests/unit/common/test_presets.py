@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -34,9 +33,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_a_syncer_continues_with_what_its_folder_has(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    run = place / "runs" / "it"
-    run.mkdir(parents=True)
-    (run / "settings.json").write_text(json.dumps({}))
+    RunFolder.create(place / "runs" / "it", Setup(settings=RunSettings(run="it"), task=None))
     arguments = ["syncer", "--broker", "tcp://127.0.0.1:1", "--run", "it", "--preset", "diloco", "--quorum", "2"]
     assert run_command(arguments) == 2
     assert "omit --preset" in capsys.readouterr().err

@@ -27,7 +27,8 @@ def requirements(name: str) -> set[str]:
 
 def declared() -> set[str]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-    return {*project["dependencies"], *project["optional-dependencies"]["fast"]}
+    extras = project["optional-dependencies"]
+    return {*project["dependencies"], *extras["fast"], *extras["storage"]}
 
 
 def test_images_get_the_versions_that_the_package_asks_for() -> None:

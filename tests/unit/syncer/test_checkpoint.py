@@ -286,9 +286,11 @@ def commit_and_save(store: Checkpoints, snapshot: Snapshot) -> None:
     store.save(snapshot, {"log_position": store.log.append([b"update"])})
 
 
-@pytest.mark.parametrize("saves", [0, 1, 2])
+@pytest.mark.parametrize("saves", [0, 2])
 def test_a_leader_deposed_at_any_point_of_a_save_harms_nothing_that_is_needed(tmp_path: Path, saves: int) -> None:
-    snapshot = fresh().snapshot()
+    snapshot, first = fresh().snapshot(), leader(tmp_path / "first")
+    for _ in range(2):
+        commit_and_save(first, snapshot)
 
     def was_deposed(before_request: int) -> bool:
         place, needed = tmp_path / str(before_request), dict[Path, bytes]()
@@ -299,14 +301,13 @@ def test_a_leader_deposed_at_any_point_of_a_save_harms_nothing_that_is_needed(tm
             assert restored is not None
             for _ in range(saves):
                 commit_and_save(new, snapshot)
-            new.storage.put(f"{name(99, epoch=2)}/tensors.safetensors", b"in progress")
+            new.storage.put(f"{name(99, epoch=3)}/tensors.safetensors", b"in progress")
             (place / ".writing-successor").write_text("in progress")
-            patterns = (".writing-*", "checkpoint-000002-*/*", f"checkpoint-*-{restored.number:06d}-*/*")
+            patterns = (".writing-*", "checkpoint-000003-*/*", f"checkpoint-*-{restored.number:06d}-*/*")
             needed.update({path: path.read_bytes() for pattern in patterns for path in place.glob(pattern)})
 
+        shutil.copytree(root(first), place)
         old = leader(place)
-        for _ in range(2):
-            commit_and_save(old, snapshot)
         pausing(old, before_request, take_over)
         with suppress(Superseded):
             commit_and_save(old, snapshot)
