@@ -164,7 +164,7 @@ def syncer(context: click.Context, /, **_options: Any) -> int:
 @options_of(LearnerConfig, leave_out=("name", "length"))
 @click.option("--task", default="", help="Name of the run's task, to join no other run. Without it: the run's own.")
 @options_of(LocalOptions, "model")
-@options_of(UpConfig, "data", "device")
+@options_of(UpConfig, "data", "device", "save_state")
 @click.option("--threads", type=click.IntRange(0), default=0, show_default=True, help="CPU threads. 0 = all cores.")
 @click.pass_context
 def learner(context: click.Context, /, **options: Any) -> int:
@@ -185,10 +185,10 @@ def learner(context: click.Context, /, **options: Any) -> int:
     with loading():
         from ..learner.task.main import main as run_learner
 
-    work = {name: options[name] for name in ("task", "data", "device")}
+    work = {name: options[name] for name in ("task", "data", "device", "save_state")}
     work["threads"], local = options["threads"] or usable_cores(), LocalOptions.of(options)
     _open_log(context, config.name, config, **work, model=local.model)
-    return run_learner(config, **work, local=local)
+    return run_learner(config, **work, local=local, is_named=bool(options["name"]))
 
 
 @group.command()

@@ -507,7 +507,7 @@ class LearnerConfig(Settings):
     notice_seconds: float = setting(25.0, at_least=0, at_most=86_400)
     """Seconds that a learner may spend uploading its unmerged work when it leaves mid-run, for example on SIGTERM."""
     directory: Path | None = None
-    """Folder in which the learner saves its parameters when it loses its run. Without it: the working directory."""
+    """Folder for the learner's state, and for its parameters if it loses its run. Without it: the working directory."""
     key: Path | None = None
     """Key file, created by `diloco keys new`, for a broker with keys. It also names the run."""
     tape: Path | None = None

@@ -45,6 +45,7 @@ services:
       DILOCO_DIRECTORY: /orphans
       DILOCO_THREADS: ${DILOCO_THREADS:-1}
       DILOCO_DEVICE:
+      DILOCO_SAVE_STATE:
       DILOCO_LOG_LEVEL:
       DILOCO_ORPHAN_TIMEOUT_SECONDS:
     volumes:

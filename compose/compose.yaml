@@ -194,6 +194,7 @@ services:
       DILOCO_DIRECTORY: /results/${DILOCO_RUN:-run}
       DILOCO_THREADS: ${DILOCO_THREADS:-1}
       DILOCO_DEVICE:
+      DILOCO_SAVE_STATE:
       DILOCO_ORPHAN_TIMEOUT_SECONDS:
     volumes:
       - keys-learner:/keys/learner:ro

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Self, cast
+from typing import Any, Self, cast
 
 import torch
 from torch import Tensor, nn
@@ -38,6 +38,7 @@ from .model.layout import BufferChoice, inventory, live_buffers
 from .model.local_model import LocalModel, outside_inference_mode
 from .model.optimizer_groups import Optimizers, as_list
 from .model.static_tensor_changes import StaticTensorWatch, own_statistics
+from .model.training_state import OptimizerState, rng_state, set_rng_state, unwrapped
 from .net.connect import connect
 from .net.link import SessionLink
 from .open_sessions import open_sessions
@@ -52,6 +53,9 @@ RAMP_STEPS = 20
 """Inner steps over which a learner that joined without optimizer moments warms up its learning rate."""
 FORGIVEN_AFTER_STEPS = 100
 """A learner that is not finite again within this many steps after a reset has diverged."""
+STALE_STEPS, STALE_SHARE = 1000, 0.1
+"""A saved state is stale once its age, beyond one checkpoint interval, exceeds both these steps and this share of the
+run."""
 _REPLACED = (
     "these frozen parameters and buffers held other values and now hold the run's; load values that only this learner "
     "is to have, such as an EMA teacher, after join()"
@@ -267,6 +271,7 @@ class Session:
         self._batches: tuple[int, ...] = ()
         self._without_moments = joined.t > 0 and not any(moments_of(o) for o in as_list(optimizer))
         self._closed = self._swapped = self._resetting = False
+        self._restored_steps, self._checkpoint_step, self._has_idle_ranks = 0, joined.t, False
         self._abandoned_because = ""
         self._reset_at: int | None = None
         adoption = AdoptionCheck(max(local_model.sources(self.plan.fragments[0]), key=Tensor.numel))
@@ -407,12 +412,17 @@ class Session:
         """Factor from 0 to 1 for the learning rate. Below 1 only in the first 20 steps of a learner that joined in
         mid-run without optimizer moments.
         """
-        return min(1.0, (self._counters.now.steps + 1) / RAMP_STEPS) if self._without_moments else 1.0
+        return min(1.0, (self.total_steps + 1) / RAMP_STEPS) if self._without_moments else 1.0
 
     @property
     def local_steps(self) -> int:
         """Inner steps since join()."""
         return self._counters.now.steps
+
+    @property
+    def total_steps(self) -> int:
+        """Inner steps since join(), plus those of the state that load_state_dict() restored."""
+        return self._restored_steps + self.local_steps
 
     @property
     def tokens(self) -> int:
@@ -423,6 +433,68 @@ class Session:
     def versions(self) -> tuple[int, ...]:
         """The adopted version of each fragment."""
         return tuple(public.version for public in self._exchange.public)
+
+    def should_checkpoint(self) -> bool:
+        """Return True once each time the run passes a multiple of --checkpoint-every, where the syncer checkpoints.
+
+        Call it after step(). All ranks of a learner get the same result.
+        """
+        every, step = self.settings.checkpoint_every, self._mailbox.progress(self._link.now()).step
+        if not every or self._has_idle_ranks or step // every <= self._checkpoint_step // every:
+            return False
+        self._checkpoint_step = step
+        return True
+
+    @outside_inference_mode
+    def state_dict(self) -> dict[str, Any]:
+        """Return what the run does not save for this learner: optimizer state, random generators and step count.
+
+        The result works with torch.save() and torch.distributed.checkpoint, which also accepts the session itself. It
+        refers to the optimizer's tensors without copying them. It contains neither weights nor a data position.
+        This method also works after close().
+
+        Raises:
+            SettingError: An optimizer wraps another one, as ZeroRedundancyOptimizer does.
+        """
+        optimizers = self._optimizer_states()
+        return {
+            "run": self.run,
+            "model": self._link.me.layout.fingerprint,
+            "step": self._mailbox.progress(self._link.now()).step,
+            "merges": sum(self.versions),
+            "total_steps": self.total_steps,
+            "ramps": self._without_moments,
+            "optimizers": {str(index): each.state_dict() for index, each in enumerate(optimizers)},
+            "rng": {self._rank_key: rng_state(self._device)},
+        }
+
+    @outside_inference_mode
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> bool:
+        """Restore the result of state_dict(). Call it after join() and before the first step.
+
+        The weights, the learning rate and `data_seed` do not change. A completed warm-up (see `ramp`) is not repeated.
+
+        Returns:
+            True if the state was restored. False, with a warning, if it is stale or belongs to a different run, model
+            or optimizer.
+
+        Raises:
+            SettingError: The argument is not the state of a session.
+        """
+        if missing := {"run", "model", "step", "merges", "total_steps", "ramps", "optimizers", "rng"} - {*state_dict}:
+            raise SettingError(f"this state has no {min(missing)!r}; pass the result of session.state_dict()")
+        if problem := self._problem_with(state_dict):
+            log.warning("state_ignored", learner=self.name, sentence=f"starting without the saved state: {problem}")
+            return False
+        for index, optimizer in enumerate(self._optimizer_states()):
+            optimizer.load_state_dict(state_dict["optimizers"][str(index)])
+        if self._rank_key in state_dict["rng"]:
+            set_rng_state(state_dict["rng"][self._rank_key], self._device)
+        self._restored_steps = state_dict["total_steps"] - self.local_steps
+        if self.total_steps:
+            self._without_moments = state_dict["ramps"]
+        log.info("state_restored", learner=self.name, step=state_dict["step"], total_steps=self.total_steps)
+        return True
 
     @contextmanager
     def global_weights(self) -> Iterator[tuple[int, ...]]:
@@ -514,6 +586,35 @@ class Session:
         else:
             self.close("diverged" if isinstance(error, Diverged) else "failed")
 
+    # --- saved state -------------------------------------------------------------------------------------------------
+    @property
+    def _rank_key(self) -> str:
+        return f"rank-{0 if self._group is None else self._group.rank()}"
+
+    @property
+    def _device(self) -> torch.device:
+        return next(entry.tensor.device for entry in self._local_model.all_entries if entry.kind == "trainable")
+
+    def _optimizer_states(self) -> list[OptimizerState]:
+        optimizers = dict.fromkeys(map(unwrapped, self._checks.optimizers.all))
+        return [OptimizerState(each, self._local_model.all_entries) for each in optimizers]
+
+    def _problem_with(self, state: Mapping[str, Any]) -> str:
+        """Return why a saved state must not be restored, or an empty string."""
+        now, optimizers = self._mailbox.progress(self._link.now()), self._optimizer_states()
+        if state["run"] != self.run:
+            return f"it belongs to run {state['run']}"
+        if state["model"] != self._link.me.layout.fingerprint:
+            return "it belongs to a different model"
+        if state["merges"] > sum(self.versions):  # unlike steps, versions are not extrapolated
+            return "it is ahead of the run, so it probably belongs to an earlier run with the same name"
+        if now.step - state["step"] - self.settings.checkpoint_every > max(STALE_STEPS, STALE_SHARE * now.steps):
+            return f"it is stale (saved at step {state['step']}, and the run is at step {now.step})"
+        if len(state["optimizers"]) != len(optimizers):
+            return "it has a different number of optimizers"
+        problems = (each.problem_with(state["optimizers"][str(index)]) for index, each in enumerate(optimizers))
+        return next(filter(None, problems), "")
+
     # --- at a step boundary ------------------------------------------------------------------------------------------
     def _check_open(self, call: str) -> None:
         self._owner.check(call)
@@ -526,7 +627,7 @@ class Session:
 
     def _take(self, pending: Boundary, *, is_idle: bool = False) -> None:
         """Count the step, adopt what has arrived, and answer the calls."""
-        was_resetting = self._resetting
+        was_resetting, self._has_idle_ranks = self._resetting, bool(pending.exhausted)
         if pending.tokens is not None:
             self._counters.count(pending.tokens)
         if pending.failure is not None:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from ..common.config import LearnerConfig
 from ..common.numerics import generator
@@ -16,7 +16,7 @@ from ..learner.net.link import SessionLink
 from ..learner.session import Session
 from ..learner.state.identity import Identity
 from ..learner.state.mailbox import Joined, Mailbox
-from ..learner.task.task import Batch, Task
+from ..learner.task.task import Batch, BatchStream, Task
 from .failures import Stretch
 from .learner_lifetimes import StepStream, VirtualMember
 from .network import VirtualLink, VirtualNetwork
@@ -53,6 +53,11 @@ class TaskTrainee:
         self._step: tuple[int, float] = 0, 0.0
         """Tokens and loss of the inner step under way."""
 
+    def restore(self, state: dict[str, Any]) -> None:
+        """Continue from the state that a built-in learner saved."""
+        self.session.load_state_dict(state["session"])
+        self._batches = BatchStream.resume(self.task, self.session.settings.seed, state["batches"])
+
     def begin_step(self, share: float) -> None:
         batch = next(self._batches)
         self._left_over += share * len(batch[0])
@@ -73,7 +78,7 @@ class TaskTrainee:
             self.optimizer,
             batch,
             fraction=self.session.progress.fraction,
-            local_step=self.session.local_steps,
+            local_step=self.session.total_steps,
         )
         self._step = self.task.tokens(batch), loss
 

@@ -20,7 +20,7 @@ import torch
 from ..common.config import NO_OPTIONS, LocalOptions, RunSettings, TaskSettings
 from ..common.errors import Malformed, MergeFailed, SettingError, TapeError
 from ..common.net.messages import Call, Delta, Who
-from ..common.run.journal import BROKEN, JournalFile, Row, RunJournal
+from ..common.run.journal import BROKEN, STATE_SUFFIX, JournalFile, Row, RunJournal
 from ..common.tensors.digests import digest
 from ..common.tensors.fragments import Plan
 from ..learner.protocol.outbox import encode_answer
@@ -28,6 +28,7 @@ from ..learner.state.identity import Identity
 from ..learner.state.mailbox import Arrival, Joined, Mailbox, PublicFragment
 from ..learner.state.timing import Progress
 from ..learner.task.catalogue import make_task
+from ..learner.task.state_file import read_state
 from ..learner.task.task import Task
 from ..syncer.protocol.fragment_store import FragmentStore
 from ..syncer.rounds.journal import Answer, ReplayedRounds, RoundEvent
@@ -257,6 +258,8 @@ class _ReplayedLearner:
         first = file.rows[0].get("adopted", ()) if file.rows and file.rows[0].get("steps") == 0 else ()
         self._mailbox.deliver([Arrival(p, context.epoch, self._version(2, p, v)) for p, _, v, _ in first])
         self._me, self._trainee = me, TaskTrainee(DetachedLink(me, self._mailbox), joined, context.task)
+        if (state := file.path.with_suffix(STATE_SUFFIX)).exists():
+            self._trainee.restore(read_state(state))
 
     @property
     def local_steps(self) -> int:

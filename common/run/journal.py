@@ -25,6 +25,8 @@ VERSION = 3
 """Increase it when the events, the settings or the arithmetic of merges change. Other versions are refused."""
 FOLDER = "tape"
 """The tape's folder inside a run's folder, with `diloco up --tape`."""
+STATE_SUFFIX = ".safetensors"
+"""Suffix of the state that a learner restored, next to its own file."""
 Row = dict[str, Any]
 BROKEN = (LookupError, TypeError, ValueError, ArithmeticError, AttributeError, RuntimeError)
 """Errors that invalid rows cause when they are used as events."""

@@ -64,8 +64,6 @@ class CommandSupervisor(Supervisor):
     Output during a stop stays in the log files: torchrun answers SIGTERM with a traceback, which would bury the cause.
     """
 
-    learners_stop_seconds = 30.0  # a script may write a checkpoint on SIGTERM
-
     def __init__(self, prepared: Prepared, command: Command, show: Callable[[str], None]) -> None:
         super().__init__(prepared)
         self._command, self._show = command, show

@@ -30,6 +30,8 @@ class UpConfig(LocalOptions):
     memory_gb: float = setting(0.0, at_least=0, at_most=10**6)
     """Memory budget of the syncer in GB. State beyond it is kept in temporary files in the run's folder. 0 = three
     quarters of the memory of the machine or container."""
+    save_state: bool = True
+    """Built-in learners save their optimizer state and data position, and restore them after a restart."""
     eval_every: float = setting(15.0, above=0)
     """Seconds between two evaluations of the global model on a small part of the validation text."""
     evaluator: bool = True
@@ -85,4 +87,4 @@ class UpConfig(LocalOptions):
         absolute = {
             name: path and str(path if is_hub_dataset(path) else path.absolute()) for name, path in paths.items()
         }
-        return {name: getattr(self, name) for name in names} | absolute
+        return {name: getattr(self, name) for name in (*names, "save_state")} | absolute

@@ -32,9 +32,11 @@ no other process waits for it.)"""
 FALSE_STARTS_LATER = 10
 """The same after the first merge, for a process that the run needs: two to three minutes, with the back-off."""
 _SYNCER_STOP_SECONDS, _LEARNERS_STOP_SECONDS, _REST_STOP_SECONDS = 600.0, 2.0, 1.0
-"""Maximum time for each group, one after the other, when a stop is requested. Only the syncer has something to save: of
-a model of 100 million parameters about 1 GB.
+"""Maximum time for each group, one after the other, when a stop is requested. The syncer saves about 1 GB for
+a model of 100 million parameters.
 """
+_LEARNERS_SAVE_SECONDS = 30.0
+"""The same for learners that may be saving their state."""
 _LEARNERS_FINISH_SECONDS, _EVALUATOR_FINISH_SECONDS = 20.0, 120.0
 """Maximum time for learners and evaluator to exit by themselves after the syncer has finished."""
 
@@ -51,8 +53,6 @@ def learner_devices(device: str, learners: int) -> list[str]:
 
 class Supervisor:
     """The processes of one run."""
-
-    learners_stop_seconds = _LEARNERS_STOP_SECONDS
 
     def __init__(self, prepared: Prepared) -> None:
         self.prepared, self.folder = prepared, prepared.folder
@@ -118,6 +118,7 @@ class Supervisor:
         threads = config.threads or max(1, usable_cores() // config.learners)
         for name, device in zip(self.learners, learner_devices(config.device, config.learners), strict=True):
             where = ["--device", device, "--threads", str(threads), "--dir", str(self.folder.path)]
+            where += [] if config.save_state else ["--no-save-state"]
             self._add(name, ["--broker", self.broker, *run, "--name", name, *where, *self.inputs, *tape], threads)
 
     @property
@@ -259,7 +260,10 @@ class Supervisor:
     def stop(self) -> None:
         """Stop the syncer, which first finishes its round and saves; then learners; then the rest."""
         killed = self.processes.stop(["syncer"], time.monotonic() + _SYNCER_STOP_SECONDS)
-        killed += self.processes.stop([*self.learners, "evaluator"], time.monotonic() + self.learners_stop_seconds)
+        saving = [name for name in self.learners if self.prepared.command is not None or self._has_joined(name)]
+        others = [name for name in (*self.learners, "evaluator") if name not in saving]
+        killed += self.processes.stop(saving, time.monotonic() + _LEARNERS_SAVE_SECONDS)
+        killed += self.processes.stop(others, time.monotonic() + _LEARNERS_STOP_SECONDS)
         killed += self.processes.stop(["broker", "store"], time.monotonic() + _REST_STOP_SECONDS)
         if killed:
             log.warning("processes_killed", names=killed)

@@ -131,7 +131,7 @@ def _length(ranges: Ranges) -> int:
     return sum(stop - start for start, stop in ranges)
 
 
-def _is_strided(tensor: Tensor) -> bool:
+def is_strided(tensor: Tensor) -> bool:
     return any(hasattr(placement, "split_factor") for placement in getattr(tensor, "placements", ()))
 
 
@@ -141,7 +141,7 @@ def gathered(tensor: Tensor) -> Tensor:
     if (mesh := getattr(tensor, "device_mesh", None)) is None:
         return tensor
     local = own_part(tensor)
-    if not _is_strided(tensor) or is_wrapper(local):
+    if not is_strided(tensor) or is_wrapper(local):
         whole: Tensor = sharded.to(mesh.device_type).full_tensor()  # FSDP2 may have offloaded the shards
         return whole
     # full_tensor() permutes interleaved shards that FSDP2 has sharded again.
@@ -161,7 +161,7 @@ def without_strides(tensor: Tensor) -> Tensor:
     """
     from torch.distributed import tensor as dtensor  # noqa: PLC0415 it takes a second
 
-    if not _is_strided(tensor):
+    if not is_strided(tensor):
         return tensor
     sharded: Any = tensor
     plain = [each if each.is_replicate() else dtensor.Shard(each.dim) for each in sharded.placements]

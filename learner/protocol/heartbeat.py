@@ -245,7 +245,8 @@ class Departure:
     def _deadline(self, now: float, most_seconds: float = LEAVE_SECONDS) -> float:
         if self._leaving_since is None:
             self._leaving_since = now
-        patience = LEAVE_SECONDS if self._mailbox.leaving == "left" else HURRY_SECONDS
+        is_stopping = self._contact.beat is not None and self._contact.beat.state == "stopping"
+        patience = LEAVE_SECONDS if self._mailbox.leaving == "left" and not is_stopping else HURRY_SECONDS
         return self._leaving_since + min(patience, most_seconds)
 
 

@@ -222,9 +222,8 @@ class HuggingFaceTask(Task):
     def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
         """Each batch holds all micro-batches of one step."""
         rows = self._rows.shuffled(generator("train", seed, name, incarnation))
-        stream = sequences(rows, self.tokenizer, self.settings.sequence_length)
-        while True:
-            yield _padded(islice(stream, self.settings.batch_sequences * self.settings.gradient_accumulation))
+        size = self.settings.batch_sequences * self.settings.gradient_accumulation
+        return _Batches(rows, self.tokenizer, self.settings.sequence_length, size)
 
     def held_out(self, part: Part, examples: int, seed: int) -> Batch:
         del part, seed
@@ -305,6 +304,40 @@ class HuggingFaceTask(Task):
             )
         before, after = (tokenizer.decode(each, skip_special_tokens=True) for each in (given, tokens))
         return prompt + ("\n" if is_chat else "") + str(after[len(before) :])
+
+
+class _Batches(Iterator[Batch]):
+    """Batches of endless rows. The position is a row, the tokens left over before it, and the sequences taken since."""
+
+    def __init__(self, rows: Iterator[Row], tokenizer: Any, length: int, size: int) -> None:
+        self._rows, self._size = enumerate(rows), size
+        self._packed: list[int] = []
+        self._position: dict[str, Any] = {"row": 0, "packed": [], "sequences": 0}
+        self._sequences = sequences(self._read(), tokenizer, length, self._packed)
+
+    def _read(self) -> Iterator[Row]:
+        for index, row in self._rows:
+            self._position = {"row": index, "packed": list(self._packed), "sequences": 0}
+            yield row
+
+    def _take(self) -> Labeled:
+        sequence = next(self._sequences)
+        self._position["sequences"] += 1
+        return sequence
+
+    def __next__(self) -> Batch:
+        return _padded(self._take() for _ in range(self._size))
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict(self._position)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Advance a new iterator. Earlier rows are read, but not tokenized."""
+        for _ in range(state["row"]):
+            next(self._rows)
+        self._packed[:] = state["packed"]
+        for _ in range(state["sequences"]):
+            self._take()
 
 
 def _padded(batch: Iterable[Labeled]) -> Batch:

@@ -13,13 +13,15 @@ import torch
 from torch import nn
 
 from ...common.config import NO_OPTIONS, LearnerConfig, LocalOptions, RunSettings
+from ...common.errors import Orphaned, PeerLost
 from ...common.log import get_logger
 from ...common.process.signals import stop_exit_code
 from ..net.discovery import discover
 from ..session import Session, join
 from .catalogue import task_of
 from .process_startup import StopFlag, check_device
-from .task import Task, check_exists
+from .saved_state import SavedState
+from .task import BatchStream, Task, check_exists
 
 log = get_logger("learner")
 
@@ -35,11 +37,14 @@ def main(
     local: LocalOptions = NO_OPTIONS,
     device: str = "cpu",
     threads: int = 1,
+    save_state: bool = True,
+    is_named: bool = True,
 ) -> int:
     """Train until the run is over or a stop signal arrives; returns the exit code. Raises a DilocoError with its own
     code.
 
     task: name that the run's task must have; "" = any.
+    is_named: whether the user chose the name. A generated name changes at each start, so it cannot identify a state.
 
     The data is read before joining, so that a learner without data never counts as a member.
     """
@@ -49,6 +54,7 @@ def main(
     torch.set_num_threads(threads)
     # The first optimizer loads further torch modules, which takes a second: do it before joining.
     torch.optim.SGD([torch.zeros(1, dtype=torch.float32, device="cpu")])
+    saved = SavedState()
     try:
         beat = discover(config.broker, config.run, config.join_timeout_seconds, config.key)
         work = task_of(beat, data, local, task)
@@ -57,8 +63,12 @@ def main(
             log.warning("data_warning", sentence=work.data.warning)
         if beat.data_hash not in ("", work.data.sha256):
             log.warning("text_differs", run=beat.run, sentence="the run began with another text; it now trains on both")
-        model = work.model_on(RunSettings.from_map(beat.settings).seed, torch_device)
+        seed = RunSettings.from_map(beat.settings).seed
+        model = work.model_on(seed, torch_device)
         optimizer = work.optimizer(model)
+        if save_state:
+            owner = config.name if is_named else f"data_{work.data.sha256[:8]}"
+            saved.open(config.directory or Path(), f"{beat.run}.{owner}", work, seed)
         session = join(
             config.broker,
             model,
@@ -78,23 +88,40 @@ def main(
     except KeyboardInterrupt:
         log.info("left_before_joining", learner=config.name)
         return stop_exit_code()
-    with session:
-        train(session, work, model, optimizer, stop_flag.requested)
+    else:
+        with session:
+            batches = saved.restore(session, work, config.tape)
+            try:
+                train(session, work, model, optimizer, batches, saved=saved, stop=stop_flag.requested)
+            except (Orphaned, PeerLost):  # raised between two steps, so the state is consistent
+                saved.save(session, batches)
+                raise
+            saved.save(session, batches)  # written while the session uploads its unmerged work
+    finally:
+        saved.close()
     log.info("learner_stopped", learner=config.name, finished=session.finished, local_steps=session.local_steps)
     return 0 if session.finished else stop_exit_code()
 
 
 def train(
-    session: Session, task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, stop: threading.Event
+    session: Session,
+    task: Task,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    batches: BatchStream,
+    *,
+    saved: SavedState,
+    stop: threading.Event,
 ) -> None:
     """Train until the run is over or `stop` is set; the session determines the model's final content."""
     logged_at = time.monotonic()
-    for batch in task.batches(session.settings.seed, session.name, session.incarnation):
+    for batch in batches:
         loss = task.inner_step(
-            model, optimizer, batch, fraction=session.progress.fraction, local_step=session.local_steps
+            model, optimizer, batch, fraction=session.progress.fraction, local_step=session.total_steps
         )
         if not session.step(tokens=task.tokens(batch), loss=loss) or stop.is_set():
             return
+        saved.save_if_due(session, batches)
         if time.monotonic() - logged_at >= LOG_SECONDS:
             logged_at, run = time.monotonic(), session.progress
             log.info("training", step=run.step, steps=run.steps, loss=round(loss, 3), local_steps=session.local_steps)

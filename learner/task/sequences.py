@@ -21,9 +21,12 @@ class Labeled(NamedTuple):
     labels: list[int]
 
 
-def sequences(rows: Iterable[Row], tokenizer: Any, length: int) -> Iterator[Labeled]:
-    """Yield sequences of up to `length` inputs and one more token, each with at least one token to predict."""
-    packed: list[int] = []
+def sequences(rows: Iterable[Row], tokenizer: Any, length: int, packed: list[int] | None = None) -> Iterator[Labeled]:
+    """Yield sequences of up to `length` inputs and one more token, each with at least one token to predict.
+
+    `packed` holds the tokens that do not fill a sequence yet, and is updated in place.
+    """
+    packed = [] if packed is None else packed
     for row in rows:
         if row.messages:
             for tokens, labels in conversation(row, tokenizer):

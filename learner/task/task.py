@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
 from ...common.config import NO_OPTIONS, LocalOptions, TaskSettings, is_hub_dataset
 from ...common.errors import SettingError
@@ -91,7 +91,11 @@ class Task(ABC):
 
     @abstractmethod
     def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
-        """Endless training batches; a different stream for each learner and incarnation."""
+        """Endless training batches; a different stream for each learner and incarnation.
+
+        If the iterator has state_dict() and load_state_dict(), a restarted learner uses them to continue. Otherwise it
+        reads and drops the batches that it has trained on.
+        """
 
     @abstractmethod
     def held_out(self, part: Part, examples: int, seed: int) -> Batch:
@@ -154,6 +158,42 @@ class Task(ABC):
                 batch = tuple(tensor[first : first + rows].to(device) for tensor in held_out)
                 total += float(self.loss(model, batch)) * len(batch[0])
         return total / len(held_out[0])
+
+
+class BatchStream(Iterator[Batch]):
+    """A task's training batches, from a position that can be saved."""
+
+    def __init__(self, task: Task, seed: int, name: str, incarnation: int) -> None:
+        self._task, self._seeds, self._count = task, (seed, name, incarnation), 0
+        self._batches = task.batches(*self._seeds)
+
+    def __next__(self) -> Batch:
+        self._count += 1
+        return next(self._batches)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "task": self._task.settings.to_map(),
+            "data": self._task.data.sha256,
+            "seeds": self._seeds,
+            "count": self._count,
+            "position": self._batches.state_dict() if hasattr(self._batches, "state_dict") else None,
+        }
+
+    @staticmethod
+    def resume(task: Task, seed: int, state: Mapping[str, Any]) -> BatchStream:
+        """Continue a stream from its state_dict(). Raises ValueError if it has different settings or data."""
+        if state["task"] != task.settings.to_map() or state["seeds"][0] != seed:
+            raise ValueError("it belongs to a run with different settings")
+        if state["data"] != task.data.sha256:
+            raise ValueError("it belongs to different --data")
+        stream = BatchStream(task, *state["seeds"])
+        if hasattr(stream._batches, "load_state_dict"):
+            stream._batches.load_state_dict(state["position"])
+            stream._count = state["count"]
+        while stream._count < state["count"]:
+            next(stream)
+        return stream
 
 
 def schedule(fraction: float, local_step: int) -> float:

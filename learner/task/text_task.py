@@ -12,11 +12,11 @@ from __future__ import annotations
 import hashlib
 import os
 import sysconfig
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -69,8 +69,7 @@ class TextTask(Task):
     def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
         """Random windows of the training text."""
         random = generator("train", seed, name, incarnation)
-        while True:
-            yield self._windows(self.data.train, random, self.settings.batch_sequences)
+        return _RandomBatches(random, lambda: self._windows(self.data.train, random, self.settings.batch_sequences))
 
     def held_out(self, part: Part, examples: int, seed: int) -> Batch:
         return self._windows(self.data.held_out[part], generator("validation", seed, part), examples)
@@ -110,6 +109,23 @@ class TextTask(Task):
 
         start = prompt.encode("utf-8", "surrogateescape")
         return (start + sample(cast("Transformer", model), start, length, seed=seed)).decode("utf-8", "replace")
+
+
+@dataclass
+class _RandomBatches(Iterator[Batch]):
+    """Batches that depend only on the state of one generator."""
+
+    random: np.random.Generator
+    draw: Callable[[], Batch]
+
+    def __next__(self) -> Batch:
+        return self.draw()
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict(self.random.bit_generator.state)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.random.bit_generator.state = state
 
 
 # --- the text --------------------------------------------------------------------------------------------------------

@@ -35,6 +35,7 @@ from decoupled_diloco.learner.task import hub, rows
 from decoupled_diloco.learner.task.catalogue import make_task
 from decoupled_diloco.learner.task.huggingface_task import HuggingFaceTask
 from decoupled_diloco.learner.task.sequences import IGNORED, sequences
+from decoupled_diloco.learner.task.task import BatchStream
 from decoupled_diloco.monitor.read_status import read_summary
 from decoupled_diloco.simulator.replay import replay
 from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
@@ -286,6 +287,18 @@ def test_learners_draw_different_rows_and_never_held_out_ones(
     assert len(set(a[:100]) & set(b[:100])) < 20
     assert max(a) > 1900
     assert not {*a, *b} & {int(row.text) for row in data.held_out}
+
+
+@pytest.mark.parametrize("memory_bytes", [5_000, 2**25])
+def test_batches_continue_from_a_saved_position(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, memory_bytes: int
+) -> None:
+    monkeypatch.setattr(rows, "MEMORY_BYTES", memory_bytes)
+    it = task(folder, data=jsonl(tmp_path / "mixed", [*CHATS, *({"text": TEXT[: 9 + 2 * n]} for n in range(200))]))
+    original = resumed = BatchStream(it, 0, "a", 1)
+    for _ in range(8):
+        resumed = BatchStream.resume(it, 0, json.loads(json.dumps(resumed.state_dict())))
+        torch.testing.assert_close(next(resumed), next(original))
 
 
 def test_eval_data_is_reported_per_token_and_remembered(folder: Path, tmp_path: Path) -> None:

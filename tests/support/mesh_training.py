@@ -30,6 +30,7 @@ from scripted_syncer import ScriptedSyncer, running_broker
 from syncer_run import syncer_run
 from torch import Tensor, nn
 from torch.distributed.checkpoint.state_dict_loader import load
+from torch.distributed.checkpoint.state_dict_saver import save
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.distributed.tensor import DTensor, Partial
@@ -418,9 +419,32 @@ def orphaned_and_saved(folder: str) -> tuple[str, bool]:
     return found, all(map(torch.equal, whole(loaded).values(), state_of(model).values()))
 
 
+def restored_state(folder: str) -> list[dict[str, Any]]:
+    """The state of a sharded learner that saves it, and of two with different layouts that load it."""
+    found: list[dict[str, Any]] = []
+    for how in ("fsdp", "fsdp", "ddp"):
+        model = sharded(Model(), how)
+        optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad])
+        with run() as (address, _):
+            session = decoupled_diloco.join(address, model, optimizer, name="me")
+            if found:
+                load({"session": session}, checkpoint_id=f"{folder}/state")
+            else:
+                torch.manual_seed(RANK)
+                step_on(model, optimizer, next(batches()))
+                session.step(1)
+                save({"session": session}, checkpoint_id=f"{folder}/state")
+            moments = [whole(optimizer.state[p]) for p in optimizer.param_groups[0]["params"]]
+            found.append({"moments": moments, "random": torch.rand(4), "steps": session.total_steps})
+            step_on(model, optimizer, next(batches()))
+            session.close("failed")
+    return found
+
+
 SCENARIOS: dict[str, Callable[[], Any]] = {
     "another-epoch": another_epoch,
     "frozen-base": lambda: frozen_base(sys.argv[1]),
+    "restored-state": lambda: restored_state(sys.argv[1]),
     "preempted": preempted,
     "finished-run": finished_run,
     "orphaned": lambda: orphaned_and_saved(sys.argv[1]),

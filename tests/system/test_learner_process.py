@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,8 +20,10 @@ from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.task.evaluator import main as evaluate_run
 from decoupled_diloco.learner.task.main import main
+from decoupled_diloco.learner.task.state_file import FOLDER, read_state
 from decoupled_diloco.learner.task.text_task import load_corpus
 from decoupled_diloco.learner.task.transformer import Transformer
+from logged import logged
 from scripted_syncer import ScriptedSyncer, running_broker
 from transport import free_ports
 from waiting import wait_for
@@ -56,6 +59,11 @@ def threads_as_before() -> Iterator[None]:
     threads = torch.get_num_threads()
     yield
     torch.set_num_threads(threads)
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
 
 
 @pytest.fixture
@@ -121,12 +129,25 @@ def test_a_learner_trains_from_the_first_seed_to_the_end_of_the_run(run: TextRun
     assert (goodbye.reason, goodbye.model_hash) == ("finished", run.model_hash)
 
 
-def test_a_learner_that_is_asked_to_stop_says_goodbye_and_exits_as_interrupted(run: TextRun, book: Path) -> None:
-    process = started("learner", run.address, "--name", "a", "--data", str(book), "--threads", "1")
-    wait_for(lambda: any(alive.local_steps > 3 for alive in run.all_of(Alive, name="a")), "inner steps", 60)
+def test_a_stopped_learner_says_goodbye_and_continues_after_a_restart(run: TextRun, book: Path) -> None:
+    process = started("learner", run.address, "--data", str(book), "--threads", "1")
+    wait_for(lambda: any(alive.local_steps > 3 for alive in run.all_of(Alive)), "inner steps", 60)
+    run.t = SETTINGS.checkpoint_every
+    (file,) = wait_for(lambda: list(Path(FOLDER).glob("*/state.safetensors")), "a save at the run's checkpoint")
     process.send_signal(signal.SIGTERM)
     assert ended(process) == 143
-    assert [goodbye.reason for goodbye in run.all_of(Goodbye)][-1] == "left"
+    goodbye = run.all_of(Goodbye)[-1]
+    assert (goodbye.reason, goodbye.local_steps) == ("left", read_state(file)["batches"]["count"])
+
+    def finish() -> None:
+        wait_for(lambda: any(alive.local_steps for alive in run.all_of(Alive, name="a")), "inner steps", 60)
+        run.finish()
+
+    with logged(book.parent) as events, ThreadPoolExecutor() as pool:
+        pool.submit(finish)
+        assert main(config(run), data=book, is_named=False) == 0
+        assert events("state_restored")[0]["total_steps"] == goodbye.local_steps
+    assert not Path(FOLDER).exists()
 
 
 @pytest.mark.usefixtures("default_sighup")

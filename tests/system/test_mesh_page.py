@@ -8,15 +8,16 @@ import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
+from textwrap import indent
 
 from scripted_syncer import running_broker
 
 PAGE = (Path(__file__).parents[2] / "docs" / "mesh.md").read_text("utf-8")
-JOIN = "with decoupled_diloco.join("
+JOIN = ") as session:\n"
 KILLED = """
         is_restarted = os.environ["TORCHELASTIC_RESTART_COUNT"] == "1"
         if is_restarted and session.local_steps == 0:
-            print(f"restarted {session.ramp}")
+            print(f"restarted {session.total_steps} steps")
         if not is_restarted and session.local_steps == 5:
             SAVE
             if dist.get_rank():
@@ -27,11 +28,14 @@ STEP = "        if not session.step("
 
 def test_meshes_train_together_and_one_that_loses_a_process_joins_again(tmp_path: Path) -> None:
     script = (Path(__file__).parents[2] / "examples" / "fsdp.py").read_text("utf-8")
-    _, of_ddp, _, save, load = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+    _, of_ddp, _, load, save = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+    save = save.replace("session.should_checkpoint()", "True")
     killed = KILLED.lstrip("\n").replace("SAVE", save.strip().replace("\n", "\n" + 12 * " "))
     assert len(script.splitlines()) <= 40
     with running_broker() as address, ExitStack() as stack:
-        fsdp = "import os\n" + script.replace(JOIN, load + JOIN).replace(STEP, killed + STEP)
+        fsdp = "import os\n" + script.replace(JOIN, ", name='mesh'" + JOIN + indent(load, "    ")).replace(
+            STEP, killed + STEP
+        )
         (tmp_path / "fsdp.py").write_text(fsdp)
         (tmp_path / "ddp.py").write_text(re.sub(r"fully_shard\(model\[2\]\)\nfully_shard\(model\)\n", of_ddp, script))
 
@@ -57,7 +61,7 @@ def test_meshes_train_together_and_one_that_loses_a_process_joins_again(tmp_path
         said = [learner.communicate()[0] for learner in learners]
     assert [learner.returncode for learner in learners] == [0, 0], "\n".join(said)
     assert "exitcode: -9" in said[0], said[0]
-    assert said[0].count("restarted 1.0") == 2, "with the state of its optimizer it needs no warm-up\n" + said[0]
+    assert said[0].count("restarted 5 steps") == 2, said[0]
     losses = [loss for each in said for loss in re.findall(r": loss (\d+\.\d\d)", each)]
     assert len(losses) == 4, "\n".join(said)
     assert len(set(losses)) == 1, "all hold the same final weights"

@@ -68,6 +68,12 @@ def test_ranks_with_uneven_data_train_under_the_join_context_of_ddp(found: Found
     assert first["warnings"][0].startswith(f"rank {short} of this learner ran out of data 2 steps ago")
 
 
+def test_distributed_checkpoint_restores_and_reshards_a_session(found: Found) -> None:
+    for saved, *restored in found("restored-state"):
+        assert saved["moments"][0]["exp_avg"].any()
+        torch.testing.assert_close(restored, [saved, saved], rtol=0, atol=0)
+
+
 def test_all_processes_read_the_same_progress_at_the_same_step(found: Found) -> None:
     first, second = (part["progress"] for part in found("fsdp"))
     assert first == second

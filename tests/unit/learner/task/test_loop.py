@@ -8,11 +8,12 @@ from typing import cast
 
 import pytest
 import torch
-from decoupled_diloco.common.config import RunSettings, TaskSettings
+from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.timing import Progress
 from decoupled_diloco.learner.task import main
-from decoupled_diloco.learner.task.task import Batch
+from decoupled_diloco.learner.task.saved_state import SavedState
+from decoupled_diloco.learner.task.task import Batch, BatchStream
 from decoupled_diloco.learner.task.text_task import TextTask
 
 TASK = TaskSettings(layers=1, width=32, sequence_length=8, batch_sequences=1, inner_lr=1e-2)
@@ -30,10 +31,8 @@ class Zeros(TextTask):
 class Counting:
     """A session of a run that is over after three steps."""
 
-    settings, name, incarnation = RunSettings(), "a", 1
-
     def __init__(self) -> None:
-        self.local_steps = 0
+        self.local_steps = self.total_steps = 0
         self.losses: list[float] = []
 
     @property
@@ -46,7 +45,7 @@ class Counting:
 
     def step(self, tokens: int, loss: float) -> bool:
         assert tokens == TASK.tokens_per_step
-        self.local_steps += 1
+        self.local_steps = self.total_steps = self.local_steps + 1
         self.losses.append(loss)
         return not self.finished
 
@@ -54,7 +53,15 @@ class Counting:
 def trained(stop: threading.Event) -> Counting:
     session, task = Counting(), Zeros(TASK)
     model = task.model(seed=0)
-    main.train(cast("Session", session), task, model, task.optimizer(model), stop)
+    main.train(
+        cast("Session", session),
+        task,
+        model,
+        task.optimizer(model),
+        BatchStream(task, 0, "a", 1),
+        saved=SavedState(),
+        stop=stop,
+    )
     return session
 
 
