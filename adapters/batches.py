@@ -24,7 +24,10 @@ def reseed_process(seed: int) -> None:
 
 
 def reseed_loader(loader: Any, seed: int) -> bool:
-    """Shift the seeds of a data loader's samplers. Returns whether it has any; a sequential loader has none."""
+    """Shift the seeds of a data loader's samplers and future workers. Returns whether its order changes."""
+    shared = [getattr(sampler, "generator", None) for sampler in _samplers(loader)]
+    if isinstance(of_workers := getattr(loader, "generator", None), torch.Generator) and of_workers not in shared:
+        of_workers.manual_seed((of_workers.initial_seed() + seed) % SEEDS)
     if is_stream(loader):
         loader.dataset.set_epoch(seed)
         return True

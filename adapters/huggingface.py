@@ -18,18 +18,20 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from torch import distributed
+
 from ..common.errors import MissingLibrary, SettingError
+from ..learner.mesh.topology import learner_group
 from ..learner.session import Session
 from .batches import count_tokens, is_stream, reseed_loader, reseed_process
-from .training import Training
+from .training import Training, copy_number
 
 if find_spec("transformers") is None:
     raise MissingLibrary.of(__name__, "transformers[torch]>=5.3", extra="huggingface")
 
 import transformers
-from accelerate.utils import broadcast_object_list
 from transformers import DefaultFlowCallback, Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
-from transformers.trainer_utils import has_length
+from transformers.trainer_utils import get_last_checkpoint, has_length
 
 
 class DilocoCallback(TrainerCallback):  # type: ignore[misc]
@@ -62,6 +64,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._loss: float | None = None
         """Logged since the last step."""
         self._epoch_began_at = 0
+        if copy_number() > 1:  # train() looks for the checkpoint before it calls any hook
+            vars(sys.modules[Trainer.__module__])["get_last_checkpoint"] = _last_own_checkpoint
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, *, train_dataloader: Any, **_: Any
@@ -108,8 +112,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         if is_stream(train_dataloader):
             training.wrap(train_dataloader, "set_epoch", lambda set_epoch, epoch: set_epoch(epoch + seed))
         # Also without checkpoints, because save_model() writes there.
-        claimed = training.claim_directory(args.output_dir) if state.is_world_process_zero else None
-        (claimed,) = broadcast_object_list([claimed])
+        claimed = self._claim_directory(args.output_dir)
         if claimed != args.output_dir and Path(state.best_model_checkpoint or "").parent != Path(claimed):
             # A resumed state names the best checkpoint of a different learner, which may delete it at any time.
             state.best_model_checkpoint = state.best_metric = state.best_global_step = None
@@ -142,6 +145,14 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     def on_log(self, *_: Any, logs: dict[str, float], **__: Any) -> None:
         self._loss = logs.get("loss", self._loss)
 
+    def _claim_directory(self, wanted: str) -> str:
+        """Claim one directory for all ranks of this learner."""
+        group = learner_group(self._options.get("process_group"))
+        claimed = [self._training.claim_directory(wanted) if group is None or group.rank() == 0 else ""]
+        if group is not None:
+            distributed.broadcast_object_list(claimed, distributed.get_global_rank(group, 0), group)
+        return claimed[0]
+
     def _run_epochs(self, run_epoch: Callable[..., None], *, epoch: int, **arguments: Any) -> None:
         """Run epochs until the run ends; a fast learner needs more than the Trainer has planned."""
         trainer = self._trainer
@@ -167,6 +178,9 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             names = inspect.signature(Trainer._run_epoch).parameters.keys() - {"self", "epoch"}  # noqa: SLF001
             trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
             trainer._run_epoch(epoch=loop["epochs_trained"], **{name: loop[name] for name in names})  # noqa: SLF001
+        self._training.conclude(stopped_early=False)
+        if self.session.preempted:  # or the Trainer would load the best checkpoint, and might delete the newest
+            self._trainer.state.best_model_checkpoint = None
         return finalize(*args, **kwargs)
 
     def _load_rng_state(self, load: Callable[[str], None], checkpoint: str) -> None:
@@ -234,6 +248,12 @@ def _calling_trainer() -> Any:
         if isinstance(trainer := frame.f_locals.get("self"), Trainer):
             return trainer
     raise SettingError("DilocoCallback needs a transformers.Trainer; in other loops, call decoupled_diloco.join()")
+
+
+def _last_own_checkpoint(output_dir: str) -> Any:
+    """Resolve `resume_from_checkpoint=True`. A copy that has not saved yet starts from the shared directory."""
+    own = Path(output_dir, f"learner-{copy_number()}")
+    return (own.is_dir() and get_last_checkpoint(str(own))) or get_last_checkpoint(output_dir)
 
 
 def _without_step_limit(on_step_end: Callable[..., Any], args: Any, state: Any, control: Any, **kwargs: Any) -> Any:

@@ -97,7 +97,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             period = each.frequency * (1 if each.interval == "step" else epoch_steps)
             training.follow(each.scheduler, period if pl_module.automatic_optimization else math.inf)
         training.report_copies(trainer.callbacks)
-        if self._reseed(trainer):
+        if self._reseed(trainer) or any(_has_fresh_workers(each, trainer) for each in self._loaders.flattened):
+            self._loaders.reset()  # workers are seeded when they start, and persistent ones would never restart
             iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001 - it has already begun to read in the old order
         self._claim_directories(trainer)
         training.wrap(trainer.fit_loop, "on_run_end", partial(self._end, trainer))
@@ -269,6 +270,11 @@ class _Limits:
     def restore(self) -> None:
         self._loop.epoch_loop.max_steps, self._loop.max_epochs = self._max_steps, self._max_epochs
         self._loop.epoch_loop.min_steps, self._loop.min_epochs = self._min_steps, self._min_epochs
+
+
+def _has_fresh_workers(loader: Any, trainer: Trainer) -> bool:
+    """Whether the loader has workers that can restart without losing a position restored from a checkpoint."""
+    return bool(getattr(loader, "num_workers", 0)) and not (trainer.ckpt_path and hasattr(loader, "state_dict"))
 
 
 def _length(trainer: Trainer, epoch_steps: float) -> dict[str, Any]:

@@ -32,6 +32,11 @@ _finished_brokers: set[str] = set()
 """Brokers of `diloco up` whose run this process has finished. Any other broker may go on to serve a new run."""
 
 
+def copy_number() -> int:
+    """Return this learner's number under `diloco up`, or 0."""
+    return int(os.environ.get(COPY_VARIABLE) or 0)
+
+
 class Training:
     """A session, and the changes to a trainer that last as long as the session does.
 
@@ -45,9 +50,8 @@ class Training:
     def __init__(self, model: nn.Module, optimizer: Optimizers, resumed_step: int, options: dict[str, Any]) -> None:
         self._model, options = model, dict(options)
         self._stops_run: bool = options.pop("stop_run")
-        self._copy = int(os.environ.get(COPY_VARIABLE) or 0)
-        """This learner's number under `diloco up`, or 0."""
         self._broker = address_text(options["address"] or os.environ.get(variable("broker"), ""))
+        self._copy = copy_number()
         if self._broker in _finished_brokers:
             raise SettingError(f"this script has already finished its run; {_ONE_CALL}")
         # With local statistics, each learner would end with a model that predicts differently.

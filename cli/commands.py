@@ -342,7 +342,7 @@ def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
     "kind",
     type=click.Choice(["safetensors", "hf"]),
     help="safetensors: one file with the tensors. hf: a folder that from_pretrained() of transformers or peft loads. "
-    "Without it: hf for a Hugging Face model, unless --to ends in .safetensors.",
+    "Without it: hf, unless --to ends in .safetensors; without --to, hf only for a run of --model.",
 )
 @click.option("--to", type=PATH, help="File or folder to write. Without it: one in the run's folder.")
 @click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base, and write the full model.")

@@ -450,7 +450,7 @@ class SyncerConfig(Settings):
     redis: str | None = None
     """URL of the Redis or Valkey in which the run is published, such as redis://HOST:6379/0. Without it: none."""
     init: Path | None = None
-    """Initial model: a safetensors file, or a Hugging Face folder with model.safetensors or its shards. Without it:
+    """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. Without it:
     that of the first learner."""
     data_hash: str = ""
     """SHA-256 of the run's text; each learner's must be equal."""

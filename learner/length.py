@@ -46,6 +46,13 @@ def announce_length(learner: str, length: ScriptLength, beat: Beat) -> None:
                 "a schedule that follows the run's progress is scaled to it"
             )
             log.warning("length_differs", learner=learner, sentence=sentence)
+        elif own != length.steps:
+            sentence = (
+                f"{learners} learners share the epochs, so the script's {length.steps} steps become {own} global "
+                f"steps; a schedule that follows the run, including its warm-up, shrinks to {own / length.steps:.0%} "
+                "of its steps; to keep it, give the length in steps"
+            )
+            log.info("schedule_scaled", learner=learner, sentence=sentence)
     elif length.in_epochs:
         sentence = (
             f"the number of steps in an epoch is unknown, so the run ends after {beat.steps} global steps, or earlier "

@@ -109,6 +109,14 @@ class RunStatus:
         return rows[-1]["val_loss"] if rows else None
 
     @property
+    def outdated_val_step(self) -> int | None:
+        """The step of `val_loss`, if it predates half of the training so far, or a quarter of the whole run."""
+        steps = [row["t"] for row in self.evaluations if row["part"] == REPORTED_PART]
+        if not steps or (self.figures.step or 0) - steps[-1] <= min(steps[-1], (self.figures.steps_total or 0) / 4):
+            return None
+        return int(steps[-1])
+
+    @property
     def training_loss(self) -> float | None:
         """Mean of the losses that the learners last reported, for a run without evaluations; otherwise None."""
         live = [row for row in self.learners if row.state in ("live", "stalled")]

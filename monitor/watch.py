@@ -143,6 +143,8 @@ def dashboard(status: RunStatus) -> RenderableType:
 
 
 def _unit(status: RunStatus) -> str:
+    if (step := status.outdated_val_step) is not None:  # 80 columns have no room for both
+        return f" at step {step}"
     return "" if status.val_loss is None else f" nats/{loss_unit(status.evaluations)}"
 
 

@@ -223,7 +223,7 @@ class Syncer:
                     self._log_writer.submit(core.log_entry())
                 case actions.ReadModel() as action:
                     try:
-                        core.admission.model_read(action, read_model(action.plan, action.path))
+                        core.admission.model_read(action, read_model(action.plan, action.path, action.static))
                     except SettingError as wrong:
                         core.admission.model_read(action, wrong)
                 case actions.StoreVersionZero(model, source):

@@ -294,7 +294,8 @@ class Hello(Identified, kind="hello"):
     base_revision: str = _f(_digest, default="")
     adapter_config: str = _f(_text(Provenance.MAX_CONFIG_LENGTH), default="")
     weights_id: str = _f(_digest, default="")
-    """These four are the model's Provenance."""
+    model_config: str = _f(_text(Provenance.MAX_MODEL_CONFIG_LENGTH), default="")
+    """These five are the model's Provenance."""
     steps: int = _f(_whole(0, MAX_STEPS), default=0)
     epochs_per_step: float = _f(_real(), default=0.0)
     in_epochs: bool = _f(_flag, default=False)

@@ -104,6 +104,7 @@ class Provenance:
     """Where a model came from, according to its learner. A run keeps that of its first learner. Empty if unknown."""
 
     MAX_CONFIG_LENGTH: ClassVar[int] = 2**15
+    MAX_MODEL_CONFIG_LENGTH: ClassVar[int] = 2**13
 
     base: str = ""
     """Hub name or path of the pretrained model."""
@@ -112,6 +113,8 @@ class Provenance:
     """The configuration of its peft adapter, as JSON."""
     weights_id: str = ""
     """Identifies the checkpoint from which the trainable weights were loaded."""
+    model_config: str = ""
+    """The configuration, as JSON, of a transformers model that has no `base` to take it from."""
 
     @property
     def adapter(self) -> dict[str, Any]:

@@ -40,7 +40,7 @@ class UpConfig(LocalOptions):
     """Text file, or folder of text files. Without it: the source of Python's standard library. With --model:
     text, JSONL, CSV or Parquet files, or a dataset on the Hugging Face Hub as OWNER/NAME[:SUBSET[:SPLIT]]."""
     init: Path | None = None
-    """Initial model: a safetensors file, or a Hugging Face folder with model.safetensors or its shards. Without it: a
+    """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. Without it: a
     new one."""
     directory: Path | None = None
     """Folder of the run. Without it: runs/NAME."""

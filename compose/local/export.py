@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-import re
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
-from ...common.errors import SettingError
+from ...common.errors import DilocoError, SettingError
 from ...common.files import write_json
 from ...common.process.stdio import echo
 from ...common.run.folder import VERSION_ZERO, RunFolder
@@ -18,11 +20,11 @@ from ...common.tensors.digests import base_digest
 from ...common.tensors.fragments import Layout, Provenance
 from ...learner.task.hub import explained, fetch, full_name, model_folder, require
 from ...learner.task.huggingface_task import load_model, load_tokenizer
+from ...syncer.storage.adapter_folder import PEFT_PREFIX, WEIGHTS, without_adapter_name
 from ...syncer.storage.atomic_folder import read_folder
 from ...syncer.storage.backend import open_storage, reported
 from ...syncer.storage.model_file import read_base
 
-_PEFT_PREFIX = "base_model.model."
 _IMPORTS_CODE = ("auto_mapping", "megatron_config", "megatron_core")
 """Entries of an adapter's configuration that name Python modules. The configuration came from a learner."""
 _PLAIN_FILE = "export the tensors with --to FILE.safetensors"
@@ -73,16 +75,22 @@ def write_folder(run: RunFolder, file: Path, target: Path, model: str, *, merge:
     marker, content = ("config.json", "a full model") if is_adapter else ("adapter_config.json", "an adapter")
     if (target / marker).exists():
         raise SettingError(f"{target} already holds {content}; choose a different --to")
+    source = partial(fetch, name, revision, trusted=bool(model))
+    if task is not None and task.model:
+        source = partial(model_folder, task, name)
     with explained(f"cannot export to {target}"):
         if is_adapter:
             _write_adapter(run, file, config | {"base_model_name_or_path": name, "revision": adapter_revision}, target)
+            if name and not (task is None and any(target.glob("tokenizer*"))):  # a script may have saved its own
+                _add_tokenizer(source, name, target)
+        elif not name and base.provenance.model_config and not base.tensors:
+            with TemporaryDirectory() as folder:
+                Path(folder, "config.json").write_text(base.provenance.model_config, "utf-8")
+                _write_model(fetch(folder, "", trusted=True, weights=False), f"of {run.name}", file, config, target)
         elif not name:
             raise SettingError(f"{run.name} does not name a Hugging Face model; give it as --model, or {_PLAIN_FILE}")
-        elif task is not None and task.model:
-            _write_model(model_folder(task, name, weights=bool(base.tensors)), name, file, config, target)
         else:
-            source = fetch(name, revision, trusted=bool(model), weights=bool(base.tensors))
-            _write_model(source, name, file, config, target)
+            _write_model(source(weights=bool(base.tensors)), name, file, config, target)
         for written in target.glob("*.safetensors"):  # the library makes them readable by their owner only
             written.chmod(next(target.glob("*config.json")).stat().st_mode)
     if task is None:
@@ -103,15 +111,23 @@ def _write_adapter(run: RunFolder, file: Path, config: dict[str, Any], target: P
     trained = {name for spec in layout.trainable for name in (spec.name, *spec.tied)}
     tensors, adapter = load_file(file), {}
     for name in (name for spec in layout.tensors for name in (spec.name, *spec.tied)):
-        key = re.sub(r"\.modules_to_save\.[^.]+", "", name)
-        key = re.sub(r"(\.lora_(?:A|B|embedding_[AB]|magnitude_vector)|\.trainable_tokens_delta)\.[^.]+", r"\1", key)
+        key = without_adapter_name(name)
         if key != name or name in trained:
-            if _PEFT_PREFIX not in key or name not in tensors:
+            if PEFT_PREFIX not in key or name not in tensors:
                 raise SettingError(f"{name} is not a trained part of a PeftModel; {_PLAIN_FILE}")
-            adapter[key[key.index(_PEFT_PREFIX) :]] = tensors[name]
+            adapter[key[key.index(PEFT_PREFIX) :]] = tensors[name]
     target.mkdir(parents=True, exist_ok=True)
-    save_file(adapter, target / "adapter_model.safetensors", {"format": "pt"})
+    save_file(adapter, target / WEIGHTS, {"format": "pt"})
     write_json(target / "adapter_config.json", config | {"inference_mode": True})
+
+
+def _add_tokenizer(source: Callable[..., Path], name: str, target: Path) -> None:
+    """Add the base's tokenizer, if it has one. An adapter is complete without it, so a failure is only reported."""
+    try:
+        if any((folder := source(weights=False)).glob("tokenizer*")):
+            load_tokenizer(folder, name).save_pretrained(target)
+    except DilocoError as error:
+        echo(f"diloco: the adapter was written without a tokenizer: {error}", err=True)
 
 
 def _write_model(source: Path, name: str, file: Path, adapter: dict[str, Any], target: Path) -> None:
@@ -128,6 +144,7 @@ def _write_model(source: Path, name: str, file: Path, adapter: dict[str, Any], t
         head = model.get_output_embeddings()
         was_tied = head.weight is model.get_input_embeddings().weight
         head.weight = nn.Parameter(head.weight.clone())  # an adapter on one of the two must not change the other
+        model.config.tie_word_embeddings = False
         model = peft.get_peft_model(
             model, peft.LoraConfig.from_peft_type(**adapter | {"base_model_name_or_path": None})
         )

@@ -176,11 +176,7 @@ def export_folder(folder: RunFolder, to: Path | None = None, model: str = "", *,
 
 def exports_as_folder(folder: RunFolder, to: Path | None) -> bool:
     """Whether `diloco export` writes a Hugging Face folder unless it is told a format."""
-    from ...syncer.storage.model_file import read_base
-
-    if to is not None and to.suffix in (".safetensors", *_PICKLED):
-        return False
-    return bool(folder.local_options.model or (to is not None and read_base(_newest_model(folder)).provenance.base))
+    return bool(folder.local_options.model) if to is None else to.suffix not in (".safetensors", *_PICKLED)
 
 
 def sample_text(folder: RunFolder, prompt: str, length: int, seed: int = 0) -> str:

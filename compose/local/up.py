@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import closing, suppress
 from typing import Any
 
-from ...common.config import variable
+from ...common.config import TaskSettings, is_hub_dataset, variable
 from ...common.errors import DilocoError, SettingError
 from ...common.log import configure, get_logger
 from ...common.printable import json_line
@@ -22,6 +22,7 @@ from ...monitor.console_without_markup import PlainConsole
 from ...monitor.read_status import RunSource, read_summary
 from ...monitor.watch import Display, open_display
 from .command_supervisor import CommandSupervisor
+from .config import UpConfig
 from .final_report import judge_final, show_results
 from .hub import REMOTE, key_file, public_address
 from .ports import port_of
@@ -123,11 +124,9 @@ def _how_to_join(supervisor: Supervisor) -> list[str]:
         key, port = display_path(key_file(supervisor.folder, REMOTE)), config.broker_port
         options = {"broker": public_address(config.host, port), "key": key}
         lines += [f"  key:          copy the secret file {key} to each machine; open TCP ports {port}-{port + 3} here"]
-    if supervisor.prepared.setup.task is not None:
+    if (task := supervisor.prepared.setup.task) is not None:
         words = [word for name, value in options.items() for word in (f"--{name}", value)]
-        words += supervisor.inputs
-        if supervisor.prepared.local.model and config.data is None:
-            words += ["--data", "FILE"]
+        words += join_inputs(task, config)
         return [f"  join:         {shlex.join(['diloco', 'learner', *words])}", *lines]
     if not config.learners:
         lines += ["  note:         learners bring their own script; for `diloco learner`, add --model or --task text"]
@@ -135,6 +134,15 @@ def _how_to_join(supervisor: Supervisor) -> list[str]:
         lines += [f"  end early:    {stop} (a learner that stops early only leaves the run)"]
     variables = " ".join(f"{variable(name)}={shlex.quote(value)}" for name, value in options.items())
     return [f"  join:         {variables} python train.py", *lines]
+
+
+def join_inputs(task: TaskSettings, config: UpConfig) -> list[str]:
+    """The options for what a run cannot supply: data, and a model in a folder. Other machines have their own paths."""
+    is_remote, data = config.host is not None, config.data
+    words = ["--model", "FOLDER" if is_remote else task.model] if task.model and not task.model_commit else []
+    if data is not None or task.model:
+        words += ["--data", "FILE" if data is None or (is_remote and not is_hub_dataset(data)) else str(data)]
+    return words
 
 
 def _supervise(supervisor: Supervisor, stop_request: StopRequest, display: Display) -> None:

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from ...common.tensors.digests import base_digest
 from ...common.tensors.flat_vectors import bytes_of
 from ...common.tensors.fragments import QUANTIZATION_STATE, Layout, Provenance
+from .hub_cache import cached_revision
 from .shards import gathered
 from .tensors import Entry, is_opaque, is_wrapper, own_part, own_paths
 
@@ -113,6 +114,7 @@ def provenance_of(model: nn.Module, base: str | None, weights_id: str) -> Proven
     named.sort(key=lambda module: all(parameter.requires_grad for parameter in module.parameters()))
     name = str(named[0].name_or_path) if named else ""
     revision = getattr(getattr(named[0], "config", None), "_commit_hash", None) if named else None
+    revision = revision or (name and cached_revision(named[0], name))
     adapters: dict[str, Any] = next(filter(None, (vars(module).get("peft_config") for module in model.modules())), {})
     adapters = adapters or getattr(model, "peft_config", None) or {}
     configs = [config.to_dict() for config in adapters.values()] if isinstance(adapters, dict) else []
@@ -122,7 +124,14 @@ def provenance_of(model: nn.Module, base: str | None, weights_id: str) -> Proven
         base_revision=str(revision or "") if base in (None, name) else "",
         adapter_config=config if len(config) <= Provenance.MAX_CONFIG_LENGTH else "",
         weights_id=weights_id,
+        model_config="" if name or base else _model_config(model),
     )
+
+
+def _model_config(model: nn.Module) -> str:
+    configs: Iterator[Any] = (vars(module).get("config") for module in model.modules())
+    text = next((json.dumps(c.to_diff_dict(), default=_to_json) for c in configs if hasattr(c, "to_diff_dict")), "")
+    return text if len(text) <= Provenance.MAX_MODEL_CONFIG_LENGTH else ""
 
 
 def _to_json(value: object) -> object:

@@ -42,6 +42,8 @@ class ReadModel:
     path: Path
     plan: Plan
     learner: Who
+    static: bytes = b""
+    """The learner's static tensors, if its model has an adapter."""
 
 
 @dataclass(frozen=True)

@@ -130,7 +130,8 @@ class Admission:
             del self.greeted[next(iter(self.greeted))]
         chosen = self.seeding
         reply = self.reply(hello, coordinator.members if coordinator else Membership(), now, finished=finished)
-        if reply.verdict == "seed" and self._config.init is not None and self.seeding is not None:
+        # A saved adapter lacks the small frozen tensors, so a learner with an adapter sends its model first.
+        if reply.verdict == "seed" and self._config.init and self.seeding and not hello.adapter_config:
             self._actions.append(ReadModel(self._config.init, self.seeding.plan, hello.who))
             return None
         if reply.verdict == "refused":
@@ -203,7 +204,10 @@ class Admission:
         except Malformed as wrong:
             self.welcome(seeding.who, Reply("refused", f"your model cannot be version 0: {wrong}"))
             raise
-        self._actions.append(StoreVersionZero(model, message.name))
+        if self._config.init is None:
+            self._actions.append(StoreVersionZero(model, message.name))
+        else:
+            self._actions.append(ReadModel(self._config.init, seeding.plan, seeding.who, bytes(static)))
 
     def model_read(self, action: ReadModel, content: tuple[list[Tensor], bytes] | SettingError) -> None:
         """The result of a ReadModel: vectors and static bytes, or why the file does not hold the Hello's model."""

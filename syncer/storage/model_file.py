@@ -32,9 +32,10 @@ from ...common.tensors.fragments import (
 from ...common.tensors.static_tensor_format import static_tensors
 from ..model import spill
 from ..model.global_model import GlobalModel
+from .adapter_folder import WEIGHTS, is_adapter_folder, read_adapter
 from .tensor_file import tensor_chunks
 
-_PROVENANCE = ("base", "base_revision", "adapter_config")
+_PROVENANCE = ("base", "base_revision", "adapter_config", "model_config")
 
 
 def save_model(model: GlobalModel, path: Path) -> None:
@@ -45,7 +46,7 @@ def save_model(model: GlobalModel, path: Path) -> None:
     under each of their names, so that `load_state_dict` accepts the result of `load_file`; safetensors' `load_model`
     needs strict=False then (it expects each group under one name). The metadata entry `tied` is a JSON list of the
     groups. `missing` is a JSON list of the base tensors' names, and `base_tensors` has their digests. `base`,
-    `base_revision` and `adapter_config` are the model's Provenance. These five entries are omitted if empty.
+    `base_revision`, `adapter_config` and `model_config` are the model's Provenance. These six are omitted if empty.
     """
     layout = model.plan.layout
     static, trained = dict(static_tensors(layout, model.static)), defaultdict(list)
@@ -93,10 +94,10 @@ def read_base(path: Path) -> Layout:
 
 def check_model_file(path: Path) -> None:
     """SettingError unless `path` is a readable model file or folder; does not check which model it holds."""
-    _places_of(path)
+    _places_of(path / WEIGHTS if is_adapter_folder(path) else path)
 
 
-def read_model(plan: Plan, path: Path) -> tuple[list[Tensor], bytes]:
+def read_model(plan: Plan, path: Path, learners_static: bytes = b"") -> tuple[list[Tensor], bytes]:
     """Flat f32 vectors and static bytes for version 0 from a safetensors file with the layout's names, or from a folder
     with model.safetensors or its shards, as `save_pretrained` writes it.
 
@@ -104,7 +105,11 @@ def read_model(plan: Plan, path: Path) -> tuple[list[Tensor], bytes]:
     the prefixes of a wrapper in which the model was saved are ignored. SettingError names the file and the first wrong
     tensor. Fragments are read one at a time, within the budget. Base tensors may be absent; if the file has them or
     their digests, they must match the learner's.
+
+    `path` may also be a peft adapter folder. That has no static tensors, so `learners_static` is returned for them.
     """
+    if is_adapter_folder(path):
+        return read_adapter(plan, path), learners_static
     places = _places_of(path)
     names, members = _names_in_file(plan, list(places)), defaultdict(list)
     for spec in plan.layout.tensors:

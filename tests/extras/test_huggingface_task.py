@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import threading
+import warnings
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import islice
@@ -19,9 +20,10 @@ import peft
 import pytest
 import torch
 import transformers
+from decoupled_diloco import join
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.config import LocalOptions, RunSettings, TaskSettings
-from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.errors import Refused, SettingError
 from decoupled_diloco.common.numerics import generator
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.run.journal import read_journal
@@ -45,6 +47,7 @@ from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.storage.atomic_folder import write_folder
 from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.model_file import check_model_file, read_model, save_model
+from syncer_run import syncer_run
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
 pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default")]
@@ -508,13 +511,34 @@ def test_an_adapter_and_its_merge_give_the_same_logits(folder: Path, tmp_path: P
     model = it.model(0)
     export = ["export", trained(tmp_path, model, it.settings), "--to"]
     adapter, merged = str(tmp_path / "adapter"), str(tmp_path / "merged")
-    assert run_command([*export, adapter]) == run_command([*export, merged, "--merge"]) == 0
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*tie_word_embeddings")
+        assert run_command([*export, adapter]) == run_command([*export, merged, "--merge"]) == 0
+    assert transformers.AutoTokenizer.from_pretrained(adapter).encode("def f") == it.tokenizer.encode("def f")
     assert run_command([*export, adapter, "--merge"]) == 2, "the adapter would be applied twice"
     for loaded in (
         peft.AutoPeftModelForCausalLM.from_pretrained(adapter, dtype="float32"),
         transformers.AutoModelForCausalLM.from_pretrained(merged),
     ):
         torch.testing.assert_close(loaded(TOKENS).logits, model(TOKENS).logits)
+
+
+def test_a_model_built_from_a_configuration_is_exported_as_a_folder(tmp_path: Path) -> None:
+    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=16, n_embd=8, n_layer=1, n_head=2))
+    to = tmp_path / "exp"
+    assert run_command(["export", trained(tmp_path / "a", torch.nn.Linear(2, 2), None), "--to", str(to)]) == 2
+    assert run_command(["export", trained(tmp_path / "b", model, None), "--to", str(to)]) == 0
+    assert torch.equal(transformers.AutoModelForCausalLM.from_pretrained(to)(TOKENS).logits, model(TOKENS).logits)
+
+
+def test_the_revision_that_a_script_loaded_is_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path))
+    auto, commits = transformers.AutoModelForCausalLM, ("a" * 40, "b" * 40)
+    for commit in commits:
+        auto.from_config(CONFIGS["llama"]).save_pretrained(tmp_path / "models--org--it" / "snapshots" / commit)
+    for commit in commits:
+        model = auto.from_pretrained("org/it", revision=commit, local_files_only=True, dtype="float32")
+        assert base.provenance_of(peft.get_peft_model(model, peft.LoraConfig()), None, "").base_revision == commit
 
 
 def test_an_export_names_what_it_cannot_write(folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -577,3 +601,18 @@ def test_a_run_begins_with_the_weights_of_a_pretrained_folder(
     expected = LocalModel(model, plan)
     for part, vector in zip(plan.fragments, vectors, strict=True):
         assert torch.equal(vector, expected.vector(part))
+
+
+def test_a_run_begins_with_a_saved_adapter(folder: Path, tmp_path: Path) -> None:
+    saved: Any = task(folder, lora=2).model(0)
+    trained(tmp_path, saved, None)
+    saved.save_pretrained(tmp_path / "adapter")
+    with syncer_run(tmp_path) as served:
+        served.stop()
+        served.start(init=tmp_path / "adapter")
+        for alpha, targets, reason in ((9, "", "has lora_alpha=4"), (4, "q_proj", "v_proj.* does not train")):
+            wrong = task(folder, lora=2, lora_alpha=alpha, lora_targets=targets).model(1)
+            with pytest.raises(Refused, match=reason):
+                join(served.address, wrong, None, run="run")
+        join(served.address, model := task(folder, lora=2).model(1), None, run="run").close()
+    assert torch.equal(model(TOKENS).logits, saved(TOKENS).logits)

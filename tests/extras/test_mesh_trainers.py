@@ -28,3 +28,7 @@ def test_a_trainer_in_each_process_of_a_mesh_ends_with_the_run_s_model(folder: P
         assert (part["steps"], part["tokens"]) == (STEPS + 1, (STEPS + 1) * SIZE * ROWS * LENGTH)
     for name, values in first["model"].items():
         assert torch.equal(values, second["model"][name]), name
+
+
+def test_each_process_group_gets_its_own_output_directory(folder: Path) -> None:
+    assert {Path(part["output"]) for part in results(folder, "groups")} == {folder, folder / "learner-2"}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -73,8 +74,9 @@ class Script:
     session: Session = field(init=False)
     trainer: Any = None
     stop_run: bool = True
+    loader: dict[str, Any] = field(default_factory=dict)
 
-    def train(self, *callbacks: Any, resume: str | None = None, **more: Any) -> Script:
+    def train(self, *callbacks: Any, resume: str | bool | None = None, **more: Any) -> Script:
         def observe(x: Tensor) -> None:
             self.rates.append(optimizer.param_groups[0]["lr"])
             self.batches.append(tuple(x[:, 0].tolist()))
@@ -91,7 +93,7 @@ class Script:
         train(optimizer, [joined, *callbacks] if self.address else [*callbacks], resume, {"max_steps": STEPS} | more)
         return self
 
-    def _with_huggingface(self, optimizer: Any, callbacks: list[Any], resume: str | None, more: dict[str, Any]) -> None:
+    def _with_huggingface(self, optimizer: Any, callbacks: list[Any], resume: Any, more: dict[str, Any]) -> None:
         usual = {"per_device_train_batch_size": BATCH, "eval_strategy": "epoch", "save_strategy": "no", "use_cpu": True}
         self.trainer = transformers.Trainer(
             self.net,
@@ -104,7 +106,7 @@ class Script:
             self.trainer.add_callback(callback)
         self.trainer.train(resume_from_checkpoint=resume)
 
-    def _with_lightning(self, optimizer: Any, callbacks: list[Any], resume: str | None, more: dict[str, Any]) -> None:
+    def _with_lightning(self, optimizer: Any, callbacks: list[Any], resume: Any, more: dict[str, Any]) -> None:
         schedule = {"scheduler": self.schedule(optimizer), "interval": self.interval}
 
         class Module(pl.LightningModule):  # type: ignore[misc]
@@ -122,7 +124,7 @@ class Script:
         usual = {"accelerator": "cpu", "logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
         self.trainer = pl.Trainer(callbacks=callbacks, enable_model_summary=False, **usual | more)
         held_out: Any = ROWS
-        training = DataLoader(self.data, BATCH, shuffle=isinstance(self.data, list))
+        training = DataLoader(self.data, BATCH, shuffle=isinstance(self.data, list), **self.loader)
         self.trainer.fit(module, training, DataLoader(held_out, 8), ckpt_path=resume)
 
     def stop_after(self, steps: int) -> None:
@@ -327,6 +329,49 @@ def test_copies_that_resume_from_one_checkpoint_are_independent(
         script = Script("huggingface", broker, during_step=draw).train(resume="out/checkpoint-20", **more)
         assert script.trainer.state.best_model_checkpoint == best
     assert len(drawn) == 2
+
+
+def test_each_copy_resumes_from_its_own_checkpoint(
+    broker: str, syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Script("huggingface", None).train(max_steps=3, save_strategy="epoch")
+    for copy, reached in (("2", 4), ("2", 5), ("1", 4)):
+        monkeypatch.setenv("DILOCO_COPY", copy)
+        script = Script("huggingface", broker, during_step=lambda script: script.stop_after(1))
+        assert script.train(resume=True, save_strategy="epoch").trainer.state.global_step == reached
+
+
+def test_sigterm_keeps_the_newest_checkpoint_and_does_not_load_the_best(run: SyncerRun, tmp_path: Path) -> None:
+    def preempt(script: Script) -> None:
+        if len(script.rates) == 25:
+            signal.raise_signal(signal.SIGTERM)
+
+    more: dict[str, Any] = {"load_best_model_at_end": True, "greater_is_better": True, "save_total_limit": 1}
+    with logged(tmp_path) as events, pytest.raises(SystemExit, match="143"):
+        Script("huggingface", run.address, during_step=preempt).train(save_strategy="epoch", **more)
+    assert not events("best_checkpoint_loaded")
+    assert {path.name for path in tmp_path.glob("out/checkpoint-*")} == {"checkpoint-10", "checkpoint-25"}
+
+
+@pytest.mark.parametrize("seeding", ["global", "generator", "lightning"])
+def test_persistent_workers_of_two_learners_draw_different_numbers(
+    broker: str, syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch, seeding: str
+) -> None:
+    class Noise(IterableDataset[dict[str, Tensor]]):
+        def __iter__(self) -> Iterator[dict[str, Tensor]]:
+            return (row | {"x": torch.rand(2)} for row in ROWS)
+
+    def batches(address: str | None) -> list[tuple[float, ...]]:
+        script = Script("lightning", address, data=Noise(), during_step=lambda script: script.stop_after(1))
+        generator = torch.Generator().manual_seed(0) if seeding == "generator" else None
+        script.loader = {"num_workers": 1, "persistent_workers": True, "generator": generator}
+        return script.train().batches
+
+    if seeding == "lightning":  # as seed_everything(0, workers=True)
+        monkeypatch.setenv("PL_GLOBAL_SEED", "0")
+        monkeypatch.setenv("PL_SEED_WORKERS", "1")
+    assert batches(None) == batches(None)
+    assert batches(broker) != batches(broker)
 
 
 def test_periodic_checkpoints_end_with_the_final_model(run: SyncerRun) -> None:

@@ -16,8 +16,10 @@ from accelerate import Accelerator
 from decoupled_diloco.adapters import huggingface
 from decoupled_diloco.adapters import lightning as of_lightning
 from decoupled_diloco.learner.session import Session
+from link_trainer import settings
 from mesh_training import RANK, run, state_of
 from scripted_rounds import STEPS, Rounds
+from scripted_syncer import ScriptedSyncer, running_broker
 from torch import Tensor, nn
 
 LENGTH, ROWS = 12, 4
@@ -29,8 +31,8 @@ def result(session: Session | None, model: nn.Module) -> dict[str, Any]:
     return {"steps": session.local_steps, "tokens": session.tokens, "model": state_of(model)}
 
 
-def with_trainer(folder: str, address: str, rounds: Rounds | None) -> dict[str, Any]:
-    joined = huggingface.DilocoCallback(address, name="me")
+def with_trainer(folder: str, address: str, rounds: Rounds | None, group: Any = None) -> dict[str, Any]:
+    joined = huggingface.DilocoCallback(address, name="me", process_group=group)
 
     class BeforeSteps(transformers.TrainerCallback):  # type: ignore[misc]
         def on_step_begin(self, *_: Any, **__: Any) -> None:
@@ -51,8 +53,10 @@ def with_trainer(folder: str, address: str, rounds: Rounds | None) -> dict[str, 
     trainer = transformers.Trainer(
         transformers.GPT2LMHeadModel(config), arguments, train_dataset=rows, callbacks=[joined, BeforeSteps()]
     )
+    if group is not None:  # the ranks are separate learners
+        trainer.accelerator.prepare_model = lambda model, **_: model
     trainer.train()
-    return result(joined.session, trainer.model)
+    return result(joined.session, trainer.model) | {"output": arguments.output_dir}
 
 
 class Module(lightning.pytorch.LightningModule):  # type: ignore[misc]
@@ -128,6 +132,10 @@ def main(folder: str) -> None:
         with run() as (address, syncer):
             found = train(folder, address, Rounds(syncer, STEPS) if syncer else None)
         torch.save(found, Path(folder) / f"{name}-{RANK}.pt")
+    own, _ = torch.distributed.new_subgroups(1)  # type: ignore[no-untyped-call]
+    with running_broker() as address, ScriptedSyncer(address, settings()) as syncer:
+        syncer.verdict = syncer.seed_first
+        torch.save(with_trainer(folder, address, Rounds(syncer, STEPS), own), Path(folder) / f"groups-{RANK}.pt")
 
 
 if __name__ == "__main__":

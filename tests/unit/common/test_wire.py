@@ -114,6 +114,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "base": text(1024),
     "base_revision": text(64),
     "adapter_config": text(1024),
+    "model_config": text(64),
     "weights_id": text(64),
     "static_dtypes": text(64),
     "static_digest": text(16),

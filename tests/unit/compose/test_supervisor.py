@@ -10,12 +10,13 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from decoupled_diloco.common.config import LocalOptions
+from decoupled_diloco.common.config import LocalOptions, TaskSettings
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.compose.local.child_processes import spawn
 from decoupled_diloco.compose.local.config import UpConfig
 from decoupled_diloco.compose.local.supervisor import FALSE_STARTS, FALSE_STARTS_LATER, Supervisor
+from decoupled_diloco.compose.local.up import join_inputs
 from waiting import wait_for
 
 FAILS = "import sys; sys.exit('Too many open files')"
@@ -169,3 +170,12 @@ def test_a_permanent_error_of_a_learner_that_the_quorum_needs_ends_the_run(super
     vars(supervisor.prepared.setup.settings)["quorum"] = 2
     with pytest.raises(DilocoError, match=r"^the reason$"):
         exits(supervisor, "learner-1", 7)
+
+
+def test_the_join_command_names_only_what_the_run_cannot_supply() -> None:
+    on_hub, in_folder = TaskSettings(model="org/it", model_commit="a" * 40), TaskSettings(model="/it")
+    local, remote = (UpConfig(data=Path("a.jsonl"), host=host) for host in (None, "hub"))
+    assert join_inputs(TaskSettings(), UpConfig()) == []
+    assert join_inputs(on_hub, local) == ["--data", "a.jsonl"]
+    assert join_inputs(in_folder, local) == ["--model", "/it", "--data", "a.jsonl"]
+    assert join_inputs(in_folder, remote) == ["--model", "FOLDER", "--data", "FILE"]

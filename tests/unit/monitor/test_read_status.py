@@ -118,6 +118,7 @@ def test_a_run_that_starts_and_one_that_trains_fit_on_a_line() -> None:
     assert line(now) == (
         "it running step 5/10, loss 2.500 nats/byte, 1,234 tokens/s, 1 live, up 1.5 MB down 0 B, 1:15 left"
     )
+    assert "step 5/10, loss 5.500 at step 0," in line(status({}, evaluations=[evaluation(0, "full", 5.5)]))
 
 
 @pytest.mark.parametrize("state", ["finished", "stopped"])
@@ -165,7 +166,7 @@ def test_the_picture_fits_into_eighty_columns() -> None:
     )
     shown = drawn(dashboard(now))
     assert len(shown) == 7, "bar, figures, heading, three learners and their sum"
-    row = ["validation loss 2.500 nats/byte", "tokens/s 123,456", "merges 123,456", "faults 12"]
+    row = ["validation loss 2.500 at step 3", "tokens/s 123,456", "merges 123,456", "faults 12"]
     assert shown[1].rstrip() == "   ".join(row)
     assert shown[-1].split() == ["all", "1.0", "GB", "-"]
 
