@@ -31,7 +31,7 @@ def supervisor(tmp_path: Path) -> Iterator[Supervisor]:
     config = SimpleNamespace(learners=2, host=None, broker_port=1, redis=None, data=None)
     setup = SimpleNamespace(settings=SimpleNamespace(run="a", quorum=1))
     supervisor = Supervisor(
-        cast("Any", SimpleNamespace(folder=folder, config=config, setup=setup, local=LocalOptions()))
+        cast("Any", SimpleNamespace(folder=folder, config=config, setup=setup, local=LocalOptions(), command=None))
     )
     yield supervisor
     supervisor.processes.kill()

@@ -31,6 +31,7 @@ from torch.distributed.checkpoint.state_dict_saver import save
 
 TASK = TaskSettings(layers=1, width=32, sequence_length=8, batch_sequences=2)
 TEXT = TextTask(TASK, Path(__file__))
+GPU = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")]
 
 
 class PlainGenerator(TextTask):
@@ -140,7 +141,7 @@ class Loop(Lone):
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is", "ignore:TypedStorage")
-@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=GPU)])
 @pytest.mark.parametrize("library", ["torch.save", "distributed"])
 def test_a_restored_session_trains_as_the_original(tmp_path: Path, library: str, device: str) -> None:
     original, path = Loop(Loop().model.to(device)).train(3), tmp_path / "state"
@@ -158,12 +159,12 @@ def test_a_restored_session_trains_as_the_original(tmp_path: Path, library: str,
 
 
 def test_a_foreign_state_changes_nothing(tmp_path: Path) -> None:
-    ahead, loop = Loop(), Loop()
+    ahead, loop, rmsprop = Loop(), Loop(), Loop(kind=torch.optim.RMSprop)
     ahead.merge()
     states = {
-        "run other": Loop().train(1).session.state_dict() | {"run": "other"},
+        "run other": rmsprop.train(1).session.state_dict() | {"run": "other"},
         "ahead of the run": ahead.train(1).session.state_dict(),
-        "different optimizer": Loop(kind=torch.optim.RMSprop).train(1).session.state_dict(),
+        "different optimizer": rmsprop.train(1).session.state_dict(),
         "different model": Loop(loop.model[:2]).train(1).session.state_dict(),
     }
     with logged(tmp_path) as events:
