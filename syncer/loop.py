@@ -53,6 +53,8 @@ SAVED_SECONDS = 0.05
 """Interval at which the loop checks whether a write is done that the end of the run waits for."""
 FLUSH_SECONDS = 10.0
 """How long a stopping syncer waits for a log entry. Abandoning one is safe, because it has not been published."""
+REPLAY_KERNELS_FROM = 10**8
+"""Number of parameters from which a recovery waits for the compiled kernels, which speed up the replay."""
 PAUSE_SECONDS = 2.0
 """A turn of the loop that took longer than this was a pause (suspended, swapped out, a very long merge)."""
 
@@ -114,6 +116,8 @@ class Syncer:
         if restored is not None:
             for warning in restored.warnings:
                 telemetry.warn("checkpoint_damaged", sentence=warning)
+            if restored.state.plan.parameters >= REPLAY_KERNELS_FROM and config.settings.codec_down == "int4":
+                load_kernels(restored.state.plan.parameters)
             store = FragmentStore(restored.state, start.epoch)
             resumed = core.wal.replay(store, restored.bookkeeping, self._read_log(start.log, core), self.clock.now())
             self.clock.turn(connected=False)  # the recovery must not shorten the wait for the learners
@@ -266,6 +270,7 @@ class Syncer:
 
     def _take_merged(self, core: SyncerCore) -> None:
         """Take the results of the threads that merge."""
+        core.spill_problem = spill.problem()
         for closed, result, seconds in self.workers.finished():
             core.merged(closed, result, self.clock.now(), seconds)
             self._carry_out(core)

@@ -211,19 +211,21 @@ class GlobalModel:
         one is not logged.
         """
         version, old = self.versions[fragment], self.public[fragment]
-        new = CODECS[codec].apply_step(old, payload)
+        step = payload_tensor(payload, torch.device("cpu"))
+        new = CODECS[codec].apply_step(old, step)
         state = self.optimizer_state[fragment]
         if not self.plan.fragments[fragment].is_averaged:
-            state = self.outer_optimizer.replayed_state(old, new, state)
+            estimated = self.outer_optimizer.replayed_state(old, new, state)
+            state = {name: each if each is state.get(name) else spill.keep(each) for name, each in estimated.items()}
         return MergeResult(
             fragment=fragment,
             version=version + 1,
             base_version=version,
-            payload=payload,
+            payload=readable(spill.keep(step)),
             digest=version_digest(version + 1, self.version_digest(fragment), payload, new),
             delta_norm=0.0,
-            public=new,
-            residual=torch.zeros_like(new),
+            public=spill.keep(new),
+            residual=spill.zeros(len(new)),
             optimizer_state=state,
         )
 

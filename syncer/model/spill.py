@@ -78,7 +78,7 @@ class _Budget:
             if tensor.nbytes > room and self._start_spilling():
                 return False
             self._resident_bytes += tensor.nbytes
-        weakref.finalize(tensor, self._freed.put, tensor.nbytes).atexit = False
+        weakref.finalize(tensor.untyped_storage(), self._freed.put, tensor.nbytes).atexit = False
         return True
 
     def _start_spilling(self) -> bool:

@@ -46,7 +46,7 @@ from .end_of_run import EndOfRun
 from .fragment_store import FragmentStore
 from .lost_work import LostWorkMonitor
 from .rejections import SETTLING_ROUND_TRIPS, Rejections, describe_rejection, sender_from_topic
-from .stall_diagnosis import StallMonitor, broker_stall, seed_stall, stall_reason, storage_stall
+from .stall_diagnosis import StallMonitor, StallReason, broker_stall, seed_stall, stall_reason, storage_stall
 from .start_gate import length_of
 from .write_ahead import Milestone, PendingMerge, Records, WriteAhead, encode_entry
 
@@ -89,6 +89,8 @@ class SyncerCore:
         """Why the broker does not forward messages, as a sentence; '' while it does. Set by the caller."""
         self.storage_problem = ""
         """Why the log cannot be written; '' while it can. Set by the caller."""
+        self.spill_problem = ""
+        """Why a merge is waiting for disk space; '' if none is. Set by the caller."""
         self.bulk_blocked = False
         """The bulk socket is full, so fetches wait and updates go first. Set by the caller."""
         self.ended = False
@@ -542,6 +544,8 @@ class SyncerCore:
         else:
             rounds = self.coordinator.rounds if self.coordinator else None
             reason = broker_stall(self.config.broker, self.broker_problem, real - self._echo_at)
+            if reason is None and self.spill_problem:
+                reason = StallReason("storage", self.spill_problem, 0.0)
             if reason is None and self.wal.is_writing:
                 reason = storage_stall(self.storage_problem, now - self.wal.began_at)
             if reason is None:

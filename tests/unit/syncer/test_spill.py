@@ -79,7 +79,10 @@ def test_only_the_excess_is_spilled_and_freed_tensors_return_their_memory_and_di
     kept += [spill.keep_delta(torch.ones(LENGTH)) for _ in range(2)]
     assert [each.data_ptr() in spilled(tmp_path) for each in kept] == [False, False, True, True, False, True]
     assert not list(tmp_path.iterdir()), "a kill leaves nothing behind"
+    views = list(map(bytes_of, kept))
     kept.clear()
+    assert spill.keep(tensor := torch.ones(LENGTH)) is not tensor, "a view still holds the memory"
+    views.clear()
     wait_for(lambda: not spilled(tmp_path), "the files are freed")
     assert spill.keep(tensor := torch.ones(LENGTH)) is tensor
 
@@ -110,7 +113,7 @@ def test_a_syncer_seeds_waits_for_a_full_disk_and_recovers_with_its_state_in_fil
         def is_stuck() -> bool:
             learner.alive()
             learner.bulk.send(learner.delta(learner.newest(call)))
-            return "free up space" in spill.problem()
+            return "free up space" in run.core.spill_problem
 
         with failing_writes():
             wait_for(is_stuck, "the merge waits for the disk")
@@ -119,7 +122,7 @@ def test_a_syncer_seeds_waits_for_a_full_disk_and_recovers_with_its_state_in_fil
         assert not spill.problem()
         merged = learner.keyframe(0)
         assert torch.allclose(merged, filled(run.plan, 0, -0.019 * run.settings.outer_lr), rtol=0.03)
-        for end in (run.stop,):
+        for end in (run.crash, run.stop):  # from the log, then from a checkpoint
             end()
             run.start(memory_gb=TINY_GB)
             model = run.store.model
