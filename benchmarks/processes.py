@@ -62,6 +62,11 @@ class Processes:
         child = self._children.add(name, lambda: spawn(command, self._output(name), threads=1))
         return 0 if child.process is None else child.process.pid
 
+    def stop(self, name: str, seconds: float) -> None:
+        """Terminate a child, and kill it if it is still running after `seconds`."""
+        self._children.stop([name], time.monotonic() + seconds)
+        del self._children.children[name]
+
     def wait(self, is_done: Callable[[], object], seconds: float = math.inf) -> None:
         """Wait until `is_done`. DilocoError if a child ends before, or after so many seconds."""
         deadline = time.monotonic() + seconds

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -101,6 +102,8 @@ class ScriptedLearners:
         """plan: of equal fragments, since all answers have the same payload. count: at least 2."""
         self.newest_slot = -1
         """Of the calls so far: all earlier slots but the open ones are merged."""
+        self.last_slot = math.inf
+        """Later calls are not answered."""
         self._epoch, self._called = 0, dict[int, tuple[int, int]]()
         delta = torch.randn(plan.fragments[0].length, generator=torch.Generator().manual_seed(0)) * 1e-3
         self._chunks = split(CODECS["int4"].encode_delta(delta, torch.zeros_like(delta)).numpy().tobytes())
@@ -134,15 +137,17 @@ class ScriptedLearners:
     def take_turn(self) -> None:
         """Receive all that has arrived, and send what is possible; waits a few milliseconds if there is nothing."""
         while (message := self._down.receive()) is not None:
-            if isinstance(message, Beat):
-                self._epoch = message.epoch
+            if isinstance(message, Beat) and message.epoch > self._epoch:
+                self._epoch, self._called = message.epoch, {}
+                for learner in self._learners.values():
+                    learner.has_joined = False
             elif isinstance(message, Welcome):
                 self._learners[message.name].has_joined |= message.verdict == "welcome"
             for call in message.calls if isinstance(message, Beat) else (message,):
                 if isinstance(call, Call) and self._called.get(call.fragment, (-1, 0)) < (call.slot, call.attempt):
                     self._called[call.fragment] = call.slot, call.attempt
                     self.newest_slot = max(self.newest_slot, call.slot)
-                    for learner in self._learners.values():
+                    for learner in self._learners.values() if call.slot <= self.last_slot else ():
                         learner.answer(call, self._chunks)
         if not sum(learner.send(self._epoch) for learner in self._learners.values()):
             self._down.socket.poll(POLL_MS, zmq.POLLIN)

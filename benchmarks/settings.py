@@ -91,5 +91,9 @@ class ScaleBench(Settings):
     """Numbers of parameters, in millions, separated by commas."""
     learners: str = "2,4,8,16"
     """Numbers of learners, separated by commas. For 1000 million parameters and more: only the first."""
+    memory_gb: float = setting(0.0, at_least=0, at_most=10**6)
+    """Memory budget of the syncer in GB. 0 = three quarters of the free memory."""
+    recover_from: float = setting(1000.0, at_least=0)
+    """Smallest size, in millions of parameters, at which the syncer is also checkpointed, killed and recovered."""
     plot: Path | None = None
     """PNG file for a plot of the results."""

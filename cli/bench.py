@@ -136,7 +136,7 @@ def wan(*, as_json: bool, **options: Any) -> None:
 def scale(*, as_json: bool, **options: Any) -> None:
     """Measure how a synchronization grows with the numbers of parameters and learners.
 
-    Sizes that do not fit into this machine's free memory are left out, and named. All sizes take many minutes.
+    Sizes that do not fit in the free memory and temporary disk space are skipped. All sizes take many minutes.
 
     Example: diloco bench scale --sizes 1,10,100 --learners 2,4 --plot scale.png
     """

@@ -8,12 +8,14 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
+from decoupled_diloco.common.process.limits import is_memory_backed
 from waiting import wait_for
 
 SMALL = ("--million", "1", "--fragments", "1")
@@ -101,6 +103,15 @@ def test_scale_draws_what_fits_and_names_what_does_not(tmp_path: Path) -> None:
     assert [(row["parameters"], row["learners"]) for row in figures["rows"]] == [(10_000, 2), (10_000, 3)]
     assert all(row["seconds"] > 0 and row["syncer_bytes"] > 0 for row in figures["rows"])
     assert plot.read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.bench
+def test_scale_checkpoints_and_recovers_a_state_larger_than_the_syncers_memory() -> None:
+    if is_memory_backed(Path(tempfile.gettempdir())):
+        pytest.skip("the temporary folder is on a tmpfs")
+    (row,) = measured("scale", "--sizes", "150", "--learners", "2", "--memory-gb", "1", "--recover-from", "0")["rows"]
+    assert row["syncer_bytes"] < 8 * row["parameters"] < row["disk_bytes"]
+    assert row["recovery_seconds"] > 0
 
 
 def wait_for_stage(process: subprocess.Popen[str], stage: str) -> tuple[Path, dict[int, str]]:
