@@ -133,6 +133,7 @@ def broker(context: click.Context, /, **options: Any) -> int:
 
 @group.command()
 @options_of(SyncerConfig, "broker", "redis", "init", "key", "threads", "memory_gb", "tape", "stop_redis", "learners")
+@options_of(SyncerConfig, "lease_seconds")
 @options_of(UpConfig, "directory", "storage", "data", "preset")
 @click.option(
     "--own-model",
@@ -145,7 +146,8 @@ def broker(context: click.Context, /, **options: Any) -> int:
 def syncer(context: click.Context, /, **_options: Any) -> int:
     """Run the syncer: hold the global model and merge deltas into it.
 
-    It continues the run in its folder, if there is one, and exits when the run is finished. A run has one syncer.
+    It continues the run in its folder, if there is one, and exits when the run is finished.
+    If another syncer serves the run from the same storage, this one waits as a spare.
 
     Example: diloco syncer --broker tcp://HOST:5550 --run my-run --steps 1000
     """

@@ -459,8 +459,10 @@ class SyncerConfig(Settings):
     learners: int = setting(0, at_least=0, at_most=10_000)
     """Number of learners to wait for (60 s at most) before scripts that declare a length start training. Epochs over
     shared data are divided among those that are present. 0 = unknown."""
+    lease_seconds: float = setting(5.0, at_least=0.5, at_most=3600)
+    """Seconds after which a spare syncer on the same storage takes over if this one stops responding."""
     listen_seconds: float = 3.0
-    """Seconds for which it listens for other syncers and higher versions before it chooses its epoch."""
+    """Seconds for which it listens for signs that the run already exists, before it begins a new one."""
     stop_seconds: float = 4.0
     """Seconds for which a stop waits for open rounds."""
     drain_seconds: float = 30.0

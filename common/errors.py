@@ -39,12 +39,6 @@ class MissingLibrary(SettingError, ImportError):
         )
 
 
-class DirectoryInUse(SettingError):
-    """Another syncer holds the run's directory. It may only be writing its last checkpoint, so a restart can help."""
-
-    exit_code = 1
-
-
 class LogDamaged(SettingError):
     """An entry of the syncer's log is missing or corrupt, so the published model cannot be restored from storage."""
 

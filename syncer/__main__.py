@@ -57,4 +57,4 @@ def main(config: SyncerConfig) -> int:
             log.warning("redis_not_stopped", reason=str(wrong))
         else:
             log.info("redis_stopped", redis=redact_url(config.redis))
-    return 0 if syncer.finished else stop_exit_code()
+    return 0 if syncer.finished or syncer.startup.run_has_finished else stop_exit_code()

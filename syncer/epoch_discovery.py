@@ -1,12 +1,13 @@
-"""Discovery of the run's epoch and versions: before a syncer publishes, it receives what its peers hold."""
+"""What a syncer hears from its peers before it publishes: evidence that its storage is empty or outdated."""
 
 from __future__ import annotations
 
+import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ..common.log import Silence
 from ..common.net.messages import Alive, Beat
@@ -20,6 +21,10 @@ LEAP = 2**32
 """
 SENDERS = 10_000
 """Maximum number of learners whose versions are kept."""
+
+
+def is_ahead(versions: Sequence[int], stored: Sequence[int]) -> bool:
+    return any(own < version <= own + LEAP for version, own in zip(versions, stored, strict=False))
 
 
 @dataclass
@@ -47,32 +52,40 @@ class KnownEpochs:
         """The highest epoch received, at least `known`; epochs beyond it by more than LEAP are ignored."""
         return max([known, *(epoch for epoch, _ in self._reports.values() if epoch <= known + LEAP)])
 
-    def version(self, fragment: int, known: int) -> int:
-        """The same for the version of a fragment."""
-        reported = (versions[fragment] for _, versions in self._reports.values() if fragment < len(versions))
-        return max([known, *(version for version in reported if version <= known + LEAP)])
+    def learners_are_ahead(self, stored: Sequence[int]) -> bool:
+        """Whether most of the learners that hold a model have newer versions than these."""
+        votes = [is_ahead(versions, stored) for name, (_, versions) in self._reports.items() if name and versions]
+        return 2 * sum(votes) > len(votes)
+
+    def copy(self) -> KnownEpochs:
+        return replace(self, _reports=self._reports.copy())
 
 
 class EpochDiscovery:
-    """Receives messages of the run in a thread of its own from its creation on, while the program imports torch. The
-    transport belongs to that thread until `survey` or `close` returns.
+    """Receives the run's messages in a thread while the syncer imports torch, waits as a spare, and recovers. The
+    transport belongs to that thread until `close` returns.
     """
 
     def __init__(self, transport: Transport, seconds: float, absent: Callable[[float], None]) -> None:
         """`absent` is called with the seconds without a broker: after 5 s, and then at growing intervals."""
         self._transport, self._seconds, self._absent = transport, seconds, absent
         self._known = KnownEpochs()
-        self._wanted, self._closed = threading.Event(), threading.Event()
+        self._heard_seconds = 0.0
+        self._connected, self._closed = threading.Event(), threading.Event()
         self._listening = ThreadPoolExecutor(1, "epoch-discovery").submit(self._listen)
 
-    def survey(self, stopped: Callable[[], bool]) -> KnownEpochs:
-        """The epochs and versions received so far, after at least `seconds` with a broker; earlier if `stopped`."""
-        self._wanted.set()
-        while not self._listening.done() and not stopped():
-            wait([self._listening], WAIT_SECONDS)
-        self.close()
-        self._listening.result()  # raises the thread's failure
-        return self._known
+    def wait_for_broker(self, seconds: float) -> bool:
+        if self._listening.done():
+            self._listening.result()  # raises the thread's failure
+        return self._connected.wait(seconds)
+
+    def survey(self, stopped: Callable[[], bool], seconds: float = math.inf) -> KnownEpochs:
+        """What was received so far, once it has listened for the configured time, or for `seconds` if that is less."""
+        while self._heard_seconds < min(seconds, self._seconds) and not stopped():
+            if wait([self._listening], WAIT_SECONDS).done:
+                self._listening.result()
+                break
+        return self._known.copy()
 
     def close(self) -> None:
         self._closed.set()
@@ -86,6 +99,7 @@ class EpochDiscovery:
             now = time.monotonic()
             if not self._transport.proven:
                 heard_since = None
+                self._connected.clear()
                 if silence.report_due(now - began):
                     self._absent(now - began)
                 continue
@@ -93,5 +107,5 @@ class EpochDiscovery:
             began, heard_since = now, heard_since or now
             for message in self._transport.receive():
                 self._known.take(message)
-            if self._wanted.is_set() and now - heard_since >= self._seconds:
-                break
+            self._heard_seconds = now - heard_since
+            self._connected.set()

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -36,9 +36,10 @@ from .protocol.stall_diagnosis import describe_storage_outage
 from .protocol.write_ahead import Records
 from .rounds.journal import CloseLedger, open_tape
 from .rounds.types import ClosedRound
-from .startup import Start, begin
+from .startup import Startup
 from .storage.backend import open_storage, patiently, reported
 from .storage.checkpoint import Checkpoints
+from .storage.lease import Lease
 from .storage.log import Log
 from .storage.log_writer import MAX_RETRY_SECONDS, LogWriter
 from .storage.model_file import read_model
@@ -74,7 +75,9 @@ class Syncer:
         self.clock = SteadyClock()
         self.core: SyncerCore | None = None
         """None until the epoch is known."""
+        self.startup = Startup(config, self.checkpoints, discovery, telemetry, lambda: self._stop_requested)
         self._discovery = discovery
+        self._lease: Lease
         self._stop_requested = False
         self._log_writer: LogWriter
         self._error: DilocoError | None = None
@@ -83,19 +86,30 @@ class Syncer:
         """Serve the run until it ends or a stop is requested. SaveFailed if the end could not be saved, Diverged if
         merges stay unusable: the last good state is saved then. Superseded if another syncer has taken over.
         """
-        start = begin(
-            self.config, self.checkpoints, self._discovery, self.telemetry.registry, lambda: self._stop_requested
-        )
-        if start is None:
+        if not self.startup.take_over():
             self._close_writer()
             return
-        core = self.core = self._core_of(start)
+        log, is_complete = self.checkpoints.log, False
+        self._lease = Lease(log, self.config.directory, self.config.lease_seconds, self.telemetry.warn)
+        try:
+            self._lead(log)
+            is_complete = self.finished
+        finally:
+            self._lease.release(finished=is_complete)
+
+    def _lead(self, log: Log) -> None:
+        core = self.core = self._recover(log)
+        self._discovery.close()
+        # The epoch comes last, so that Redis switches from the predecessor's state to this one's in one transaction.
+        self.telemetry.publish_status(core, self.writer, self.clock.now())
+        self.telemetry.registry.write_epoch(log.epoch)
         self.transport.on_malformed = lambda topic, wrong: core.undecodable(topic, wrong, self.clock.now())
-        with closing(LogWriter(start.log, self.transport.wake)) as self._log_writer:
+        with closing(LogWriter(log, self.transport.wake)) as self._log_writer:
             with closing(self.workers):
                 while not core.ended:
                     self._turn(core)
             if not isinstance(self._error, Superseded):
+                self._lease.busy()
                 self._save_end(core)
         if self._error is not None:
             raise self._error
@@ -109,22 +123,24 @@ class Syncer:
         """All global steps are done; a stopped run is not finished and can be resumed."""
         return self.core is not None and self.core.phase is Phase.FINISHED
 
-    def _core_of(self, start: Start) -> SyncerCore:
+    def _recover(self, log: Log) -> SyncerCore:
         """The core of a new run, or of one that is resumed."""
-        telemetry, config, restored, t = self.telemetry, self.config, start.restored, 0
-        core = SyncerCore(config, start.epoch, secrets.randbits(53), time.monotonic())
+        telemetry, restored, t = self.telemetry, self.startup.restore(), 0
+        config = self.config = self.startup.config
+        core = SyncerCore(config, log.epoch, secrets.randbits(53), time.monotonic())
         if restored is not None:
             for warning in restored.warnings:
                 telemetry.warn("checkpoint_damaged", sentence=warning)
             if restored.state.plan.parameters >= REPLAY_KERNELS_FROM and config.settings.codec_down == "int4":
                 load_kernels(restored.state.plan.parameters)
-            store = FragmentStore(restored.state, start.epoch)
-            resumed = core.wal.replay(store, restored.bookkeeping, self._read_log(start.log, core), self.clock.now())
+            store = FragmentStore(restored.state, log.epoch)
+            resumed = core.wal.replay(store, restored.bookkeeping, self._read_log(log, core), self.clock.now())
+            self.startup.refuse_outdated(store.model.versions, (resumed or {}).get("epoch", 0))
             self.clock.turn(connected=False)  # the recovery must not shorten the wait for the learners
             t = self._serve(core, store, resumed)
             if resumed is not None:
                 core.resume(resumed, time.monotonic())
-        telemetry.event("syncer_started", epoch=start.epoch, resumed=restored is not None, step=t)
+        telemetry.event("syncer_started", epoch=log.epoch, resumed=restored is not None, step=t)
         if core.phase is Phase.FINISHED:
             sentence = (
                 f"run {config.settings.run} has already finished its {t} steps, and learners that join get its final "
@@ -176,6 +192,7 @@ class Syncer:
 
     def _turn(self, core: SyncerCore) -> None:
         self.transport.wait(self._idle_seconds(core))
+        self._lease.turn(connected=self.transport.proven)
         self.clock.turn(connected=self.transport.proven)
         now, real = self.clock.now(), time.monotonic()
         if self._stop_requested:
@@ -211,6 +228,7 @@ class Syncer:
         if stored is not None:
             core.buffers_stored(stored, self.clock.now())
         if core.awaits_save and self.writer.settled:
+            self._lease.busy()  # hashes the whole model
             core.finish(time.monotonic())
 
     # --- actions -----------------------------------------------------------------------------------------------------
@@ -226,11 +244,13 @@ class Syncer:
                 case actions.AppendLog():
                     self._log_writer.submit(core.log_entry())
                 case actions.ReadModel() as action:
+                    self._lease.busy()
                     try:
                         core.admission.model_read(action, read_model(action.plan, action.path, action.static))
                     except SettingError as wrong:
                         core.admission.model_read(action, wrong)
                 case actions.StoreVersionZero(model, source):
+                    self._lease.busy()
                     self._store_version_zero(model)
                     self._serve(core, FragmentStore(model, core.epoch))
                     telemetry.event("seeded", source=source, fragments=model.plan.P, parameters=model.plan.parameters)
@@ -323,6 +343,9 @@ class Syncer:
                 core.save()
             self._carry_out(core)
         saved = not outage and (self._close_writer() or core.coordinator is None)
+        if not outage:
+            with suppress(OSError):
+                self.checkpoints.log.check()  # a successor may share this folder, and its results must stay
         self._take_written(core)
         self._carry_out(core)
         if core.coordinator is not None:

@@ -1,73 +1,165 @@
-"""Startup of a syncer: reads the disk, discovers the epoch and takes a higher one."""
+"""Startup of a syncer. A first start, a restart and a failover take the same path: lease, takeover, recovery."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
 
 from ..common.config import SyncerConfig
-from ..common.errors import SettingError
+from ..common.errors import DilocoError, SettingError, Superseded
+from ..common.log import Repeats
 from ..common.registry.keys import RedisKeys
-from ..common.registry.registry import Registry
-from .epoch_discovery import EpochDiscovery, KnownEpochs
+from ..common.run.folder import RunFolder
+from .epoch_discovery import EpochDiscovery, KnownEpochs, is_ahead
 from .storage.checkpoint import Checkpoints, Restored
-from .storage.log import Log
+from .storage.lease import Leader, LeaseWatch
+from .storage.log import RESCUE
 from .storage.model_file import check_model_file
+from .storage.run_setup import read_setup
+from .telemetry import Telemetry
+
+WARNING_SECONDS = 30.0
+HEARTBEAT_SECONDS = 1.2
+"""Time in which every learner sends a heartbeat. It normally passes while torch is imported."""
 
 
-@dataclass(frozen=True)
-class Start:
-    """What a syncer begins with."""
+class Startup:
+    """The steps before a syncer publishes anything.
 
-    epoch: int
-    """Durable, and above all others."""
-    restored: Restored | None
-    """The newest checkpoint; None in a new run."""
-    log: Log
-
-
-def begin(
-    config: SyncerConfig,
-    checkpoints: Checkpoints,
-    discovery: EpochDiscovery,
-    registry: Registry,
-    stopped: Callable[[], bool],
-) -> Start | None:
-    """Make the new epoch durable. Returns None, with nothing published or written, if `stopped` meanwhile: a syncer
-    with an incomplete discovery must not publish.
-
-    SettingError if the directory is in use, or is empty while the run exists elsewhere.
+    Attributes:
+        config: After `restore`, it has the run's current length.
+        run_has_finished: The leader finished the run while this syncer was a spare.
     """
-    restored = checkpoints.restore(config.settings)
-    if restored is None and config.init is not None:
-        check_model_file(config.init)
-    known = discovery.survey(stopped)
-    if stopped():
-        return None
-    stored_epoch, stored_versions = registry.stored_epoch(), registry.stored_versions()
-    if restored is None:
-        _refuse_foreign(config, known, stored_versions)
-    log = checkpoints.log
-    epoch = log.take_over(above=max(stored_epoch, known.epoch(log.entry(last).epoch if (last := log.last()) else 0)))
-    registry.write_epoch(epoch)
-    return Start(epoch, restored, log)
 
+    def __init__(
+        self,
+        config: SyncerConfig,
+        checkpoints: Checkpoints,
+        discovery: EpochDiscovery,
+        telemetry: Telemetry,
+        stopped: Callable[[], bool],
+    ) -> None:
+        self.config, self.run_has_finished = config, False
+        self._checkpoints, self._log = checkpoints, checkpoints.log
+        self._discovery, self._telemetry, self._stopped = discovery, telemetry, stopped
+        self._watch = LeaseWatch(self._log, config.directory, config.lease_seconds)
+        self._warnings = Repeats(WARNING_SECONDS)
+        self._redis_epoch = 0
+        self._redis_versions: list[int] = []
 
-def _refuse_foreign(config: SyncerConfig, known: KnownEpochs, stored: Mapping[int, int]) -> None:
-    """SettingError if the directory is empty while the run exists elsewhere: it must not begin a second time."""
-    where, name = config.directory, config.settings.run
-    if known.is_served:
+    def take_over(self) -> bool:
+        """Wait until the run has no leader, and take over. Returns False if stopped, or if the run has finished.
+
+        Raises SettingError if the log is damaged, or the storage is empty while the run exists elsewhere.
+        """
+        watch, is_spare = self._watch, False
+        while not self._stopped():
+            is_connected = self._discovery.wait_for_broker(watch.interval)
+            if not is_connected:  # if the broker is shared, the leader must get time to resume when it returns
+                watch.restart()
+            try:
+                leader = watch.poll(time.monotonic())
+                if leader is Leader.FINISHED and is_spare:
+                    self._telemetry.log.info("spare_finished", sentence="the leader has finished the run")
+                    self.run_has_finished = True
+                    return False
+                if leader in (Leader.GONE, Leader.FINISHED):
+                    if is_connected and self._claim():
+                        return True
+                elif not is_spare:
+                    is_spare = True
+                    self._announce_spare()
+            except OSError as error:
+                self._report(error)
+            if is_connected:
+                time.sleep(watch.interval)
+        return False
+
+    def restore(self) -> Restored | None:
+        """Read the newest checkpoint, waiting for the storage if necessary. Returns None for a new run."""
+        while True:
+            try:
+                self._reload_length()
+                return self._checkpoints.restore(self.config.settings)
+            except OSError as error:
+                if self._stopped():
+                    raise DilocoError(f"stopped while the storage was unavailable: {error}") from error
+                self._report(error)
+                time.sleep(self._watch.interval)
+
+    def refuse_outdated(self, versions: Sequence[int], epoch: int) -> None:
+        """Raise SettingError if the run is ahead of the recovered `versions`, which were stored in `epoch`."""
+        known = self._discovery.survey(self._stopped, 0.0)
+        if known.learners_are_ahead(versions):  # listen to all of them, so that one cannot block the restart
+            known = self._discovery.survey(self._stopped)
+        # After a rescue, Redis may still list an update of an earlier epoch that no learner received.
+        in_redis = self._redis_epoch >= epoch and is_ahead(self._redis_versions, versions)
+        self._refuse("holds an older state", by_learners=known.learners_are_ahead(versions), by_redis=in_redis)
+
+    def _claim(self) -> bool:
+        """Try to create the takeover entry."""
+        watch, registry = self._watch, self._telemetry.registry
+        if self._checkpoints.is_seeded():
+            is_new, known = False, self._discovery.survey(self._stopped, 0.0 if watch.is_local else HEARTBEAT_SECONDS)
+        else:
+            if self.config.init is not None:
+                check_model_file(self.config.init)
+            is_new, known = True, self._discovery.survey(self._stopped)
+        self._redis_epoch, stored = registry.stored_epoch(), registry.stored_versions()
+        self._redis_versions = [stored.get(p, 0) for p in range(max(stored, default=-1) + 1)]
+        last = watch.last
+        if self._stopped() or watch.poll(time.monotonic()) in (Leader.ALIVE, Leader.UNKNOWN) or watch.last != last:
+            return False
+        if is_new:
+            self._refuse_to_begin_again(known)
+        try:
+            # Learners and Redis ignore lower epochs, including those of an earlier run with the same name.
+            self._log.take_over(above=known.epoch(self._redis_epoch), after=last)
+        except Superseded:
+            return False
+        finally:
+            watch.restart()  # if writes fail, they probably fail for the leader too
+        return True
+
+    def _refuse_to_begin_again(self, known: KnownEpochs) -> None:
+        config = self.config
+        if known.is_served and not self._watch.last:
+            raise SettingError(
+                f"run {config.settings.run} is already served on {config.broker}, but not from {self._log.storage}; "
+                "pass that syncer's --storage to wait as a spare, or choose a different --run name"
+            )
+        self._refuse("has no checkpoint", by_learners=known.knows_merges, by_redis=bool(self._redis_versions))
+
+    def _refuse(self, problem: str, *, by_learners: bool, by_redis: bool) -> None:
+        if not (by_learners or by_redis):
+            return
+        if self._log.epoch:
+            with suppress(OSError):
+                self._log.check()  # the progress may be a successor's
+        run = self.config.settings.run
+        witness = f"the learners on {self.config.broker} show" if by_learners else "Redis shows"
+        discard = ["stop those learners"] * by_learners + [f"delete the Redis keys {RedisKeys(run).all}"] * by_redis
         raise SettingError(
-            f"run {name} is already served on {config.broker}, and {where} holds nothing of it; "
-            "choose another --run name, or give the directory in which it began"
+            f"{witness} that run {run} has made progress, but {self._log.storage} {problem}; pass the run's current "
+            f"--storage or --dir, or if it is lost, {RESCUE}. To discard that progress, {' and '.join(discard)}"
         )
-    if known.knows_merges:
-        raise SettingError(
-            f"learners of run {name} are on {config.broker}, and {where} holds nothing of it; "
-            "give the directory in which it began, or stop those learners and start the run again"
-        )
-    if stored:
-        raise SettingError(
-            f"Redis has a model of run {name}, but {where} holds nothing of it; give the directory in which it began, "
-            f"or delete the keys {RedisKeys(name).all} and start the run again"
-        )
+
+    def _reload_length(self) -> None:
+        """A learner or another syncer may have set the run's length while this syncer was waiting."""
+        config, stored = self.config, read_setup(self._log.storage)
+        if stored and not stored.open_length and (config.open_length or stored.settings.steps > config.settings.steps):
+            folder, steps = RunFolder(config.directory.parent), stored.settings.steps
+            folder.write_setup(folder.setup().with_length(steps))
+            self.config = replace(config, settings=replace(config.settings, steps=steps), open_length=False)
+
+    def _announce_spare(self) -> None:
+        record = self._watch.record
+        holder = f"syncer {record.holder}" if record else "another syncer"
+        sentence = f"{holder} holds the lease in {self._log.storage}; waiting as a spare until it expires"
+        self._telemetry.log.info("spare_waiting", sentence=sentence)
+
+    def _report(self, error: OSError) -> None:
+        if self._warnings.due(time.monotonic()):
+            self._telemetry.log.warning("storage_unavailable", sentence=f"waiting for {self._log.storage}: {error}")

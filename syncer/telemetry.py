@@ -12,6 +12,7 @@ from ..common.registry.registry import Registry
 from .protocol.rejections import MEANINGS
 from .protocol.run_metrics import learner_figures, run_figures
 from .rounds.membership import Member
+from .storage.lease import process_name
 
 if TYPE_CHECKING:  # the syncer reports events before it has loaded torch
     from .model.global_model import GlobalModel, MergeResult
@@ -107,6 +108,9 @@ class Telemetry:
             "blocked": stall.text,
             "blocked_seconds": round(stall.seconds) if stall.text else None,
             "started_at": self._began_at,
+            "leader": process_name(),
+            "leader_broker": core.config.broker,
+            "durable_version": None if coordinator is None else sum(core.store.model.versions),
         }
         if coordinator is None:
             settings = core.settings

@@ -22,7 +22,15 @@ from .command import Command
 from .config import UpConfig
 from .hub import local_host
 from .ports import BROKER_PORTS, LOOPBACK, broker_port, port_of, taken_port
-from .run_storage import check_run_name, create_run, current_setup, required_setup, save_setup, stored_setup
+from .run_storage import (
+    check_run_name,
+    create_run,
+    current_setup,
+    refuse_if_served,
+    required_setup,
+    save_setup,
+    stored_setup,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -138,6 +146,7 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
     with ExitStack() as stack:
         lock = stack.enter_context(_lock(folder))
         setup = continued_setup(folder.name, current_setup(folder, given.get("storage", "")), given)
+        refuse_if_served(folder, setup)
         remembered = dict(setup.local or ({} if setup.task else {"device": "cuda"}))
         for name in ("data", "eval_data", "init"):
             remembered[name] = Path(remembered[name]) if remembered.get(name) else None

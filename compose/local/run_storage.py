@@ -9,11 +9,13 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from ...common.config import storage_location
+from ...common.config import SyncerConfig, storage_location
 from ...common.errors import SettingError
 from ...common.run.folder import MANIFEST, VERSION_ZERO, RunFolder, Setup
 from ...syncer.storage.backend import open_storage, patiently, reported
-from ...syncer.storage.log import PREFIX, RESCUE
+from ...syncer.storage.lease import KEY as LEASE
+from ...syncer.storage.lease import LeaseWatch
+from ...syncer.storage.log import PREFIX, RESCUE, Log
 from ...syncer.storage.run_setup import KEY, claim, read_setup, write_setup
 
 
@@ -108,6 +110,18 @@ def save_setup(folder: RunFolder, setup: Setup, *, may_extend: bool) -> None:
         folder.write_setup(setup)
 
 
+def refuse_if_served(folder: RunFolder, setup: Setup) -> None:
+    """Raise SettingError if a live syncer holds the run's lease, on this machine or another."""
+    directory = folder.path / "global"
+    with reported(open_storage(setup.storage or directory)) as storage:
+        holder = patiently(LeaseWatch(Log(storage), directory, SyncerConfig.lease_seconds).live_holder)
+    if holder:
+        raise SettingError(
+            f"run {setup.settings.run} is already served by syncer {holder}; stop that one first, "
+            "or start a spare with `diloco syncer`"
+        )
+
+
 def may_have_begun(location: str) -> bool:
     """Return False only if the storage is known to hold no version 0."""
     try:
@@ -120,7 +134,7 @@ def release(location: str) -> None:
     """Undo `create_run` in the storage of a run that never began. If that fails, the run can still be resumed."""
     storage = open_storage(location)
     with suppress(OSError):
-        for key in (*storage.list(f"{VERSION_ZERO}/"), *storage.list(PREFIX), "lease", KEY):
+        for key in (*storage.list(f"{VERSION_ZERO}/"), *storage.list(PREFIX), LEASE, KEY):
             storage.delete(key)
 
 

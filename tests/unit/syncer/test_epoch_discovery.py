@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from decoupled_diloco.common.net.messages import Alive, Beat
-from decoupled_diloco.syncer.epoch_discovery import LEAP, SENDERS, KnownEpochs
+from decoupled_diloco.syncer.epoch_discovery import SENDERS, KnownEpochs
 
 ALIVE = Alive(
     run="it",
@@ -31,12 +31,10 @@ def heard(*messages: object) -> KnownEpochs:
     return survey
 
 
-def test_the_highest_epoch_and_versions_of_all_who_speak_count() -> None:
+def test_the_highest_epoch_of_all_senders_counts() -> None:
     survey = heard(ALIVE, replace(ALIVE, name="b", epoch=4, versions=(1, 8)), BEAT)
     assert survey.epoch(0) == 5
-    assert [survey.version(p, 0) for p in (0, 1, 2)] == [7, 9, 0]
     assert survey.epoch(11) == 11
-    assert survey.version(0, 20) == 20
 
 
 def test_one_beat_may_be_the_last_of_a_dead_syncer_but_two_are_of_a_live_one() -> None:
@@ -48,14 +46,15 @@ def test_one_who_states_the_absurd_is_not_believed_and_does_not_hide_the_others(
     liar = replace(ALIVE, name="liar", epoch=2**53, versions=(2**53, 2**53))
     survey = heard(ALIVE, liar)
     assert survey.epoch(2) == 3
-    assert [survey.version(p, 1) for p in (0, 1)] == [7, 2]
+    assert not heard(liar).learners_are_ahead((7, 2))
 
 
-def test_a_sender_that_leads_as_far_as_is_believed_can_do_so_again_and_the_honest_are_still_believed() -> None:
-    liar = replace(ALIVE, name="liar", epoch=LEAP, versions=(LEAP, LEAP))
-    ours = 1 + heard(liar).version(0, 0)
-    honest = replace(ALIVE, versions=(ours + 5, 0))
-    assert heard(honest, replace(liar, versions=(2**53, 0))).version(0, ours) == ours + 5
+def test_storage_is_outdated_only_if_most_learners_are_ahead() -> None:
+    ahead = replace(ALIVE, name="b", versions=(7, 3))
+    assert heard(ahead, replace(ALIVE, versions=())).learners_are_ahead((7, 2))
+    assert not heard(ahead).learners_are_ahead((7, 3))
+    assert not heard(ALIVE, ahead).learners_are_ahead((7, 2))
+    assert heard(ALIVE, ahead, replace(ahead, name="c")).learners_are_ahead((7, 2))
 
 
 def test_a_holder_of_version_0_alone_knows_of_no_merges() -> None:
