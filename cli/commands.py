@@ -326,8 +326,8 @@ def watch(run: str, redis: str | None) -> None:
 def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
     """Generate text with the global model of a run.
 
-    RUN is its name or folder; without it, the newest run under runs/. For a run that is not finished, the newest
-    checkpoint is used. Not for runs whose learners bring their own model.
+    RUN is its name or folder; without it, the newest run under runs/. For a run that is not finished, the last
+    published model is used. Not for runs whose learners bring their own model.
 
     Example: diloco sample my-run --prompt "import " --bytes 500
     """
@@ -360,8 +360,10 @@ def export(run: str, storage: str, kind: str | None, to: Path | None, model: str
     Example: diloco export --storage s3://bucket/my-run --to model.safetensors
     """
     from ..compose.local.run_storage import borrowed_folder
+    from ..syncer.model import spill
 
     with borrowed_folder(storage, run, to) if storage else nullcontext(find_run(run)) as folder:
+        spill.configure(folder.path, stopped=lambda: True)  # a full disk is an error here, not a reason to wait
         _export(folder, kind, to, model, merge=merge)
 
 

@@ -14,6 +14,7 @@ from rich.table import Table
 from ...common.config import NO_OPTIONS, LearnerConfig, LocalOptions, check_bounds
 from ...common.errors import DilocoError, PeerLost, SettingError
 from ...common.log import get_logger
+from ...common.process.stdio import echo
 from ...common.run.folder import REPORTED_PART, RunFolder, display_path
 from ...monitor.console_without_markup import PlainConsole
 from ...monitor.loss_report import write_report
@@ -133,10 +134,10 @@ def judge_final(folder: RunFolder, data: Path | None, local: LocalOptions | None
 
 
 def export_model(folder: RunFolder, to: Path | None = None) -> Path:
-    """Write the global model, or the newest checkpoint, as a safetensors file. SettingError if there is none."""
+    """Write the last published model as a safetensors file. SettingError if there is none."""
     from ...syncer.model import spill
-    from ...syncer.storage.checkpoint import Checkpoints
     from ...syncer.storage.model_file import save_model
+    from ...syncer.storage.published import read_published
 
     target = to or folder.model
     if target.suffix in _PICKLED:
@@ -153,17 +154,19 @@ def export_model(folder: RunFolder, to: Path | None = None) -> Path:
         return target
     spill.configure(target.parent, stopped=lambda: True)  # a full disk ends this command
     with reported(open_storage(folder.storage_location)) as storage:
-        restored = Checkpoints(storage).restore(folder.setup().settings)
+        restored = read_published(storage, folder.setup().settings)
     if restored is None:
         raise SettingError(
             f"{folder.setup().storage or folder.name} has no model yet; wait until its first learner has joined"
         )
+    for warning in restored.warnings:
+        echo(f"diloco: {warning}", err=True)
     save_model(restored.state, target)
     return target
 
 
 def export_folder(folder: RunFolder, to: Path | None = None, model: str = "", *, merge: bool = False) -> Path:
-    """Write the global model, or the newest checkpoint, as a folder that transformers or peft loads; returns it.
+    """Write the last published model as a folder that transformers or peft loads; returns it.
 
     `model` and `merge` are the options of `diloco export`.
     """
@@ -201,7 +204,7 @@ def sample_text(folder: RunFolder, prompt: str, length: int, seed: int = 0) -> s
 
 
 def _newest_model(folder: RunFolder) -> Path:
-    """File with the final model, or that of the newest checkpoint."""
+    """File with the final model, or else the last published one."""
     return folder.model if _has_final_model(folder) else export_model(folder, folder.path / "model-now.safetensors")
 
 

@@ -1,0 +1,35 @@
+"""`diloco export` writes the last published model, which may be newer than any checkpoint or model file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.compose.local.final_report import export_model
+from decoupled_diloco.syncer.storage.model_file import save_model
+from syncer_run import syncer_run
+from syncer_state import answers_until, versions
+from waiting import wait_for
+
+
+def test_an_export_includes_the_log_and_warns_if_that_is_damaged(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder, published, exported = RunFolder(tmp_path), tmp_path / "a.safetensors", tmp_path / "b.safetensors"
+    with syncer_run(tmp_path, checkpoint_every=0) as run:
+        folder.write_setup(Setup(settings=run.settings, task=None))
+        a = run.learner("a")
+        a.join()
+        wait_for(answers_until(run, a, lambda: min(versions(run)) >= 1), "every fragment is merged")
+        run.stop()
+    save_model(run.store.model, published)
+    folder.model.write_bytes(b"left by an earlier stop")
+    (manifest,) = tmp_path.glob("global/checkpoint-*/manifest.json")
+    manifest.rename(tmp_path / "manifest")
+    assert export_model(folder, exported).read_bytes() == published.read_bytes()
+
+    (tmp_path / "manifest").rename(manifest)
+    (tmp_path / "global" / "log" / f"{run.syncer.checkpoints.log.last() + 1:012d}").write_bytes(b"torn")
+    assert export_model(folder, exported).read_bytes() == published.read_bytes()
+    assert "this model lacks the latest updates" in capsys.readouterr().err
