@@ -391,6 +391,8 @@ class SteadyClock:
         real = time.monotonic()
         took, self._turned_at = real - self._turned_at, real
         self._forgiven += took if not connected else took - PAUSE_SECONDS / 2 if took > PAUSE_SECONDS else 0.0
+        # Time that `now` has already reported cannot be taken back: the clock would stall for that long.
+        self._forgiven = min(self._forgiven, real - self._last)
 
 
 class WorkerResult(NamedTuple):

@@ -25,3 +25,7 @@ def test_time_in_which_the_syncer_was_suspended_or_had_no_broker_does_not_pass(m
     assert passes(1.0, connected=False) == 0, "without a broker"
     assert passes(0.5) == pytest.approx(0.5)
     assert clock.now() - begun <= 1.0 + PAUSE_SECONDS / 2
+
+    real[0] += 3600.0  # as a spare, which reads the clock during its recovery, before its first turn
+    assert passes(1.0, connected=False) == 0
+    assert passes(0.5) == pytest.approx(0.5)
