@@ -47,14 +47,14 @@ NAME = "[a-z0-9][a-z0-9-]{0,39}"
 PING = re.compile(f"{NAME}/ping/".encode())
 
 SAYS: Mapping[Role, frozenset[str]] = {
-    "syncer": ADDRESSED_KINDS | {"beat", "call", "fragment", "ping"},
-    "learner": frozenset({"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "ping"}),
+    "syncer": ADDRESSED_KINDS | {"beat", "call", "fragment", "survey", "ping"},
+    "learner": frozenset({"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "inventory", "ping"}),
     "observer": frozenset({"hello", "fetch", "ping"}),
 }
 """Kinds that each role publishes, of its own run."""
 HEARS: Mapping[Role, tuple[str, ...]] = {
-    "syncer": ("hello", "alive", "goodbye", "stop", "fetch", "delta", "seed", "buffers"),
-    "learner": ("call", "fragment"),
+    "syncer": ("hello", "alive", "goodbye", "stop", "fetch", "delta", "seed", "buffers", "inventory"),
+    "learner": ("call", "fragment", "survey"),
     "observer": ("call", "fragment"),
 }
 """Kinds that each role receives from its whole run, in addition to beats and messages addressed to its own name."""

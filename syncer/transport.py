@@ -21,6 +21,7 @@ from ..common.net.messages import (
     Fetch,
     Goodbye,
     Hello,
+    Inventory,
     Message,
     Plane,
     Seed,
@@ -59,7 +60,7 @@ class Transport:
         self._up: dict[Plane, sockets.PublishSocket] = {}
         self._down: dict[Plane, sockets.SubscribeSocket] = {}
         for plane, up, down, kinds in (
-            (Plane.CONTROL, address.control_in, address.control_out, (Hello, Alive, Goodbye, Fetch, Stop)),
+            (Plane.CONTROL, address.control_in, address.control_out, (Hello, Alive, Goodbye, Fetch, Stop, Inventory)),
             (Plane.BULK, address.bulk_in, address.bulk_out, (Delta, Seed, Buffers)),
         ):
             limit = QUEUE_MESSAGES[plane]

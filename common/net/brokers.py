@@ -12,7 +12,7 @@ import zmq
 
 from ..config import BEAT_SECONDS, SILENT_BEATS
 from .auth_keys import Key
-from .messages import Beat, beat_topic
+from .messages import Beat, Survey, beat_topic, prefix
 from .sockets import CONTROL_MESSAGES, Address, Context, SubscribeSocket, refusal_of
 
 BATCH = 64
@@ -51,12 +51,18 @@ class BrokerList:
         }
         for downlink in self.downlinks.values():
             downlink.subscribe(beat_topic(run))
-        self._epoch, self._heard_at = -1, -math.inf
+        self.epoch, self._heard_at = -1, -math.inf
+        self._surveyed_at: dict[Address, float] = {}
 
     @property
     def has_leader(self) -> bool:
         """Whether the leader's heartbeats still arrive."""
         return time.monotonic() - self._heard_at < SILENT_BEATS * BEAT_SECONDS
+
+    def follow_rescues(self, run: str) -> None:
+        """While there is no leader, treat a broker at which `diloco rescue` runs as the leader's."""
+        for downlink in self.downlinks.values():
+            downlink.subscribe(prefix(run, Survey.KIND))
 
     def wait(self, seconds: float) -> None:
         """Block until a message arrives, for at most `seconds`."""
@@ -67,9 +73,12 @@ class BrokerList:
         for address, downlink in self.downlinks.items():
             downlink.look()
             for _ in range(BATCH):
-                if not isinstance(beat := downlink.receive(), Beat):
+                if (message := downlink.receive()) is None:
                     break
-                yield address, beat
+                if isinstance(message, Beat):
+                    yield address, message
+                else:
+                    self._surveyed_at[address] = time.monotonic()
 
     def leader_beats(self) -> list[Beat]:
         """Update `leader` and return its new heartbeats. Requires a `run`."""
@@ -77,9 +86,12 @@ class BrokerList:
         for address, beat in sorted(self.beats(), key=lambda each: (-each[1].epoch, each[0] != self.leader)):
             # Two addresses may be different routes to one broker.
             is_usable = address == self.leader or not self.has_leader
-            if beat.epoch > self._epoch or (beat.epoch == self._epoch and is_usable):
-                self.leader, self._epoch, self._heard_at = address, beat.epoch, now
+            if beat.epoch > self.epoch or (beat.epoch == self.epoch and is_usable):
+                self.leader, self.epoch, self._heard_at = address, beat.epoch, now
                 beats.append(beat)
+        rescuers = [address for address, at in self._surveyed_at.items() if now - at < SILENT_BEATS * BEAT_SECONDS]
+        if rescuers and not self.has_leader and self.leader not in rescuers:
+            self.leader = rescuers[0]
         return beats
 
     def problems(self, key: Path | None) -> list[str]:

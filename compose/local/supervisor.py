@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -18,6 +19,7 @@ from ...common.process.limits import usable_cores
 from ...common.process.signals import STOP_EXIT_CODES
 from ...common.registry.client import redact_url
 from ...common.run.journal import FOLDER
+from ...syncer.storage.log import RESCUE
 from .child_processes import Child, ChildProcesses, last_line, spawn
 from .embedded_redis import EmbeddedRedis
 from .hub import FIRST_LEARNER, REMOTE, key_file, local_host
@@ -72,6 +74,8 @@ class Supervisor:
         """The syncer has exited and the run is finished."""
         self._published_pids: dict[str, int] | None = {}
         """Process ids in run.json; None while it could not be written."""
+        self._needs_rescue = False
+        """The syncer has lost its storage. The user's `diloco rescue` takes its place."""
         self._given_up: set[str] = set()
         """Learners that have diverged."""
         self._joins_before: dict[str, int] = {}
@@ -172,11 +176,20 @@ class Supervisor:
         """
         exited = self.processes.poll(time.monotonic())
         sentences = [self._handle_exit(child, merged) for child in exited]
+        if self._needs_rescue:
+            self.finished = self.folder.summary().get("state") == "finished"
         if exited or self.processes.running() != self._published_pids:
             self.write_run_map()
         return [sentence for sentence in sentences if sentence]
 
     def _handle_exit(self, child: Child, merged: bool) -> str:
+        if (
+            child.name == "syncer"
+            and child.code == SettingError.exit_code
+            and RESCUE in self._last_error("syncer")
+            and (child.starts > 1 or any(map(self._has_joined, self.learners)))
+        ):
+            return self._await_rescue(child)
         if _has_failed(child.code):
             if child.name in self.learners and self._would_fail_again(child):
                 child.restart_at = None
@@ -193,6 +206,16 @@ class Supervisor:
         if child.code == 0 and child.name in ("store", "broker", "syncer"):  # Redis exits with 0 at SIGTERM
             child.schedule_restart(time.monotonic())
         return "" if child.restart_at is None else f"{child.name} was stopped; {child.describe_restart()}"
+
+    def _await_rescue(self, syncer: Child) -> str:
+        """Keep the broker and the learners running, since they hold the only copies of the model."""
+        self._count_fault(syncer)
+        syncer.restart_at, self._needs_rescue = None, True
+        options = ["--run", self.prepared.setup.settings.run, "--dir", str(self.folder.path)]
+        key = self._access_variables("syncer").get(variable("key"))
+        options += _options(broker=self.broker, redis=self.redis and redact_url(self.redis), key=key)
+        command = shlex.join(["diloco", "rescue", *options])
+        return f"{self._last_error('syncer')}. Leave this command running, and run in another terminal: {command}"
 
     def _would_fail_again(self, learner: Child) -> bool:
         # With --model, exit code 2 during training usually means an invalid row in streamed data. In other runs, the
@@ -272,6 +295,8 @@ class Supervisor:
 
     def check_saved(self) -> None:
         """SaveFailed if the syncer, when stopped, did not exit successfully."""
+        if self._needs_rescue:
+            raise SaveFailed("the syncer lost its storage; if `diloco rescue` has replaced it, stop that command too")
         process = self.processes.children["syncer"].process
         code = process.poll() if process is not None else -signal.SIGKILL if self.has_begun else None
         if code not in (None, 0, -signal.SIGTERM, *STOP_EXIT_CODES):

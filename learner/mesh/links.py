@@ -114,9 +114,12 @@ class ShardedModelCopy(PublicModel):
         vector = super().decode(replace(held, vector=whole), update, payload)
         return self.hold(fragment, vector, update.digest)
 
+    def whole(self, fragment: int) -> Tensor:
+        held = self.fragments()[fragment]
+        return self._core.others.held(self.plan.fragments[fragment], held.digest, held.vector)
+
     def hash(self) -> str:
-        others, fragments = self._core.others, zip(self.plan.fragments, self.fragments(), strict=True)
-        return model_hash(others.held(fragment, held.digest, held.vector) for fragment, held in fragments)
+        return model_hash(map(self.whole, range(self.plan.P)))
 
 
 @dataclass

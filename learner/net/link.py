@@ -174,6 +174,8 @@ class Link:
 
     def _follow_leader(self, contexts: dict[Address, Context]) -> None:
         with closing(BrokerList(contexts if len(contexts) > 1 else {}, self.config.run, self._key)) as brokers:
+            if self.me.role == "learner":
+                brokers.follow_rescues(self.config.run)
             while not self.core.over and not self._abandoned:
                 self._serve(contexts[self.address], brokers)
 
@@ -181,6 +183,8 @@ class Link:
         """Exchange messages through the broker at `address`, until the session ends or the leader's broker changes."""
         address, run = self.address, self.config.run
         topics = {Plane.CONTROL: [prefix(run, "call")], Plane.BULK: [prefix(run, "fragment")]}
+        if self.me.role == "learner":
+            topics[Plane.CONTROL].append(prefix(run, "survey"))
         for kind in ADDRESSED_KINDS:
             topics[MESSAGES[kind].PLANE].append(prefix(run, kind, self.me.name))
         beats = beat_topic(run)
@@ -222,8 +226,9 @@ class Link:
         if brokers.leader is None or brokers.leader == self.address:
             return False
         self.address = brokers.leader
-        log.info("broker_changed", learner=self.me.name, broker=str(self.address), epoch=beats[-1].epoch)
-        self.core.receive(beats[-1], Plane.CONTROL, time.monotonic())  # drops what was queued for the old leader
+        log.info("broker_changed", learner=self.me.name, broker=str(self.address), epoch=brokers.epoch)
+        if beats:
+            self.core.receive(beats[-1], Plane.CONTROL, time.monotonic())  # drops what was queued for the old leader
         return True
 
     @contextmanager

@@ -26,12 +26,14 @@ from ...common.net.messages import (
     Repair,
     Resend,
     Seed,
+    Survey,
     Update,
     Welcome,
 )
 from ...common.tensors.fragments import Fragment, Plan
 from ..state.identity import Identity
 from ..state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
+from .donor import Donor
 from .heartbeat import ByteCounts, Departure, Heartbeats
 from .join import Admitted, InitialModelOf, JoinRequest, OwnParts
 from .outbox import EncodedDelta, Outbox, encode_answer
@@ -70,6 +72,7 @@ class LearnerCore:
         self.public_model: PublicModel | None = None
         """None until welcomed. It outlives the syncer, but changes only in the phase FOLLOWING."""
         self.outbox = Outbox(me)
+        self.donor = Donor(me)
         self.rejected: Counter[str] = Counter()
         """Received messages that were not valid, by reason."""
         self.over = False
@@ -105,6 +108,8 @@ class LearnerCore:
                 self._on_welcome(message, now)
             elif isinstance(message, Call):
                 self._on_call(message, now)
+            elif isinstance(message, Survey):
+                self._on_survey(message, now)
             elif isinstance(message, Resend) and (message.who, message.epoch) == (self.me.who, self.epoch):
                 self.outbox.resend(message)
             elif isinstance(message, Update | Keyframe) and self.public_model and self.phase is not Phase.JOINING:
@@ -132,6 +137,7 @@ class LearnerCore:
                 self._downlink.note_caught_up()
             return
         self._contact.receive(beat, now)
+        self.donor.note_beat(beat, now)
         self.mailbox.post_beat(beat, now, is_pacer=beat.pacer == self.me.who)
         if self.phase is Phase.FINISHED:
             self.epoch = beat.epoch
@@ -175,6 +181,11 @@ class LearnerCore:
         self._outdated.clear()
         if (last := self._departure.last_deltas) is not None:
             last.cancel()
+
+    def _on_survey(self, survey: Survey, now: float) -> None:
+        status, model = self.mailbox.status, self.public_model if self._joined else None
+        if self.donor.answer(survey, model, self.epoch, status.counts.tokens if status else 0, now):
+            self._contact.note_rescue(now)
 
     def _on_call(self, call: Call, now: float) -> None:
         if call.epoch == self.epoch and self.public_model is not None:
@@ -267,6 +278,7 @@ class LearnerCore:
             public = public_model.take_update(message, now)
             if public is not None:
                 self.mailbox.note_merge(message.t, now)
+                self.donor.note_update(message.fragment, public, message.t)
                 self.outbox.note_merge(contributed=public.part_of(self.me.who) is not None)
         else:
             public = public_model.take_keyframe(message, now)
@@ -321,6 +333,8 @@ class LearnerCore:
                 self.mailbox.note_slow_downlink("")
             t = self._welcomed_at_step if beat.starters else beat.t  # a pacer does not wait for others' downloads
             joined = Joined(*self._admitted, self.epoch, t, fragments, public_model.take_static(), self._weights_id)
+            if self.me.role == "learner":
+                self.donor.note_join(joined)
             self.mailbox.post_joined(joined)
         self._publish_calls()
 
@@ -370,6 +384,8 @@ class LearnerCore:
         if not control_proven:
             self.over |= self._departure.gives_up(now, is_member=is_learner)
             return
+        while self.donor.replies:
+            yield self.donor.replies.pop(0)
         queued_bytes = sum(len(message.payload) for message in self.outbox.queue)
         self._upload.update(queued_bytes + self.join_request.seed_sender.left_bytes, now)
         if self.phase is Phase.JOINING:
@@ -445,6 +461,7 @@ class LearnerCore:
             if (last := self._departure.last_deltas) is not None:
                 last.cancel()
             return
+        self.donor.note_capture(capture)
         if capture.call.attempt == LAST_DELTA:
             self.outbox.queue.extend(replace(delta, epoch=self.epoch) for delta in deltas)
         else:
@@ -460,11 +477,14 @@ class LearnerCore:
     def busy(self) -> bool:
         """Bulk messages wait to be sent."""
         last = self._departure.last_deltas if self.phase is Phase.FOLLOWING else None
-        return bool(self.outbox.queue or (last and last.queue)) or self.join_request.seed_sender.sending
+        return (
+            bool(self.outbox.queue or self.donor.chunks or (last and last.queue))
+            or self.join_request.seed_sender.sending
+        )
 
     def next_bulk(self) -> Delta | Seed | Buffers | None:
         """The next bulk message to send, or None. Report its fate by `sent`, or put it back by `unsent`."""
-        return self.outbox.next() or self.join_request.seed_sender.next()
+        return self.outbox.next() or self.join_request.seed_sender.next() or self.donor.next()
 
     def unsent(self, message: Delta | Seed | Buffers) -> None:
         self.outbox.queue.appendleft(message)

@@ -33,6 +33,7 @@ class SyncerContact:
         """The syncer's clock minus this process's, less the one-way delay."""
         self._config, self._me, self._mailbox = config, me, mailbox
         self._beat_at = self._ticked_at = self._proven_at = 0.0
+        self._rescue_at = -math.inf
         self._no_beat, self._not_accepted = Silence(), Silence()
 
     def receive(self, beat: Beat, now: float) -> None:
@@ -59,6 +60,10 @@ class SyncerContact:
     def is_live(self, now: float) -> bool:
         return self.silent_seconds(now) < SILENT_BEATS * BEAT_SECONDS
 
+    def note_rescue(self, now: float) -> None:
+        """`diloco rescue` is running, which restarts the orphan timeout."""
+        self._rescue_at = now
+
     def exclude_pause(self, now: float) -> None:
         """Call at each tick. While this process was stopped or swapped out, missing messages prove nothing."""
         if self._ticked_at and now - self._ticked_at > PAUSE_SECONDS:
@@ -71,7 +76,7 @@ class SyncerContact:
         meanwhile, it says how to get the final model.
         """
         config, beat, silent = self._config, self.beat, self.silent_seconds(now)
-        if beat is None or silent <= config.orphan_timeout_seconds:
+        if beat is None or min(silent, now - self._rescue_at) <= config.orphan_timeout_seconds:
             return None
         sentence = f"{config.name} received no beat of run {beat.run} for {config.orphan_timeout_seconds:g} s"
         if self._mailbox.refusal:
@@ -116,7 +121,7 @@ class SyncerContact:
         limit = self._config.orphan_timeout_seconds
         return (
             f"{silence}; {self._me.name} continues training, sends once beats arrive again, and saves its parameters "
-            f"and ends after {limit:g} s"
+            f"and ends after {limit:g} s; restart the syncer or, if its storage is lost, run `diloco rescue` by then"
         )
 
 

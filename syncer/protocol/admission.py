@@ -230,7 +230,7 @@ class Admission:
             return Reply("refused", difference)
         if self.plan is None:
             return self._before_seed(hello, now)
-        if difference := _difference(self.plan.layout, hello):
+        if difference := model_difference(self.plan.layout, hello):
             return Reply("refused", difference)
         if finished:
             return Reply("finished") if hello.role == "observer" else _admit(hello, members, now, "finished")
@@ -294,7 +294,7 @@ def _adapter_difference(task: TaskSettings | None, hello: Hello) -> str:
     return f"your adapter differs from the run's; use LoRA rank {task.lora} with lora_alpha={task.resolved_lora_alpha}"
 
 
-def _difference(layout: Layout, hello: Hello) -> str:
+def model_difference(layout: Layout, hello: Hello) -> str:
     """Why the model in `hello` cannot join a run with `layout`; '' if it can."""
     if hello.fingerprint != layout.fingerprint:
         return f"your model differs from the run's: {layout.difference(layout_of(hello))}; build the same model"

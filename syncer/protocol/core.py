@@ -27,6 +27,7 @@ from ...common.net.messages import (
     Goodbye,
     Hello,
     Identified,
+    Inventory,
     Message,
     Plane,
     Seed,
@@ -206,6 +207,8 @@ class SyncerCore:
                 if coordinator is None:
                     raise Malformed("early", "the run has no version 0 yet")
                 self.end_of_run.take_buffers(message, self.store.model, now)
+            case Inventory():
+                pass  # an answer to `diloco rescue`
             case Beat():
                 self._other_beat(message, real)
             case _:

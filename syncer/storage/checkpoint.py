@@ -97,6 +97,8 @@ class Checkpoints:
             TENSORS: {f"public.{p}": vector for p, vector in enumerate(model.public)},
             STATIC: {"static": _raw(model.static)} if model.static else {},
         }
+        if any(model.versions):  # a rescued run, whose initial weights are lost
+            del files[TENSORS]
         state = {"run": model.settings.run, "plan_digest": plan.digest, "layout": plan.layout.to_wire(), "P": plan.P}
         state["provenance"] = asdict(plan.layout.provenance)
         seeded = f"{self.storage} already holds version 0 of a run and is never seeded again; restart to resume it"

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 PREFIX = "log/"
 RESCUE = "run `diloco rescue` to continue from the learners' copies of the model"
+RESCUE_GAP = 10**9
+"""Entry numbers that are reserved for each epoch before a rescue."""
 _CHECKSUM_BYTES, _LENGTH_BYTES = 32, 4
 
 Takeovers = tuple[tuple[int, int], ...]
@@ -101,6 +103,28 @@ class Log:
             raise self._superseded()
         self.epoch, self.position, self._takeovers = entry.epoch, entry.number, takeovers
         return self.epoch
+
+    def start_over(self, *, above: int, after: int) -> int:
+        """Become the leader of a new history that ignores all existing entries, and return the new epoch.
+
+        The previous leader's position may be lost, so its next number cannot be blocked. The new history begins far
+        beyond it instead: if that leader wakes up, nobody reads what it writes, and its next `check` fails.
+
+        Raises:
+            Superseded: `after` is no longer the last entry.
+        """
+        if self.last() != after:
+            raise self._superseded()
+        number = (max(after // RESCUE_GAP, min(above, 2**20)) + 1) * RESCUE_GAP
+        entry = Entry(number, above + 1, [], ((number, secrets.randbits(63)),))
+        self._create(entry, _encode(entry))
+        self.epoch, self.position, self._takeovers = entry.epoch, entry.number, entry.takeovers
+        return self.epoch
+
+    def check_end(self, position: int) -> None:
+        """Raise LogDamaged unless a syncer with a checkpoint of entry `position` could take over. Writes nothing."""
+        if last := max(position, self.last()):
+            self._check_history(self._required(last))
 
     def append(self, records: Sequence[bytes | memoryview]) -> int:
         """Commit one entry, and return its number once it is durable.

@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any
@@ -21,7 +21,10 @@ import torch
 import torch.distributed as dist
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.net.messages import LAST_DELTA
+from decoupled_diloco.compose.local.rescue import rescue_config, rescue_run
 from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.syncer.storage.backend import open_storage
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from link_trainer import settings
 from logged import logged
 from mesh_models import SIZE, Model, OddModel, made_on_meta, sharded
@@ -146,6 +149,24 @@ def step_on(model: nn.Module, optimizer: torch.optim.Optimizer, rows: Tensor) ->
     optimizer.step()
     optimizer.zero_grad()
     return loss
+
+
+def rescue(folder: Path) -> bool:
+    """Whether a rescue gathers the syncer's model, with its static tensors, from the shards."""
+    model, is_exact = sharded(OddModel("fsdp"), "fsdp"), True
+    with nullcontext() if RANK else syncer_run(folder / "lost") as lost:
+        address = [lost.address if lost else ""]
+        dist.broadcast_object_list(address)
+        with decoupled_diloco.join(address[0], model, None, name="me"):
+            if lost:
+                lost.crash()
+                given = {"broker": lost.address, "directory": folder / "rescued"}
+                config, before = rescue_run(rescue_config(given), (), 30.0), lost.store.model
+                restored = Checkpoints(open_storage(config.directory)).restore(config.settings)
+                assert restored is not None
+                is_exact = (restored.state.model_hash(), restored.state.static) == (before.model_hash(), before.static)
+            dist.barrier()
+    return is_exact
 
 
 def train_odd(how: str) -> dict[str, Any]:
@@ -446,6 +467,7 @@ SCENARIOS: dict[str, Callable[[], Any]] = {
     "frozen-base": lambda: frozen_base(sys.argv[1]),
     "restored-state": lambda: restored_state(sys.argv[1]),
     "preempted": preempted,
+    "rescue": lambda: rescue(Path(sys.argv[1])),
     "finished-run": finished_run,
     "orphaned": lambda: orphaned_and_saved(sys.argv[1]),
     "orphaned-without-disk": lambda: orphaned("/dev/null")[0],

@@ -17,13 +17,13 @@ from hypothesis import strategies as st
 GRANTS: dict[str, Grant] = {role: Grant(run="run", role=role, name="bob", public=role) for role in ROLES}
 ADDRESSED = ("welcome", "resend", "repair", "keyframe")
 SAID: dict[str, set[str]] = {
-    "syncer": {"beat", "call", "fragment", "ping", "stop", *ADDRESSED},
-    "learner": {"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "ping"},
+    "syncer": {"beat", "call", "fragment", "ping", "stop", "survey", *ADDRESSED},
+    "learner": {"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "inventory", "ping"},
     "observer": {"hello", "fetch", "ping"},
 }
 HEARD: dict[str, set[str]] = {
-    "syncer": {"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "beat", "stop"},
-    "learner": {"beat", "call", "fragment"},
+    "syncer": {"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "beat", "stop", "inventory"},
+    "learner": {"beat", "call", "fragment", "survey"},
     "observer": {"beat", "call", "fragment"},
 }
 
@@ -38,7 +38,7 @@ OBSERVER = hello("observer")
 
 def topic(kind: str, name: str, run: str = "run") -> bytes:
     parts = [run, kind]
-    named = (*ADDRESSED, "hello", "stop", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "ping")
+    named = (*ADDRESSED, "hello", "stop", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "inventory", "ping")
     parts += ["3"] if kind in ("call", "delta", "fragment", "seed", "buffers") else []
     parts += [name] if kind in named else []
     return beat_topic(run) if kind == "beat" else ("/".join(parts) + "/").encode()

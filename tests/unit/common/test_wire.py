@@ -148,6 +148,10 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "buffers_held": st.booleans(),
     "buffers": st.none() | COUNTS,
     "version_digest": text(64),
+    "donor": st.none() | st.tuples(NAMES, INCARNATIONS),
+    "has_syncer": st.booleans(),
+    "copies": tuples(st.tuples(COUNTS, text(64), text(64))),
+    "merged": tuples(st.tuples(COUNTS, COUNTS)),
 }
 PARTICULAR: dict[tuple[str, str], st.SearchStrategy[Any]] = {
     ("call", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS)),

@@ -17,6 +17,7 @@ from decoupled_diloco.compose.local.child_processes import spawn
 from decoupled_diloco.compose.local.config import UpConfig
 from decoupled_diloco.compose.local.supervisor import FALSE_STARTS, FALSE_STARTS_LATER, Supervisor
 from decoupled_diloco.compose.local.up import join_inputs
+from decoupled_diloco.syncer.storage.log import RESCUE
 from waiting import wait_for
 
 FAILS = "import sys; sys.exit('Too many open files')"
@@ -179,3 +180,14 @@ def test_the_join_command_names_only_what_the_run_cannot_supply() -> None:
     assert join_inputs(on_hub, local) == ["--data", "a.jsonl"]
     assert join_inputs(in_folder, local) == ["--model", "/it", "--data", "a.jsonl"]
     assert join_inputs(in_folder, remote) == ["--model", "FOLDER", "--data", "FILE"]
+
+
+def test_the_learners_are_kept_alive_for_a_rescue_if_the_storage_is_lost(supervisor: Supervisor) -> None:
+    lives(supervisor, "syncer", f"import sys; print({RESCUE!r}, file=sys.stderr); sys.exit(2)")
+    supervisor.processes.children["syncer"].starts = 2
+    (sentence,) = wait_for(lambda: supervisor.check_processes(merged=True), "the syncer has exited")
+    assert f"diloco rescue --run a --dir {supervisor.folder.path} --broker {supervisor.broker}" in sentence
+    assert supervisor.processes.children["syncer"].restart_at is None
+    (supervisor.folder.path / "summary.json").write_text('{"state": "finished"}')
+    supervisor.check_processes(merged=True)
+    assert supervisor.is_done

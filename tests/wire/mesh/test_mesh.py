@@ -50,6 +50,10 @@ def test_a_model_that_was_sharded_before_it_had_values_is_trained_as_well(found:
     assert all(torch.equal(values, second["model"][name]) for name, values in first["model"].items())
 
 
+def test_a_run_is_rescued_from_the_shards_of_a_mesh(found: Found) -> None:
+    assert found("rescue")[0]
+
+
 def test_tensor_parallel_ranks_count_their_shared_batch_once(found: Found) -> None:
     """tests/extras/test_mesh_layouts.py has the layouts that need more ranks."""
     first, second = found("tp")

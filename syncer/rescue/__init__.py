@@ -1,0 +1,1 @@
+"""`diloco rescue`: rebuilds a run whose storage is lost from the copies that its learners hold."""
