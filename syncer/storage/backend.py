@@ -40,7 +40,10 @@ class Storage(ABC):
 
     @abstractmethod
     def create(self, key: str, parts: Sequence[Bytes]) -> None:
-        """Write the concatenated parts only if the key is absent. Raises FileExistsError otherwise."""
+        """Write the concatenated parts only if the key is absent.
+
+        Raises FileExistsError otherwise. If a response was lost, the existing object may be this call's own.
+        """
 
     @abstractmethod
     def upload(self, key: str, parts: Iterable[Bytes], size: int) -> None:
@@ -256,8 +259,16 @@ class ObjectStorage(Storage):
 
     def create(self, key: str, parts: Sequence[Bytes]) -> None:
         data = b"".join(parts)
-        with self._translated():
-            self._writer(len(data)).put(key, data, mode="create")
+        try:
+            with self._translated():
+                self._writer(len(data)).put(key, data, mode="create")
+        except ConnectionError as error:  # a server that refuses the write may reset the connection, as MinIO does
+            try:
+                with self._translated():
+                    self._reader.head(key)
+            except OSError:
+                raise error from None
+            raise FileExistsError(f"{self}: the object already exists") from None
 
     def upload(self, key: str, parts: Iterable[Bytes], size: int) -> None:
         part_bytes = max(_PART_BYTES, size // _MOST_PARTS)

@@ -177,7 +177,12 @@ def test_a_killed_run_continues_and_exports_from_s3_after_its_disk_is_lost(s3: S
     with Run(tmp_path / "a", *options, "--checkpoint-every", "24") as first:
         first.wait_until_training()
         wait_for(lambda: first.events("syncer", "checkpoint"), "a checkpoint is written", START_SECONDS)
-        first.wait_for_versions(1, "the log is ahead of that checkpoint")
+        s3.kill()
+        wait_for(lambda: first.events("syncer", "log_failed"), "the outage is reported", START_SECONDS)
+        s3.start()
+        wait_for(lambda: first.events("syncer", "log_recovered"), "the log is written again", START_SECONDS)
+        first.wait_for_versions(1, "merging resumes")
+        assert first.run_map["faults"] == 0
         published, tokens, pids = first.versions(), first.merged_of("learner-1"), first.pids()
         os.kill(first.pid_of("syncer"), signal.SIGKILL)
     wait_until_ended(pids, 120)
