@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import replace
 from typing import Any
 
 from ..common.net.messages import Call, Delta, Keyframe, Message, Update
@@ -86,8 +85,8 @@ class CountingStore(FragmentStore):
     def merge(self, closed: ClosedRound) -> MergeResult:
         return self._next_version(closed.call.fragment)
 
-    def replay(self, first: Update, payload: memoryview, now: float) -> None:  # noqa: ARG002
-        self.commit(replace(first, epoch=self._epoch), self._next_version(first.fragment), now)
+    def replay(self, first: Update, payload: memoryview, entry: int) -> None:  # noqa: ARG002
+        self._advance(self._next_version(first.fragment), entry)
 
     def _next_version(self, fragment: int) -> MergeResult:
         model = self.model

@@ -28,11 +28,11 @@ from ..learner.protocol.public_model import PublicModel
 from ..learner.state.identity import Identity
 from ..learner.state.mailbox import Joined, Mailbox, PublicFragment
 from ..syncer.model.global_model import GlobalModel, MergeResult
-from ..syncer.protocol.actions import AppendLog, End, Save, Send, StartMerge
+from ..syncer.protocol.actions import AppendLog, End, ReadLog, Save, Send, StartMerge
 from ..syncer.protocol.coordinator import Coordinator
 from ..syncer.protocol.core import SyncerCore
 from ..syncer.protocol.fragment_store import FragmentStore
-from ..syncer.protocol.write_ahead import Records
+from ..syncer.protocol.write_ahead import Records, decode_entry
 from ..syncer.rounds.types import ClosedRound
 from .settings import Machine
 
@@ -171,7 +171,7 @@ class VirtualNetwork:
         model = GlobalModel(model.plan, config.settings, saved.snapshot, model.static)
         FragmentStore.__init__(self.store, model, epoch)  # resets its state, but keeps a subclass's behavior
         entries = [entry for entry in storage.entries.items() if entry[0] > saved.bookkeeping.get("log_position", 0)]
-        resumed = core.wal.replay(self.store, saved.bookkeeping or None, entries, self.now)
+        resumed = core.wal.replay(self.store, saved.bookkeeping or None, entries)
         sizes, tape = self.coordinator.rounds.sizes, self.tape_of(epoch)
         self.coordinator = Coordinator(config.settings, sizes, epoch, tape, resumed=resumed, now=self.now)
         core.serve(self.coordinator, self.store)
@@ -217,6 +217,9 @@ class VirtualNetwork:
                     self._unless_killed(self.now + self.merge_seconds, partial(self._merged, closed, result))
                 case AppendLog():
                     self._append(self.syncer.wal.position + 1)
+                case ReadLog(entry):
+                    latency = self.storage.latency_seconds if self.storage else 0.0
+                    self._unless_killed(self.now + latency, partial(self._read, entry))
                 case Save() as save if self.storage is not None:
                     written_at = max(self.now, self.storage.away_until) + self.storage.latency_seconds
                     save = replace(save, bookkeeping=copy.deepcopy(save.bookkeeping))
@@ -234,6 +237,11 @@ class VirtualNetwork:
         entry, begins_at = {number: self.syncer.log_entry()}, max(self.now, storage.away_until)
         self._unless_killed(begins_at + storage.latency_seconds / 2, lambda: storage.entries.update(entry))
         self._unless_killed(begins_at + storage.latency_seconds, partial(self._logged, number))
+
+    def _read(self, entry: int) -> None:
+        records = self.storage.entries.get(entry) if self.storage else None
+        self.store.retransmissions.loaded(entry, decode_entry(records)[1] if records else ())
+        self._tick_by(self.now)
 
     def _logged(self, number: int) -> None:
         self.syncer.logged(number, self.now)

@@ -41,6 +41,7 @@ from .storage.backend import open_storage, patiently, reported
 from .storage.checkpoint import Checkpoints
 from .storage.lease import Lease
 from .storage.log import Log
+from .storage.log_reader import LogReader
 from .storage.log_writer import MAX_RETRY_SECONDS, LogWriter
 from .storage.model_file import read_model
 from .storage.run_setup import write_setup
@@ -80,6 +81,7 @@ class Syncer:
         self._lease: Lease
         self._stop_requested = False
         self._log_writer: LogWriter
+        self._log_reader: LogReader
         self._error: DilocoError | None = None
 
     def run(self) -> None:
@@ -104,6 +106,7 @@ class Syncer:
         self.telemetry.publish_status(core, self.writer, self.clock.now())
         self.telemetry.registry.write_epoch(log.epoch)
         self.transport.on_malformed = lambda topic, wrong: core.undecodable(topic, wrong, self.clock.now())
+        self._log_reader = LogReader(log, self.transport.wake)
         with closing(LogWriter(log, self.transport.wake)) as self._log_writer:
             with closing(self.workers):
                 while not core.ended:
@@ -134,7 +137,7 @@ class Syncer:
             if restored.state.plan.parameters >= REPLAY_KERNELS_FROM and config.settings.codec_down == "int4":
                 load_kernels(restored.state.plan.parameters)
             store = FragmentStore(restored.state, log.epoch)
-            resumed = core.wal.replay(store, restored.bookkeeping, self._read_log(log, core), self.clock.now())
+            resumed = core.wal.replay(store, restored.bookkeeping, self._read_log(log, core))
             self.startup.refuse_outdated(store.model.versions, (resumed or {}).get("epoch", 0))
             self.clock.turn(connected=False)  # the recovery must not shorten the wait for the learners
             t = self._serve(core, store, resumed)
@@ -200,6 +203,8 @@ class Syncer:
         self._note_broker(core)
         self._take_merged(core)
         self._take_logged(core)
+        for entry, updates in self._log_reader.finished():
+            core.store.retransmissions.loaded(entry, updates)
         for message in self.transport.receive():
             core.receive(message, now, real)
             self._carry_out(core)
@@ -243,6 +248,8 @@ class Syncer:
                     self.workers.start(core.store, closed)
                 case actions.AppendLog():
                     self._log_writer.submit(core.log_entry())
+                case actions.ReadLog(entry):
+                    self._log_reader.start(entry)
                 case actions.ReadModel() as action:
                     self._lease.busy()
                     try:

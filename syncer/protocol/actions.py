@@ -36,6 +36,13 @@ class AppendLog:
 
 
 @dataclass(frozen=True)
+class ReadLog:
+    """Read the updates in a log entry for a learner that is behind, then call Retransmissions.loaded."""
+
+    entry: int
+
+
+@dataclass(frozen=True)
 class ReadModel:
     """Read version 0 from a file, for the learner that described its layout; then call Admission.model_read."""
 
@@ -132,6 +139,7 @@ Action = (
     Send
     | StartMerge
     | AppendLog
+    | ReadLog
     | ReadModel
     | StoreVersionZero
     | StoreLength

@@ -39,7 +39,18 @@ from ..rounds.journal import EndEarly, Failed, Forget, Leave, Pause, SetLength, 
 from ..rounds.membership import RESET_AFTER, Member
 from ..rounds.rounds import OUTAGE_SECONDS
 from ..rounds.types import Called, ClosedRound, Drained, Lost, Unmet
-from .actions import Actions, AppendLog, End, PublishStatus, Rejected, Save, StartMerge, StoredBuffers, StoreLength
+from .actions import (
+    Actions,
+    AppendLog,
+    End,
+    PublishStatus,
+    ReadLog,
+    Rejected,
+    Save,
+    StartMerge,
+    StoredBuffers,
+    StoreLength,
+)
 from .admission import Admission, Reply
 from .coordinator import Coordinator
 from .duplicate_work import DuplicateWork
@@ -391,7 +402,7 @@ class SyncerCore:
     def _commit(self, coordinator: Coordinator, merge: PendingMerge, now: float) -> None:
         closed, fragment, log_seconds = merge.closed, merge.result.fragment, now - merge.computed_at
         coordinator.commit(closed, merge.result.digest, now, merge.seconds, log_seconds)
-        for update in self.store.commit(merge.update, merge.result, now):
+        for update in self.store.commit(merge.update, merge.result, self.wal.position, now):
             self.actions.send(update)
         self.store.deltas.merged(closed)
         if log_seconds >= OUTAGE_SECONDS:
@@ -435,6 +446,8 @@ class SyncerCore:
             if not self.bulk_blocked:
                 for message in self.store.retransmissions.next_batch(self.coordinator.rounds.t):
                     self.actions.send(message)
+                if (entry := self.store.retransmissions.next_read()) is not None:
+                    self.actions.append(ReadLog(entry))
         self.end_of_run.buffers.select_source(now)
         if real >= self._beat_at or self._announcements() != self._published:
             self._publish_beat(now, real)
@@ -488,6 +501,7 @@ class SyncerCore:
             self.wal.note_checkpoint()
             digests = [self.store.model.version_digest(p) for p in range(self.store.model.plan.P)]
             bookkeeping = self._bookkeeping() | {"log_position": self.wal.position, "digests": digests}
+            bookkeeping["log_index"] = self.store.retransmissions.log_index
             self.actions.append(Save(self.store.model.snapshot(), bookkeeping, self._saved_step))
 
     def _bookkeeping(self, merges: Sequence[PendingMerge] = ()) -> dict[str, Any]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection
 from concurrent.futures import Executor
-from dataclasses import replace
 
 from ...common.errors import Malformed
 from ...common.net.frames import split
@@ -79,21 +78,25 @@ class FragmentStore:
             **split(result.payload, [0])[0],
         )
 
-    def commit(self, first: Update, result: MergeResult, now: float) -> list[Update]:
-        """Make a durable `result` the current version, and return the messages that publish it."""
-        self._digests[result.fragment].append(self._current(result.fragment))
-        self.model.commit(result)
+    def commit(self, first: Update, result: MergeResult, entry: int, now: float) -> list[Update]:
+        """Make `result`, which is in log entry `entry`, the current version, and return the messages to send."""
+        self._advance(result, entry)
         return self.retransmissions.publish(first, result.payload, now)
 
-    def replay(self, first: Update, payload: memoryview, now: float) -> None:
-        """Apply a logged update, and keep it for learners that missed it. Raises Malformed unless it comes next."""
+    def replay(self, first: Update, payload: memoryview, entry: int) -> None:
+        """Apply an update from log entry `entry`. Raises Malformed unless it comes next."""
         model, p = self.model, first.fragment
         if first.run != model.settings.run or p >= model.plan.P or first.base_version != model.versions[p]:
             raise Malformed("version", f"it holds version {first.version} of fragment {p} of run {first.run}")
         result = model.replayed(p, first.codec, payload)
         if result.digest != first.digest:
             raise Malformed("digest", f"version {first.version} of fragment {p}")
-        self.commit(replace(first, epoch=self._epoch), result, now)
+        self._advance(result, entry)
+
+    def _advance(self, result: MergeResult, entry: int) -> None:
+        self._digests[result.fragment].append(self._current(result.fragment))
+        self.model.commit(result)
+        self.retransmissions.note_logged(result.fragment, result.version, entry)
 
     def differs(self, alive: Alive) -> bool:
         """Whether the learner reports a different digest for a recent version."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from ...common.net.frames import chunk_count, split
@@ -19,8 +19,15 @@ BATCH_CHUNKS = 16
 """Chunks served per turn of the syncer's loop, so that requests cannot delay rounds."""
 VERSIONS_KEPT = 8
 """Updates per fragment that can be fetched. Eight int4 updates are larger than a keyframe."""
-CACHE_BYTES, CACHE_UPDATES = 64 * 2**20, 4
-"""Updates are evicted from memory while both limits are exceeded."""
+SUPERSEDED_BYTES, CACHE_BYTES = 64 * 2**20, 256 * 2**20
+"""Cache sizes above which superseded updates, and then current ones too, are left to the log."""
+CACHE_UPDATES = 4
+"""The updates that were cached last stay whatever their size, because learners are still fetching them."""
+
+_Chunk = tuple[str, int, int, int]
+"""(what, fragment, version, chunk)"""
+_Queues = dict[str, dict[_Chunk, None]]
+"""Requester -> ordered set of chunks."""
 
 
 class Retransmissions:
@@ -28,6 +35,8 @@ class Retransmissions:
 
     PUB/SUB has no backpressure, so only the start of a large update is broadcast, and each learner fetches the rest at
     the rate of its own link. Requesters are served round-robin. Pending requests hold no payloads.
+
+    Recent updates are cached. Requests for the others wait while the caller reads them from the log (`next_read`).
     """
 
     def __init__(self, model: GlobalModel, epoch: int) -> None:
@@ -35,13 +44,25 @@ class Retransmissions:
         self._cache: dict[tuple[int, int], tuple[Update, memoryview]] = {}
         """(fragment, version) -> first chunk and payload, oldest first."""
         self._cache_bytes = 0
-        self._pending: dict[str, dict[tuple[str, int, int, int], None]] = {}
-        """Name -> ordered set of (what, fragment, version, chunk)."""
+        self._entries: dict[tuple[int, int], int] = {}
+        """(fragment, version) -> number of the log entry with that update."""
+        self._pending: _Queues = {}
+        self._awaiting_log: _Queues = {}
+        self._is_reading = False
         self._budget, self._budget_at = 0.0, -math.inf
 
     @property
     def pending(self) -> bool:
         return bool(self._pending)
+
+    @property
+    def log_index(self) -> list[list[int]]:
+        """The arguments of `note_logged` for each recent update. A checkpoint stores them, since replay skips those."""
+        return [[*key, entry] for key, entry in self._entries.items()]
+
+    def note_logged(self, fragment: int, version: int, entry: int) -> None:
+        self._entries[fragment, version] = entry
+        self._entries.pop((fragment, version - VERSIONS_KEPT), None)
 
     def publish(self, first: Update, payload: memoryview, now: float) -> list[Update]:
         """Keep an update for fetches, and return the chunks to broadcast. These always include `first`."""
@@ -56,11 +77,44 @@ class Retransmissions:
 
     def request(self, fetch: Fetch) -> None:
         """Queue the requested chunks, unless they are queued already or a limit is reached."""
-        has_room = fetch.name in self._pending or len(self._pending) < MAX_REQUESTERS
-        if has_room and fetch.chunks and fetch.fragment <= self._model.plan.P:
-            queue = self._pending.setdefault(fetch.name, {})
-            for chunk in fetch.chunks[: MAX_PENDING_CHUNKS - len(queue)]:
-                queue[fetch.what, fetch.fragment, fetch.version if fetch.what == "update" else 0, chunk] = None
+        if fetch.fragment <= self._model.plan.P:
+            version = fetch.version if fetch.what == "update" else 0
+            _enqueue(
+                self._pending, fetch.name, [(fetch.what, fetch.fragment, version, chunk) for chunk in fetch.chunks]
+            )
+
+    def next_read(self) -> int | None:
+        """Return the log entry to read and pass to `loaded`, if any. One read is in flight at a time."""
+        if self._is_reading or not self._awaiting_log:
+            return None
+        name = next(iter(self._awaiting_log))
+        queue = self._awaiting_log[name] = self._awaiting_log.pop(name)
+        _, fragment, version, _ = next(iter(queue))
+        entry = self._entries.get((fragment, version))
+        self._is_reading = entry is not None
+        self._release()
+        return entry
+
+    def loaded(self, entry: int, updates: Iterable[tuple[Update, memoryview]]) -> None:
+        """Take the updates in a log entry. If it could not be read, pass none: requesters then get keyframes."""
+        found = {(first.fragment, first.version): (first, payload) for first, payload in updates}
+        self._entries = {key: number for key, number in self._entries.items() if number != entry or key in found}
+        for key in found.keys() & {chunk[1:3] for queue in self._awaiting_log.values() for chunk in queue}:
+            first, payload = found[key]
+            self._keep(replace(first, epoch=self._epoch), payload)
+        self._is_reading = False
+        self._release()
+
+    def _release(self) -> None:
+        """Requeue the requests that no longer wait for the log."""
+        waiting, self._awaiting_log = self._awaiting_log, {}
+        for name, queue in waiting.items():
+            for chunk in queue:
+                _enqueue(self._awaiting_log if self._needs_log(chunk) else self._pending, name, [chunk])
+
+    def _needs_log(self, chunk: _Chunk) -> bool:
+        what, fragment, version, _ = chunk
+        return what == "update" and (fragment, version) in self._entries and (fragment, version) not in self._cache
 
     def next_batch(self, t: int) -> Iterator[Keyframe | Repair]:
         """Yield the next requested chunks, at global step `t`."""
@@ -73,17 +127,22 @@ class Retransmissions:
             del queue[key]
             if queue:
                 self._pending[name] = queue
-            if what == "update" and (fragment, version) in self._cache:
+            if self._needs_log(key):
+                _enqueue(self._awaiting_log, name, [key])
+            elif what == "update" and (fragment, version) in self._cache:
                 update, payload = self._cache[fragment, version]
                 yield from (Repair(name=name, **(vars(update) | part)) for part in split(payload, [chunk]))
             else:
                 yield from self._keyframe(name, fragment, chunk, t)
 
     def _keep(self, first: Update, payload: memoryview) -> None:
+        self._evict((first.fragment, first.version))
         self._cache[first.fragment, first.version] = first, payload
         self._cache_bytes += len(payload)
+        if self._cache_bytes <= SUPERSEDED_BYTES:
+            return
         for fragment, version in list(self._cache)[:-CACHE_UPDATES]:
-            if self._cache_bytes > CACHE_BYTES and version < self._model.versions[fragment]:
+            if self._cache_bytes > (SUPERSEDED_BYTES if version < self._model.versions[fragment] else CACHE_BYTES):
                 self._evict((fragment, version))
 
     def _evict(self, key: tuple[int, int]) -> None:
@@ -104,3 +163,9 @@ class Retransmissions:
                 version_digest=content.version_digest,
                 **part,
             )
+
+
+def _enqueue(queues: _Queues, name: str, chunks: list[_Chunk]) -> None:
+    if chunks and (name in queues or len(queues) < MAX_REQUESTERS):
+        queue = queues.setdefault(name, {})
+        queue.update(dict.fromkeys(chunks[: MAX_PENDING_CHUNKS - len(queue)]))

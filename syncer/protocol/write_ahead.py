@@ -121,7 +121,7 @@ class WriteAhead:
         self._entries = self._bytes = 0
 
     def replay(
-        self, store: FragmentStore, bookkeeping: Row | None, entries: Iterable[tuple[int, Records]], now: float = 0.0
+        self, store: FragmentStore, bookkeeping: Row | None, entries: Iterable[tuple[int, Records]]
     ) -> Row | None:
         """Bring a checkpoint up to date, holding one entry in memory at a time.
 
@@ -129,7 +129,6 @@ class WriteAhead:
             store: Holds the checkpoint's model, and receives the updates.
             bookkeeping: The checkpoint's bookkeeping, or None for version 0.
             entries: Number and records of each entry after the checkpoint.
-            now: The syncer's clock.
 
         Returns:
             The newest bookkeeping.
@@ -141,11 +140,13 @@ class WriteAhead:
         if bookkeeping is not None:
             self.position = bookkeeping["log_position"]
             store.model.restore_digests(bookkeeping["digests"])
+            for row in bookkeeping.get("log_index", ()):
+                store.retransmissions.note_logged(*row)
         for number, records in entries:
             try:
                 bookkeeping, updates = decode_entry(records)
                 for update, payload in updates:
-                    store.replay(update, payload, now)
+                    store.replay(update, payload, number)
                 if bookkeeping["rounds"]["versions"] != store.model.versions:
                     raise Malformed("version", "updates are missing")
             except Malformed as error:

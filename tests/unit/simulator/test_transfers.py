@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.net import frames
-from decoupled_diloco.common.net.messages import Chunked, Delta, Fetch, Keyframe, Message, Plane, Update
+from decoupled_diloco.common.net.messages import Chunked, Delta, Fetch, Keyframe, Message, Plane, Repair, Update
 from decoupled_diloco.learner.net.connect import _lost
 from decoupled_diloco.learner.protocol import fragment_receiver, public_model
 from decoupled_diloco.simulator.learner_lifetimes import VirtualMember, steady
@@ -93,6 +93,18 @@ def test_a_lost_chunk_of_a_delta_costs_one_chunk(lost: int) -> None:
     path = Recorded(loses=lambda m: isinstance(m, Delta) and m.chunk == lost)
     merges = run_on(path, 8, "a", codec_up="f32").run().figures.merges or 0
     assert len(path.times("a", Delta)) - 8 * merges == 1
+
+
+def test_a_learner_that_was_cut_off_downloads_each_missed_update_once_and_no_keyframe() -> None:
+    class Partitioned(Recorded):
+        def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
+            return () if learner == "b" and 5 < now < 36 else super().delays(message, learner, now)
+
+    path = Partitioned(machines={"b": Machine(rtt_ms=200)})
+    run_on(path, 16, steps=54, codec_down="int4").run()
+    assert len(path.times("b", Keyframe)) == 16, "only those of the join"
+    assert len(path.times("b", Repair)) == 5 * 3, "five updates of three chunks"
+    assert len(path.times("b", Update)) == len(path.times("a", Update))
 
 
 def test_large_updates_fit_into_the_brokers_queue_and_fill_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
