@@ -129,6 +129,8 @@ class LearnerCore:
     def _on_beat(self, beat: Beat, plane: Plane, now: float) -> None:
         if beat.epoch < self.epoch:
             return
+        if self._joined and beat.epoch == self.epoch and beat.syncer != self._syncer and not beat.versions:
+            return  # that syncer started on empty storage without knowing of this run, which can still be rescued
         if plane is Plane.BULK:  # proves the path; its content may be older than that of the control plane
             self._contact.bulk_beat = beat
             if self.public_model is not None and beat.syncer == self._syncer:

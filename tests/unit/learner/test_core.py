@@ -12,7 +12,18 @@ import torch
 from decoupled_diloco.common.config import LearnerConfig, RunSettings
 from decoupled_diloco.common.errors import Orphaned, PeerLost, Refused
 from decoupled_diloco.common.net.frames import split
-from decoupled_diloco.common.net.messages import Alive, Beat, Fetch, Goodbye, Hello, Keyframe, Message, Plane, Welcome
+from decoupled_diloco.common.net.messages import (
+    Alive,
+    Beat,
+    Fetch,
+    Goodbye,
+    Hello,
+    Keyframe,
+    Message,
+    Plane,
+    Survey,
+    Welcome,
+)
 from decoupled_diloco.common.tensors.digests import digest, model_hash
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
@@ -235,6 +246,22 @@ def test_a_learner_in_training_never_gives_version_0_of_a_run_that_starts_again(
     joined.welcome(101.1, epoch=2, verdict="seed")
     assert isinstance(joined.mailbox.failure, PeerLost)
     assert "was started again from version 0" in str(joined.mailbox.failure)
+
+
+def test_a_learner_outlives_a_syncer_that_starts_on_empty_storage_at_another_broker(joined: Talk) -> None:
+    joined.hear(beat(state="waiting", versions=(), syncer=2), 101.0)
+    assert Hello not in joined.kinds(101.1)
+    joined.welcome(101.2, verdict="seed")
+    assert joined.mailbox.failure is None
+
+
+def test_a_running_rescue_restarts_the_orphan_timeout(joined: Talk) -> None:
+    train_on(joined, 101.0, 150.0)
+    joined.hear(Survey(run="r"), 150.0)
+    train_on(joined, 150.0, 209.0)
+    assert joined.mailbox.boundary().failure is None
+    train_on(joined, 209.0, 211.0)
+    assert isinstance(joined.mailbox.boundary().failure, Orphaned)
 
 
 def test_a_learner_whose_name_another_one_has_meanwhile_is_notified(joined: Talk) -> None:
