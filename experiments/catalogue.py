@@ -12,7 +12,7 @@ from ..common.errors import SettingError
 from . import tuning_suites
 from .ablation_variants import Ablation
 from .methods import Cell
-from .suite_types import INNER_LR, PUBLISHED, SMALL, Contrast, H, Suite, T, methods, searched, varied
+from .suite_types import INNER_LR, PUBLISHED, SMALL, Contrast, Suite, T, methods, searched, varied
 
 QUICK = replace(SMALL, sequence_length=32)
 BOUNDS: Mapping[int, float] = {2: 0.02, 4: 0.04, 8: 0.08}
@@ -324,18 +324,20 @@ def _wan(name: str) -> Suite:
 
 def _syncer_outage(name: str) -> Suite:
     """Equal wall time, and so equal tokens. The kill is halfway between two checkpoints."""
-    task = replace(SMALL, inner_lr=INNER_LR["Decoupled"][2])
-    plain = Cell(name="undisturbed", method="decoupled", steps=T, task=task, equal_time=True)
-    momentum = replace(plain, name="undisturbed, momentum 0.9", settings=PUBLISHED)
+    task = replace(SMALL, inner_lr=INNER_LR["Decoupled"][2], sequence_length=32)
+    short = {"sync_every": 8, "fragments": 4, "checkpoint_every": 32}
+    plain = Cell(name="undisturbed", method="decoupled", steps=160, task=task, settings=short, equal_time=True)
+    momentum = replace(plain, name="undisturbed, momentum 0.9", settings={**short, **PUBLISHED})
     pairs = []
-    for base, cycles in ((plain, 0), (plain, 2), (plain, 10), (momentum, 0), (momentum, 2)):
-        cluster = {"kill_seconds": 150.5, "outage_seconds": float(cycles * H)}
+    for base, cycles in ((plain, 0), (plain, 2), (plain, 10), (momentum, 0)):
+        cluster = {"kill_seconds": 50.5, "outage_seconds": float(cycles * short["sync_every"])}
         pairs.append((replace(base, name=base.name.replace("undisturbed", f"away {cycles} H"), cluster=cluster), base))
     return Suite(
         name=name,
         asks="What does it cost if the syncer is killed, and returns at once or after 2 H or 10 H steps?",
         cells=(plain, momentum, *(cell for cell, _ in pairs)),
         contrasts=tuple(Contrast(cell=cell.name, against=base.name, within=0.003) for cell, base in pairs),
+        seeds=4,
         figures=("useful_share",),
     )
 

@@ -244,7 +244,7 @@ class ScriptedLearner:
             newest = self.newest(call)
             if newest.attempt not in sent:
                 sent.add(newest.attempt)
-                self.alive()
+                self.step(int(self.since[p] == self.steps))  # an empty delta would be rejected
                 self.bulk.send(self.delta(newest, value))
             updates = [m for m in self.heard if isinstance(m, Update) and m.epoch == call.epoch]
             return next((m for m in updates if m.fragment == p and m.version > call.version), None)
@@ -258,7 +258,9 @@ class ScriptedLearner:
         """The newest attempt of this call that was heard."""
         self.listen()
         calls = [c for m in self.heard for c in (m.calls if isinstance(m, Beat) else (m,)) if isinstance(c, Call)]
-        return max((c for c in calls if c.slot == call.slot), key=lambda c: c.attempt, default=call)
+        return max(
+            (c for c in calls if (c.epoch, c.slot) == (call.epoch, call.slot)), key=lambda c: c.attempt, default=call
+        )
 
     def provoke(self, reason: str, call: Call, times: int = 1, **changes: Any) -> None:
         """Send answers with these changes to the newest attempt of `call` until so many were rejected with `reason`."""
