@@ -121,7 +121,7 @@ def _recoverable_versions(checkpoints: Checkpoints, watch: lease.LeaseWatch, sto
         position = restored.bookkeeping["log_position"] if restored.bookkeeping else 0
         checkpoints.log.check_end(position)
         entries = ((entry.number, entry.records) for entry in checkpoints.log.read(position))
-        WriteAhead().replay(FragmentStore(restored.state, 0), restored.bookkeeping, entries, 0.0)
+        WriteAhead().replay(FragmentStore(restored.state, 0), restored.bookkeeping, entries)
     except SettingError as error:
         log.info("storage_damaged", sentence=str(error).partition(";")[0])
         return ()
