@@ -343,11 +343,11 @@ class Syncer:
         if not self.finished:  # no call is open: a learner that leaves need not wait until its answers are accepted
             self.transport.send(core.beat(self.clock.now()), Plane.CONTROL)
         if core.coordinator is not None:
+            if not outage:
+                core.save()  # with open accounts, or a learner that returns later would be counted twice
             if self.finished:
                 core.coordinator.handle(CloseLedger())
             core.coordinator.close()
-            if not outage:
-                core.save()
             self._carry_out(core)
         saved = not outage and (self._close_writer() or core.coordinator is None)
         if not outage:

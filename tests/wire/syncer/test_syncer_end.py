@@ -209,11 +209,18 @@ def test_a_learner_that_never_confirms_the_final_model_is_named_and_the_syncer_e
     with syncer_run(tmp_path, steps=1) as run:
         run.stop()
         run.start(drain_seconds=0.5)
-        a, _, beat = two_at_the_end(run)
+        a, b, beat = two_at_the_end(run)
         a.goodbye("finished", beat.model_hash)
         wait_for(lambda: not run._thread.is_alive(), "the syncer goes")
         assert json.loads((tmp_path / "summary.json").read_text())["unconfirmed"] == {"b": "no goodbye"}
         assert (tmp_path / "model.safetensors").is_file()
+        run.stop()
+        run.start()
+        b.wait(Beat, lambda new: new.epoch > beat.epoch)
+        b.goodbye("finished", beat.model_hash)
+        wait_for(lambda: not lost(run, "b"), "it confirms to a restarted syncer")
+        run.stop()
+        assert run.coordinator.rounds.ledger.account("b").reported == b.steps * TOKENS > 0
 
 
 @pytest.mark.parametrize("reason", ["failed", "other final model", "other process"])
