@@ -74,6 +74,7 @@ class Supervisor:
         """The syncer has exited and the run is finished."""
         self._published_pids: dict[str, int] | None = {}
         """Process ids in run.json; None while it could not be written."""
+        self._has_merged = False
         self._needs_rescue = False
         """The syncer has lost its storage. The user's `diloco rescue` takes its place."""
         self._given_up: set[str] = set()
@@ -83,7 +84,9 @@ class Supervisor:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the run has a version 0, and can be continued."""
+        """Whether the run has had a version 0. Its storage may have been lost or unmounted since."""
+        if self._has_merged or self._needs_rescue:
+            return True
         return may_have_begun(self.prepared.setup.storage or str(self.folder.path / "global"))
 
     @property
@@ -174,6 +177,7 @@ class Supervisor:
 
         `merged`: whether anything has been merged in this run. SettingError or DilocoError if the run cannot continue.
         """
+        self._has_merged |= merged
         exited = self.processes.poll(time.monotonic())
         sentences = [self._handle_exit(child, merged) for child in exited]
         if self._needs_rescue:

@@ -152,7 +152,7 @@ class WriteAhead:
             except Malformed as error:
                 raise SettingError(
                     f"log entry {number} does not continue the stored model ({error}); restore the run's storage from "
-                    "a copy, or run `diloco rescue` to continue from the learners' copies"
+                    "a copy, or run `diloco rescue` to continue from the learners' copies of the model"
                 ) from error
             self._advance(number, records[1:])
         return bookkeeping

@@ -188,6 +188,7 @@ def test_the_learners_are_kept_alive_for_a_rescue_if_the_storage_is_lost(supervi
     (sentence,) = wait_for(lambda: supervisor.check_processes(merged=True), "the syncer has exited")
     assert f"diloco rescue --run a --dir {supervisor.folder.path} --broker {supervisor.broker}" in sentence
     assert supervisor.processes.children["syncer"].restart_at is None
+    assert supervisor.has_begun, "or `up` would delete the run's folder after an error"
     (supervisor.folder.path / "summary.json").write_text('{"state": "finished"}')
     supervisor.check_processes(merged=True)
     assert supervisor.is_done
