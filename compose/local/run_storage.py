@@ -103,7 +103,7 @@ def save_setup(folder: RunFolder, setup: Setup, *, may_extend: bool) -> None:
     Without `may_extend`, external storage is left unchanged, because its leader may be recording the length just now.
     """
     with reported(open_storage(setup.storage or folder.path / "global")) as storage:
-        patiently(storage.probe)
+        patiently(lambda: storage.probe(is_shared=bool(setup.storage)))
         if may_extend or not setup.storage:
             patiently(lambda: write_setup(storage, setup))
     if setup != folder.setup():

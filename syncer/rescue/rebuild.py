@@ -64,7 +64,7 @@ def rebuild(config: SyncerConfig, exclude: Collection[str], timeout_seconds: flo
         stored = _stored_setup(checkpoints, run)
         watch = lease.LeaseWatch(checkpoints.log, config.directory, config.lease_seconds)
         versions = _recoverable_versions(checkpoints, watch, stored)
-        storage.probe()
+        storage.probe(is_shared=bool(config.storage))
         with closing(Registry(config.redis, run, log)) as registry:
             epoch = max(registry.stored_epoch(), watch.record.epoch if watch.record else 0)
             if any(version > versions[p] for p, version in registry.stored_versions().items() if p < len(versions)):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import re
 import secrets
@@ -73,8 +74,11 @@ class Storage(ABC):
         """Return the keys of other processes' unfinished writes, which `list` omits."""
         return []
 
-    def probe(self) -> None:
-        """Raise SettingError unless `create` refuses an existing key, or OSError if a basic operation fails."""
+    def probe(self, *, is_shared: bool = True) -> None:  # noqa: ARG002
+        """Raise SettingError unless `create` refuses an existing key, or OSError if a basic operation fails.
+
+        With `is_shared`, `create` must also exclude writers on other machines.
+        """
         key, content = f"{PROBE}{secrets.token_hex(8)}", bytes(4096)
         with suppress(FileExistsError):  # the client's own retry
             self.create(key, [content])
@@ -128,13 +132,13 @@ class FolderStorage(Storage):
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self._has_existed = False
+        self._has_existed = self._lacks_links = False
 
     def __str__(self) -> str:
         return str(self.root)
 
     def create(self, key: str, parts: Sequence[Bytes]) -> None:
-        self._write_whole(key, parts, _link)
+        self._write_whole(key, parts, self._link)
 
     def put(self, key: str, data: Bytes) -> None:
         self._write_whole(key, [data], os.replace)
@@ -166,6 +170,29 @@ class FolderStorage(Storage):
     def leftovers(self) -> Sequence[str]:
         paths = self.root.glob(f"{WRITING}*")
         return [path.name for path in paths if path.is_file() and not path.name.startswith(_OWN_TEMPORARY)]
+
+    def probe(self, *, is_shared: bool = True) -> None:
+        super().probe()
+        if is_shared and self._lacks_links:
+            raise SettingError(
+                f"{self} is on a file system without hard links, which conditional writes need; give --storage a "
+                "folder on a different one, or for a mounted bucket its URL"
+            )
+
+    def _link(self, source: Path, target: Path) -> None:
+        """Without hard links (exFAT, many FUSE mounts), rename under a lock, which other machines may not see."""
+        try:
+            os.link(source, target)
+        except OSError as error:
+            if error.errno not in (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS):
+                raise
+            self._lacks_links = True
+            with (self.root / ".create-lock").open("ab") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                with suppress(FileNotFoundError):
+                    target.stat()
+                    raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target)) from None
+                source.rename(target)
 
     def _walk(self, folder: str, prefix: str) -> Iterator[str]:
         with suppress(FileNotFoundError), os.scandir(self.root / folder) as entries:
@@ -218,18 +245,6 @@ class FolderStorage(Storage):
                 f"{self} no longer exists; restore it, or stop the syncer and run `diloco rescue` to continue from "
                 "the learners' copies of the model"
             )
-
-
-def _link(source: Path, target: Path) -> None:
-    try:
-        os.link(source, target)
-    except OSError as error:
-        if error.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS):
-            raise
-        raise PermissionError(
-            "this file system has no hard links, which conditional writes need; give --storage a folder on a "
-            "different one, or for a mounted bucket its URL"
-        ) from error
 
 
 class ObjectStorage(Storage):

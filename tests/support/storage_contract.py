@@ -9,8 +9,8 @@ import pytest
 from decoupled_diloco.syncer.storage.backend import Storage
 
 
-def check_contract(storage: Storage) -> None:
-    storage.probe()
+def check_contract(storage: Storage, *, is_shared: bool = True) -> None:
+    storage.probe(is_shared=is_shared)
     assert storage.list("") == []
     with pytest.raises(FileNotFoundError):
         storage.get("log/1")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import shutil
 import sys
 from pathlib import Path
@@ -29,6 +31,17 @@ def start(directory: str, **given: Any) -> SyncerConfig:
 
 def test_a_folder_fulfils_the_storage_contract() -> None:
     check_contract(open_storage("shared"))
+
+
+def test_only_shared_storage_needs_hard_links(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+
+    monkeypatch.setattr(os, "link", refuse)
+    check_contract(open_storage("local"), is_shared=False)
+    start("a")
+    with pytest.raises(SettingError, match="without hard links"):
+        start("b", storage="shared")
 
 
 def test_a_folder_that_disappears_is_neither_empty_nor_created_again() -> None:
