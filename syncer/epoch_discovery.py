@@ -52,9 +52,16 @@ class KnownEpochs:
         """The highest epoch received, at least `known`; epochs beyond it by more than LEAP are ignored."""
         return max([known, *(epoch for epoch, _ in self._reports.values() if epoch <= known + LEAP)])
 
-    def learners_are_ahead(self, stored: Sequence[int]) -> bool:
-        """Whether most of the learners that hold a model have newer versions than these."""
-        votes = [is_ahead(versions, stored) for name, (_, versions) in self._reports.items() if name and versions]
+    def learners_are_ahead(self, stored: Sequence[int], stored_epoch: int = 0) -> bool:
+        """Whether most of the learners that hold a model have newer versions than these.
+
+        Versions from before `stored_epoch` are not newer: a rescue has dropped them.
+        """
+        votes = [
+            epoch >= stored_epoch and is_ahead(versions, stored)
+            for name, (epoch, versions) in self._reports.items()
+            if name and versions
+        ]
         return 2 * sum(votes) > len(votes)
 
     def copy(self) -> KnownEpochs:

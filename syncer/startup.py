@@ -92,11 +92,11 @@ class Startup:
     def refuse_outdated(self, versions: Sequence[int], epoch: int) -> None:
         """Raise SettingError if the run is ahead of the recovered `versions`, which were stored in `epoch`."""
         known = self._discovery.survey(self._stopped, 0.0)
-        if known.learners_are_ahead(versions):  # listen to all of them, so that one cannot block the restart
+        if known.learners_are_ahead(versions, epoch):  # listen to all of them, so that one cannot block the restart
             known = self._discovery.survey(self._stopped)
         # After a rescue, Redis may still list an update of an earlier epoch that no learner received.
         in_redis = self._redis_epoch >= epoch and is_ahead(self._redis_versions, versions)
-        self._refuse("holds an older state", by_learners=known.learners_are_ahead(versions), by_redis=in_redis)
+        self._refuse("holds an older state", by_learners=known.learners_are_ahead(versions, epoch), by_redis=in_redis)
 
     def _claim(self) -> bool:
         """Try to create the takeover entry."""

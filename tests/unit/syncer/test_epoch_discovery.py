@@ -53,6 +53,8 @@ def test_storage_is_outdated_only_if_most_learners_are_ahead() -> None:
     ahead = replace(ALIVE, name="b", versions=(7, 3))
     assert heard(ahead, replace(ALIVE, versions=())).learners_are_ahead((7, 2))
     assert not heard(ahead).learners_are_ahead((7, 3))
+    assert heard(ahead).learners_are_ahead((7, 2), ahead.epoch)
+    assert not heard(ahead).learners_are_ahead((7, 2), ahead.epoch + 1), "a rescue has dropped that update"
     assert not heard(ALIVE, ahead).learners_are_ahead((7, 2))
     assert heard(ALIVE, ahead, replace(ahead, name="c")).learners_are_ahead((7, 2))
 
