@@ -13,7 +13,7 @@ SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Each of the hundreds of processes that the tests start would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-gpu test-search test-network test-fuzz test-bench test-wheel pins tapes clean
+.PHONY: help run test test-fast check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -81,6 +81,10 @@ test-network: setup ## try 1,000 schedules of lost messages, partitions, deaths 
 
 test-bench: setup ## test the benchmarks that `make test` leaves out
 	$(BIN)/pytest -m bench tests/system/test_bench.py
+
+# The tests mostly wait, so they run side by side. -rP prints their measured results.
+chaos: setup     ## kill and freeze real processes hundreds of times, and check the guarantees of docs/failures.md
+	$(BIN)/pytest -m chaos -n 4 --dist loadgroup -raP --timeout=3600 tests/chaos
 
 test-fuzz: setup ## send invalid frames to a live run for a minute
 	$(BIN)/pytest -m fuzz

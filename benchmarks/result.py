@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
+from importlib.metadata import version
 from importlib.util import find_spec
 from typing import Any
-
-import torch
 
 from .. import __version__
 from ..common.process.limits import usable_cores
@@ -33,7 +32,7 @@ def machine() -> dict[str, Any]:
     """What figures depend on: usable cores, versions, and the load average of the last minute."""
     return {
         "cores": usable_cores(),
-        "torch": torch.__version__,
+        "torch": version("torch"),
         "numba": find_spec("numba") is not None,
         "version": __version__,
         "load": round(os.getloadavg()[0], 2),

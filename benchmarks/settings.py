@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..common.config import Settings, setting
+from ..common.config import RunSettings, Settings, check_schedule, setting
 from ..common.errors import SettingError
 
 WIDTH = 1000
@@ -81,6 +81,34 @@ class WanBench(Settings):
     """T: length of the run in global steps."""
     sync_every: int = setting(24, at_least=3, at_most=1_000_000)
     """H: global steps between two merges of the same fragment."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ChaosBench(Settings):
+    """A run on this machine, and the faults that it suffers."""
+
+    seed: int = setting(0, at_least=0)
+    """Random seed of the faults' order, targets and timing."""
+    faults: int = setting(12, at_least=1, at_most=100_000)
+    """Number of faults. Twelve cover a kill, a freeze and a preemption of a learner, the syncer, broker and Redis."""
+    outage_seconds: float = setting(5.0, at_least=0, at_most=300)
+    """Seconds until a process is restarted or unfrozen."""
+    learners: int = setting(3, at_least=1, at_most=64)
+    """M: number of learners."""
+    million: float = setting(0.5, at_least=0.001, at_most=100_000)
+    """Number of parameters, in millions."""
+    step_seconds: float = setting(0.1, at_least=0.001, at_most=3600)
+    """Step time of the learners, in seconds."""
+    sync_every: int = setting(24, at_least=3, at_most=1_000_000)
+    """H: global steps between two merges of the same fragment."""
+    fragments: int = setting(8, at_least=3, at_most=1000)
+    """P: number of fragments of the model."""
+    logs: Path | None = None
+    """Folder in which to keep the logs of all processes."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_schedule(self.sync_every, self.fragments, RunSettings.overlap)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..benchmarks.settings import BrokerBench, CodecBench, LiveBench, MergeBench, ScaleBench, WanBench
+from ..benchmarks.settings import BrokerBench, ChaosBench, CodecBench, LiveBench, MergeBench, ScaleBench, WanBench
+from ..common.errors import DilocoError
 from ..common.printable import json_line
 from ..common.process.loading import loading
 from ..common.process.stdio import echo
@@ -131,6 +132,25 @@ def wan(*, as_json: bool, **options: Any) -> None:
 
 
 @bench.command()
+@options_of(ChaosBench)
+@AS_JSON
+def chaos(*, as_json: bool, **options: Any) -> None:
+    """Kill, freeze and preempt the processes of a run, and measure its recovery.
+
+    Reports the recovery time and the lost tokens of each fault. Exits with code 1 if the run does not recover, if a
+    published version is lost or changed, or if the token ledger is wrong. The default schedule takes three minutes.
+
+    Example: diloco bench chaos --seed 7 --faults 24
+    """
+    from ..benchmarks.chaos.faults import bench_chaos
+
+    result = bench_chaos(ChaosBench.of(options), _report)
+    _show(result, as_json=as_json)
+    if violations := result.figures["violations"]:
+        raise DilocoError(f"{violations[0]} (violation 1 of {len(violations)}); --logs keeps the processes' logs")
+
+
+@bench.command()
 @options_of(ScaleBench)
 @AS_JSON
 def scale(*, as_json: bool, **options: Any) -> None:
@@ -149,7 +169,7 @@ def scale(*, as_json: bool, **options: Any) -> None:
 @bench.command("all")
 @AS_JSON
 def run_all(*, as_json: bool) -> None:
-    """Run every benchmark with small sizes, in a few minutes.
+    """Run every speed benchmark with small sizes, in a few minutes.
 
     With --json: one JSON object a line for each benchmark.
     """

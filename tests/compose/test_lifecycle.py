@@ -114,7 +114,7 @@ def test_two_more_learners_join_in_mid_run_and_leave_again(project: Project) -> 
     project.wait_for_merges()
 
 
-@pytest.mark.parametrize("service", ["learner", "broker", "syncer", "redis"])
+@pytest.mark.parametrize("service", ["learner", "broker", "redis"])
 def test_a_process_that_crashes_comes_back_and_training_continues(project: Project, service: str) -> None:
     before = project.wait_for_merges()
     victim = project.containers(service)[0]
@@ -128,6 +128,32 @@ def test_a_process_that_crashes_comes_back_and_training_continues(project: Proje
     wait_for(lambda: len(project.learners()) == 2, "both learners are here", START_SECONDS)
     after = project.wait_for_merges()
     assert all(new > old for new, old in zip(after, before, strict=True)), "versions go on, never back"
+
+
+def test_a_killed_syncer_continues_where_it_was_with_the_same_learners(project: Project) -> None:
+    def incarnations() -> set[str]:
+        return {project.hash(f"dd:run:learner:{name}")["incarnation"] for name in project.learners()}
+
+    def logged(kind: str) -> list[dict[str, Any]]:
+        text = project.compose("exec", "-T", "syncer", "cat", "/results/run/logs/syncer.jsonl").stdout
+        return [json.loads(line) for line in text.split("\n")[:-1] if f'"event":"{kind}"' in line]
+
+    project.wait_for_merges()
+    wait_for(lambda: len(incarnations()) == 2, "both learners are live", START_SECONDS)
+    learners, before = incarnations(), project.hash("dd:run:run")
+    project.kill(project.containers("syncer")[0]["Id"])
+    wait_for(lambda: project.hash("dd:run:run")["epoch"] != before["epoch"], "the syncer is back", START_SECONDS)
+    after = project.hash("dd:run:run")
+    assert after["leader"]
+    for name in ("durable_version", "merges", "tokens_merged"):
+        assert int(after[name]) >= int(before[name]), name
+    project.wait_for_merges()
+    wait_for(lambda: incarnations() == learners, "the same learners are live", START_SECONDS)
+
+    merges, start = logged("merged"), logged("syncer_started")[-1]
+    assert start["step"] >= max(row["step"] for row in merges if row["ts"] < start["ts"]), "no step is rolled back"
+    assert len({(row["fragment"], row["version"]) for row in merges}) == len(merges), "no version is merged twice"
+    assert not [row for row in logged("reset") if row["ts"] >= start["ts"]]
 
 
 def test_a_learner_from_this_machine_joins_with_a_key_and_not_without(project: Project, place: Path) -> None:
