@@ -35,7 +35,7 @@ from ...common.net.messages import (
 )
 from ..model.global_model import MergeResult
 from ..rounds.journal import End as RunEnded
-from ..rounds.journal import EndEarly, Failed, Forget, Leave, Pause, SetLength, Tick
+from ..rounds.journal import EndEarly, Failed, Forget, Leave, Pause, Reconnect, SetLength, Tick
 from ..rounds.membership import RESET_AFTER, Member
 from ..rounds.rounds import OUTAGE_SECONDS
 from ..rounds.types import Called, ClosedRound, Drained, Lost, Unmet
@@ -103,6 +103,7 @@ class SyncerCore:
         """Why the log cannot be written; '' while it can. Set by the caller."""
         self.spill_problem = ""
         """Why a merge is waiting for disk space; '' if none is. Set by the caller."""
+        self._lacked_broker = False
         self.bulk_blocked = False
         """The bulk socket is full, so fetches wait and updates go first. Set by the caller."""
         self.ended = False
@@ -456,6 +457,9 @@ class SyncerCore:
         self._end_if_over(now, real)
 
     def _tick_rounds(self, coordinator: Coordinator, now: float) -> None:
+        if self._lacked_broker and not self.broker_problem:
+            coordinator.handle(Reconnect())
+        self._lacked_broker = bool(self.broker_problem)
         for action in coordinator.handle(Tick(now)):
             match action:
                 case Called(call):

@@ -244,6 +244,16 @@ class Pause(RoundEvent):
 
 
 @dataclass(frozen=True)
+class Reconnect(RoundEvent):
+    """The broker is back after an outage."""
+
+    what = "reconnect"
+
+    def apply(self, rounds: Rounds) -> None:
+        rounds.reconnected()
+
+
+@dataclass(frozen=True)
 class End(RoundEvent):
     """The run is over."""
 

@@ -107,7 +107,7 @@ RESET_AFTER = 3
 """Consecutive answers rejected for their content after which a learner is reset by keyframes."""
 RESET_SECONDS = 5.0
 """Time for a reset before it is commanded again."""
-CONTENT_REASONS = frozenset({"nonfinite", "norm", "scale", "code", "size", "stale", "unreported"})
+CONTENT_REASONS = frozenset({"nonfinite", "norm", "scale", "code", "size", "stale"})
 """Reasons that concern the content of an answer; a late or repeated answer is no fault."""
 
 

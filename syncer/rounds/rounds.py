@@ -186,6 +186,12 @@ class Rounds:
         self._retired.add(who)
         self.returning.discard(who[0])
 
+    def reconnected(self) -> None:
+        """The broker is back. Learners reconnect up to seconds apart, so each fragment's next round waits for them."""
+        self._after_outage = set(range(self.schedule.P))
+        for call in self.calls.values():
+            call.follows_outage = True
+
     def forget_oldest(self) -> list[Member]:
         """Remove the oldest members that ended, beyond the limit; only their share of the totals is kept."""
         gone = [] if self.returning else self.members.forget_oldest()

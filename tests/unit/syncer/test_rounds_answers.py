@@ -5,7 +5,10 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 
+import pytest
 from decoupled_diloco.common.config import MAX_LAG
+from decoupled_diloco.syncer.rounds.journal import Reconnect
+from decoupled_diloco.syncer.rounds.membership import RESET_AFTER
 from decoupled_diloco.syncer.rounds.types import ClosedRound, Lost
 from rounds_driver import driven, of
 
@@ -52,6 +55,29 @@ def test_an_answer_beyond_what_its_learner_can_have_done_counts_once_it_has_been
     assert not of(h.tick(), ClosedRound)
     h.hear(worker)
     assert len(of(h.tick(), ClosedRound)) == 1
+
+
+@pytest.mark.parametrize(("broker_was_away", "contributors"), [(False, 1), (True, 2)])
+def test_after_a_broker_outage_rounds_wait_for_a_late_heartbeat(broker_was_away: bool, contributors: int) -> None:
+    h = driven(2)
+    p = h.open_one()
+    if broker_was_away:
+        Reconnect().apply(h.rounds)
+    early, late = h.workers.values()
+    h.step(early, 30)
+    late.steps += 30
+    assert h.answer(early, p) == h.answer(late, p) == ""
+    h.rounds.xi_sync.take(0.01)
+    h.tick()
+    h.tick(2.5)
+    h.hear(late)
+    h.tick()
+    assert len(h.merges[0].answers) == contributors
+
+
+def test_deltas_that_overtake_their_heartbeat_cause_no_reset() -> None:
+    member = driven(1).rounds.members.by_name["w0"]
+    assert not any(member.reject("delta", "unreported") for _ in range(RESET_AFTER))
 
 
 def test_what_a_learner_did_since_its_last_report_counts() -> None:
