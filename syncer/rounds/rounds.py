@@ -126,6 +126,8 @@ class Rounds:
         self._return_by = 0.0
         self._after_outage: set[int] = set()
         """Fragments that have not been called since an outage."""
+        self._patient_until = -math.inf
+        """Until then, their rounds also wait for stalled and optional learners."""
         self._merged_slot = -1
 
     # --- length ------------------------------------------------------------------------------------------------------
@@ -409,7 +411,7 @@ class Rounds:
         answered = {a.who for a in counted} | done
         if counted and len({name for name, _ in answered}) >= self.settings.quorum:
             plan = call.plan
-            complete = called <= answered | plan.optional
+            complete = called <= answered | plan.optional and self._with_outage_work(call, now) <= answered
             if call.quorum_at is None and (complete or not answered <= plan.leads.keys()):
                 self._quorum_met(call, now)
             elif call.closes_at is None:
@@ -427,6 +429,13 @@ class Rounds:
         elif now >= call.retry_at(self.attempt_seconds()):
             enough = self.may_answer() >= self.settings.quorum
             yield self._attempt_again(call, now, 2 * call.patience if enough else 1.0)
+
+    def _with_outage_work(self, call: OpenCall, now: float) -> set[Who]:
+        """The called learners that would lose an outage's work if this round closed without them."""
+        if not call.follows_outage or now >= self._patient_until:
+            return set()
+        called = {m.who for m in self.members.live() if m.step_seconds and not m.leaving} - call.plan.skipped
+        return {who for who in called if self.ledger.pending(who, call.fragment) > 0}
 
     def _close_unanswered(self, call: OpenCall, done: int) -> Iterator[Action]:
         """No more answers will come at the end of the run. `done` learners had nothing left to send."""
@@ -543,6 +552,8 @@ class Rounds:
         call = OpenCall(
             self.slot, t, fragment, self.versions[fragment], begins_at, plan, attempt_at=begins_at, drains=drains
         )
+        if len(self._after_outage) == self.schedule.P:
+            self._patient_until = now + self.settings.grace_seconds
         call.follows_outage = fragment in self._after_outage
         self._after_outage.discard(fragment)
         self.calls[fragment] = call

@@ -166,3 +166,23 @@ def test_a_step_that_is_said_to_take_no_time_at_all_moves_the_clock_to_the_next_
     h.hear(h.workers["w0"])
     slot = h.rounds.slot
     assert h.rounds.step(h.now + 1.0) < h.rounds.schedule.step_of(slot) + 1
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_the_first_round_after_a_restart_waits_briefly_for_a_stalled_learner(answers: bool) -> None:
+    h = driven(2, grace_seconds=2.0)
+    saved, h.rounds = h.rounds.to_json(), Rounds(h.rounds.settings, SIZES, 2)
+    h.rounds.load_json(saved, h.now)
+    busy, stalled = h.workers.values()
+    for worker in (busy, stalled):
+        h.rounds.join(*worker.who, h.now)
+        h.step(worker, 50)
+    h.hear(stalled, age=60.0)
+    h.tick()
+    assert h.answer(busy, 0) == ""
+    h.tick()
+    assert not h.merges
+    if answers:
+        assert h.answer(stalled, 0) == ""
+    h.tick(0.0 if answers else 2.0)
+    assert len(h.merges[0].answers) == 1 + answers
