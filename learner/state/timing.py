@@ -100,7 +100,9 @@ class RunClock:
         """Whether a run that counts steps wants no more of them."""
         if self._beat is None or not self.is_counted:
             return False
-        return self._beat.state in ("draining", "finished") or (self._is_pacer and self._reported >= self._beat.steps)
+        # After the last step, beats have no pacer but still say "running" until the end is in the syncer's log.
+        reached = self._reported if self._is_pacer else self._beat.t
+        return self._beat.state in ("draining", "finished") or reached >= self._beat.steps
 
     def progress(self, now: float) -> Progress:
         beat = self._beat

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from decoupled_diloco.common.net.messages import Beat
@@ -61,3 +62,12 @@ def test_progress_never_passes_the_end_and_does_not_move_while_the_run_drains() 
 
 def test_progress_is_zero_before_the_first_beat() -> None:
     assert RunClock().progress(5.0).fraction == 0.0
+
+
+def test_the_pacer_does_not_train_on_while_the_end_is_being_logged() -> None:
+    clock = RunClock()
+    last = Beat(run="run", epoch=1, state="running", t=9, steps=10, step_seconds=0.1, syncer=1, starters=1)
+    clock.receive(replace(last, pacer=("a", 1)), 0.0, is_pacer=True)
+    clock.count_step(0.1)
+    clock.receive(replace(last, t=10), 0.1)
+    assert clock.is_over
