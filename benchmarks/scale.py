@@ -31,8 +31,8 @@ from .timing import cpu_seconds
 FRAGMENTS = 10
 LARGE = 1000
 """Million parameters from which on only the first number of learners is measured."""
-WARM_UP_SLOTS = 3
-"""Merges before the measured ones."""
+WARM_UP_SLOTS = FRAGMENTS + 2
+"""Merges before the measured ones. A fragment's first merge also allocates its error feedback."""
 MEASURED_SECONDS = 2.0
 """Least time of measuring; at least one synchronization of the whole model is measured."""
 PATIENCE_SECONDS = 600.0
