@@ -4,6 +4,7 @@ of the adoption are subclasses of the production parts, which have no hook for t
 
 from __future__ import annotations
 
+from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 
 import torch
@@ -80,12 +81,12 @@ class AblatedStore(FragmentStore):
         super().__init__(model, EPOCH)
         self._variant = variant
 
-    def merge(self, closed: ClosedRound) -> MergeResult:
+    def merge(self, closed: ClosedRound, pool: Executor | None = None) -> MergeResult:
         settings = self.model.settings
         self.model.outer_optimizer = make_outer_optimizer(
             self._variant.outer(settings, min(1.0, closed.call.t / settings.steps))
         )
-        result = super().merge(closed)
+        result = super().merge(closed, pool)
         return result if self._variant.feedback else replace(result, residual=torch.zeros_like(result.residual))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from concurrent.futures import Executor
 from typing import Any
 
 from ..common.net.messages import Call, Delta, Keyframe, Message, Update
@@ -82,7 +83,7 @@ class CountingStore(FragmentStore):
     def assemble(self, delta: Delta, live: Collection[str]) -> Contribution:  # noqa: ARG002
         return Contribution.announced(delta)
 
-    def merge(self, closed: ClosedRound) -> MergeResult:
+    def merge(self, closed: ClosedRound, pool: Executor | None = None) -> MergeResult:  # noqa: ARG002
         return self._next_version(closed.call.fragment)
 
     def replay(self, first: Update, payload: memoryview, entry: int) -> None:  # noqa: ARG002

@@ -294,7 +294,8 @@ class ObjectStorage(Storage):
 
     def download(self, key: str) -> Generator[Bytes]:
         with self._translated():
-            yield from map(memoryview, self._reader.get(key).stream(CHUNK_BYTES))
+            for chunk in self._reader.get(key).stream(CHUNK_BYTES):
+                yield memoryview(chunk)
 
     def get(self, key: str) -> bytes:
         return b"".join(self.download(key))

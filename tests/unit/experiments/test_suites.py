@@ -41,7 +41,7 @@ def test_cells_of_the_suite_about_pace_differ_in_what_is_merged() -> None:
             result: MergeResult = inner(closed)
             return result
 
-        counted.store.merge = compute  # type: ignore[method-assign]
+        counted.store.merge = compute  # type: ignore[method-assign, assignment]
         in_cluster(counted, cell.cluster_plan(), FailureModel()).run()
     assert merged["one at half speed, K=1, grace"] == merged.pop("one at half speed, K=M, no grace"), "as it should be"
     assert len({repr(log) for log in merged.values()}) == len(merged)

@@ -40,7 +40,7 @@ def last_cycles(run: VirtualRun, cycles: int = 3) -> list[ClosedRound]:
         rounds.append(closed)
         return merge(closed)
 
-    run.store.merge = record  # type: ignore[method-assign]
+    run.store.merge = record  # type: ignore[method-assign, assignment]
     run.run()
     return sorted((each for each in rounds if not each.call.drains), key=lambda each: each.call.slot)[-cycles * H :]
 

@@ -71,7 +71,7 @@ def test_a_leader_that_wakes_after_two_truncations_changes_nothing(tmp_path: Pat
     truncate_twice(leader(tmp_path))
     before = files(tmp_path)
     assert sorted(int(path.name) for path in before) == [1, 3, 5, 9]
-    for request in (partial(old.append, [b"late"]), old.check, partial(old.truncate, 99), partial(list, old.read(0))):
+    for request in (partial(old.append, [b"late"]), old.check, partial(old.truncate, 99), lambda: list(old.read(0))):
         with pytest.raises(Superseded):
             request()
     assert files(tmp_path) == before

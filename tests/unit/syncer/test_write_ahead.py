@@ -25,7 +25,7 @@ def logged_merges(model: GlobalModel, cycles: int) -> list[Records]:
             closed = ClosedRound(OpenCall(0, 0, p, result.base_version, 0.0, RoundPlan()), (), ())
             updates.append((store.update_of(closed, result, 0), result.payload))
         entries.append([bytes(record) for record in encode_entry({"rounds": {"versions": model.versions}}, updates)])
-    return entries
+    return list(entries)
 
 
 def digests(model: GlobalModel) -> list[str]:

@@ -165,7 +165,7 @@ def test_a_foreign_state_changes_nothing(tmp_path: Path) -> None:
         "run other": rmsprop.train(1).session.state_dict() | {"run": "other"},
         "ahead of the run": ahead.train(1).session.state_dict(),
         "different optimizer": rmsprop.train(1).session.state_dict(),
-        "different model": Loop(loop.model[:2]).train(1).session.state_dict(),
+        "different model": Loop(torch.nn.Sequential(loop.model[0], loop.model[1])).train(1).session.state_dict(),
     }
     with logged(tmp_path) as events:
         for reason, state in states.items():
