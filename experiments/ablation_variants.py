@@ -4,8 +4,10 @@ of the adoption are subclasses of the production parts, which have no hook for t
 
 from __future__ import annotations
 
+import copy
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
+from typing import Literal
 
 import torch
 
@@ -23,6 +25,8 @@ from ..syncer.model.global_model import GlobalModel, MergeResult
 from ..syncer.model.outer_optimizer import make_outer_optimizer
 from ..syncer.protocol.fragment_store import FragmentStore
 from ..syncer.rounds.types import ClosedRound
+
+Moments = Literal["fresh", "own", "peer"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,12 +49,16 @@ class Ablation:
     """Steps of a lone learner before the run; every method starts from its model."""
     warm_lr: float = 0.0
     """Learning rate of the warm steps."""
+    moments: Moments = "fresh"
+    """Optimizer state of a learner that returns: new, its own as of its failure, or a copy of a live peer's."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.momentum_warmup <= 1:
             raise SettingError(f"momentum_warmup is a share of the run from 0 to 1, not {self.momentum_warmup}")
         if (self.warm_steps > 0) != (self.warm_lr > 0) or self.warm_steps < 0:
             raise SettingError(f"warm_steps and warm_lr go together, not {self.warm_steps} with {self.warm_lr}")
+        if self.keeps and self.moments != "fresh":
+            raise SettingError("keeps and moments cannot be combined")
         if self.sync_every_end is not None and self.sync_every_end < 1:
             raise SettingError(f"sync_every_end must be at least 1, not {self.sync_every_end}")
 
@@ -88,6 +96,26 @@ class AblatedStore(FragmentStore):
         )
         result = super().merge(closed, pool)
         return result if self._variant.feedback else replace(result, residual=torch.zeros_like(result.residual))
+
+
+class ReturningTrainee(TaskTrainee):
+    """Starts with the optimizer state that `moments` selects. `latest` maps each name to its newest trainee."""
+
+    def __init__(
+        self, link: SessionLink, joined: Joined, task: Task, moments: Moments, latest: dict[str, ReturningTrainee]
+    ) -> None:
+        super().__init__(link, joined, task)
+        self.is_live, source = True, latest.get(link.me.name)
+        if moments == "peer" and source is not None:
+            source = next((peer for peer in latest.values() if peer.is_live), None)
+        latest[link.me.name] = self
+        if source is not None:
+            self.optimizer.load_state_dict(copy.deepcopy(source.optimizer.state_dict()))
+            self.earlier_steps = source.earlier_steps + source.session.local_steps
+
+    def close(self) -> None:
+        self.is_live = False
+        super().close()
 
 
 class RetainingTrainee(TaskTrainee):

@@ -10,7 +10,7 @@ from typing import Any
 
 from ..common.errors import SettingError
 from . import tuning_suites
-from .ablation_variants import Ablation
+from .ablation_variants import Ablation, Moments
 from .methods import Cell
 from .suite_types import INNER_LR, PUBLISHED, SMALL, Contrast, Suite, T, methods, searched, varied
 
@@ -231,6 +231,15 @@ def _absence(name: str) -> Suite:
     )
 
 
+def _moments(name: str) -> Suite:
+    """arXiv 2604.21428, appendix E.3. On average, a learner fails after 90 steps and returns 10 steps later."""
+    kinds: dict[str, Moments] = {"peer copy": "peer", "fresh": "fresh", "restored": "own"}
+    cluster = {"absent": 0.1, "absence_seconds": 10.0}
+    rows = {row: {"cluster": cluster, "variant": Ablation(moments=kind)} for row, kind in kinds.items()}
+    asks = "What do fresh optimizer moments cost when learners fail often?"
+    return varied(name, asks, rows, "peer copy", dict.fromkeys(kinds, 0.005), steps=T // 2, first_seed=100)
+
+
 def _scavenging(name: str) -> Suite:
     """arXiv 2604.21428, Table 4: half of the tokens by four learners, half by these and the late ones."""
     cells, contrasts = [], []
@@ -372,6 +381,7 @@ SUITES: dict[str, Callable[[str], Suite]] = {
     "syncer-outage": _syncer_outage,
     "failures": _failures,
     "absence": _absence,
+    "moments": _moments,
     "scavenging": _scavenging,
     "adoption": tuning_suites.adoption,
     "outer": tuning_suites.outer,

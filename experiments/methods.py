@@ -27,10 +27,10 @@ from ..learner.task.catalogue import make_task
 from ..learner.task.task import Batch, Task
 from ..simulator.learners import TaskTrainee, incarnation_of
 from ..simulator.settings import ClusterPlan, FailureModel
-from ..simulator.virtual_run import VirtualRun, counting_run, in_cluster, version_zero
+from ..simulator.virtual_run import TraineeOf, VirtualRun, counting_run, in_cluster, version_zero
 from ..syncer.model.aggregate import token_weight
 from ..syncer.model.outer_optimizer import make_outer_optimizer
-from .ablation_variants import UNCHANGED, AblatedStore, Ablation, RetainingTrainee
+from .ablation_variants import UNCHANGED, AblatedStore, Ablation, RetainingTrainee, ReturningTrainee
 
 Method = Literal["data-parallel", "lone", "synchronous", "decoupled"]
 METHODS: tuple[Method, ...] = get_args(Method)
@@ -123,7 +123,7 @@ class Cell:
         made = {
             "settings": _hashed(self.run_settings(0)),
             "task": _hashed(self.task),
-            "variant": vars(self.variant),
+            "variant": dict(item for item in vars(self.variant).items() if item != ("moments", UNCHANGED.moments)),
             "cluster": _hashed(self.cluster_plan()),
             "failures": vars(FailureModel(**self.failures)),
         }
@@ -255,7 +255,9 @@ def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
         unseeded = replace(settings, seed=0, fragments=cut.P)
         settings = replace(settings, steps=_steps_for_equal_time(plan, unseeded, cut.parameters, cell.steps))
     state = version_zero(settings, task, cell.variant.merge, model)
-    trainee_of = partial(RetainingTrainee if cell.variant.keeps else TaskTrainee, task=task)
+    trainee_of: TraineeOf = partial(RetainingTrainee if cell.variant.keeps else TaskTrainee, task=task)
+    if cell.variant.moments != "fresh":
+        trainee_of = partial(ReturningTrainee, task=task, moments=cell.variant.moments, latest={})
     store = AblatedStore(state, cell.variant)
     outcome = in_cluster(VirtualRun(store, trainee_of, ()), plan, failures).run()
     LocalModel(model, state.plan).show(store.model.public)

@@ -48,6 +48,8 @@ class TaskTrainee:
         self.optimizer = task.optimizer(self.model)
         self.session = Session(link, joined, LocalModel(self.model, joined.plan), self.optimizer)
         self._batches = task.batches(joined.settings.seed, link.me.name, link.me.incarnation)
+        self.earlier_steps = 0
+        """Steps that the optimizer took before this join. They count toward the learning rate warm-up."""
         self._left_over = 0.0
         """Examples omitted by rounding so far; carried over so that the share is exact on average."""
         self._step: tuple[int, float] = 0, 0.0
@@ -78,7 +80,7 @@ class TaskTrainee:
             self.optimizer,
             batch,
             fraction=self.session.progress.fraction,
-            local_step=self.session.total_steps,
+            local_step=self.earlier_steps + self.session.total_steps,
         )
         self._step = self.task.tokens(batch), loss
 

@@ -89,13 +89,16 @@ def test_all_virtual_runs_of_the_page_are_of_the_revision_that_it_names() -> Non
     assert f"are of revision {revision} of the virtual network" in " ".join(PAGE.split())
 
 
-def test_the_slow_links_page_quotes_the_results_of_its_suite() -> None:
-    page = (DOCS / "slow-links.md").read_text(encoding="utf-8")
-    rows = [json.loads(line) for line in (DOCS / "slow-links.jsonl").read_text(encoding="utf-8").splitlines()]
-    assert {row["cell"] for row in rows} == {cell.identity for cell in suite("wan").cells}
+@pytest.mark.parametrize(
+    ("name", "title", "file", "count"), [("wan", "slow-links", "slow-links", 7), ("moments", "running", "moments", 2)]
+)
+def test_another_page_quotes_the_results_of_its_suite(name: str, title: str, file: str, count: int) -> None:
+    page = (DOCS / f"{title}.md").read_text(encoding="utf-8")
+    rows = [json.loads(line) for line in (DOCS / f"{file}.jsonl").read_text(encoding="utf-8").splitlines()]
+    assert {row["cell"] for row in rows} == {cell.identity for cell in suite(name).cells}
     quoted = re.findall(r"\| [+-][\d.]+% \| \S+ to \S+ \|", page)
-    assert len(quoted) == 7
-    assert all(figures in markdown(suite("wan"), rows) for figures in quoted)
+    assert len(quoted) == count
+    assert all(figures in markdown(suite(name), rows) for figures in quoted)
 
 
 class Source:
