@@ -346,7 +346,7 @@ def _syncer_outage(name: str) -> Suite:
         asks="What does it cost if the syncer is killed, and returns at once or after 2 H or 10 H steps?",
         cells=(plain, momentum, *(cell for cell, _ in pairs)),
         contrasts=tuple(Contrast(cell=cell.name, against=base.name, within=0.003) for cell, base in pairs),
-        seeds=4,
+        seeds=3,
         figures=("useful_share",),
     )
 
