@@ -154,7 +154,7 @@ def lose_site(cluster: Cluster, site: int) -> None:
     shutil.rmtree(cluster.folder / f"syncer-{site}")
 
 
-@pytest.mark.parametrize("million", [full(10, group=4)])
+@pytest.mark.parametrize("million", [full(10, group=3)])
 def test_a_spare_merges_soon_after_the_leader_its_broker_and_its_disk_are_lost(tmp_path: Path, million: int) -> None:
     """With the default lease and checkpoint interval, shortly before a checkpoint, so that the log is long."""
     plan = replace(USUAL, million=million, logs=tmp_path)
@@ -247,7 +247,7 @@ def redis_contents(cluster: Cluster) -> dict[str, object]:
 
 
 # --- Redis and new learners ------------------------------------------------------------------------------------------
-@pytest.mark.parametrize("limit_seconds", [math.inf, full(5, group=4)])
+@pytest.mark.parametrize("limit_seconds", [math.inf, full(5, group=3)])
 def test_redis_is_right_and_a_learner_joins_after_a_restart_a_takeover_and_a_rescue(
     plan: ChaosBench, limit_seconds: float
 ) -> None:

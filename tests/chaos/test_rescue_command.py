@@ -15,6 +15,7 @@ from waiting import wait_for
 
 
 @pytest.mark.chaos
+@pytest.mark.xdist_group("4")
 def test_the_command_that_the_error_names_finishes_the_run(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     redis, folder = EmbeddedRedis(tmp_path), RunFolder(tmp_path / "runs" / RUN)
     redis.start()

@@ -13,7 +13,7 @@ from decoupled_diloco.common.errors import Superseded
 from decoupled_diloco.monitor.stop_run import stop_run
 from decoupled_diloco.syncer.storage.lease import PATIENCE
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.xdist_group("4")]
 LEASE_SECONDS = 3
 
 
