@@ -37,7 +37,6 @@ from ..model.global_model import MergeResult
 from ..rounds.journal import End as RunEnded
 from ..rounds.journal import EndEarly, Failed, Forget, Leave, Pause, Reconnect, SetLength, Tick
 from ..rounds.membership import RESET_AFTER, Member
-from ..rounds.rounds import OUTAGE_SECONDS
 from ..rounds.types import Called, ClosedRound, Drained, Lost, Unmet
 from .actions import (
     Actions,
@@ -402,11 +401,12 @@ class SyncerCore:
 
     def _commit(self, coordinator: Coordinator, merge: PendingMerge, now: float) -> None:
         closed, fragment, log_seconds = merge.closed, merge.result.fragment, now - merge.computed_at
+        was_outage = log_seconds >= coordinator.rounds.outage_seconds
         coordinator.commit(closed, merge.result.digest, now, merge.seconds, log_seconds)
         for update in self.store.commit(merge.update, merge.result, self.wal.position, now):
             self.actions.send(update)
         self.store.deltas.merged(closed)
-        if log_seconds >= OUTAGE_SECONDS:
+        if was_outage:
             self.store.deltas.norm_filter.note_outage()
         for answer in closed.answers:
             self.rejections.accepted(answer.who, Delta.KIND)
@@ -567,8 +567,8 @@ class SyncerCore:
             reason = broker_stall(self.config.broker, self.broker_problem, real - self._echo_at)
             if reason is None and self.spill_problem:
                 reason = StallReason("storage", self.spill_problem, 0.0)
-            if reason is None and self.wal.is_writing:
-                reason = storage_stall(self.storage_problem, now - self.wal.began_at)
+            if reason is None and rounds and self.wal.is_writing:
+                reason = storage_stall(self.storage_problem, now - self.wal.began_at, rounds.outage_seconds)
             if reason is None:
                 reason = (
                     stall_reason(rounds, self.rejections, now) if rounds else seed_stall(self.admission.seeding, now)

@@ -50,9 +50,9 @@ def broker_stall(broker: str, problem: str, silent_seconds: float) -> StallReaso
     return StallReason("broker", problem, SURE_SECONDS) if problem else None
 
 
-def storage_stall(problem: str, writing_seconds: float) -> StallReason | None:
+def storage_stall(problem: str, writing_seconds: float, outage_seconds: float) -> StallReason | None:
     """Why no update can be published, if a log write has been in flight for too long."""
-    if writing_seconds < OUTAGE_SECONDS:
+    if writing_seconds < (OUTAGE_SECONDS if problem else outage_seconds):
         return None
     return StallReason("storage", describe_storage_outage(problem or f"no answer for {writing_seconds:.0f} s"), 0.0)
 

@@ -22,8 +22,10 @@ from __future__ import annotations
 
 import copy
 import math
+from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from statistics import median_low
 from typing import Any, Literal
 
 from ...common.config import MAX_LAG, RunSettings
@@ -58,8 +60,8 @@ MAX_HELD_INT4, MAX_HELD_DECODED = 16, 2
 """Most last deltas held per fragment. Only int4 deltas stay encoded, so the other codecs need far more memory."""
 RECONNECT_SECONDS = 8.0
 """How long a restarted syncer waits for the next of the learners that were live before."""
-OUTAGE_SECONDS = 3.0
-"""A log write that takes this long is a storage outage."""
+OUTAGE_SECONDS, OUTAGE_LATENCIES = 3.0, 3
+"""A log write is a storage outage if it takes this many seconds, and this multiple of the usual latency."""
 MAX_LOG_SHARE = 1 / 8
 """Largest share of a cycle for which extra open rounds hide the log's latency. Work on a fragment is overwritten while
 its update is in flight, so slower storage lengthens the cycle instead."""
@@ -98,6 +100,8 @@ class Rounds:
         """Seconds from a call to its quorum, of a merge, and from an attempt to its quorum."""
         self.xi_log = Ema(share=0.25)
         """Seconds from the end of a merge until it is durable."""
+        self._log_latencies: deque[float] = deque(maxlen=32)
+        """The latest of these times, without the limit of MAX_LOG_SHARE."""
         self.sizes = list(parameters)
         self._slot_at: float | None = None
         """When the newest round begins."""
@@ -338,6 +342,11 @@ class Rounds:
         """The merge under way for this slot's call. LookupError if there is none."""
         return {call.slot: call.merge for call in self.calls.values() if call.merge is not None}[slot]
 
+    @property
+    def outage_seconds(self) -> float:
+        """The duration from which a log write counts as a storage outage."""
+        return max(OUTAGE_SECONDS, OUTAGE_LATENCIES * median_low(self._log_latencies or [0.0]))
+
     def merged(self, slot: int, seconds: float, log_seconds: float = 0.0) -> None:
         """The merge of this slot's call is durable: book its intervals and close the call."""
         merge = self.merge_of(slot)
@@ -349,8 +358,11 @@ class Rounds:
         else:  # the overlap is fixed, so the latency shortens the grace window
             seconds += latency
         self.xi_sync.take(seconds)
-        if log_seconds >= OUTAGE_SECONDS:
-            self._after_outage, self._drain_at = set(range(self.schedule.P)), None
+        if log_seconds >= self.outage_seconds:
+            self._after_outage = set(range(self.schedule.P))
+        if log_seconds >= OUTAGE_SECONDS:  # even if that is usual, it must not use up the time for the last rounds
+            self._drain_at = None
+        self._log_latencies.append(log_seconds)
         del self.calls[call.fragment]
         call.merge = None  # else both would hold each other, and the deltas, until the next garbage collection
         self.held[call.fragment] = {name: a for name, a in self.held[call.fragment].items() if self._is_mergeable(a)}

@@ -145,3 +145,19 @@ def test_a_learner_at_a_stand_is_not_waited_for() -> None:
     h.hear(h.workers["w1"], age=100.0)
     h.answer(h.workers["w0"], p)
     assert len(of(h.tick(), ClosedRound)) == 1
+
+
+@pytest.mark.parametrize(
+    ("usual", "last", "is_outage"), [(0.01, 2, False), (0.01, 4, True), (5, 9, False), (5, 20, True)]
+)
+def test_a_storage_outage_is_relative_to_the_usual_latency(usual: float, last: float, is_outage: bool) -> None:
+    h = driven(1)
+    for seconds in [*[usual] * 2 * h.rounds.schedule.P, last]:
+        p = h.open_one()
+        h.adopt_all()
+        h.step(h.workers["w0"])
+        assert h.answer(h.workers["w0"], p) == ""
+        h.now += 0.001
+        (closed,) = of(h.rounds.tick(h.now), ClosedRound)
+        h.rounds.merged(closed.call.slot, 0.01, seconds)
+    assert h.rounds.calls[h.open_one()].follows_outage == is_outage
