@@ -37,7 +37,7 @@ from .protocol.write_ahead import Records
 from .rounds.journal import CloseLedger, open_tape
 from .rounds.types import ClosedRound
 from .startup import Startup
-from .storage.backend import open_storage, patiently, reported
+from .storage.backend import PATIENCE_SECONDS, open_storage, patiently, reported
 from .storage.checkpoint import Checkpoints
 from .storage.lease import Lease
 from .storage.log import Log
@@ -50,11 +50,9 @@ from .telemetry import Telemetry
 from .transport import Transport
 
 SLOW_SAVE_SECONDS = 30.0
-"""Interval of the warnings that the last checkpoint is still being written."""
+"""Interval of the warnings that the last log entry or checkpoint is still being written."""
 SAVED_SECONDS = 0.05
 """Interval at which the loop checks whether a write is done that the end of the run waits for."""
-FLUSH_SECONDS = 10.0
-"""How long a stopping syncer waits for a log entry. Abandoning one is safe, because it has not been published."""
 REPLAY_KERNELS_FROM = 10**8
 """Number of parameters from which a recovery waits for the compiled kernels, which speed up the replay."""
 PAUSE_SECONDS = 2.0
@@ -318,13 +316,20 @@ class Syncer:
 
     # --- the end -----------------------------------------------------------------------------------------------------
     def _flush_log(self, core: SyncerCore) -> str:
-        """Log and publish the remaining merges. Returns why that is not possible, or ''."""
+        """Log and publish the remaining merges. Returns why that is not possible, or ''.
+
+        Like the last checkpoint, a write has no deadline unless it fails. Abandoning it is safe: it is unpublished.
+        """
         self._take_merged(core)
+        warnings = Repeats(SLOW_SAVE_SECONDS)
         while core.wal.is_writing:
             self._take_logged(core, SAVED_SECONDS)
             seconds = self.clock.now() - core.wal.began_at
-            if core.wal.is_writing and seconds >= (self.config.stop_seconds if core.storage_problem else FLUSH_SECONDS):
-                return core.storage_problem or f"no answer for {seconds:.0f} s"
+            patience = self.config.stop_seconds if self._stop_requested else PATIENCE_SECONDS
+            if core.storage_problem and seconds >= patience:
+                return core.storage_problem
+            if seconds >= SLOW_SAVE_SECONDS and warnings.due(time.monotonic()):
+                self.telemetry.warn("checkpoint_slow", seconds=round(seconds))
         return ""
 
     def _close_writer(self) -> bool:

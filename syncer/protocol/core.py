@@ -381,7 +381,7 @@ class SyncerCore:
         self._log_if_due(self.coordinator, now)
 
     def _log_if_due(self, coordinator: Coordinator, now: float) -> None:
-        if self.phase is not Phase.FINISHED and self.wal.is_due(coordinator.rounds):
+        if self.wal.is_due(coordinator.rounds):
             self.wal.begin(coordinator.rounds, now)
             self.actions.append(AppendLog())
 

@@ -1,16 +1,19 @@
-"""A syncer whose log cannot be written."""
+"""The syncer's log during storage outages, and at the end of a run."""
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.errors import SaveFailed
 from decoupled_diloco.common.net.messages import Beat, Update
+from decoupled_diloco.syncer import loop
 from decoupled_diloco.syncer.protocol import stall_diagnosis
 from logged import logged
+from scripted_learner import TOKENS
 from syncer_run import syncer_run
-from syncer_state import answers_until, versions
+from syncer_state import answers_until, finished, versions
 from waiting import wait_for
 
 
@@ -47,3 +50,34 @@ def test_nothing_is_published_while_the_storage_is_away(
             (tmp_path / "away").rename(folder)
             a.wait(Update, lambda update: update.slot > first.slot)
             wait_for(lambda: events("log_recovered"), "the end of the outage is logged")
+
+
+def test_a_stop_waits_for_a_slow_log_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with logged(tmp_path) as events, syncer_run(tmp_path / "run", checkpoint_every=0) as run:
+        a = run.learner("a")
+        a.join()
+        gate, append, wal = threading.Event(), run.syncer.checkpoints.log.append, run.core.wal
+        monkeypatch.setattr(run.syncer.checkpoints.log, "append", lambda records: (gate.wait(60), append(records))[1])
+        wait_for(answers_until(run, a, lambda: wal.waiting or wal.writing), "a merge waits for the log")
+        wal.began_at -= loop.SLOW_SAVE_SECONDS
+        run.syncer.stop()
+        wait_for(lambda: run.failure or events("checkpoint_slow"), "the slow write is reported")
+        gate.set()
+        run.stop()
+        assert [event["saved"] for event in events("syncer_stopped")] == [True]
+        assert any(versions(run))
+
+
+def test_a_goodbye_after_the_end_survives_a_kill(tmp_path: Path) -> None:
+    with syncer_run(tmp_path, steps=1) as run:
+        a = run.learner("a")
+        a.join()
+        beat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
+        run.core.end_of_run.confirmations.expect([("slow", 1)])  # keeps the syncer running
+        a.steps += 5
+        a.goodbye("finished", beat.model_hash)
+        wait_for(lambda: run.core.wal.durable.members[0][1] == "left", "the goodbye is durable")
+        run.crash()
+        run.start()
+        assert run.coordinator.rounds.ledger.total().reported == a.steps * TOKENS
+        assert run.core.end_of_run.model_hash == beat.model_hash
