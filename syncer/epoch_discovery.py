@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 
@@ -52,17 +52,17 @@ class KnownEpochs:
         """The highest epoch received, at least `known`; epochs beyond it by more than LEAP are ignored."""
         return max([known, *(epoch for epoch, _ in self._reports.values() if epoch <= known + LEAP)])
 
-    def learners_are_ahead(self, stored: Sequence[int], stored_epoch: int = 0) -> bool:
-        """Whether most of the learners that hold a model have newer versions than these.
+    def learners_ahead(self, stored: Sequence[int], stored_epoch: int = 0, members: Collection[str] = ()) -> list[str]:
+        """Return the learners with newer versions than these, if they are the majority of those that hold a model.
 
+        One key can use any number of names, so one of the stored `members` with nothing newer outweighs them all.
         Versions from before `stored_epoch` are not newer: a rescue has dropped them.
         """
-        votes = [
-            epoch >= stored_epoch and is_ahead(versions, stored)
-            for name, (epoch, versions) in self._reports.items()
-            if name and versions
-        ]
-        return 2 * sum(votes) > len(votes)
+        reports = {name: report for name, report in self._reports.items() if name and report[1]}
+        if any(name in reports and not is_ahead(reports[name][1], stored) for name in members):
+            return []
+        ahead = [name for name, (epoch, held) in reports.items() if epoch >= stored_epoch and is_ahead(held, stored)]
+        return sorted(ahead) if 2 * len(ahead) > len(reports) else []
 
     def copy(self) -> KnownEpochs:
         return replace(self, _reports=self._reports.copy())

@@ -136,7 +136,7 @@ class Syncer:
                 load_kernels(restored.state.plan.parameters)
             store = FragmentStore(restored.state, log.epoch)
             resumed = core.wal.replay(store, restored.bookkeeping, self._read_log(log, core))
-            self.startup.refuse_outdated(store.model.versions, (resumed or {}).get("epoch", 0))
+            self.startup.refuse_outdated(store.model.versions, resumed)
             self.clock.turn(connected=False)  # the recovery must not shorten the wait for the learners
             t = self._serve(core, store, resumed)
             if resumed is not None:

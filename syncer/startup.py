@@ -10,8 +10,10 @@ from dataclasses import replace
 from ..common.config import SyncerConfig
 from ..common.errors import DilocoError, SettingError, Superseded
 from ..common.log import Repeats
+from ..common.printable import first_names
 from ..common.registry.keys import RedisKeys
 from ..common.run.folder import RunFolder
+from ..common.run.journal import Row
 from .epoch_discovery import EpochDiscovery, KnownEpochs, is_ahead
 from .storage.checkpoint import Checkpoints, Restored
 from .storage.lease import Leader, LeaseWatch
@@ -89,14 +91,19 @@ class Startup:
                 self._report(error)
                 time.sleep(self._watch.interval)
 
-    def refuse_outdated(self, versions: Sequence[int], epoch: int) -> None:
-        """Raise SettingError if the run is ahead of the recovered `versions`, which were stored in `epoch`."""
+    def refuse_outdated(self, versions: Sequence[int], bookkeeping: Row | None) -> None:
+        """Raise SettingError if the run is ahead of the recovered `versions` and their `bookkeeping`."""
+        epoch = bookkeeping.get("epoch", 0) if bookkeeping else 0
+        members = [name for name, *_ in bookkeeping["rounds"]["members"]] if bookkeeping else []
         known = self._discovery.survey(self._stopped, 0.0)
-        if known.learners_are_ahead(versions, epoch):  # listen to all of them, so that one cannot block the restart
+        if known.learners_ahead(versions, epoch, members):  # listen to all, so that one cannot block the restart
             known = self._discovery.survey(self._stopped)
         # After a rescue, Redis may still list an update of an earlier epoch that no learner received.
         in_redis = self._redis_epoch >= epoch and is_ahead(self._redis_versions, versions)
-        self._refuse("holds an older state", by_learners=known.learners_are_ahead(versions, epoch), by_redis=in_redis)
+        problem = "holds an older state"
+        if ahead := known.learners_ahead(versions, epoch, members):
+            problem += f" than {first_names(ahead)} (if you distrust them, use `diloco keys revoke` and start again)"
+        self._refuse(problem, by_learners=bool(ahead), by_redis=in_redis)
 
     def _claim(self) -> bool:
         """Try to create the takeover entry."""

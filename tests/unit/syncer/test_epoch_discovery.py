@@ -46,17 +46,17 @@ def test_one_who_states_the_absurd_is_not_believed_and_does_not_hide_the_others(
     liar = replace(ALIVE, name="liar", epoch=2**53, versions=(2**53, 2**53))
     survey = heard(ALIVE, liar)
     assert survey.epoch(2) == 3
-    assert not heard(liar).learners_are_ahead((7, 2))
+    assert not heard(liar).learners_ahead((7, 2))
 
 
-def test_storage_is_outdated_only_if_most_learners_are_ahead() -> None:
+def test_storage_is_outdated_only_if_most_learners_ahead() -> None:
     ahead = replace(ALIVE, name="b", versions=(7, 3))
-    assert heard(ahead, replace(ALIVE, versions=())).learners_are_ahead((7, 2))
-    assert not heard(ahead).learners_are_ahead((7, 3))
-    assert heard(ahead).learners_are_ahead((7, 2), ahead.epoch)
-    assert not heard(ahead).learners_are_ahead((7, 2), ahead.epoch + 1), "a rescue has dropped that update"
-    assert not heard(ALIVE, ahead).learners_are_ahead((7, 2))
-    assert heard(ALIVE, ahead, replace(ahead, name="c")).learners_are_ahead((7, 2))
+    assert heard(ahead, replace(ALIVE, versions=())).learners_ahead((7, 2))
+    assert not heard(ahead).learners_ahead((7, 3))
+    assert heard(ahead).learners_ahead((7, 2), ahead.epoch)
+    assert not heard(ahead).learners_ahead((7, 2), ahead.epoch + 1), "a rescue has dropped that update"
+    assert not heard(ALIVE, ahead).learners_ahead((7, 2))
+    assert heard(ALIVE, ahead, replace(ahead, name="c")).learners_ahead((7, 2))
 
 
 def test_a_holder_of_version_0_alone_knows_of_no_merges() -> None:
@@ -70,3 +70,12 @@ def test_a_crowd_of_names_takes_bounded_memory() -> None:
     for n in range(SENDERS + 100):
         survey.take(replace(ALIVE, name=f"n-{n}"))
     assert len(survey._reports) == SENDERS
+
+
+def test_many_names_cannot_outvote_a_member_that_agrees_with_the_storage() -> None:
+    names = ["x-1", "x-2", "x-3"]
+    survey = heard(ALIVE, *(replace(ALIVE, name=name, versions=(9, 9)) for name in names))
+    for stored in ((7, 2), (7, 3)):  # the last durable update may be unpublished
+        assert not survey.learners_ahead(stored, members=["a", *names])
+    assert survey.learners_ahead((7, 2), members=["silent"]) == names
+    assert survey.learners_ahead((7, 1), members=["a"]) == ["a", *names]
