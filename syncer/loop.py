@@ -95,7 +95,7 @@ class Syncer:
             self._lead(log)
             is_complete = self.finished
         finally:
-            self._lease.release(finished=is_complete)
+            self._lease.release(finished=is_complete, steps=self.core.steps if self.core else 0)
 
     def _lead(self, log: Log) -> None:
         core = self.core = self._recover(log)

@@ -63,7 +63,7 @@ class Startup:
                 watch.restart()
             try:
                 leader = watch.poll(time.monotonic())
-                if leader is Leader.FINISHED and is_spare:
+                if leader is Leader.FINISHED and is_spare and not self._is_extended():
                     self._telemetry.log.info("spare_finished", sentence="the leader has finished the run")
                     self.run_has_finished = True
                     return False
@@ -160,6 +160,17 @@ class Startup:
             folder, steps = RunFolder(config.directory.parent), stored.settings.steps
             folder.write_setup(folder.setup().with_length(steps))
             self.config = replace(config, settings=replace(config.settings, steps=steps), open_length=False)
+
+    def _is_extended(self) -> bool:
+        """Whether --steps was raised beyond the length with which the leader has finished."""
+        self._reload_length()
+        record, steps = self._watch.record, self.config.settings.steps
+        if record is None or self.config.open_length or steps <= record.steps:
+            return False
+        if self._warnings.due(time.monotonic()):
+            sentence = f"the leader finished with --steps {record.steps}; start learners again to continue to {steps}"
+            self._telemetry.log.warning("advice", sentence=sentence)
+        return True
 
     def _announce_spare(self) -> None:
         record = self._watch.record

@@ -48,6 +48,8 @@ class LeaseRecord:
     renewal: int = 0
     state: str = "held"
     """held, released, or finished (released at the end of the run)."""
+    steps: int = 0
+    """The length with which the run finished."""
 
     @staticmethod
     def parse(data: bytes) -> LeaseRecord | None:
@@ -55,7 +57,8 @@ class LeaseRecord:
         try:
             record = LeaseRecord(**json.loads(data))
             seconds = min(BUSY_SECONDS, max(0.1, record.seconds))
-            return replace(record, epoch=int(record.epoch), position=int(record.position), seconds=seconds)
+            epoch, position, steps = int(record.epoch), int(record.position), int(record.steps)
+            return replace(record, epoch=epoch, position=position, steps=steps, seconds=seconds)
         except (ValueError, TypeError, OverflowError):
             return None
 
@@ -81,7 +84,7 @@ class Lease:
         )
         self._connected_at = time.monotonic()
         self._renew_until = self._connected_at + BUSY_SECONDS
-        self._state, self._is_lapsing = "held", False
+        self._state, self._steps, self._is_lapsing = "held", 0, False
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="lease", daemon=True)
         self._thread.start()
@@ -98,8 +101,9 @@ class Lease:
         """Keep renewing until the next turn, although that may take long."""
         self._renew_until = time.monotonic() + BUSY_SECONDS
 
-    def release(self, *, finished: bool = False) -> None:
+    def release(self, *, finished: bool = False, steps: int = 0) -> None:
         """Let a spare take over at once, or exit if the run has finished. Without storage the lease just expires."""
+        self._steps = steps
         self._state = "finished" if finished else "released"
         self._closing.set()
         self._thread.join(RELEASE_SECONDS)
@@ -122,7 +126,9 @@ class Lease:
                 problem = "this syncer is stalled or has no broker"
             else:
                 renewal = self._record.renewal + 1
-                self._record = replace(self._record, renewal=renewal, position=self._log.position, state=self._state)
+                self._record = replace(
+                    self._record, renewal=renewal, position=self._log.position, state=self._state, steps=self._steps
+                )
                 self._log.storage.put(KEY, json.dumps(asdict(self._record)).encode())
         except Superseded:
             raise

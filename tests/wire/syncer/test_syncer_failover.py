@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -79,6 +80,16 @@ def test_a_spare_leaves_when_the_run_finishes(tmp_path: Path) -> None:
         run.stop()
         wait_for(lambda: spare.syncer.startup.run_has_finished, "the spare leaves")
         assert not spare.syncer.checkpoints.log.epoch
+
+
+def test_a_spare_with_more_steps_continues_a_finished_run(tmp_path: Path) -> None:
+    with syncer_run(tmp_path, steps=1) as run, spare_of(run, settings=replace(run.settings, steps=500)):
+        learner = run.learner("a")
+        learner.join()
+        wait_for(answers_until(run, learner, lambda: finished(learner)), "the run is finished")
+        run.stop()
+        beat = learner.wait(Beat, lambda beat: beat.epoch == 2)
+        assert (beat.state, beat.steps, list(beat.versions)) == ("running", 500, versions(run))
 
 
 def test_up_refuses_a_served_run_and_an_idle_leader_notices_a_takeover(tmp_path: Path) -> None:
