@@ -71,7 +71,7 @@ class Restored:
 
     state: GlobalModel
     bookkeeping: dict[str, Any] | None = None
-    """None: there is no checkpoint yet, the state is version 0."""
+    """None: there is no intact checkpoint, the state is version 0."""
     warnings: tuple[str, ...] = ()
 
 
@@ -87,6 +87,8 @@ class Checkpoints:
         self.saved_at: float | None = None
         self._intact: _Name | None = None
         """The last checkpoint that was read or written. A newer one in the storage may be damaged."""
+        self._damaged: dict[_Name, str] = {}
+        """The checkpoints that `newest` skipped, with the reasons."""
         self._numbers: dict[str, int] = {}
         self._has_cleaned = False
 
@@ -143,24 +145,29 @@ class Checkpoints:
             "saved_at": time.time(),
         }
         name, older, size = self._write(CHECKPOINT, bookkeeping.get("log_position", 0), tensors, state)
-        kept = self._intact or max(older, default=None)
+        kept = self._intact or max(set(older) - set(self._damaged), default=None)
         self._intact, self.saved_at = name, time.time()
         self._prune((old for old in older if old != kept), kept.position if kept else 0)
         return name.number, size
 
     def newest(self) -> Checkpoint | None:
-        """The newest intact checkpoint, None if there is none yet. SettingError if all of them are damaged."""
+        """The newest intact checkpoint, or None if recovery starts from version 0.
+
+        Raises SettingError if all checkpoints are damaged and the log no longer reaches back to version 0.
+        """
         while names := self._list(CHECKPOINT)[0]:
-            damaged: list[str] = []
+            self._damaged = {}
             for name in reversed(names):
                 try:
-                    return self._read(name, damaged)
+                    return self._read(name, self._damaged.values())
                 except Malformed as error:
-                    damaged.append(str(error))  # the error's traceback would hold the tensors
+                    self._damaged[name] = str(error)  # the error's traceback would hold the tensors
             if names == self._list(CHECKPOINT)[0]:
+                if names[-1].position and self.log.is_complete(names[-1].position):
+                    return None
                 raise SettingError(
-                    f"every checkpoint in {self.storage} is damaged ({damaged[0]}); restore one from a copy, "
-                    f"or {RESCUE}"
+                    f"every checkpoint in {self.storage} is damaged ({self._damaged[names[-1]]}); "
+                    f"restore one from a copy, or {RESCUE}"
                 )
             # Another process writes here and has removed the listed checkpoints: list again.
         return None
@@ -190,7 +197,7 @@ class Checkpoints:
     def restore(self, settings: RunSettings) -> Restored | None:
         """The newest state of this run, None if it was never seeded.
 
-        SettingError if version 0 is damaged, or missing although there are checkpoints; if every checkpoint is damaged;
+        SettingError if version 0 is damaged, or missing although there are checkpoints; if `newest` raises it;
         if they belong to another run or plan than `settings` describe; or if they have a different format.
         OSError if the storage fails.
         """
@@ -216,7 +223,8 @@ class Checkpoints:
             )
         if newest is None:
             model = GlobalModel.from_version_zero(plan, settings, vectors, static)
-            return Restored(state=model, warnings=self._restore_buffers(model))
+            skipped = tuple(f"{error}; version 0 and the log are used instead" for error in self._damaged.values())
+            return Restored(state=model, warnings=skipped + self._restore_buffers(model))
         model = GlobalModel(plan, settings, newest.snapshot, static)
         warnings = newest.warnings + self._restore_buffers(model)
         return Restored(state=model, bookkeeping=newest.bookkeeping, warnings=warnings)

@@ -65,6 +65,10 @@ class Log:
         """Return the number of the last entry in the storage, or 0 if there is none."""
         return max(self._numbers(), default=0)
 
+    def is_complete(self, upto: int) -> bool:
+        """Whether the storage has every entry from the first to number `upto`."""
+        return sum(number <= upto for number in self._numbers()) == upto
+
     def entry(self, number: int) -> Entry:
         """Read one entry. Raises FileNotFoundError or LogDamaged."""
         data = memoryview(self.storage.get(entry_key(number)))

@@ -144,3 +144,21 @@ def test_a_torn_entry_is_refused_and_the_documented_rollback_works(tmp_path: Pat
             storage.delete(key)
         run.start(lease_seconds=0.5)
         assert versions(run) == [0, 0, 0]
+
+
+def test_version_0_and_the_log_replace_the_only_checkpoint(tmp_path: Path) -> None:
+    with logged(tmp_path) as events, syncer_run(tmp_path / "run", checkpoint_every=0) as run:
+        merge_once(run)
+        run.stop()
+        published = run.store.model.model_hash()
+        for count in (1, 2):  # the checkpoint after such a recovery has the same fallback
+            (manifest,) = run.directory.glob("global/checkpoint-*/manifest.json")
+            manifest.write_text("torn")
+            run.start()
+            assert run.store.model.model_hash() == published
+            assert len(events("checkpoint_damaged")) == count
+            run.stop()
+        next(run.directory.glob("global/checkpoint-*/manifest.json")).write_text("torn")
+        run.syncer.checkpoints.log.truncate(2)
+        with pytest.raises(SettingError, match="every checkpoint"):
+            run.syncer.checkpoints.restore(run.settings)
