@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from decoupled_diloco.common.errors import LogDamaged
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.compose.local.final_report import export_model
 from decoupled_diloco.syncer.storage.model_file import save_model
@@ -13,9 +14,7 @@ from syncer_state import answers_until, versions
 from waiting import wait_for
 
 
-def test_an_export_includes_the_log_and_warns_if_that_is_damaged(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_an_export_includes_the_log_and_fails_if_that_is_damaged(tmp_path: Path) -> None:
     folder, published, exported = RunFolder(tmp_path), tmp_path / "a.safetensors", tmp_path / "b.safetensors"
     with syncer_run(tmp_path, checkpoint_every=0) as run:
         folder.write_setup(Setup(settings=run.settings, task=None))
@@ -31,5 +30,12 @@ def test_an_export_includes_the_log_and_warns_if_that_is_damaged(
 
     (tmp_path / "manifest").rename(manifest)
     (tmp_path / "global" / "log" / f"{run.syncer.checkpoints.log.last() + 1:012d}").write_bytes(b"torn")
-    assert export_model(folder, exported).read_bytes() == published.read_bytes()
-    assert "this model lacks the latest updates" in capsys.readouterr().err
+    exported.unlink()
+    with pytest.raises(LogDamaged, match="is torn"):
+        export_model(folder, exported)
+    manifest.unlink()
+    for entry in sorted(tmp_path.glob("global/log/*"))[-2:]:
+        entry.unlink()
+    with pytest.raises(LogDamaged, match="is missing"):
+        export_model(folder, exported)
+    assert not exported.exists()
