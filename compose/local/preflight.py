@@ -186,7 +186,7 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
         run = named.settings.run
     folder = RunFolder((directory or RUNS / check_name("--run", run)).absolute())
     is_new = not folder.holds_run
-    before = stored_setup(storage) if is_new else current_setup(folder, storage)
+    before = stored_setup(storage) if is_new else current_setup(folder, storage, waits=True)
     if before is None:
         setup = new_setup({**given, "run": run}, given.get("quorum"))
     else:
@@ -211,7 +211,7 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
     if is_new:
         create_run(folder.path, setup, storage, is_stored=before is not None)
         setup = replace(setup, storage=folder.setup().storage)
-    save_setup(folder, setup, may_extend="steps" in given)
+    save_setup(folder, setup, may_extend="steps" in given, waits=True)
     return SyncerConfig.of({**given, **vars(setup), "directory": folder.path / "global"})
 
 

@@ -12,11 +12,13 @@ from tempfile import TemporaryDirectory
 from ...common.config import SyncerConfig, storage_location
 from ...common.errors import SettingError
 from ...common.run.folder import MANIFEST, VERSION_ZERO, RunFolder, Setup
-from ...syncer.storage.backend import open_storage, patiently, reported
+from ...syncer.storage.backend import open_storage, patiently, persistently, reported
 from ...syncer.storage.lease import KEY as LEASE
 from ...syncer.storage.lease import LeaseWatch
 from ...syncer.storage.log import PREFIX, RESCUE, Log
 from ...syncer.storage.run_setup import KEY, claim, read_setup, write_setup
+
+ABSENT = "does not hold the run"
 
 
 def stored_setup(given: str) -> Setup | None:
@@ -71,8 +73,10 @@ def create_run(path: Path, setup: Setup, given: str, *, is_stored: bool = False)
     return folder
 
 
-def current_setup(folder: RunFolder, given: str) -> Setup:
+def current_setup(folder: RunFolder, given: str, *, waits: bool = False) -> Setup:
     """Return the settings of an existing run. Another machine may have changed its length since.
+
+    With `waits`, I/O errors of the storage that was used last are retried until it works again.
 
     Raises:
         SettingError: The storage, which is `given` or else the one used last, does not hold this run.
@@ -80,14 +84,15 @@ def current_setup(folder: RunFolder, given: str) -> Setup:
     local = folder.setup()
     location = external_location(folder, given or local.storage)
     with reported(open_storage(location or folder.path / "global")) as storage:
-        stored = patiently(lambda: read_setup(storage))
+        retry = persistently if waits and location == local.storage else patiently
+        stored = retry(lambda: read_setup(storage))
     if not (location or local.storage or (stored and local.open_length)):
         return local
     if stored is None:
         remedy = f"restore it, or {RESCUE}"
         if location != local.storage:
             remedy = f"omit --storage, or stop the run and copy everything from {folder.storage_location} there"
-        raise SettingError(f"{storage} does not hold the run in {folder.name}; {remedy}")
+        raise SettingError(f"{storage} {ABSENT} in {folder.name}; {remedy}")
     setup = replace(stored, local=local.local, storage=location)
     if replace(local.with_length(stored.settings.steps), open_length=stored.open_length, storage=location) != setup:
         raise SettingError(
@@ -97,15 +102,17 @@ def current_setup(folder: RunFolder, given: str) -> Setup:
     return setup
 
 
-def save_setup(folder: RunFolder, setup: Setup, *, may_extend: bool) -> None:
+def save_setup(folder: RunFolder, setup: Setup, *, may_extend: bool, waits: bool = False) -> None:
     """Check that the storage is usable, and record the settings there and in the folder.
 
     Without `may_extend`, external storage is left unchanged, because its leader may be recording the length just now.
+    With `waits`, a run that has begun waits for full or failing storage, because its learners may be training.
     """
     with reported(open_storage(setup.storage or folder.path / "global")) as storage:
-        patiently(lambda: storage.probe(is_shared=bool(setup.storage)))
+        retry = persistently if waits and may_have_begun(str(storage)) else patiently
+        retry(lambda: storage.probe(is_shared=bool(setup.storage)))
         if may_extend or not setup.storage:
-            patiently(lambda: write_setup(storage, setup))
+            retry(lambda: write_setup(storage, setup))
     if setup != folder.setup():
         folder.write_setup(setup)
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from ...common.config import flag, variable
+from ...common.config import SyncerConfig, flag, variable
 from ...common.errors import PERMANENT_EXIT_CODES, DilocoError, Diverged, SaveFailed, SettingError
 from ...common.log import get_logger
 from ...common.net.sockets import Address
@@ -19,12 +19,14 @@ from ...common.process.limits import usable_cores
 from ...common.process.signals import STOP_EXIT_CODES
 from ...common.registry.client import redact_url
 from ...common.run.journal import FOLDER
-from ...syncer.storage.log import RESCUE
+from ...syncer.storage.backend import open_storage
+from ...syncer.storage.lease import Leader, LeaseWatch
+from ...syncer.storage.log import RESCUE, Log
 from .child_processes import Child, ChildProcesses, last_line, spawn
 from .embedded_redis import EmbeddedRedis
 from .hub import FIRST_LEARNER, REMOTE, key_file, local_host
 from .preflight import Prepared
-from .run_storage import may_have_begun
+from .run_storage import ABSENT, may_have_begun
 
 log = get_logger("up")
 
@@ -77,6 +79,8 @@ class Supervisor:
         self._has_merged = False
         self._needs_rescue = False
         """The syncer has lost its storage. The user's `diloco rescue` takes its place."""
+        self._absent_storage: LeaseWatch | None = None
+        """Watches a storage folder that may only be unmounted."""
         self._given_up: set[str] = set()
         """Learners that have diverged."""
         self._joins_before: dict[str, int] = {}
@@ -87,7 +91,11 @@ class Supervisor:
         """Whether the run has had a version 0. Its storage may have been lost or unmounted since."""
         if self._has_merged or self._needs_rescue:
             return True
-        return may_have_begun(self.prepared.setup.storage or str(self.folder.path / "global"))
+        return may_have_begun(self._storage)
+
+    @property
+    def _storage(self) -> str:
+        return self.prepared.setup.storage or str(self.folder.path / "global")
 
     @property
     def is_done(self) -> bool:
@@ -182,6 +190,7 @@ class Supervisor:
         sentences = [self._handle_exit(child, merged) for child in exited]
         if self._needs_rescue:
             self.finished = self.folder.summary().get("state") == "finished"
+            sentences.append(self._restart_if_storage_is_back())
         if exited or self.processes.running() != self._published_pids:
             self.write_run_map()
         return [sentence for sentence in sentences if sentence]
@@ -215,11 +224,28 @@ class Supervisor:
         """Keep the broker and the learners running, since they hold the only copies of the model."""
         self._count_fault(syncer)
         syncer.restart_at, self._needs_rescue = None, True
+        if "://" not in self._storage and (ABSENT in self._last_error("syncer") or not may_have_begun(self._storage)):
+            storage, directory = open_storage(self._storage), self.folder.path / "global"
+            self._absent_storage = LeaseWatch(Log(storage), directory, SyncerConfig.lease_seconds)
         options = ["--run", self.prepared.setup.settings.run, "--dir", str(self.folder.path)]
         key = self._access_variables("syncer").get(variable("key"))
         options += _options(broker=self.broker, redis=self.redis and redact_url(self.redis), key=key)
         command = shlex.join(["diloco", "rescue", *options])
         return f"{self._last_error('syncer')}. Leave this command running, and run in another terminal: {command}"
+
+    def _restart_if_storage_is_back(self) -> str:
+        if self._absent_storage is None or self.finished:
+            return ""
+        with suppress(OSError, SettingError):
+            leader = self._absent_storage.poll(time.monotonic())
+            if leader is Leader.ALIVE:  # a rescue has taken over
+                self._absent_storage = None
+            elif leader is Leader.GONE and self._absent_storage.last and may_have_begun(self._storage):
+                self._absent_storage, self._needs_rescue = None, False
+                syncer = self.processes.children["syncer"]
+                syncer.schedule_restart(time.monotonic())
+                return f"the syncer's storage is back, so it needs no rescue; {syncer.describe_restart()}"
+        return ""
 
     def _would_fail_again(self, learner: Child) -> bool:
         # With --model, exit code 2 during training usually means an invalid row in streamed data. In other runs, the

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from ...common.config import storage_location
 from ...common.errors import MissingLibrary, PeerLost, SettingError
 from ...common.files import WRITING, sync
-from ...common.log import get_logger
+from ...common.log import Repeats, get_logger
 
 T = TypeVar("T")
 Bytes = bytes | memoryview
@@ -125,6 +125,20 @@ def patiently(operation: Callable[[], T]) -> T:
             get_logger("syncer").warning("storage_unavailable", sentence=f"{error}; retrying")
         time.sleep(pause)
         pause = min(2 * pause, 5.0)
+
+
+def persistently(operation: Callable[[], T]) -> T:
+    """Like `patiently`, but also wait without a limit while the storage is full or has I/O errors."""
+    warnings = Repeats(30.0)
+    while True:
+        try:
+            return patiently(operation)
+        except OSError as error:
+            if type(error) is not OSError:  # such as a wrong path or missing permissions
+                raise
+            if warnings.due(time.monotonic()):
+                get_logger("syncer").warning("storage_unavailable", sentence=f"waiting for the run's storage: {error}")
+        time.sleep(0.5)
 
 
 class FolderStorage(Storage):

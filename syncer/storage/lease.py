@@ -232,7 +232,8 @@ def _lock(directory: Path, epoch: int) -> IO[bytes]:
         directory.mkdir(parents=True, exist_ok=True)
         file = path.open("wb", buffering=0)
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        file.write(f"{os.getpid()}\n".encode())
+        with suppress(OSError):  # a full local disk must not prevent a restart
+            file.write(f"{os.getpid()}\n".encode())
         path.replace(directory / LOCK)
     except OSError as error:
         if file is not None:

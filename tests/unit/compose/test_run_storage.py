@@ -127,3 +127,18 @@ def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "obstore.store", None)
     with pytest.raises(SettingError, match="extra storage"):
         start("a", storage="s3://bucket/run")
+
+
+def test_only_a_run_that_has_begun_waits_for_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_once(_: int) -> None:
+        monkeypatch.setattr(os, "fsync", fsync)
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    config, fsync = start("a"), os.fsync
+    monkeypatch.setattr(os, "fsync", fail_once)
+    with pytest.raises(SettingError, match="No space left"):
+        start("a")
+    open_storage("a/global").put("version-0/manifest.json", b"{}")
+    monkeypatch.setattr(os, "fsync", fail_once)
+    assert start("a") == config
+    assert os.fsync is fsync

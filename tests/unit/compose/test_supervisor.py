@@ -17,7 +17,9 @@ from decoupled_diloco.compose.local.child_processes import spawn
 from decoupled_diloco.compose.local.config import UpConfig
 from decoupled_diloco.compose.local.supervisor import FALSE_STARTS, FALSE_STARTS_LATER, Supervisor
 from decoupled_diloco.compose.local.up import join_inputs
-from decoupled_diloco.syncer.storage.log import RESCUE
+from decoupled_diloco.syncer.storage.backend import open_storage
+from decoupled_diloco.syncer.storage.lease import Lease
+from decoupled_diloco.syncer.storage.log import RESCUE, Log
 from waiting import wait_for
 
 FAILS = "import sys; sys.exit('Too many open files')"
@@ -30,7 +32,7 @@ def supervisor(tmp_path: Path) -> Iterator[Supervisor]:
     folder = RunFolder(tmp_path / "runs" / "a")
     (folder.path / "logs").mkdir(parents=True)
     config = SimpleNamespace(learners=2, host=None, broker_port=1, redis=None, data=None)
-    setup = SimpleNamespace(settings=SimpleNamespace(run="a", quorum=1))
+    setup = SimpleNamespace(settings=SimpleNamespace(run="a", quorum=1), storage="")
     supervisor = Supervisor(
         cast("Any", SimpleNamespace(folder=folder, config=config, setup=setup, local=LocalOptions(), command=None))
     )
@@ -192,3 +194,21 @@ def test_the_learners_are_kept_alive_for_a_rescue_if_the_storage_is_lost(supervi
     (supervisor.folder.path / "summary.json").write_text('{"state": "finished"}')
     supervisor.check_processes(merged=True)
     assert supervisor.is_done
+
+
+@pytest.mark.parametrize("is_rescued", [False, True])
+def test_the_syncer_is_restarted_when_its_storage_returns(supervisor: Supervisor, is_rescued: bool) -> None:
+    lives(supervisor, "syncer", f"import sys; print({RESCUE!r}, file=sys.stderr); sys.exit(2)")
+    syncer, directory = supervisor.processes.children["syncer"], supervisor.folder.path / "global"
+    syncer.starts = 2
+    wait_for(lambda: supervisor.check_processes(merged=True), "the syncer has exited")
+    log = Log(open_storage(directory))
+    log.take_over()
+    log.storage.put("version-0/manifest.json", b"{}")
+    lease = Lease(log, directory, 5.0, lambda *_, **__: None)
+    if is_rescued:
+        wait_for((directory / "lease").exists, "the rescue holds the lease")
+        supervisor.check_processes(merged=True)
+    lease.release()
+    supervisor.check_processes(merged=True)
+    assert (syncer.restart_at is None) == is_rescued
