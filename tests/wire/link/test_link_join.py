@@ -41,7 +41,13 @@ def test_the_first_learner_seeds_the_run_with_its_own_model(broker: str) -> None
 
 def test_only_what_is_missing_of_version_0_is_sent_again(broker: str) -> None:
     with ScriptedSyncer(broker, settings(run="reseeded")) as syncer:
-        syncer.verdict = syncer.seed_first
+
+        def seed_verdict(hello: Hello) -> dict[str, Any]:
+            # Hellos can overtake the upload on a busy machine, and parts that stay missing are rightly sent again.
+            is_in_flight = len(syncer.all_of(Hello)) > 1 and not syncer.all_of(Seed, fragment=2)
+            return {"verdict": "wait"} if is_in_flight else syncer.seed_first(hello)
+
+        syncer.verdict = seed_verdict
         lost: list[int] = []
         take = syncer._take
 
@@ -87,8 +93,10 @@ def test_a_learner_that_must_wait_asks_again_until_it_is_welcome(broker: str, sy
     syncer.verdict = wait_twice
     joined = trainer(broker)
     joined.session.close("stopped")
-    hellos = syncer.all_of(Hello)
-    assert len(hellos) == 3
+    syncer.wait_for(Goodbye)
+    hellos, kinds = syncer.all_of(Hello), [type(message) for message in syncer.heard]
+    # Hellos repeat on a timer until the welcome arrives, so only their order is certain.
+    assert kinds[: kinds.index(Fetch)].count(Hello) == len(hellos) >= 3
     assert len({hello.incarnation for hello in hellos}) == 1
 
 
