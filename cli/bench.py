@@ -138,7 +138,7 @@ def chaos(*, as_json: bool, **options: Any) -> None:
     """Kill, freeze and preempt the processes of a run, and measure its recovery.
 
     Reports the recovery time and the lost tokens of each fault. Exits with code 1 if the run does not recover, if a
-    published version is lost or changed, or if the token ledger is wrong. The default schedule takes three minutes.
+    published version is lost or changed, or if the token ledger is wrong. The default schedule takes a few minutes.
 
     Example: diloco bench chaos --seed 7 --faults 24
     """
