@@ -247,7 +247,7 @@ def redis_contents(cluster: Cluster) -> dict[str, object]:
 
 
 # --- Redis and new learners ------------------------------------------------------------------------------------------
-@pytest.mark.parametrize("limit_seconds", [math.inf, full(5, group=3)])
+@pytest.mark.parametrize("limit_seconds", [full(5, group=3)])
 def test_redis_is_right_and_a_learner_joins_after_a_restart_a_takeover_and_a_rescue(
     plan: ChaosBench, limit_seconds: float
 ) -> None:
@@ -256,10 +256,9 @@ def test_redis_is_right_and_a_learner_joins_after_a_restart_a_takeover_and_a_res
         cluster.send("syncer-1", signal.SIGKILL)
         cluster.launch("syncer-1")
         assert seconds_until_ready(cluster, "syncer-1", "restart") <= limit_seconds
-        if math.isfinite(limit_seconds):
-            cluster.send("syncer-1", signal.SIGKILL)
-            cluster.launch("syncer-1", cold_start(cluster, 1))
-            seconds_until_ready(cluster, "syncer-1", "restart, including the import of torch")
+        cluster.send("syncer-1", signal.SIGKILL)
+        cluster.launch("syncer-1", cold_start(cluster, 1))
+        seconds_until_ready(cluster, "syncer-1", "restart, including the import of torch")
 
         start_spare(cluster, "syncer-2")
         lose_site(cluster, 1)
