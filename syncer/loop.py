@@ -40,7 +40,7 @@ from .startup import Startup
 from .storage.backend import PATIENCE_SECONDS, open_storage, patiently, reported
 from .storage.checkpoint import Checkpoints
 from .storage.lease import Lease
-from .storage.log import Log
+from .storage.log import RESCUE, Log
 from .storage.log_reader import LogReader
 from .storage.log_writer import MAX_RETRY_SECONDS, LogWriter
 from .storage.model_file import read_model
@@ -377,8 +377,8 @@ class Syncer:
         if outage:
             raise SaveFailed(
                 f"the syncer stopped while its log could not be written ({outage}); every published update was stored "
-                f"before that, so restart it once the storage works to continue from step {core.wal.durable.t}, or run "
-                "`diloco rescue` if the storage is lost"
+                f"before that, so restart it once the storage works to continue from step {core.wal.durable.t}"
+                + ("" if RESCUE in outage else f"; if the storage is lost, {RESCUE}")
             )
         if not saved:
             error = self.writer.last_error or "see the log"

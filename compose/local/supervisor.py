@@ -203,6 +203,15 @@ class Supervisor:
             and (child.starts > 1 or any(map(self._has_joined, self.learners)))
         ):
             return self._await_rescue(child)
+        if (
+            child.name == "syncer"
+            and child.code == SaveFailed.exit_code
+            and RESCUE in self._last_error("syncer")
+            and self.folder.summary().get("state") != "finished"
+        ):
+            # Giving up would stop the learners, which a rescue needs. The next syncer finds out if the storage is lost.
+            child.schedule_restart(time.monotonic())
+            return f"syncer was stopped while its storage was unavailable; {child.describe_restart()}"
         if _has_failed(child.code):
             if child.name in self.learners and self._would_fail_again(child):
                 child.restart_at = None

@@ -58,9 +58,10 @@ def storage_stall(problem: str, writing_seconds: float, outage_seconds: float) -
 
 
 def describe_storage_outage(problem: str) -> str:
+    advice = "" if "`diloco rescue`" in problem else "; if it is lost, stop this syncer and run `diloco rescue`"
     return (
         f"the log cannot be written ({problem}); learners continue training, and merging resumes once the storage is "
-        "reachable and has space; if it is lost for good, stop this syncer and run `diloco rescue`"
+        f"reachable and has space{advice}. Keep the learners and `diloco up` running"
     )
 
 

@@ -196,6 +196,13 @@ def test_the_learners_are_kept_alive_for_a_rescue_if_the_storage_is_lost(supervi
     assert supervisor.is_done
 
 
+def test_stopping_a_syncer_that_lost_its_storage_does_not_end_the_run(supervisor: Supervisor) -> None:
+    lives(supervisor, "syncer", f"import sys; print({RESCUE!r}, file=sys.stderr); sys.exit(6)")
+    (sentence,) = wait_for(lambda: supervisor.check_processes(merged=True), "the syncer has exited")
+    assert "storage was unavailable" in sentence
+    assert supervisor.processes.children["syncer"].restart_at is not None
+
+
 @pytest.mark.parametrize("is_rescued", [False, True])
 def test_the_syncer_is_restarted_when_its_storage_returns(supervisor: Supervisor, is_rescued: bool) -> None:
     lives(supervisor, "syncer", f"import sys; print({RESCUE!r}, file=sys.stderr); sys.exit(2)")
