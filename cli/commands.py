@@ -191,10 +191,14 @@ def rescue(context: click.Context, /, exclude: tuple[str, ...], timeout_seconds:
 
     Example: diloco rescue --broker tcp://HOST:5550 --run my-run
     """
+    from ..common.run.folder import RunFolder
     from ..compose.local.rescue import rescue_config, rescue_run
     from ..syncer.__main__ import main as run_syncer
 
     config = rescue_config(explicit_options(context))
+    syncer_log = RunFolder(config.directory.parent).log("syncer")
+    if context.obj["log_file"] is None and syncer_log.is_file():
+        context.obj["log_file"] = syncer_log  # `diloco up` reads it to learn who has joined, and when the run ends
     _open_log(context, "syncer", None)
     config = rescue_run(config, exclude, timeout_seconds)
     _log_settings(context, "syncer", config)

@@ -240,7 +240,8 @@ class Supervisor:
         key = self._access_variables("syncer").get(variable("key"))
         options += _options(broker=self.broker, redis=self.redis and redact_url(self.redis), key=key)
         command = shlex.join(["diloco", "rescue", *options])
-        return f"{self._last_error('syncer')}. Leave this command running, and run in another terminal: {command}"
+        advice = "To rescue the run, leave `diloco up` running, and run in another terminal"
+        return f"{self._last_error('syncer')}. {advice}: {command}"
 
     def _restart_if_storage_is_back(self) -> str:
         if self._absent_storage is None or self.finished:

@@ -30,7 +30,9 @@ def test_the_command_that_the_error_names_finishes_the_run(tmp_path: Path, reque
             assert restarted.wait(START_SECONDS) == 2
             assert "`diloco rescue`" in restarted.output
 
-        environment = {"DILOCO_LOG_FILE": str(tmp_path / "syncer.jsonl"), "DILOCO_REDIS": redis.url}
+        folder.log("syncer").parent.mkdir(parents=True, exist_ok=True)
+        folder.log("syncer").symlink_to(tmp_path / "syncer.jsonl")  # the rescue continues the log that `up` reads
+        environment = {"DILOCO_REDIS": redis.url}
         with Process(tmp_path, "rescue", *options, environment=environment) as rescue:
             run.processes["syncer"] = rescue
             rescue.wait_for_output("syncer_started", START_SECONDS)
