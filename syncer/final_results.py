@@ -75,7 +75,12 @@ def warn_buffers(core: SyncerCore, telemetry: Telemetry) -> None:
     finished, buffers = core.phase is Phase.FINISHED, core.end_of_run.buffers
     static = core.store.model.plan.layout.static
     live = [s.name for s in static if s.kind == "buffer" and s.dtype in TRAINABLE_DTYPES]
-    if (finished and (buffers.offered or (live and core.end_of_run.unconfirmed))) or (live and not finished):
+    # Restored members may have offered their buffers to a syncer that crashed, and exited since.
+    members = core.coordinator.members.by_name.values()
+    is_unheard = core.end_of_run.unconfirmed or (
+        all(m.is_restored for m in members) and any(m.state != "left" for m in members)
+    )
+    if (finished and (buffers.offered or (live and is_unheard))) or (live and not finished):
         reason = _without_buffers(buffers) if finished else "the run was stopped"
         telemetry.warn(
             "buffers_of_version_0",

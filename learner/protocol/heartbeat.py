@@ -228,7 +228,8 @@ class Departure:
         if changed is None or not changed.count or beat is None or (beat.state == "finished" and beat.buffers_held):
             return False
         self._leaving_since = now if self._leaving_since is None else self._leaving_since
-        if self._contact.is_live(now) and now - self._leaving_since < BUFFERS_SECONDS:
+        may_be_asked = self._contact.is_live(now) or beat.state != "stopping"  # a crashed syncer may get a successor
+        if may_be_asked and now - self._leaving_since < BUFFERS_SECONDS:
             self._mailbox.note_progress(now)
             return True
         if not self._has_warned:

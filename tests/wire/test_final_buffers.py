@@ -289,7 +289,22 @@ def test_a_learner_gives_its_buffers_when_it_is_asked_again_if_need_be_and_leave
     assert not closing.is_alive()
 
 
-def test_a_learner_leaves_a_syncer_that_is_gone_before_it_took_the_buffers(syncer: ScriptedSyncer) -> None:
+def test_a_learner_keeps_its_buffers_for_the_successor_of_a_crashed_syncer(syncer: ScriptedSyncer) -> None:
+    _, session = finished(syncer)
+    syncer.beating = False
+    closing = threading.Thread(target=session.close, daemon=True)
+    closing.start()
+    assert syncer.wait_for(Goodbye, 10, buffers=1), "the syncer counts as silent after six of them"
+    syncer.beat_more, syncer.beating = {"buffer_source": (session.name, session.incarnation)}, True
+    assert syncer.wait_for(Buffers)
+    syncer.beat_more |= {"buffers_held": True}
+    closing.join(30)
+
+
+def test_a_learner_leaves_a_syncer_that_is_gone_before_it_took_the_buffers(
+    syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(heartbeat, "BUFFERS_SECONDS", 0.3)
     _, session = finished(syncer)
     syncer.beating = False
     session.close()
