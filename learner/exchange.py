@@ -35,7 +35,7 @@ class ModelExchange:
 
     def adopt(self, arrivals: Sequence[Arrival], *, reset: bool) -> None:
         """Adopt the arrivals by the run's rule; with `reset` keep none of the learner's own progress."""
-        self._take(arrivals, "overwrite" if reset else self.settings.adopt)
+        self._take(arrivals, "overwrite" if reset else self.settings.adopt, may_keep=not reset)
         if reset:
             self._captures.clear()
             self.counters.reset()
@@ -62,9 +62,13 @@ class ModelExchange:
         calls = [call for call in self.counters.last_calls(self.settings.run) if call.fragment not in overwritten]
         self._mailbox.hand_in(UnmergedWork(calls, self._capture, deadline))
 
-    def _take(self, arrivals: Sequence[Arrival], how: str) -> None:
+    def _take(self, arrivals: Sequence[Arrival], how: str, *, may_keep: bool = False) -> None:
         for arrival in arrivals:
-            since = self._write(arrival, how)
+            is_delayed = may_keep and arrival.is_delayed and how != "rebase"
+            if is_delayed and self.counters.has_outrun(arrival.fragment, arrival.public.version, arrival.own):
+                since = arrival.own  # only the anchor moves, so the next delta holds the work of the outage
+            else:
+                since = self._write(arrival, how)
             self.public[arrival.fragment] = arrival.public
             self.counters.adopted(arrival.fragment, arrival.public.version, since)
 

@@ -60,6 +60,8 @@ class LearnerJournal:
             row["progress"], self._progress = self._progress, None
         if arrivals:
             row["adopted"] = [[a.fragment, a.epoch, a.public.version, int(a.own is not None)] for a in arrivals]
+        if delayed := [a.fragment for a in arrivals if a.is_delayed]:
+            row["delayed"] = delayed
         if reset:
             row["reset"] = True
         if answered:

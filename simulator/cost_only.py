@@ -159,7 +159,12 @@ class CountingTrainee:
 
     def _adopt(self, arrival: Arrival, *, reset: bool) -> None:
         until = self._captured.pop(arrival.fragment, None)
-        kept = arrival.own if self._rebases and not reset and until is not None and until == arrival.own else None
+        is_outrun = arrival.is_delayed and self._counters.has_outrun(arrival.fragment, arrival.public.version, until)
+        kept = (
+            arrival.own
+            if (self._rebases or is_outrun) and not reset and until is not None and until == arrival.own
+            else None
+        )
         self._public[arrival.fragment] = arrival.public
         self._counters.adopted(arrival.fragment, arrival.public.version, kept)
 

@@ -319,7 +319,8 @@ class _ReplayedLearner:
         mailbox.taped_progress = Progress(row.get("progress", 0.0), context.settings.steps)
         adopted = [(p, e, self._version(number, p, v), own) for p, e, v, own in row.get("adopted", ())]
         arrivals = [
-            Arrival(p, e, public, public.part_of(self._me.who) if own else None) for p, e, public, own in adopted
+            Arrival(p, e, public, public.part_of(self._me.who) if own else None, p in row.get("delayed", ()))
+            for p, e, public, own in adopted
         ]
         mailbox.deliver(arrivals, reset=bool(row.get("reset")))
         calls = [context.calls[slot, attempt] for slot, attempt, _ in row.get("captured", ())]

@@ -464,6 +464,8 @@ class Update(Chunked, kind="fragment"):
     """Identifies the new version (`version_digest` in common/tensors/digests.py)."""
     withheld: int = _f(_whole(0, 2**22), default=0)
     """Number of trailing chunks that are not broadcast. Each learner fetches them at its own rate."""
+    delayed: bool = _f(_flag, default=False)
+    """A storage outage held up its publication."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -223,7 +223,7 @@ class RankZeroMailbox(MeshMailbox):
         decision |= {"is_over": boundary.is_over, "may_stop": boundary.may_stop}
         if boundary.arrivals:
             decision["arrivals"] = [
-                [a.fragment, a.epoch, a.public.version, a.public.digest, a.own] for a in boundary.arrivals
+                [a.fragment, a.epoch, a.public.version, a.public.digest, a.own, a.is_delayed] for a in boundary.arrivals
             ]
             decision["reset"] = boundary.reset
         if boundary.calls != self._calls_sent:
@@ -295,9 +295,13 @@ class OtherRankMailbox(MeshMailbox):
             self._open_calls = tuple(Call(**fields) for fields in decision["calls"])
         arrivals = tuple(
             Arrival(
-                fragment, epoch, PublicFragment(version, self._shard(fragment, digest), digest), own and Counts(*own)
+                fragment,
+                epoch,
+                PublicFragment(version, self._shard(fragment, digest), digest),
+                own and Counts(*own),
+                is_delayed,
             )
-            for fragment, epoch, version, digest, own in decision.get("arrivals", ())
+            for fragment, epoch, version, digest, own, is_delayed in decision.get("arrivals", ())
         )
         final, failure = decision.get("final"), decision.get("failure")
         return Boundary(

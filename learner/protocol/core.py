@@ -288,7 +288,8 @@ class LearnerCore:
             if public_model.complete:
                 self._complete_fetch(public_model)
         elif public is not None:
-            self.mailbox.deliver([self._arrival(message.fragment, public)])
+            is_delayed = isinstance(message, Update) and (message.delayed or message.fragment in self._outdated)
+            self.mailbox.deliver([self._arrival(message.fragment, public, is_delayed=is_delayed)])
             if message.fragment in self._outdated:
                 self._outdated.remove(message.fragment)
                 self._publish_calls()
@@ -315,8 +316,8 @@ class LearnerCore:
         is_running = self._contact.beat is not None and self._contact.beat.state == "running"
         return is_running and self._downlink is not None and self._downlink.is_slow and self._contact.has_backlog
 
-    def _arrival(self, fragment: int, public: PublicFragment) -> Arrival:
-        return Arrival(fragment, self.epoch, public, public.part_of(self.me.who))
+    def _arrival(self, fragment: int, public: PublicFragment, *, is_delayed: bool = False) -> Arrival:
+        return Arrival(fragment, self.epoch, public, public.part_of(self.me.who), is_delayed)
 
     def _complete_fetch(self, public_model: PublicModel) -> None:
         """Every fragment is here: the join is complete, or the whole model is handed over again."""

@@ -57,6 +57,13 @@ class Counters:
         state.captured_steps = self.now.steps
         self.versions = tuple(each.version for each in self.fragments)
 
+    def has_outrun(self, fragment: int, version: int, own: Counts | None) -> bool:
+        """Whether `version` comes next, and more steps have followed its capture `own` than that capture covered."""
+        state = self.fragments[fragment]
+        if own is None or version != state.version + 1:
+            return False
+        return self.now.steps - own.steps > own.steps - state.since.steps > 0
+
     def reset(self) -> None:
         """Deltas that were not merged are dropped, so the open calls may be answered again."""
         for state in self.fragments:

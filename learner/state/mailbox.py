@@ -68,6 +68,8 @@ class Arrival:
     public: PublicFragment
     own: Counts | None = None
     """Counters of the learner's own capture that was merged into it."""
+    is_delayed: bool = False
+    """An outage of the syncer or its storage held it up."""
 
 
 @dataclass(frozen=True)

@@ -403,7 +403,8 @@ class SyncerCore:
         closed, fragment, log_seconds = merge.closed, merge.result.fragment, now - merge.computed_at
         was_outage = log_seconds >= coordinator.rounds.outage_seconds
         coordinator.commit(closed, merge.result.digest, now, merge.seconds, log_seconds)
-        for update in self.store.commit(merge.update, merge.result, self.wal.position, now):
+        first = replace(merge.update, delayed=was_outage)
+        for update in self.store.commit(first, merge.result, self.wal.position, now):
             self.actions.send(update)
         self.store.deltas.merged(closed)
         if was_outage:

@@ -143,6 +143,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "steps_to": COUNTS,
     "codec": st.sampled_from(CODEC_NAMES),
     "withheld": st.integers(0, 2**22),
+    "delayed": st.booleans(),
     "nonce": INCARNATIONS,
     "buffer_source": st.none() | st.tuples(NAMES, INCARNATIONS),
     "buffers_held": st.booleans(),

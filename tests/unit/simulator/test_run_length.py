@@ -103,7 +103,8 @@ class Run:
         storage: VirtualStorage | None = None,
         **given: Any,
     ) -> None:
-        settings = RunSettings(codec_up="f32", codec_down="f32", adopt="rebase", **given)
+        given.setdefault("adopt", "rebase")
+        settings = RunSettings(codec_up="f32", codec_down="f32", **given)
         plan = plan_for(layout_of(new_model()), settings)
         self.model = GlobalModel.from_version_zero(plan, settings, [torch.zeros(128) for _ in range(4)], b"")
         config = SyncerConfig(
@@ -315,3 +316,23 @@ def test_steps_during_a_syncer_outage_are_counted_and_merged_once(away_seconds: 
     assert run.finish(learner) == [100] * 4
     assert learner.progress == list(range(100))
     assert run.network.coordinator.rounds.ledger.total().merged == 100
+
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["storage outage", "killed before publishing"])
+def test_a_delayed_update_does_not_overwrite_the_work_of_an_outage(is_killed: bool) -> None:
+    storage = VirtualStorage(0.01)
+    run = Run(2, storage=storage, adopt="overwrite")
+    learners = [run.add(name, ScriptLength(steps=100), lambda me: me.train(data=range(100)).finish()) for name in "ab"]
+
+    def kill_once_logged() -> None:
+        wal = run.network.syncer.wal
+        if wal.writing and max(storage.entries) > wal.position:
+            run.network.kill_syncer(20)
+        else:
+            run.network.at(run.network.now + 0.002, kill_once_logged)
+
+    run.network.at(3, kill_once_logged if is_killed else partial(setattr, storage, "away_until", 23))
+    final = run.finish(*learners)
+    assert run.network.now > 23
+    assert 95 <= final[0] <= final[-1] <= 100
+    assert run.network.coordinator.rounds.ledger.total().merged == pytest.approx(sum(final) / 2, abs=2)
