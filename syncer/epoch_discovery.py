@@ -8,9 +8,11 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
+from itertools import compress
 
+from ..common.config import BEAT_SECONDS, SILENT_BEATS
 from ..common.log import Silence
-from ..common.net.messages import Alive, Beat
+from ..common.net.messages import Alive, Beat, Who
 from .transport import Transport
 
 WAIT_SECONDS = 0.1
@@ -21,6 +23,8 @@ LEAP = 2**32
 """
 SENDERS = 10_000
 """Maximum number of learners whose versions are kept."""
+DIGESTS = 32
+"""Maximum number of digests that are kept for each of them."""
 
 
 def is_ahead(versions: Sequence[int], stored: Sequence[int]) -> bool:
@@ -35,13 +39,17 @@ class KnownEpochs:
     """Another syncer sends beats. A single one may be the last of a dead syncer, which the broker has repeated."""
     _reports: dict[str, tuple[int, tuple[int, ...]]] = field(default_factory=dict)
     """Sender -> (epoch, versions) of its last message; '' is the syncer."""
+    _learners: dict[str, tuple[float, int, tuple[str, ...]]] = field(default_factory=dict)
+    """Name -> time, incarnation and digests of its last report. Runs can share version 0, so that is left out."""
 
-    def take(self, message: object) -> None:
+    def take(self, message: object, now: float = 0.0) -> None:
         if isinstance(message, Beat):
             self.is_served = "" in self._reports
             self._reports[""] = (message.epoch, message.versions)
         elif isinstance(message, Alive) and (message.name in self._reports or len(self._reports) < SENDERS):
             self._reports[message.name] = (message.epoch, message.versions)
+            merged = tuple(compress(message.digests, message.digest_versions))[:DIGESTS]
+            self._learners[message.name] = (now, message.incarnation, merged)
 
     @property
     def knows_merges(self) -> bool:
@@ -64,8 +72,17 @@ class KnownEpochs:
         ahead = [name for name, (epoch, held) in reports.items() if epoch >= stored_epoch and is_ahead(held, stored)]
         return sorted(ahead) if 2 * len(ahead) > len(reports) else []
 
+    def strangers(self, members: Collection[Who], digests: Collection[str], now: float) -> list[str]:
+        """Return the live learners that hold merges, unless any is one of `members` or holds one of `digests`."""
+        live = {
+            (name, n): held for name, (at, n, held) in self._learners.items() if now - at < SILENT_BEATS * BEAT_SECONDS
+        }
+        if any(who in members or any(each in digests for each in held) for who, held in live.items()):
+            return []
+        return sorted(name for (name, _), held in live.items() if held)
+
     def copy(self) -> KnownEpochs:
-        return replace(self, _reports=self._reports.copy())
+        return replace(self, _reports=self._reports.copy(), _learners=self._learners.copy())
 
 
 class EpochDiscovery:
@@ -113,6 +130,6 @@ class EpochDiscovery:
             silence.end()
             began, heard_since = now, heard_since or now
             for message in self._transport.receive():
-                self._known.take(message)
+                self._known.take(message, now)
             self._heard_seconds = now - heard_since
             self._connected.set()

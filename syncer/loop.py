@@ -137,6 +137,8 @@ class Syncer:
             store = FragmentStore(restored.state, log.epoch)
             resumed = core.wal.replay(store, restored.bookkeeping, self._read_log(log, core))
             self.startup.refuse_outdated(store.model.versions, resumed)
+            if resumed is not None:
+                self.startup.refuse_foreign(map(store.model.version_digest, range(store.model.plan.P)), resumed)
             self.clock.turn(connected=False)  # the recovery must not shorten the wait for the learners
             t = self._serve(core, store, resumed)
             if resumed is not None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -104,6 +105,20 @@ class Startup:
         if ahead := known.learners_ahead(versions, epoch, members):
             problem += f" than {first_names(ahead)} (if you distrust them, use `diloco keys revoke` and start again)"
         self._refuse(problem, by_learners=bool(ahead), by_redis=in_redis)
+
+    def refuse_foreign(self, digests: Iterable[str], bookkeeping: Row) -> None:
+        """Raise SettingError if the learners belong to a different run with this name, whose model they would lose."""
+        members = {(name, incarnation) for name, incarnation, *_ in bookkeeping["rounds"]["members"]}
+        prefixes = {digest[:16] for digest in digests}
+        for seconds in (0.0, math.inf):  # listen to all before refusing
+            strangers = self._discovery.survey(self._stopped, seconds).strangers(members, prefixes, time.monotonic())
+            if not strangers:
+                return
+        raise SettingError(
+            f"the learners on {self.config.broker} ({first_names(strangers)}) train a different run named "
+            f"{self.config.settings.run} than the one in {self._log.storage}; pass their run's --storage or --dir, "
+            "or stop them to continue this one"
+        )
 
     def _claim(self) -> bool:
         """Try to create the takeover entry."""

@@ -79,3 +79,11 @@ def test_many_names_cannot_outvote_a_member_that_agrees_with_the_storage() -> No
         assert not survey.learners_ahead(stored, members=["a", *names])
     assert survey.learners_ahead((7, 2), members=["silent"]) == names
     assert survey.learners_ahead((7, 1), members=["a"]) == ["a", *names]
+
+
+def test_learners_of_a_different_run_with_the_same_name_are_recognized() -> None:
+    alive = replace(ALIVE, digests=("a" * 16, "0" * 16), digest_versions=(7, 0))
+    assert heard(alive).strangers({("a", 2)}, {"b" * 16, "0" * 16}, 1.0) == ["a"]
+    assert not heard(alive).strangers((), {"a" * 16}, 1.0), "it joined after the last log entry"
+    assert not heard(alive).strangers((), (), 60.0), "it has exited"
+    assert not heard(alive, replace(alive, name="b")).strangers({("b", 1)}, (), 1.0), "one member outweighs it"
