@@ -299,7 +299,8 @@ class Mailbox:
         with self._changed:
             if boundary.tokens is not None and (status := self.status) and self.beat:
                 self._clock.count_step(status.times.step_seconds)
-            return boundary._replace(is_over=self._clock.is_over and not boundary.exhausted, may_stop=self.may_stop)
+            is_over = self._clock.is_over or self._clock.is_probably_over
+            return boundary._replace(is_over=is_over and not boundary.exhausted, may_stop=self.may_stop)
 
     def agree_to_finish(self) -> None:
         """In a mesh, wait until all ranks have stopped training. Raises SettingError if one takes another step."""

@@ -8,7 +8,7 @@ from itertools import pairwise
 from operator import lt
 from typing import NamedTuple
 
-from ...common.config import BEAT_SECONDS
+from ...common.config import BEAT_SECONDS, SILENT_BEATS
 from ...common.net.messages import Beat
 from ...common.numerics import Ema
 
@@ -54,6 +54,7 @@ class RunClock:
         """Local steps, and global steps per local step."""
         self._merges: deque[tuple[int, int]] = deque(maxlen=MERGES)
         """Global and local step at each recent merge."""
+        self._steps_at_beat, self._is_cut_off = 0, False
 
     def receive(self, beat: Beat, now: float, *, is_pacer: bool = False) -> None:
         if (
@@ -65,7 +66,10 @@ class RunClock:
             self._merges.clear()
         if self._beat is None or self._beat.pacer is None or beat.t > self._t + self._trained:
             self._t, self._received_at, self._trained = beat.t, now, 0.0
-        self._beat, self._is_pacer = beat, is_pacer
+        last, self._beat, self._is_pacer = self._beat or beat, beat, is_pacer
+        # After an outage, the syncer's step is outdated until the pacer has reported or has been replaced.
+        if not self._is_cut_off or beat.pacer != last.pacer or (beat.epoch == last.epoch and beat.t > last.t):
+            self._steps_at_beat, self._is_cut_off = self._steps, False
         if is_pacer:
             self._reported = max(self._reported, beat.t)
 
@@ -90,6 +94,7 @@ class RunClock:
             elif step_seconds and beat.step_seconds:
                 self._step_size = step_seconds / beat.step_seconds
             self._trained += self._step_size
+            self._is_cut_off = (self._steps - self._steps_at_beat - 1) * step_seconds >= SILENT_BEATS * BEAT_SECONDS
 
     @property
     def is_counted(self) -> bool:
@@ -103,6 +108,12 @@ class RunClock:
         # After the last step, beats have no pacer but still say "running" until the end is in the syncer's log.
         reached = self._reported if self._is_pacer else self._beat.t
         return self._beat.state in ("draining", "finished") or reached >= self._beat.steps
+
+    @property
+    def is_probably_over(self) -> bool:
+        """Whether the pacer should have taken the last step by now, while no syncer is there to say so."""
+        beat = self._beat
+        return beat is not None and self._is_cut_off and self._t + self._trained >= beat.steps
 
     def progress(self, now: float) -> Progress:
         beat = self._beat

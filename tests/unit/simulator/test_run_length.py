@@ -336,3 +336,13 @@ def test_a_delayed_update_does_not_overwrite_the_work_of_an_outage(is_killed: bo
     assert run.network.now > 23
     assert 95 <= final[0] <= final[-1] <= 100
     assert run.network.coordinator.rounds.ledger.total().merged == pytest.approx(sum(final) / 2, abs=2)
+
+
+@pytest.mark.parametrize("pacer_steps", [100, 60], ids=["the pacer finishes", "the pacer leaves"])
+def test_nobody_trains_past_the_end_during_a_syncer_outage(pacer_steps: int) -> None:
+    run = Run(2, storage=VirtualStorage(0.01))
+    run.add("a", ScriptLength(steps=100), lambda me: me.train(data=range(pacer_steps)))
+    other = run.add("b", ScriptLength(steps=100), Learner.train)
+    run.network.at(4, partial(run.network.kill_syncer, 20))
+    assert run.finish(other) == pytest.approx([100] * 4, abs=8)
+    assert other.session.local_steps == pytest.approx(100, abs=8)
