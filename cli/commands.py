@@ -183,7 +183,7 @@ def syncer(context: click.Context, /, **_options: Any) -> int:
 )
 @click.pass_context
 def rescue(context: click.Context, /, exclude: tuple[str, ...], timeout_seconds: float, **_options: Any) -> int:
-    """Continue a run whose storage is lost, from its learners' copies.
+    """Continue a run from its learners after losing its storage.
 
     Compares the digests of the live learners, downloads the model and the run's settings from them, writes a
     checkpoint, and then runs as the syncer. Refuses if a syncer is alive or the storage is intact. Damaged files are

@@ -11,7 +11,7 @@ from ..common.tensors.fragments import Fragment
 from ..learner.model.static_tensor_changes import StaticChanges
 from ..learner.net.link import SessionLink
 from ..learner.protocol.public_model import PublicModel
-from ..learner.state.counters import Counters
+from ..learner.state.counters import Counters, Counts
 from ..learner.state.mailbox import Arrival, Capture, Joined, TrainingStatus, UnmergedWork
 from ..learner.state.timing import StepTimer
 from ..syncer.model.global_model import MergeResult
@@ -114,7 +114,7 @@ class CountingTrainee:
         self._counters, self._timer = Counters(link.me.who, joined.plan.P), StepTimer(link.now())
         self._public = list(joined.public)
         self._finished = False
-        self._captured: dict[int, object] = {}
+        self._captured: dict[int, Counts] = {}
         """Fragment -> end of its last capture that is not adopted yet."""
         for fragment, public in enumerate(joined.public):
             self._counters.adopted(fragment, public.version)

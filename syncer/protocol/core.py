@@ -248,7 +248,10 @@ class SyncerCore:
 
     def _hello(self, hello: Hello, now: float, real: float) -> None:
         self.end_of_run.requested_at = now
+        was_live = self._is_live(hello)
         reply = self.admission.hello(hello, self.coordinator, now, finished=self.phase is Phase.FINISHED)
+        if self._is_live(hello) and not was_live:
+            self.actions.append(PublishStatus())
         if reply is not None and reply.verdict == "finished":
             reply = self.end_of_run.hello(hello, real)
         if self.coordinator is not None and (starters := self.admission.gate.release()):
@@ -258,6 +261,10 @@ class SyncerCore:
                 self._publish_beat(now, real)
             is_admitted = reply.verdict in ("welcome", "finished")
             self.admission.welcome(hello.who, reply, self.store.model if is_admitted else None)
+
+    def _is_live(self, sender: Identified) -> bool:
+        member = self.coordinator.members.get(sender.who) if self.coordinator else None
+        return member is not None and member.state == "live"
 
     def _start(self, starters: list[Hello], coordinator: Coordinator, now: float, real: float) -> None:
         """Determine the run's length, and welcome its first learners together."""

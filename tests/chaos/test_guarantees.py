@@ -328,7 +328,7 @@ def test_learners_train_on_while_the_storage_is_away_and_merging_resumes(tmp_pat
     trained, lost = sum(after.values()) - sum(before.values()), history.lost_tokens(before, after)
     print(f"away for {seconds} s: merging resumed after {resumed:.1f} s; {lost} of {trained} tokens were lost")
     assert trained >= 0.8 * plan.learners * TOKENS * seconds / plan.step_seconds
-    assert lost <= trained / 4, "only the few fragments whose rounds were open may lose their work"
+    assert lost <= trained / 10, "delayed updates must not overwrite the work of the outage"
 
 
 # --- the command -----------------------------------------------------------------------------------------------------

@@ -189,10 +189,10 @@ def test_a_tape_whose_writer_was_killed_is_read_up_to_its_last_whole_line(change
     ("content", "said"),
     [
         ("no json\n", "line 1: not an event"),
-        ('{"what": "tape", "version": 3, "of": "syncer"}\n', "has no 'epoch'"),
+        ('{"what": "tape", "version": 4, "of": "syncer"}\n', "has no 'epoch'"),
         (
             '{"what": "tape", "version": 1, "of": "syncer", "epoch": 1}\n',
-            "a tape of version 1, but this program reads version 3",
+            "a tape of version 1, but this program reads version 4",
         ),
         ('["what"]\n', "line 1: not an event"),
     ],
