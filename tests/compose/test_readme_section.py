@@ -65,7 +65,7 @@ def test_the_section_pasted_line_by_line_works_beside_a_second_project(build_fil
     files = [FILE, "compose/compose.text.yaml"]
     with (
         Project(steps="96", quorum=str(LEARNERS)) as project,
-        Project(files=files, text=str(text), results=str(results), steps="48") as second,
+        Project(files=files, text=str(text), results=str(results), steps="48", quorum="2") as second,
     ):
         project.files += build_files
         terminal = Terminal(project, place)

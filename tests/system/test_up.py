@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.compose.local.final_report import judge_final
-from run import TEXT, TOKENS_A_STEP, Run
+from run import START_SECONDS, TEXT, TOKENS_A_STEP, Run
 
 KEYS = {
     "run",
@@ -146,7 +146,7 @@ def test_a_finished_run_is_replayed_to_the_same_bits(finished: Run, capsys: pyte
 # --- runs that cannot start ------------------------------------------------------------------------------------------
 def test_a_learner_that_cannot_start_ends_the_run_with_its_own_sentence(tmp_path: Path) -> None:
     with Run(tmp_path, "--device", "nonsense") as run:
-        assert run.wait() == 2, run.output
+        assert run.wait(START_SECONDS) == 2, run.output
         assert run.output.splitlines()[-1].startswith("diloco: --device nonsense")
         assert not run.folder.path.exists(), "the same command must work once the device is right"
 
