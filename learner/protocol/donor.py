@@ -64,6 +64,8 @@ class Donor:
             self._beat, self._beat_at, self._t = beat, now, max(self._t, beat.t)
             self._upload, self._digests = None, {}
             self.chunks.clear()
+        elif self._beat is None:  # the syncer may die between seeding and its first beat with versions
+            self._beat = beat
 
     def note_capture(self, capture: Capture) -> None:
         self._tokens_from[capture.call.fragment] = capture.since.tokens

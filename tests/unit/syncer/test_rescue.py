@@ -156,6 +156,14 @@ def test_a_published_content_digest_breaks_a_tie() -> None:
     assert rescue(Learner("a", (16, 15), error=0.5), Learner("b", (16, 15)))[0] == [16, 15]
 
 
+def test_a_learner_whose_last_heartbeat_predates_the_seeding_offers_its_copy() -> None:
+    learner = Learner("a", (0, 0))
+    learner.donor = Donor(Identity(run="run", name="a", incarnation=1, layout=LAYOUT))
+    learner.donor.note_beat(replace(BEAT, versions=(), t=0), 0.0)
+    learner.donor.note_join(Joined(PLAN, SETTINGS, None, 3, 0, (), b""))
+    assert rescue(learner)[0] == [0.0, 0.0]
+
+
 def test_lost_chunks_are_requested_again() -> None:
     losses = [True, False, True, True]
     lossy = Learner("a", fault=lambda m: None if isinstance(m, Seed) and losses and losses.pop(0) else m)
