@@ -13,7 +13,7 @@ SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Each of the hundreds of processes that the tests start would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
+.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -29,11 +29,14 @@ $(DONE): pyproject.toml constraints.txt
 run: setup       ## train a small language model with 2 learners on this machine
 	$(BIN)/diloco up
 
-test: setup      ## run all tests that need no special hardware or tools
+test: setup      ## run the unit and wire tests, and a few whole runs
 	$(BIN)/pytest $(SHARED)
 
 test-fast: setup ## run the unit and wire tests; they start no whole run
 	$(BIN)/pytest $(SHARED) tests/unit tests/wire
+
+test-slow: setup ## run the other tests of whole runs: faults, insiders, meshes and commands
+	$(BIN)/pytest $(SHARED) -m 'slow and not tools'
 
 check: setup     ## check lint, format, import rules and types
 	$(BIN)/ruff check .

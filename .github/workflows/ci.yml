@@ -20,8 +20,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The same targets as .ci/run.
-        target: [check, test, test-fuzz, test-network, test-tools, test-storage, test-wheel, test-compose, test-extras-smoke]
+        # The targets of .ci/run, and longer ones.
+        target: [check, test, test-slow, test-fuzz, test-network, test-tools, test-storage, test-wheel, test-compose, test-extras-smoke]
     env:
       # The default build of PyTorch includes several GB of CUDA libraries.
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu

@@ -13,6 +13,8 @@ from run import MODEL, SCHEDULE, START_SECONDS, STOP_SECONDS, TEXT, Process, Run
 from transport import free_ports
 from waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def lonely(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:

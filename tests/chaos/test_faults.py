@@ -20,6 +20,8 @@ from decoupled_diloco.simulator.replay import replay_decisions
 from run import START_SECONDS, TEXT, Process, Run, check_token_ledger, wait_until_ended
 from waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 LAST_STEPS = 60
 """Steps of the third part."""
 

@@ -10,6 +10,8 @@ import pytest
 from run import START_SECONDS, Run, wait_until_ended
 from waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("moment", range(4))
 def test_an_interrupt_at_any_moment_of_a_start_ends_it_in_time(tmp_path: Path, moment: int) -> None:

@@ -22,6 +22,8 @@ from run import (
 )
 from waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 HEAL_SECONDS = 10.0
 """Two beats are meant; a busy machine may need longer."""
 

@@ -11,6 +11,8 @@ from probe import Probe, altered
 from run import TEXT, Process, Run, wait_until_ended
 from waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:

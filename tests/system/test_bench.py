@@ -66,6 +66,7 @@ def test_broker() -> None:
     assert all(row["messages_per_second"] > 0 and row["cpu_ms_per_mib"] > 0 for row in rows)
 
 
+@pytest.mark.slow
 def test_wan() -> None:
     options = "--learners 2 --machines 2:rtt_ms=200,up_mbit=5 --million 0.1 --step-seconds 0.1 --steps 72"
     near, far = measured("wan", *options.split())["learners"]
@@ -74,6 +75,7 @@ def test_wan() -> None:
     assert near["simulated_share"] > far["simulated_share"] > 0.7
 
 
+@pytest.mark.slow
 def test_sync() -> None:
     figures = measured("sync", *SMALL, "--seconds", "0.1")
     assert figures["seconds_per_sync"] > 0

@@ -18,6 +18,8 @@ from comparison_cells import OURS, PAIR, TASK, THEIRS, row
 from decoupled_diloco.experiments import runner
 from decoupled_diloco.experiments.runner import ResultsFile, run
 
+pytestmark = pytest.mark.slow
+
 SHORT_SUITE = """
 from dataclasses import replace
 from decoupled_diloco.cli.commands import main

@@ -21,6 +21,8 @@ from keyed import RUN, START_SECONDS, Insider, KeyedRun
 from run import resident_mib
 from waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 LIMIT_BYTES = 2**30
 """Of address space, for a broker that is to run out of it."""
 LIMITING = f"""

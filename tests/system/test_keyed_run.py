@@ -87,6 +87,7 @@ def test_syncer_learners_and_evaluator_train_a_run_with_one_key_each(site: Site)
     assert {row["part"] for row in folder.evaluations()} == {"A", "B"}
 
 
+@pytest.mark.slow
 def test_a_client_that_has_no_good_key_is_notified_and_ends_when_the_join_times_out(site: Site) -> None:
     unknown = site.key("learner", "u", known=False)
     without = site.learner("a", "--join-timeout", "10")
@@ -99,6 +100,7 @@ def test_a_client_that_has_no_good_key_is_notified_and_ends_when_the_join_times_
     assert "waiting" in wrong.output  # it was reported before it ended, too
 
 
+@pytest.mark.slow
 def test_a_syncer_that_is_refused_reports_it_while_it_waits(site: Site) -> None:
     syncer = site.start(by_hand.syncer(site.place, site.broker))
     syncer.wait_for_output("requires a key: give --key FILE", SECONDS)
@@ -120,6 +122,7 @@ def test_a_key_that_does_not_serve_is_reported_before_anything_starts(
     assert said in learner.error_sentence
 
 
+@pytest.mark.slow
 def test_a_learner_that_is_revoked_is_notified_and_the_others_continue(site: Site) -> None:
     site.syncer()
     good = site.learner("good", "--key", site.key("learner", "good"))

@@ -28,6 +28,8 @@ from scripted_syncer import ScriptedSyncer, running_broker
 from transport import free_ports
 from waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 TASK = TaskSettings(layers=1, width=32, sequence_length=32, batch_sequences=2)
 SETTINGS = RunSettings(run="text", fragments=2, sync_every=4, overlap=1)
 

@@ -10,7 +10,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from textwrap import indent
 
+import pytest
 from scripted_syncer import running_broker
+
+pytestmark = pytest.mark.slow
 
 PAGE = (Path(__file__).parents[2] / "docs" / "mesh.md").read_text("utf-8")
 JOIN = ") as session:\n"

@@ -26,6 +26,8 @@ from decoupled_diloco.syncer.telemetry import Telemetry
 from run import FRAGMENTS, Run
 from waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 PAGE = (Path(__file__).parents[2] / "docs" / "redis.md").read_text(encoding="utf-8")
 QUESTIONS = dict(re.findall(r"^\| ([^|]*?\?)[^|]* \| `(redis-cli [^`]*)` \|$", PAGE, flags=re.MULTILINE))
 STAND_IN = """#!{python}

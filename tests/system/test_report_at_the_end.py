@@ -21,6 +21,8 @@ from run import Process
 from scripted_syncer import running_broker
 from waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Process]]:

@@ -17,6 +17,8 @@ from run import Process
 from scripted_syncer import running_broker
 from waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 SECRET = "p@s:s#w/o?r%d$ü&+=%41 ' x"  # noqa: S105 - no password; what URLs, files and shells treat in their own way
 
 
