@@ -276,20 +276,20 @@ def evaluator(context: click.Context, /, **options: Any) -> int:
 
 @group.command()
 @options_of(LearnerConfig, "broker", "key")
-@click.option("--run", default="", help="With --beat: name of the run. Without it: the key's run, or any.")
-@click.option("--beat", is_flag=True, help="Also wait for a beat, which shows that the run's syncer is running.")
+@click.option("--run", default="", help="Name of the run. Without it: the key's run, or any.")
+@click.option("--quick", is_flag=True, expose_value=False, help="Check only one round trip, as a health check.")
+@click.option("--require-run", is_flag=True, help="Fail unless the run's syncer sends heartbeats.")
 @click.option("--timeout", "timeout_seconds", type=float, default=5.0, show_default=True, help="Timeout in seconds.")
-def ping(broker: str, key: Path | None, run: str, timeout_seconds: float, *, beat: bool) -> None:
-    """Send a message through the broker and back.
+def doctor(broker: str, key: Path | None, run: str, timeout_seconds: float, *, require_run: bool) -> None:
+    """Check the connection to a broker.
 
-    Prints the round-trip time, in milliseconds, of control and bulk messages. Exit code 0 if they return, 3 if not, as
-    for a health check. With a list of brokers, one that answers is enough.
+    Exit code 0 if messages pass through the broker and return, 3 if not. With a list of brokers, one is enough.
 
-    Example: diloco ping --broker tcp://HOST:5550 --beat
+    Example: diloco doctor --broker tcp://HOST:5550 --quick --require-run
     """
-    from ..monitor.broker_ping import ping as send
+    from ..monitor.broker_ping import ping
 
-    echo(send(broker, key=key, run=run, wants_beat=beat, timeout_seconds=timeout_seconds))
+    echo(ping(broker, key=key, run=run, wants_beat=require_run, timeout_seconds=timeout_seconds))
 
 
 @group.command()

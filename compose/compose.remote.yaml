@@ -54,7 +54,7 @@ services:
     depends_on:
       key: {condition: service_completed_successfully}
     healthcheck:
-      test: [CMD, diloco, ping, --beat]
+      test: [CMD, diloco, doctor, --quick, --require-run]
       interval: 30s
       timeout: 10s
       retries: 3

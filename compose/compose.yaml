@@ -68,7 +68,7 @@ x-client: &client
 
 # Health check: a message through the broker and back, with the container's own key, and a beat of the syncer.
 x-round-trip: &round-trip
-  test: [CMD, diloco, ping, --beat]
+  test: [CMD, diloco, doctor, --quick, --require-run]
   interval: 30s
   timeout: 10s
   retries: 3
@@ -143,7 +143,7 @@ services:
       keys: {condition: service_completed_successfully}
     healthcheck:
       <<: *needed
-      test: [CMD, diloco, ping]
+      test: [CMD, diloco, doctor, --quick]
     deploy:
       resources:
         limits: {memory: "${DILOCO_BROKER_MEMORY:-1g}", cpus: "${DILOCO_BROKER_CPUS:-0}"}

@@ -1,4 +1,4 @@
-"""`diloco ping`: round trip through the broker on both planes. Serves as a container health check, so it starts quickly
+"""`diloco doctor`: round trip through the broker on both planes. Serves as a health check, so it starts quickly
 and does not import torch.
 """
 

@@ -1,4 +1,4 @@
-"""`diloco ping`: a message goes through the broker and back, or one sentence says why not."""
+"""`diloco doctor`: a message goes through the broker and back, or one sentence says why not."""
 
 from __future__ import annotations
 
@@ -130,11 +130,11 @@ def test_the_command_is_a_health_check_it_takes_its_settings_from_the_environmen
     file = key_file(tmp_path, "observer")
     with broker(tmp_path / "keys") as address:
         environment = {"DILOCO_BROKER": address, "DILOCO_KEY": str(file)}
-        well = subprocess.run([*DILOCO, "ping"], env=environment, capture_output=True, text=True, check=False)
+        well = subprocess.run([*DILOCO, "doctor"], env=environment, capture_output=True, text=True, check=False)
     assert (well.returncode, well.stderr) == (0, "")
     assert re.fullmatch(TIMES, well.stdout.strip())
     ill = subprocess.run(
-        [*DILOCO, "ping", "--timeout", "0.2"], env=environment, capture_output=True, text=True, check=False
+        [*DILOCO, "doctor", "--timeout", "0.2"], env=environment, capture_output=True, text=True, check=False
     )
     assert (ill.returncode, ill.stdout) == (3, "")
     assert re.fullmatch(r"diloco: no broker answers at .*\n", ill.stderr)
@@ -143,7 +143,7 @@ def test_the_command_is_a_health_check_it_takes_its_settings_from_the_environmen
 def test_a_ping_loads_neither_torch_nor_a_store() -> None:
     program = (
         "import sys; from decoupled_diloco.cli.commands import run_command; "
-        "code = run_command(['ping', '--broker', 'tcp://127.0.0.1:1', '--timeout', '0.1']); "
+        "code = run_command(['doctor', '--quick', '--broker', 'tcp://127.0.0.1:1', '--timeout', '0.1']); "
         "print(code, [m for m in ('torch', 'numpy', 'redis', 'matplotlib', 'rich') if m in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, check=True)

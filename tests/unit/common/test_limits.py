@@ -97,7 +97,7 @@ def test_a_want_of_threads_or_processes_is_named() -> None:
     assert "(ulimit -u)" in second
 
 
-@pytest.mark.parametrize("command", ["broker", "ping"])
+@pytest.mark.parametrize("command", ["broker", "doctor"])
 def test_a_command_under_a_limit_ends_with_one_sentence(command: str) -> None:
     said = output_of(
         "from decoupled_diloco.cli.commands import run_command",

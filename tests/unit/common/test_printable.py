@@ -97,7 +97,7 @@ COMMANDS = [
     ["keys", "revoke", "--role", "learner", "--run", "{}", "--name", "{}"],
     ["keys", "new", "--role", "learner", "--run", "{}", "--name", "a"],
     ["keys", "new", "--role", "{}"],
-    ["ping", "--broker", "{}"],
+    ["doctor", "--broker", "{}"],
     ["learner", "--broker", "{}"],
     ["up", "--{}"],
     ["{}"],
