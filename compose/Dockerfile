@@ -37,7 +37,7 @@ COPY constraints.txt compose/requirements-broker.txt compose/requirements-learne
 ARG EXTRA=""
 RUN pip install -c /requirements/constraints.txt -r /requirements/requirements-learner.txt ${EXTRA}
 COPY --from=package /package /package
-RUN pip install --no-deps /package/*.whl
+RUN pip install --no-deps /package/*.whl && python -m decoupled_diloco.common.tensors.kernels
 ENV MPLCONFIGDIR=/tmp/matplotlib
 USER 10001:10001
 WORKDIR /results

@@ -1,10 +1,22 @@
-"""Choice between the compiled kernels and torch, which gives the same bits."""
+"""Choice between the compiled kernels and torch, which gives the same bits.
+
+Running this module compiles the kernels into the installed package, as the container images do.
+"""
 
 from __future__ import annotations
 
+import os
+import platform
+import shutil
+import sys
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import ModuleType
 
 from ..log import get_logger
@@ -17,6 +29,11 @@ FROM_PARAMETERS = 1_000_000
 """For smaller models, loading the kernels takes longer than they save."""
 SAID_SECONDS = 2.0
 """Loading that takes longer than this is logged."""
+PRECOMPILED = Path(__file__).with_name("precompiled")
+"""A numba cache that `precompile` has filled, if it exists."""
+_IS_X86 = platform.machine() == "x86_64"
+_PORTABLE_TARGET = {"NUMBA_CPU_NAME": "x86-64-v3" if _IS_X86 else "generic", "NUMBA_CPU_FEATURES": ""}
+"""By default, numba's cache is valid for one CPU model only. x86-64-v3 is any CPU with AVX2."""
 
 
 def load_kernels(parameters: int) -> None:
@@ -31,7 +48,8 @@ def load_kernels(parameters: int) -> None:
     said.daemon = True
     said.start()
     try:
-        from . import int4_kernels  # noqa: PLC0415
+        with _precompiled_cache():
+            from . import int4_kernels  # noqa: PLC0415
     except Exception as failure:  # noqa: BLE001 numba fails in many ways: another numpy, a full disk, a damaged cache
         sentence = f"numba cannot be used, so encoding and merging are slower: {type(failure).__name__}: {failure}"
         log.warning("kernels_unavailable", sentence=sentence[:300])
@@ -43,4 +61,34 @@ def load_kernels(parameters: int) -> None:
         said.cancel()
 
 
+def precompile() -> None:
+    """Compile the kernels into PRECOMPILED, for any recent CPU of this architecture."""
+    os.environ.update(_PORTABLE_TARGET, NUMBA_CACHE_DIR=str(PRECOMPILED))
+    import_module(".int4_kernels", __package__)
+
+
+@contextmanager
+def _precompiled_cache() -> Iterator[None]:
+    """Point numba at the precompiled kernels, unless this CPU cannot run them or numba is configured already."""
+    import torch  # noqa: PLC0415
+
+    is_supported = not _IS_X86 or torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
+    is_configured = "numba" in sys.modules or any(name.startswith(("NUMBA_CPU", "NUMBA_CACHE")) for name in os.environ)
+    if is_configured or not (is_supported and PRECOMPILED.is_dir()):
+        yield
+        return
+    with TemporaryDirectory() as copy:  # numba ignores a cache that it cannot write
+        shutil.copytree(PRECOMPILED, copy, dirs_exist_ok=True)
+        variables = {**_PORTABLE_TARGET, "NUMBA_CACHE_DIR": copy}
+        os.environ.update(variables)
+        try:
+            yield
+        finally:
+            for name in variables:
+                del os.environ[name]
+
+
 _COMPILES = "the first time on a machine they are compiled, which may take a minute on busy cores"
+
+if __name__ == "__main__":
+    precompile()
