@@ -8,9 +8,11 @@ from __future__ import annotations
 import atexit
 import errno
 import os
+import shutil
 import sys
 from contextlib import nullcontext
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, NoReturn
 
 import click
@@ -22,8 +24,9 @@ from ..common.config import (
     RunSettings,
     SyncerConfig,
     TaskSettings,
+    variable,
 )
-from ..common.errors import DilocoError
+from ..common.errors import DilocoError, SettingError
 from ..common.printable import json_line
 from ..common.process.limits import limit_of, usable_cores
 from ..common.process.loading import loading
@@ -56,6 +59,7 @@ _FOLDER_ARGUMENT = click.argument("folder", metavar="[RUN]", default="", type=fi
 @click.version_option(package_name="decoupled-diloco")
 @click.option("--parent", type=int, hidden=True)
 @click.option("--log-file", type=PATH, help="Append log events to this file, one line of JSON each.")
+@click.option("--error-file", type=PATH, help="Also write a fatal error to this file, such as /dev/termination-log.")
 @click.option(
     "--log-level", default="info", show_default=True, help="Lowest level of logged events: debug, info, warning, error."
 )
@@ -72,7 +76,7 @@ def group(context: click.Context, /, parent: int | None, **logging: Any) -> None
         die_with(parent)
     if warning := unknown_variables(group, os.environ):
         echo(f"diloco: {warning}", err=True)
-    context.obj = {"terminal": parent is None, **logging}
+    context.ensure_object(dict).update(terminal=parent is None, **logging)
     if context.invoked_subcommand is None:
         echo(context.get_help())
 
@@ -140,17 +144,18 @@ def broker(context: click.Context, /, **options: Any) -> int:
 
 @group.command()
 @options_of(SyncerConfig, "broker", "redis", "init", "key", "threads", "memory_gb", "tape", "stop_redis", "learners")
-@options_of(SyncerConfig, "lease_seconds")
+@options_of(SyncerConfig, "lease_seconds", "keep_serving")
 @options_of(UpConfig, "directory", "storage", "data", "preset")
 @click.option(
     "--own-model",
     is_flag=True,
     help="For learners that bring their own model with join(). Without it: the built-in language model.",
 )
+@click.option("--check", is_flag=True, help="Only check the settings, model and data of a new run, and exit.")
 @options_of(RunSettings)
 @options_of(TaskSettings)
 @click.pass_context
-def syncer(context: click.Context, /, **_options: Any) -> int:
+def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
     """Run the syncer: hold the global model and merge deltas into it.
 
     It continues the run in its folder, if there is one, and exits when the run is finished.
@@ -158,8 +163,13 @@ def syncer(context: click.Context, /, **_options: Any) -> int:
 
     Example: diloco syncer --broker tcp://HOST:5550 --run my-run --steps 1000
     """
-    from ..compose.local.preflight import syncer_config
+    from ..compose.local.preflight import new_setup, syncer_config
 
+    if check:
+        given = explicit_options(context)
+        new_setup(given, given.get("quorum"))
+        echo("the settings are valid")
+        return 0
     is_child = not context.obj["terminal"]  # `diloco up` has checked Redis for its children
     config = syncer_config(explicit_options(context), redis_is_checked=is_child)
     _open_log(context, "syncer", config)
@@ -205,7 +215,8 @@ def rescue(context: click.Context, /, exclude: tuple[str, ...], timeout_seconds:
     return run_syncer(config)
 
 
-@group.command()
+@group.command(context_settings={"allow_interspersed_args": False})
+@click.argument("command", metavar="[-- COMMAND]", nargs=-1)
 @click.option("--name", help="This learner's name, unique in the run. Without it: made from key and host name.")
 @options_of(LearnerConfig, leave_out=("name", "length"))
 @click.option("--task", default="", help="Name of the run's task, to join no other run. Without it: the run's own.")
@@ -213,17 +224,29 @@ def rescue(context: click.Context, /, exclude: tuple[str, ...], timeout_seconds:
 @options_of(UpConfig, "data", "device", "save_state")
 @click.option("--threads", type=click.IntRange(0), default=0, show_default=True, help="CPU threads. 0 = all cores.")
 @click.pass_context
-def learner(context: click.Context, /, **options: Any) -> int:
+def learner(context: click.Context, /, command: tuple[str, ...], **options: Any) -> int:
     """Join a run and train its model.
 
     All settings come from the run. With a Hugging Face model, each learner can have its own --data.
     Ctrl-C leaves the run at any time; the other learners continue.
 
+    With a COMMAND, that script is the learner. It exits as the built-in learner does, also under torchrun: with 0 only
+    if the run has finished, with 143 after SIGTERM, and otherwise with the code and message of its session's error.
+
     Example: diloco learner --broker tcp://HOST:5550 --device cuda
+
+    Example: diloco learner --broker tcp://HOST:5550 -- torchrun --nproc-per-node 4 train.py
     """
     # OpenMP threads that spin while waiting take the cores from the other processes of this machine, and steps then
     # take many times as long. torch reads this variable when it is loaded.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+    if command:
+        from ..compose.learner_command import run_learner_command
+
+        target = ("broker", "run", "name", "key")
+        reject_options([name for name in options if name not in target], "is for the built-in learner, not a COMMAND")
+        given = {variable(name): str(options[name]) for name in target if options[name]}
+        return run_learner_command(command, given)
     from ..learner.net.discovery import resolve_name
 
     own = resolve_name(options["run"], options["name"] or None, options["key"], "learner")
@@ -390,7 +413,11 @@ def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
     help="safetensors: one file with the tensors. hf: a folder that from_pretrained() of transformers or peft loads. "
     "Without it: hf, unless --to ends in .safetensors; without --to, hf only for a run of --model.",
 )
-@click.option("--to", type=PATH, help="File or folder to write. Without it: one in the run's folder.")
+@click.option(
+    "--to",
+    type=PATH,
+    help="File or folder to write, or - for safetensors on standard output. Without it: one in the run's folder.",
+)
 @click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base, and write the full model.")
 @click.option("--model", default="", help="Hub name or folder of the original model. Without it: the run's.")
 def export(run: str, storage: str, kind: str | None, to: Path | None, model: str, *, merge: bool) -> None:
@@ -408,12 +435,29 @@ def export(run: str, storage: str, kind: str | None, to: Path | None, model: str
 
     with borrowed_folder(storage, run, to) if storage else nullcontext(find_run(run)) as folder:
         spill.configure(folder.path, stopped=lambda: True)  # a full disk is an error here, not a reason to wait
-        _export(folder, kind, to, model, merge=merge)
+        if to == Path("-"):
+            if kind == "hf":
+                raise SettingError("--format hf writes a folder, which --to - cannot hold; give --to FOLDER")
+            reject_options(("model", "merge"), "is only used with --format hf")
+            _export_to_stdout(folder)
+        else:
+            _export(folder, kind, to, model, merge=merge)
+
+
+def _export_to_stdout(folder: RunFolder) -> None:
+    from ..compose.local.final_report import export_model
+
+    if sys.stdout.isatty():
+        raise SettingError("--to - writes binary data; redirect it, as in `> model.safetensors`")
+    with TemporaryDirectory(prefix=".export-", dir=folder.path) as scratch:
+        file = export_model(folder, Path(scratch) / "model.safetensors")
+        _note_missing_base(file)
+        with file.open("rb") as source:
+            shutil.copyfileobj(source, sys.stdout.buffer)
 
 
 def _export(folder: RunFolder, kind: str | None, to: Path | None, model: str, *, merge: bool) -> None:
     from ..compose.local.final_report import export_folder, export_model, exports_as_folder
-    from ..syncer.storage.model_file import read_base
 
     is_file = to is not None and to.suffix == ".safetensors"
     if kind == "hf" or (kind is None and not is_file and (merge or model or exports_as_folder(folder, to))):
@@ -421,6 +465,12 @@ def _export(folder: RunFolder, kind: str | None, to: Path | None, model: str, *,
         return
     reject_options(("model", "merge"), "is only used with --format hf")
     echo(display_path(file := export_model(folder, to)))
+    _note_missing_base(file)
+
+
+def _note_missing_base(file: Path) -> None:
+    from ..syncer.storage.model_file import read_base
+
     if (base := read_base(file)).tensors:
         echo(f"the file omits the base model; load it on top of {base.provenance.describe_base()}", err=True)
 
@@ -455,19 +505,26 @@ def main(arguments: list[str] | None = None) -> NoReturn:
 
 def run_command(arguments: list[str] | None = None) -> int:
     """Run one command and return its exit code; an error is printed to standard error as one sentence."""
+    logging: dict[str, Any] = {}
     try:
-        return int(group.main(arguments, prog_name="diloco", standalone_mode=False) or 0)
+        return int(group.main(arguments, prog_name="diloco", standalone_mode=False, obj=logging) or 0)
     except click.ClickException as error:
-        return _fail(error.format_message(), 2)
+        message, code = error.format_message(), 2
     except DilocoError as error:
-        return _fail(str(error), error.exit_code)
+        message, code = str(error), error.exit_code
     except (KeyboardInterrupt, click.Abort):
         return stop_exit_code()
     except Exception as error:
         reason = limit_of(error)
         if not reason:
             raise
-        return _fail(f"{type(error).__name__}: {error}: {reason}", 1)
+        message, code = f"{type(error).__name__}: {error}: {reason}", 1
+    if file := logging.get("error_file"):
+        try:
+            file.write_text(f"{message}\n", "utf-8", "backslashreplace")  # in place: Kubernetes mounts this very file
+        except OSError as error:
+            message += f" (cannot write --error-file: {error.strerror})"
+    return _fail(message, code)
 
 
 def _fail(sentence: str, code: int) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -130,3 +131,23 @@ def init(folders: Path, run: str) -> None:
 
     created = create_missing(folders, run)
     echo(f"keys for run {run}: {'created ' + ', '.join(created) if created else 'all exist already'}")
+
+
+@keys.command()
+@click.argument("name")
+@_RUN
+@click.option("--create", is_flag=True, help="In a pod: create the Secret in its namespace, unless it exists already.")
+def secret(name: str, run: str, *, create: bool) -> None:
+    """Print a Kubernetes Secret with new keys for the Helm chart.
+
+    The chart creates this Secret itself, unless you set keys.existingSecret to NAME.
+
+    Example: diloco keys secret my-keys --run my-run | kubectl create -f -
+    """
+    from ..compose.kubernetes_secret import create_in_cluster, new_secret
+
+    manifest = new_secret(name, run)
+    if create:
+        echo(f"Secret {name} {'created' if create_in_cluster(manifest) else 'exists already; its keys are kept'}")
+    else:
+        echo(json.dumps(manifest, indent=1))

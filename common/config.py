@@ -481,11 +481,15 @@ class SyncerConfig(Settings):
     """Folder for an event tape, for `diloco replay`. Without it: no tape."""
     stop_redis: bool = False
     """Have Redis save and shut down once the run is finished and saved."""
+    keep_serving: bool = False
+    """Do not exit once the run is finished and saved: send its final model to late learners until stopped."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.stop_redis and self.redis is None:
             raise SettingError("--stop-redis needs --redis URL: without it there is no Redis to stop")
+        if self.stop_redis and self.keep_serving:
+            raise SettingError("--keep-serving keeps using the Redis that --stop-redis shuts down; omit one of them")
 
     @property
     def storage_location(self) -> str:

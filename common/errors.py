@@ -39,6 +39,12 @@ class MissingLibrary(SettingError, ImportError):
         )
 
 
+class Unavailable(SettingError):
+    """This machine lacks a device or cannot complete a download. The same settings may work elsewhere, or later."""
+
+    exit_code = 8
+
+
 class LogDamaged(SettingError):
     """An entry of the syncer's log is missing or corrupt, so the published model cannot be restored from storage."""
 
@@ -53,6 +59,12 @@ class Refused(DilocoError):
     """The syncer rejects this learner, or the broker rejects its key; the message gives the first reason."""
 
     exit_code = 2
+
+
+class Occupied(Refused):
+    """A live learner has this learner's name, or the run is full. Other learners are not affected."""
+
+    exit_code = 8
 
 
 class PeerLost(DilocoError):

@@ -19,6 +19,7 @@ from ..common.config import RunSettings, TaskSettings
 from ..common.errors import DilocoError, Diverged, Orphaned, SettingError
 from ..common.log import get_logger
 from ..common.net.messages import FINGERPRINTED_BATCHES, Call
+from ..common.process import outcome
 from ..common.process.signals import on_first_sigterm
 from ..common.tensors.fragments import MergeKind, Plan
 from .arguments import resolve_target, with_leading_address
@@ -83,6 +84,7 @@ GRACE_SECONDS = 3.0
 
 
 @with_leading_address
+@outcome.records_errors
 @outside_inference_mode
 def join(
     model: nn.Module,
@@ -261,6 +263,7 @@ class Session:
         self.data_rank, self.data_world_size = 0, 1
         self._group: torch.distributed.ProcessGroup | None = None
         self.finished = self.preempted = False
+        outcome.record(outcome.UNFINISHED)
         self._restore_sigterm: Callable[[], None] = lambda: None
         self._owner = Owner(f"session of {self.name}")
         self._link, self._mailbox, self._local_model = link, link.mailbox, local_model
@@ -299,6 +302,7 @@ class Session:
         self._report_status()
 
     # --- public ---------------------------------------------------------------------------------------------------
+    @outcome.records_errors
     @outside_inference_mode
     def step(self, tokens: int, loss: float | Tensor | None = None, *, batch: Tensor | None = None) -> bool:
         """Record an optimizer step and exchange fragments with the run. Call it after each optimizer step.
@@ -352,6 +356,7 @@ class Session:
             self._await_end(has_data=True)
         return not (self.finished or self.preempted)
 
+    @outcome.records_errors
     @outside_inference_mode
     def finish(self) -> bool:
         """Report that this learner is out of data, wait for the end of the run, and load the final global weights.
@@ -377,6 +382,7 @@ class Session:
             self._await_end(has_data=False)
         return self.finished
 
+    @outcome.records_errors
     def stop_run(self) -> bool:
         """End the run for all learners, for example to stop early, and load the final global weights.
 
@@ -661,6 +667,7 @@ class Session:
         if pending.final is not None:
             self._exchange.conclude(pending.final)
             self.finished = True
+            outcome.record(outcome.FINISHED)
             self._restore_sigterm()
             self._checks.check_base()
             self._mailbox.offer_static(self._static_tensors.changes())

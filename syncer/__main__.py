@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import signal
+import threading
 
 from ..common.config import SyncerConfig
 from ..common.errors import DilocoError, Malformed
@@ -19,6 +21,18 @@ from .transport import Transport
 
 def main(config: SyncerConfig) -> int:
     """Serve the run until its end or a stop signal; returns the exit code. Raises a DilocoError on failure."""
+    stopping = threading.Event()
+    is_finished = _serve(config, stopping, results_are_saved=False)
+    while is_finished and config.keep_serving and not stopping.is_set():
+        handle_stop_signals(lambda *_: stopping.set())  # the previous handler holds the previous syncer
+        # Saving the results closes a syncer, so a new one serves them, as after a restart.
+        gc.collect()  # never hold two copies of the model
+        is_finished = _serve(config, stopping, results_are_saved=True) or stopping.is_set()
+    return 0 if is_finished else stop_exit_code()
+
+
+def _serve(config: SyncerConfig, stopping: threading.Event, *, results_are_saved: bool) -> bool:
+    """Run one syncer, and return whether the run has finished. A stop signal sets `stopping`."""
     log = get_logger("syncer")
     run = config.settings.run
     telemetry = Telemetry(Registry(config.redis, run, log), log, run)
@@ -32,6 +46,7 @@ def main(config: SyncerConfig) -> int:
         log.warning(kind, sentence=sentence, seconds=round(seconds))
 
     def stop(number: int, _frame: object) -> None:
+        stopping.set()
         syncer.stop()
         if number == signal.SIGINT:  # a second Ctrl-C kills; a scheduler's repeated SIGTERM must not abort the save
             signal.signal(number, signal.SIG_DFL)
@@ -43,8 +58,10 @@ def main(config: SyncerConfig) -> int:
         with loading():
             from .loop import Syncer  # noqa: PLC0415
 
-        syncer = Syncer(config, transport, discovery, telemetry)
+        syncer = Syncer(config, transport, discovery, telemetry, results_are_saved=results_are_saved)
         handle_stop_signals(stop)
+        if stopping.is_set():
+            syncer.stop()
         syncer.run()
     finally:
         discovery.close()
@@ -57,4 +74,4 @@ def main(config: SyncerConfig) -> int:
             log.warning("redis_not_stopped", reason=str(wrong))
         else:
             log.info("redis_stopped", redis=redact_url(config.redis))
-    return 0 if syncer.finished or syncer.startup.run_has_finished else stop_exit_code()
+    return syncer.finished or syncer.startup.run_has_finished

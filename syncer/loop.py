@@ -63,8 +63,16 @@ class Syncer:
     """One syncer process, from its start to the last save."""
 
     def __init__(
-        self, config: SyncerConfig, transport: Transport, discovery: EpochDiscovery, telemetry: Telemetry
+        self,
+        config: SyncerConfig,
+        transport: Transport,
+        discovery: EpochDiscovery,
+        telemetry: Telemetry,
+        *,
+        results_are_saved: bool = False,
     ) -> None:
+        """With `results_are_saved`, a finished run is served until `stop`, since nothing waits for the exit."""
+        self._results_are_saved = results_are_saved
         torch.set_num_threads(1)
         self.config, self.transport, self.telemetry = config, transport, telemetry
         self.checkpoints = Checkpoints(open_storage(config.storage_location))
@@ -99,6 +107,7 @@ class Syncer:
 
     def _lead(self, log: Log) -> None:
         core = self.core = self._recover(log)
+        core.end_of_run.serves_until_stopped = self._results_are_saved and self.finished
         self._discovery.close()
         # The epoch comes last, so that Redis switches from the predecessor's state to this one's in one transaction.
         self.telemetry.publish_status(core, self.writer, self.clock.now())

@@ -12,7 +12,7 @@ from ..config import CODEC_NAMES, MAX_FRAGMENTS, MAX_STEPS, MAX_TENSORS, NAME_PA
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 8
+PROTOCOL = 9
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -323,6 +323,8 @@ class Welcome(Identified, kind="welcome"):
     receipt: do not send the last delta of fragment `received` again.
     """
     reason: str = _f(_text(1000), default="")
+    occupied: bool = _f(_flag, default=False)
+    """With verdict refused: the name is in use or the run is full, so the same learner may be admitted later."""
     fragments: int = _f(_whole(0, MAX_FRAGMENTS), default=0)
     """P, the number of fragments."""
     plan_digest: str = _f(_digest, default="")

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from ...common.config import SyncerConfig, flag, variable
-from ...common.errors import PERMANENT_EXIT_CODES, DilocoError, Diverged, SaveFailed, SettingError
+from ...common.errors import PERMANENT_EXIT_CODES, DilocoError, Diverged, SaveFailed, SettingError, Unavailable
 from ...common.log import get_logger
 from ...common.net.sockets import Address
 from ...common.process.limits import usable_cores
@@ -258,8 +258,7 @@ class Supervisor:
         return ""
 
     def _would_fail_again(self, learner: Child) -> bool:
-        # With --model, exit code 2 during training usually means an invalid row in streamed data. In other runs, the
-        # learner has lost its name to an outside learner, which may leave again.
+        # With --model, exit code 2 during training usually means an invalid row in streamed data.
         if learner.code == SettingError.exit_code:
             return bool(self.prepared.local.model) and self._has_joined(learner.name)
         return learner.code == Diverged.exit_code
@@ -270,7 +269,8 @@ class Supervisor:
 
     def _raise_if_pointless(self, child: Child, merged: bool) -> None:
         name, sentence = child.name, child.reason or self._last_error(child.name)
-        is_rejected = child.code == 2 and child.starts == 1 and not self._has_joined(name)
+        is_first_start = child.starts == 1 and not self._has_joined(name)
+        is_rejected = is_first_start and child.code in (SettingError.exit_code, Unavailable.exit_code)
         remaining = len(set(self.learners) - self._given_up)
         is_needed = name == "syncer" or (name in self.learners and remaining < self.prepared.setup.settings.quorum)
         if is_rejected or (is_needed and child.code in PERMANENT_EXIT_CODES):

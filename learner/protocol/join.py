@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol, TypeAlias
 from torch import Tensor
 
 from ...common.config import RunSettings, TaskSettings
-from ...common.errors import Malformed, PeerLost, Refused
+from ...common.errors import Malformed, Occupied, PeerLost, Refused
 from ...common.log import get_logger
 from ...common.net.frames import split
 from ...common.net.messages import Beat, Hello, Seed, Welcome
@@ -178,7 +178,8 @@ class JoinRequest:
             self._wait_reason = welcome.reason
             self.mailbox.note_wait(f"its turn ({welcome.reason})" if welcome.reason else "its turn")
         elif welcome.verdict == "refused":
-            raise Refused(f"run {self.me.run} rejects {self.me.name}: {welcome.reason}")
+            error = Occupied if welcome.occupied else Refused
+            raise error(f"run {self.me.run} rejects {self.me.name}: {welcome.reason}")
         elif welcome.verdict == "seed" and self.plan is not None:
             raise PeerLost(  # once the model trains, the network thread must not read it
                 f"run {self.me.run} was started again from version 0 and has lost the state that {self.me.name} had "

@@ -6,26 +6,30 @@ up as a path, and never requested with the user's token. This module imports nei
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import json
 import os
 import re
+import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from http import HTTPStatus
 from importlib.util import find_spec
 from pathlib import Path
 from textwrap import shorten
 from typing import Any
 
 from ...common.config import TaskSettings
-from ...common.errors import DilocoError, MissingLibrary, SettingError
+from ...common.errors import DilocoError, MissingLibrary, SettingError, Unavailable
 
 SEQUENCE_LENGTH, BATCH_SEQUENCES = 512, 4
 LORA_LR, FULL_LR, SCRATCH_LR = 2e-4, 2e-5, 3e-4
 """Defaults with --model."""
 _HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*")
 _SMALL_FILES = ["*.json", "*.jinja", "*.txt", "*.model"]
+_LOCAL_ERRORS = (errno.ENOSPC, errno.EIO, errno.ENETUNREACH, errno.EHOSTUNREACH)
 _WEIGHTS = "model*.safetensors"
 _TOKENIZER_PATHS = ("fast_tokenizer_files", "gguf_file", "init_inputs", "merges", "vocab")
 
@@ -46,7 +50,18 @@ def explained(subject: str) -> Iterator[None]:
         raise
     except Exception as error:
         sentence, *_ = re.split(r"(?<=[a-z)])[.] ", " ".join(str(error).split()))
-        raise SettingError(f"{subject}: {shorten(sentence, 300) or type(error).__name__}") from error
+        raise _error_type(error)(f"{subject}: {shorten(sentence, 300) or type(error).__name__}") from error
+
+
+def _error_type(error: BaseException | None) -> type[SettingError]:
+    """Tell a failure of the network, the hub or the disk from a mistake in the settings."""
+    while error is not None:
+        status = getattr(getattr(error, "response", None), "status_code", None) or 0
+        is_network = isinstance(error, ConnectionError | TimeoutError | socket.gaierror)
+        if is_network or status >= HTTPStatus.TOO_MANY_REQUESTS or getattr(error, "errno", None) in _LOCAL_ERRORS:
+            return Unavailable
+        error = error.__cause__ or error.__context__
+    return SettingError
 
 
 def new_task_settings(given: Mapping[str, Any]) -> TaskSettings:
@@ -138,7 +153,7 @@ def _download(name: str, revision: str | None, *, trusted: bool, weights: bool) 
                 ignore_patterns=["*/*"],
             )
     except Exception as error:
-        raise SettingError(f"cannot download model {name}: {_diagnosis(error, name, trusted=trusted)}") from error
+        raise _error_type(error)(f"cannot download model {name}: {_diagnosis(error, name, trusted=trusted)}") from error
     return Path(path)
 
 

@@ -8,7 +8,7 @@ from types import FrameType
 
 import torch
 
-from ...common.errors import SettingError
+from ...common.errors import SettingError, Unavailable
 from ...common.process.signals import handle_stop_signals
 
 
@@ -32,7 +32,7 @@ class StopFlag:
 
 
 def check_device(device: str) -> torch.device:
-    """The torch device `device`; SettingError if this machine or this torch lacks it."""
+    """The torch device `device`. Raises SettingError if it is unknown, and Unavailable if this machine lacks it."""
     try:
         place = torch.device(device)
     except RuntimeError as error:
@@ -40,5 +40,5 @@ def check_device(device: str) -> torch.device:
     try:
         torch.empty(1, dtype=torch.float32, device=place)
     except (RuntimeError, AssertionError, NotImplementedError) as error:
-        raise SettingError(f"--device {device} cannot be used here: {str(error).splitlines()[0]}") from error
+        raise Unavailable(f"--device {device} cannot be used here: {str(error).splitlines()[0]}") from error
     return place

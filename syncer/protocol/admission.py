@@ -47,6 +47,7 @@ class Reply:
     reason: str = ""
     missing: tuple[int, ...] = ()
     received: int = 0
+    occupied: bool = False
 
 
 class VectorAssembly(Assembly):
@@ -155,6 +156,7 @@ class Admission:
                 epoch=self._epoch,
                 verdict=reply.verdict,
                 reason=printable(reply.reason)[:1000],
+                occupied=reply.occupied,
                 fragments=plan.P if plan else 0,
                 plan_digest=plan.digest if plan else "",
                 missing=reply.missing,
@@ -177,7 +179,7 @@ class Admission:
         """A learner that was silent for too long is no longer a member; without an answer it would train in vain."""
         reply, holder = Reply("wait", "you were silent for too long; repeat the Hello"), members.by_name.get(alive.name)
         if holder is not None and holder.state in ("live", "stalled"):
-            reply = Reply("refused", f"another learner took the name {alive.name} while you were silent")
+            reply = Reply("refused", f"another learner took the name {alive.name} while you were silent", occupied=True)
         self.welcome(alive.who, reply)
 
     # --- version 0 ---------------------------------------------------------------------------------------------------
@@ -240,7 +242,8 @@ class Admission:
             return Reply("welcome")
         most = most_members(self.plan.P, self._config.settings.resolved_overlap(self.plan.P))
         if members.get(hello.who) is None and len(members.live()) >= most:
-            return Reply("refused", f"the run has {most} learners, as many as its messages can name; start another run")
+            reason = f"the run has {most} learners, as many as its messages can name; start another run"
+            return Reply("refused", reason, occupied=True)
         return _admit(hello, members, now, "welcome")
 
     def _before_seed(self, hello: Hello, now: float) -> Reply:
@@ -315,5 +318,7 @@ def _admit(hello: Hello, members: Membership, now: float, welcome: Verdict) -> R
     """The answer `welcome`, unless another live learner holds the name."""
     verdict = members.admit(hello.name, hello.incarnation, now)
     if verdict == "refused":
-        return Reply("refused", f"the name {hello.name} is in use by a live learner; choose another --name")
+        return Reply(
+            "refused", f"the name {hello.name} is in use by a live learner; choose another --name", occupied=True
+        )
     return Reply("wait", "the name's former holder is not silent yet") if verdict == "wait" else Reply(welcome)

@@ -36,6 +36,7 @@ class EndOfRun:
         """Of the final model; '' before the end."""
         self.is_resumed = False
         """The run was finished before this syncer started."""
+        self.serves_until_stopped = False
         self.requested_at = -math.inf
         """Time of the last Hello or Fetch of any process, on the steady clock: without a broker there are none."""
         self._finished_at = 0.0
@@ -95,6 +96,8 @@ class EndOfRun:
         """Whether everyone has what they need, or the wait for it has timed out."""
         self.confirmations.expect(live)
         config, linger = self._config, LINGER_SECONDS
+        if self.serves_until_stopped:
+            return False
         if self.is_resumed:
             linger = RETURN_SECONDS if math.isinf(self.requested_at) else RETURN_LINGER_SECONDS
         quiet = real - self._finished_at >= linger and now - self.requested_at >= linger

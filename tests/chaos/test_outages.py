@@ -100,7 +100,7 @@ def test_a_live_name_is_refused_to_a_second_learner_and_the_first_continues(run:
     incarnation, joined = run.learner("learner-2")["incarnation"], run.learner("learner-2")["joined_at"]
     merged = run.merged_of("learner-2")
     with join(run, "learner-2") as second:
-        assert second.wait(90) == 2
+        assert second.wait(90) == 8
         assert "the name learner-2 is in use by a live learner" in second.output
     wait_for(lambda: run.merged_of("learner-2") > merged, "the first one's work is merged")
     assert run.learner("learner-2")["incarnation"] == incarnation

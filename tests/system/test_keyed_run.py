@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -135,3 +138,17 @@ def test_a_learner_that_is_revoked_is_notified_and_the_others_continue(site: Sit
     assert bad.wait(SECONDS) == 5
     assert "(unknown or revoked)" in bad.output.splitlines()[-1]
     assert good.child.poll() is None
+
+
+@pytest.mark.slow
+def test_a_syncer_that_keeps_serving_completes_late_learners_and_exports_to_a_pipe(site: Site) -> None:
+    syncer, key = site.syncer("--keep-serving", steps=8), site.key("learner", "site")
+    assert site.learner("site-1", "--key", key).wait(SECONDS) == 0
+    syncer.wait_for_output("already_finished", SECONDS)
+    assert site.learner("site-2", "--key", key).wait(SECONDS) == 0
+    folder = RunFolder(site.place / "runs" / "it")
+    export = [sys.executable, "-P", "-m", "decoupled_diloco.cli", "export", str(folder.path), "--to", "-"]
+    assert subprocess.run(export, capture_output=True, check=True).stdout == folder.model.read_bytes()
+    syncer.signal(signal.SIGTERM)
+    assert syncer.wait(SECONDS) == 0
+    assert folder.summary()["state"] == "finished"

@@ -60,6 +60,7 @@ def test_only_commands_handle_signals_and_what_a_program_of_the_user_s_imports_d
         "broker/__main__.py",
         "syncer/__main__.py",
         "learner/task/process_startup.py",
+        "compose/learner_command.py",
         "compose/local/signals.py",
     }
     assert {place for place, text in texts.items() if " handle_stop_signals(" in text} == {

@@ -121,6 +121,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "unmerged": tuples(st.tuples(FRAGMENTS, COUNTS, text(16))),
     "state": st.sampled_from(["waiting", "seeding", "running", "draining", "finished", "stopping"]),
     "verdict": st.sampled_from(["welcome", "wait", "seed", "refused", "finished", "reset", "notice"]),
+    "occupied": st.booleans(),
     "missing": tuples(FRAGMENTS),
     "local_steps": COUNTS,
     "tokens": COUNTS,

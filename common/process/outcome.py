@@ -1,0 +1,88 @@
+"""How a script's session ended, reported to the `diloco learner -- COMMAND` that started the script.
+
+A script's exit code does not tell: Python exits with 1 after any exception, torchrun reports every failure as 1, and a
+loop that leaves on SIGTERM exits with 0. So each process that joins keeps its state in a file of its own.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import wraps
+from pathlib import Path
+from typing import NamedTuple, ParamSpec, TypeVar
+
+from ..errors import PERMANENT_EXIT_CODES, DilocoError
+from ..files import WRITING, write_text
+
+VARIABLE = "DECOUPLED_DILOCO_OUTCOMES"
+"""Names the folder for the files. Without it, nothing is recorded."""
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class Outcome(NamedTuple):
+    exit_code: int
+    message: str = ""
+
+
+FINISHED = Outcome(0)
+UNFINISHED = Outcome(
+    DilocoError.exit_code,
+    "the command exited before the run finished; train until session.step() returns False, or call session.finish() "
+    "after the last batch",
+)
+NEVER_JOINED = Outcome(
+    2,
+    "the command exited without joining; it must call decoupled_diloco.join(model, optimizer) or use DilocoCallback()",
+)
+
+
+def record(outcome: Outcome) -> None:
+    """Replace this process's outcome."""
+    if folder := os.environ.get(VARIABLE):
+        with suppress(OSError):  # a full disk must neither stop the training nor hide its error
+            write_text(Path(folder) / str(os.getpid()), json.dumps(outcome))
+
+
+def records_errors(function: Callable[P, R]) -> Callable[P, R]:
+    """Decorator that records each DilocoError that `function` raises."""
+
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> R:
+        try:
+            return function(*args, **kwargs)
+        except DilocoError as error:
+            record(Outcome(error.exit_code, str(error)))
+            raise
+
+    return call
+
+
+def recorded(folder: Path) -> list[Outcome]:
+    """Return the outcomes in `folder`, newest first."""
+    files = [path for path in folder.iterdir() if not path.name.startswith(WRITING)]
+    files.sort(key=lambda path: path.stat().st_mtime_ns, reverse=True)
+    return [Outcome(*json.loads(path.read_bytes())) for path in files]
+
+
+def conclude(exit_code: int, outcomes: Sequence[Outcome], stop_code: int | None) -> Outcome:
+    """Return the outcome of a command as a whole.
+
+    Args:
+        exit_code: The command's own exit code.
+        outcomes: What its processes recorded, newest first.
+        stop_code: The exit code for the stop signal that it was sent, if any.
+    """
+    if exit_code == 0 and FINISHED in outcomes:
+        return FINISHED
+    if stop_code is not None:
+        return Outcome(stop_code)
+    errors = [each for each in outcomes if each not in (FINISHED, UNFINISHED)]
+    if errors:  # when one rank fails, the others only report that they lost it
+        return next((each for each in errors if each.exit_code in PERMANENT_EXIT_CODES), errors[0])
+    if exit_code:
+        return Outcome(exit_code, f"the command failed with exit code {exit_code}; see its output")
+    return UNFINISHED if outcomes else NEVER_JOINED
