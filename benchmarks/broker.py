@@ -46,6 +46,8 @@ class RunningBroker(NamedTuple):
     port: int
     syncer: Key | None = None
     learner: Key | None = None
+    out_port: int = 0
+    """The second port of zmq.proxy."""
 
 
 def bench_broker(plan: BrokerBench) -> Result:
@@ -93,11 +95,12 @@ def bench_broker(plan: BrokerBench) -> Result:
 
 
 def _start(processes: Processes) -> dict[str, RunningBroker]:
-    keys, port = processes.folder / "keys", broker_port(0)
+    keys, ports = processes.folder / "keys", (broker_port(0), broker_port(0))
     syncer = new_key(keys, role="syncer", run="run", name="syncer")
     learner = new_key(keys, role="learner", run="run", name="learner")
+    proxy = processes.start("zmq.proxy", "benchmarks.broker", os.getpid(), *ports)
     return {
-        "zmq.proxy": RunningBroker(processes.start("zmq.proxy", "benchmarks.broker", os.getpid(), port), port),
+        "zmq.proxy": RunningBroker(proxy, ports[0], out_port=ports[1]),
         "plain": RunningBroker(*processes.start_broker("plain")),
         "keyed": RunningBroker(*processes.start_broker("keyed", "--keys", str(keys)), syncer, learner),
     }
@@ -108,15 +111,16 @@ def _measure(
 ) -> tuple[float, float]:
     """Messages a second, and seconds of the broker's CPU time for each."""
     context: Context = zmq.Context()
-    address = Address("127.0.0.1", broker.port)
+    source = Address("127.0.0.1", broker.port).bulk_in
+    sink = Address("127.0.0.1", broker.out_port or broker.port).bulk_out
     with ExitStack() as stack:
         stack.callback(context.term)
         up = stack.enter_context(
-            closing(PublishSocket(context, address.bulk_in, hwm_messages=QUEUE_MESSAGES, key=broker.syncer))
+            closing(PublishSocket(context, source, hwm_messages=QUEUE_MESSAGES, key=broker.syncer))
         )
         downs = [
             stack.enter_context(
-                closing(SubscribeSocket(context, address.bulk_out, hwm_messages=QUEUE_MESSAGES, key=broker.learner))
+                closing(SubscribeSocket(context, sink, hwm_messages=QUEUE_MESSAGES, key=broker.learner))
             )
             for _ in range(subscribers)
         ]
@@ -174,16 +178,16 @@ def _is_last(down: SubscribeSocket, version: int) -> bool:
     return False
 
 
-def run_proxy(port: int) -> None:
-    """Run zmq.proxy on the ports of a broker's bulk plane."""
-    address, context = Address("127.0.0.1", port), zmq.Context[zmq.Socket[bytes]]()
+def run_proxy(in_port: int, out_port: int) -> None:
+    """Run zmq.proxy, which needs a port for each direction."""
+    context = zmq.Context[zmq.Socket[bytes]]()
     source, sink = context.socket(zmq.XSUB), context.socket(zmq.XPUB)
-    for socket, endpoint in ((source, address.bulk_in), (sink, address.bulk_out)):
+    for socket, port in ((source, in_port), (sink, out_port)):
         configure(socket, hwm_messages=QUEUE_MESSAGES)
-        socket.bind(endpoint)
+        socket.bind(f"tcp://127.0.0.1:{port}")
     zmq.proxy(source, sink)
 
 
 if __name__ == "__main__":
     die_with(int(sys.argv[1]))
-    run_proxy(int(sys.argv[2]))
+    run_proxy(int(sys.argv[2]), int(sys.argv[3]))

@@ -48,7 +48,7 @@ class Processes:
             signal.signal(number, handler)
 
     def start_broker(self, name: str = "broker", *options: str) -> tuple[int, int]:
-        """Start `diloco broker` on free ports; returns its process id and first port."""
+        """Start `diloco broker` on a free port; returns its process id and port."""
         port = broker_port(0)
         return self.start_diloco(name, "broker", "--port", port, *options), port
 

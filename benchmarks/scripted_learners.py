@@ -11,6 +11,7 @@ from typing import Any, Self
 import torch
 import zmq
 
+from ..common.net.channels import Endpoint
 from ..common.net.frames import pack_layout, split
 from ..common.net.messages import Alive, Beat, Call, Delta, Hello, Welcome, beat_topic, prefix
 from ..common.net.sockets import CONTROL_MESSAGES, Address, Context, PublishSocket, SubscribeSocket
@@ -111,7 +112,7 @@ class ScriptedLearners:
         self._closing, context = ExitStack(), Context()
         self._closing.callback(context.term)
 
-        def opened(kind: Any, endpoint: str, hwm_messages: int) -> Any:
+        def opened(kind: Any, endpoint: Endpoint, hwm_messages: int) -> Any:
             return self._closing.enter_context(closing(kind(context, endpoint, hwm_messages=hwm_messages)))
 
         self._down: SubscribeSocket = opened(SubscribeSocket, address.control_out, CONTROL_MESSAGES)

@@ -143,19 +143,18 @@ class _Direction:
 
 
 async def _proxy(port: int, target: int, machine: Machine) -> None:
-    """Forward the broker's four ports with this machine's delay and rates, until the process exits."""
+    """Forward the broker's port with this machine's delay and rates, until the process exits."""
     up, down = (_Direction(mbit, machine.rtt_ms / 2000) for mbit in (machine.up_mbit, machine.down_mbit))
 
-    async def relay(offset: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            from_broker, to_broker = await asyncio.open_connection("127.0.0.1", target + offset)
+            from_broker, to_broker = await asyncio.open_connection("127.0.0.1", target)
         except ConnectionError:  # the broker is not listening yet, and the learner will reconnect
             writer.close()
         else:
             await asyncio.gather(up.forward(reader, to_broker), down.forward(from_broker, writer))
 
-    servers = [await asyncio.start_server(partial(relay, offset), "127.0.0.1", port + offset) for offset in range(4)]
-    await asyncio.gather(*(server.serve_forever() for server in servers))
+    await (await asyncio.start_server(relay, "127.0.0.1", port)).serve_forever()
 
 
 def _learn(folder: str, name: str, port: str, *numbers: str) -> None:

@@ -6,10 +6,9 @@ import select
 import time
 
 from ..common.config import BrokerConfig
-from ..common.errors import LimitReached
 from ..common.log import get_logger
 from ..common.net.sockets import Waker
-from ..common.process.limits import check_room, raise_file_limit
+from ..common.process.limits import raise_file_limit
 from ..common.process.signals import handle_stop_signals, stop_exit_code
 from .broker import Broker
 
@@ -20,10 +19,10 @@ STATS_SECONDS = 10.0
 
 
 def main(config: BrokerConfig) -> int:
-    """Forward messages until a stop signal; returns the exit code. Raises SettingError if a port is taken, and
+    """Forward messages until a stop signal; returns the exit code. Raises SettingError if the port is taken, and
     LimitReached if the system has too few open files or threads left.
     """
-    raise_file_limit()  # each client takes four open files
+    raise_file_limit()
     stop = Waker()  # a signal handler may write to a socket, but must not take the lock inside an Event
     handle_stop_signals(lambda *_: stop.wake())
     broker = Broker(config, on_failure=stop.wake)
@@ -31,14 +30,12 @@ def main(config: BrokerConfig) -> int:
     log.info(
         "broker_ready", host=config.host, port=config.port, queue_mib=config.queue_mib, keyed=config.keys is not None
     )
-    room = ConnectionLimit()
     idle, stats_at = IdleTimeout(config.exit_when_idle_seconds), time.monotonic() + STATS_SECONDS
     while not select.select([stop], [], [], LOOK_SECONDS)[0]:
         now = time.monotonic()
         if now >= stats_at:
             stats_at = now + STATS_SECONDS
             log.debug("broker_stats", **broker.counters())
-        room.look()
         if idle.over(now, in_use=broker.in_use()):
             log.info("broker_idle", seconds=config.exit_when_idle_seconds)
             code = 0
@@ -48,27 +45,6 @@ def main(config: BrokerConfig) -> int:
     broker.stop()
     log.info("broker_stopped", **broker.counters())
     return 1 if broker.failure is not None else code
-
-
-class ConnectionLimit:
-    """Detects that no more clients can connect, since each connection is an open file. The change is logged once in
-    each direction.
-    """
-
-    def __init__(self) -> None:
-        self._full = False
-
-    def look(self) -> None:
-        try:
-            check_room("a broker with all its clients", files=0, threads=0)
-        except LimitReached as wrong:
-            if not self._full:
-                log.warning("broker_full", sentence=f"no further client can connect: {wrong}")
-            self._full = True
-        else:
-            if self._full:
-                log.info("broker_has_room")
-            self._full = False
 
 
 class IdleTimeout:

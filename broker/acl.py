@@ -28,7 +28,7 @@ from ..common.net.messages import (
 )
 
 SUBSCRIPTIONS = 10_000
-"""Limit for one key on one plane since its ports were last opened. libzmq keeps subscriptions for each connection and
+"""Limit for one key on one plane since its sockets were last opened. libzmq keeps subscriptions for each connection and
 does not say which connection cancelled one, so those of closed connections count as well."""
 SUBSCRIPTIONS_SECONDS = 3600.0
 """A key that used up the limit in a longer time may be honest: a health check reconnects for ever. All connections are
@@ -154,7 +154,7 @@ class RateLimit:
 
 @dataclass
 class Subscriptions:
-    """The subscriptions on one plane since its ports were last opened.
+    """The subscriptions on one plane since its sockets were last opened.
 
     libzmq cancels the subscriptions of a closed connection, the denied ones too, without naming the key. So live
     subscriptions are counted by prefix, not by key.
@@ -163,9 +163,9 @@ class Subscriptions:
     live: Counter[bytes] = field(default_factory=Counter)
     """For each prefix: admitted subscriptions not cancelled since."""
     admitted: Counter[str] = field(default_factory=Counter)
-    """For each key: subscriptions admitted since the ports were opened."""
+    """For each key: subscriptions admitted since the sockets were opened."""
     refusals: Counter[str] = field(default_factory=Counter)
-    """For each key: subscriptions denied since the ports were opened."""
+    """For each key: subscriptions denied since the sockets were opened."""
     _refused: Counter[bytes] = field(default_factory=Counter)
     """For each prefix: denied subscriptions not cancelled since."""
     opened_at: float = field(default_factory=time.monotonic)

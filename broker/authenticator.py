@@ -21,8 +21,6 @@ LOOK_SECONDS = 1.0
 HASTY_SECONDS = 0.05
 """For an unknown key the directory is reread at once, but not more often than this: the key may be new, and libzmq does
 not retry after a rejected handshake."""
-HANDSHAKE_SECONDS = 10.0
-"""A connection that has not proven a key by then is closed, so that a stranger costs one socket at most."""
 
 
 class Authenticator(threading.Thread):
@@ -65,7 +63,6 @@ class Authenticator(threading.Thread):
         socket.setsockopt(zmq.CURVE_SECRETKEY, self._ring.secret.encode())
         socket.setsockopt(zmq.ZAP_DOMAIN, DOMAIN.encode())
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # without an authenticator, libzmq rejects
-        socket.setsockopt(zmq.HANDSHAKE_IVL, int(HANDSHAKE_SECONDS * 1000))
 
     def bar(self, public: str, why: str) -> None:
         """Reject a key until this broker ends, and cut all connections. Thread-safe."""

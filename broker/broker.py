@@ -9,7 +9,8 @@ receive only what its role needs.
 
 from __future__ import annotations
 
-import socket as network
+import secrets
+import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -17,24 +18,30 @@ from typing import Any
 import zmq
 
 from ..common.config import CHUNK_BYTES, MESSAGE_BYTES, BrokerConfig
-from ..common.errors import SettingError
+from ..common.log import get_logger
 from ..common.net.auth_keys import KeyRing
+from ..common.net.channels import Channel
 from ..common.net.messages import Plane
-from ..common.net.sockets import CONTROL_MESSAGES, Address, Context, Socket, check_sockets, configure
-from ..common.process.limits import usable_cores
+from ..common.net.sockets import CONTROL_MESSAGES, Context, Socket, check_sockets, configure
+from ..common.process.limits import file_limit, usable_cores
 from .authenticator import Authenticator
 from .authorized_forwarder import AuthorizedForwarder
 from .forwarder import Forwarder
+from .relay import SLICE_BYTES, Relay
+
+log = get_logger("broker")
 
 SUBSCRIPTION_BYTES = 1024
 """The largest frame a receiver may send: a subscription is one byte and a prefix of a topic. Handshakes need 500."""
 BULK_IO_THREADS = min(8, usable_cores())
 """libzmq's threads that copy and encrypt bulk, for each subscriber anew; it gives a new connection to the least used
 one. The control plane has one of its own."""
+RESERVED_FILES, FILES_PER_CONNECTION = 64, 4
+"""A connection takes three files. The fourth is a margin, since libzmq closes its end later than the relay does."""
 
 
 class Broker:
-    """Four ports and one thread for each plane, from `start` to `stop`.
+    """One port, a relay behind it, and one thread for each plane, from `start` to `stop`.
 
     `on_failure` is called, from a thread of the broker, when one of its threads fails; the caller then calls `stop`.
     """
@@ -45,21 +52,23 @@ class Broker:
         self._planes: list[Forwarder] = []
         self._authenticator: Authenticator | None = None
         self._context: Context | None = None
+        self._relay: Relay | None = None
+        self._backends: dict[Channel, str] = {}
 
     def start(self) -> None:
-        """Open all four ports and forward. Raises SettingError, with no port open, if a port is taken or a key cannot
-        be read.
-        """
-        address = Address(_numeric(self.config.host), self.config.port)
+        """Open the port and forward. Raises SettingError if the port is taken or a key cannot be read."""
         ring = None if self.config.keys is None else KeyRing(self.config.keys)
         io_threads = 1 + BULK_IO_THREADS
-        check_sockets("the broker", 10, io_threads=io_threads, threads=4)
+        check_sockets("the broker", 10, io_threads=io_threads, threads=5)
         self._context = zmq.Context(io_threads=io_threads)
         try:
+            self._relay = Relay(
+                self.config.host, self.config.port, self._backends, self._max_connections(), self._on_failure
+            )
             if ring is not None:
                 self._authenticator = Authenticator(self._context, ring, self._on_failure, self.reconnect)
             for plane in Plane:
-                self._planes.append(self._plane(plane, address))
+                self._planes.append(self._plane(plane))
         except BaseException:
             for opened in self._planes:
                 opened.close()
@@ -68,7 +77,7 @@ class Broker:
             raise
         if self._authenticator is not None:
             self._authenticator.start()
-        for thread in self._planes:
+        for thread in (*self._planes, self._relay):
             thread.start()
 
     def reconnect(self) -> None:
@@ -77,7 +86,7 @@ class Broker:
             plane.reopen()
 
     def stop(self) -> None:
-        """End both planes and free the ports. Messages still queued for receivers are sent during the linger time."""
+        """End both planes and free the port. Messages still queued for receivers are sent during the linger time."""
         for plane in self._planes:
             plane.stop()
         self.join()
@@ -94,6 +103,8 @@ class Broker:
             self._authenticator.stop()
         if self._context is not None:
             self._context.destroy(linger=0)  # closes sockets of a failed thread, too
+        if self._relay is not None:
+            self._relay.stop()
 
     def in_use(self) -> bool:
         """Whether a client subscribes to more than its own pings, or did since the last call."""
@@ -103,13 +114,17 @@ class Broker:
     @property
     def failure(self) -> BaseException | None:
         """The error of a thread that failed; None if all run."""
-        failures = [plane.failure for plane in self._planes]
-        failures += [] if self._authenticator is None else [self._authenticator.failure]
-        return next((failure for failure in failures if failure is not None), None)
+        threads = (*self._planes, self._authenticator, self._relay)
+        return next((each.failure for each in threads if each is not None and each.failure is not None), None)
 
     def counters(self) -> dict[str, dict[str, Any]]:
-        """For each plane: messages and bytes forwarded, messages dropped by reason, distinct subscriptions."""
-        return {
+        """For each plane: messages and bytes forwarded, messages dropped by reason, distinct subscriptions.
+
+        Under "connections": the number of open connections, and the dropped ones by reason.
+        """
+        relay = self._relay
+        connections = {} if relay is None else {"open": len(relay.connections), "dropped": dict(relay.dropped)}
+        return {"connections": connections} | {
             plane.plane.name.lower(): {
                 "messages": plane.messages,
                 "bytes": plane.bytes,
@@ -119,20 +134,26 @@ class Broker:
             for plane in self._planes
         }
 
-    def _plane(self, plane: Plane, address: Address) -> Forwarder:
-        open_pair = partial(self._open_pair, plane, address)
+    def _max_connections(self) -> int:
+        possible = max(len(Channel), (file_limit() - RESERVED_FILES) // FILES_PER_CONNECTION)
+        if possible < self.config.max_connections:
+            log.info("connections_limited", max_connections=possible, why="the limit of open files (ulimit -n)")
+        return min(possible, self.config.max_connections)
+
+    def _plane(self, plane: Plane) -> Forwarder:
+        open_pair = partial(self._open_pair, plane)
         if self._authenticator is None:
             return Forwarder(plane, open_pair, self._on_failure)
         return AuthorizedForwarder(plane, open_pair, self._on_failure, self._authenticator)
 
-    def _open_pair(self, plane: Plane, address: Address) -> tuple[Socket, Socket]:
-        """Bind `source` and `sink` of a plane. Raises SettingError, with both closed, if a port is taken."""
+    def _open_pair(self, plane: Plane) -> tuple[Socket, Socket]:
+        """Bind `source` and `sink` of a plane to new private addresses, and point the relay at them."""
         made: list[Socket] = []
         bulk = plane is Plane.BULK
         try:
-            for kind, endpoint, frame_bytes in (
-                (zmq.XSUB, address.bulk_in if bulk else address.control_in, MESSAGE_BYTES),
-                (zmq.XPUB, address.bulk_out if bulk else address.control_out, SUBSCRIPTION_BYTES),
+            for kind, channel, frame_bytes in (
+                (zmq.XSUB, Channel.BULK_IN if bulk else Channel.CONTROL_IN, MESSAGE_BYTES),
+                (zmq.XPUB, Channel.BULK_OUT if bulk else Channel.CONTROL_OUT, SUBSCRIPTION_BYTES),
             ):
                 assert self._context is not None  # noqa: S101 planes are made after it
                 made.append(socket := self._context.socket(kind))
@@ -143,7 +164,8 @@ class Broker:
                     socket.setsockopt(zmq.XPUB_VERBOSE if self._authenticator is None else zmq.XPUB_MANUAL, 1)
                 if self._authenticator is not None:
                     self._authenticator.lock(socket)
-                _bind(socket, endpoint)
+                socket.setsockopt(zmq.SNDBUF, SLICE_BYTES)
+                self._backends[channel] = _bind(socket)
         except BaseException:
             for each in made:
                 each.close(0)
@@ -152,27 +174,11 @@ class Broker:
         return source, sink
 
 
-def _numeric(host: str) -> str:
-    """`host` as an IP address, since a broker binds to an interface and not to a name; IPv4 is preferred to IPv6."""
-    try:
-        found = network.getaddrinfo(host, None, type=network.SOCK_STREAM)
-    except (OSError, UnicodeError) as cause:
-        raise SettingError(f"--host {host} is not an address of this machine: {cause}") from cause
-    found.sort(key=lambda entry: entry[0] != network.AF_INET)
-    return str(found[0][4][0])
-
-
-def _bind(socket: Socket, endpoint: str) -> None:
-    """Bind `socket` to `endpoint`. Raises SettingError naming the port if that fails."""
-    try:
-        socket.bind(endpoint)
-    except zmq.ZMQError as cause:
-        port = endpoint.rpartition(":")[2]
-        if cause.errno == zmq.EADDRINUSE:
-            reason = (
-                f"port {port} is taken at {endpoint}; a broker has four ports in a row. If one of yours has this port, "
-                "use that broker by its first port, since it serves any number of runs, or else choose another --port"
-            )
-        else:
-            reason = f"port {port} cannot be opened at {endpoint}: {cause.strerror}; check --host and --port"
-        raise SettingError(reason) from cause
+def _bind(socket: Socket) -> str:
+    """Bind `socket` to a new Unix address, and return that address in the form that `socket.connect` takes."""
+    if sys.platform == "linux":  # an abstract address needs no writable folder, and a kill leaves no file behind
+        name = f"diloco-{secrets.token_hex(8)}"
+        socket.bind(f"ipc://@{name}")
+        return f"\0{name}"
+    socket.bind("ipc://*")
+    return socket.getsockopt_string(zmq.LAST_ENDPOINT).removeprefix("ipc://")

@@ -11,7 +11,6 @@ from collections.abc import Callable
 import zmq
 
 from ..common.config import BEAT_SECONDS, MESSAGE_BYTES
-from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..common.net.messages import Plane, beat_topic
 from ..common.net.sockets import SUBSCRIBE, UNSUBSCRIBE, Socket, Waker
@@ -27,13 +26,13 @@ BATCH = 256
 DROPS_LOGGED_SECONDS = 1.0
 """Shortest time between two log lines about dropped messages."""
 REOPEN_SECONDS = 5.0
-"""How long a port may stay taken after it was closed: libzmq closes sockets in a thread of its own."""
+"""How long reopening waits for file descriptors: libzmq closes the old sockets in a thread of its own."""
 
 REPEAT_SECONDS = 0.05
 """Shortest time between two repetitions of beats, which all subscribers receive, not only the new one."""
 
 OpenPair = Callable[[], tuple[Socket, Socket]]
-"""Opens and binds `source` and `sink` of a plane; SettingError if a port is taken."""
+"""Opens and binds `source` and `sink` of a plane."""
 
 
 class NewestBeats:
@@ -67,7 +66,6 @@ class Forwarder(threading.Thread):
     """Forwards the messages of one plane until `stop`. No message from a peer can end it."""
 
     def __init__(self, plane: Plane, open_pair: OpenPair, on_failure: Callable[[], object]) -> None:
-        """Raises SettingError, with no port open, if a port is taken."""
         super().__init__(name=f"broker-{plane.name.lower()}", daemon=True)
         self.plane = plane
         self.messages = 0
@@ -98,7 +96,7 @@ class Forwarder(threading.Thread):
         self._waker.wake()
 
     def close(self) -> None:
-        """Free the ports at once. For a thread that was never started."""
+        """Close the sockets at once. For a thread that was never started."""
         self._source.close(0)
         self._sink.close(0)
         self._waker.close()
@@ -151,7 +149,7 @@ class Forwarder(threading.Thread):
             try:
                 self._source, self._sink = self._open_pair()
                 return
-            except (SettingError, zmq.ZMQError):  # ZMQError: no file descriptor is left
+            except zmq.ZMQError:  # no file descriptor is left
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(0.01)

@@ -22,7 +22,7 @@ from ..common.printable import printable
 
 _SERVICES = ("BROKER", "SYNCER", "LEARNER", "EVALUATOR", "REDIS")
 _LIMITS = [f"{service}_{limit}" for service in _SERVICES for limit in ("CPUS", "MEMORY")]
-COMPOSE_ONLY = {ENV_PREFIX + name for name in ("PORTS", "RESULTS", "TEXT", "KEY_FILE", "GPUS", "TORCH_INDEX", *_LIMITS)}
+COMPOSE_ONLY = {ENV_PREFIX + name for name in ("RESULTS", "TEXT", "KEY_FILE", "GPUS", "TORCH_INDEX", *_LIMITS)}
 """Variables of the compose files that are not options of a command."""
 
 

@@ -408,12 +408,14 @@ def is_hub_dataset(data: Path) -> bool:
 
 @dataclass(frozen=True, kw_only=True)
 class BrokerConfig(Settings):
-    """Configuration of a broker process, which listens on four consecutive ports of one interface."""
+    """Configuration of a broker process, which listens on one TCP port."""
 
     host: str = "127.0.0.1"
     """Address of the interface to listen on. One that other machines can reach needs --keys or --insecure."""
-    port: int = setting(DEFAULT_PORT, at_least=1, at_most=65_532)
-    """First of four consecutive TCP ports: control in, control out, bulk in, bulk out."""
+    port: int = setting(DEFAULT_PORT, at_least=1, at_most=65_535)
+    """TCP port to listen on. It is the only port that learners and syncers need to reach."""
+    max_connections: int = setting(4096, at_least=4)
+    """Maximum number of connections; a learner uses four. Unauthenticated connections are evicted first."""
     queue_mib: int = setting(256, at_least=1)
     """Maximum MiB of messages queued for one slow receiver; further ones are dropped."""
     keys: Path | None = None

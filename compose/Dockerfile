@@ -26,7 +26,7 @@ COPY --from=package /package /package
 RUN pip install --no-deps /package/*.whl
 USER 10001:10001
 WORKDIR /tmp
-EXPOSE 5550-5553
+EXPOSE 5550
 ENTRYPOINT ["diloco"]
 CMD ["broker", "--host", "0.0.0.0", "--keys", "/keys/broker"]
 

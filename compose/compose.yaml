@@ -129,7 +129,7 @@ services:
     build: *broker-image
     command: [broker, --host, 0.0.0.0, --port, "5550", --keys, /keys/broker]
     networks: [default]
-    ports: ["${DILOCO_PORTS:-5550-5553}:5550-5553"]
+    ports: ["${DILOCO_PORT:-5550}:5550"]
     environment:
       <<: *client
       DILOCO_BROKER: tcp://127.0.0.1:5550
@@ -233,7 +233,7 @@ services:
         limits: {memory: "${DILOCO_EVALUATOR_MEMORY:-4g}", cpus: "${DILOCO_EVALUATOR_CPUS:-0}"}
 
 networks:
-  # The broker's network: learners, and clients that connect through the four published ports.
+  # The broker's network: learners, and clients that connect through the published port.
   default: {}
   # Only Redis and the syncer: no other service can reach Redis, and Redis cannot reach any other.
   store:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import multiprocessing
 import operator
 import os
@@ -25,6 +24,7 @@ import zmq
 from ...common.config import without_options
 from ...common.errors import DilocoError, SettingError
 from ...common.log import configure
+from ...common.net.channels import Channel, Endpoint
 from ...common.net.frames import decode
 from ...common.net.messages import Who, beat_topic, prefix
 from ...common.net.sockets import Address, Context
@@ -74,15 +74,16 @@ class Cluster(Processes):
                 raise SettingError(f"cannot create --logs {self.logs}: {error.strerror}") from error
             self._server = stack.enter_context(EmbeddedRedis(self.logs))
             self.redis = stack.enter_context(connect(self._server.url))
-            self._observer = stack.enter_context(stack.enter_context(Context()).socket(zmq.SUB))
-            # It drops nothing, and reconnects to a restarted broker before the run's processes do.
-            for option, value in ((zmq.RCVHWM, 0), (zmq.RECONNECT_IVL, 10), (zmq.LINGER, 0)):
-                self._observer.setsockopt(option, value)
-            for topic in (beat_topic(RUN), *(prefix(RUN, kind) for kind in KINDS)):
-                self._observer.subscribe(topic)
-            for address in self.brokers.values():
-                self._observer.connect(address.control_out)
-                self._observer.connect(address.bulk_out)
+            context = stack.enter_context(Context())
+            self._observers = [stack.enter_context(context.socket(zmq.SUB)) for _ in range(2)]
+            for observer, channel in zip(self._observers, (Channel.CONTROL_OUT, Channel.BULK_OUT), strict=True):
+                # It drops nothing, and reconnects to a restarted broker before the run's processes do.
+                for option, value in ((zmq.RCVHWM, 0), (zmq.RECONNECT_IVL, 10), (zmq.LINGER, 0)):
+                    observer.setsockopt(option, value)
+                for topic in (beat_topic(RUN), *(prefix(RUN, kind) for kind in KINDS)):
+                    observer.subscribe(topic)
+                for address in self.brokers.values():
+                    Endpoint(str(address), channel).connect(observer)
             stack.callback(self._kill_forks)
             self._cleanup = stack.pop_all()
         return self
@@ -182,8 +183,9 @@ class Cluster(Processes):
     # --- observation -------------------------------------------------------------------------------------------------
     def check(self) -> None:
         """Record the messages that have arrived. Raises DilocoError if a process has exited unexpectedly."""
-        while self._observer.poll(0):
-            self.history.record(decode(self._observer.recv_multipart()), time.monotonic())
+        while ready := [observer for observer in self._observers if observer.poll(0)]:
+            for observer in ready:
+                self.history.record(decode(observer.recv_multipart()), time.monotonic())
         # The fork server reports an exit through the sentinel, so one system call checks all processes.
         names = {process.sentinel: name for name, process in self._forks.items() if name not in self.may_exit}
         for sentinel in select.select(names, [], [], 0)[0]:
@@ -202,7 +204,7 @@ class Cluster(Processes):
         """Let the run continue for some time."""
         deadline = time.monotonic() + seconds
         while (left := deadline - time.monotonic()) > 0:
-            self._observer.poll(math.ceil(1000 * left))
+            zmq.select(self._observers, [], [], max(left, 0.001))
             self.check()
 
     def trained(self) -> dict[Who, int]:

@@ -22,14 +22,14 @@ from statistics import median
 
 ROOT = Path(__file__).parents[2]
 PROJECT = "diloco-benchmark"
-PORTS = "15550-15553"
+PORT = "15550"
 BASE = "python:3.11-slim"
 LONGEST_SECONDS = 300.0
 
 
 def compose(*words: str, cwd: Path = ROOT, **variables: str) -> str:
     """Output of a compose command; RuntimeError with its last output if it fails."""
-    environment = os.environ | {"DILOCO_PORTS": PORTS} | variables
+    environment = os.environ | {"DILOCO_PORT": PORT} | variables
     done = subprocess.run(
         ["docker", "compose", "-p", PROJECT, "-f", "compose/compose.yaml", *words],
         cwd=cwd,

@@ -21,8 +21,10 @@ from urllib.parse import urlsplit
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
-OPENING = b"\xff" + bytes(8) + b"\x7f\x03"
-"""ZMTP 3 signature and version (RFC 23): enough for an answer, without a mechanism that the peer could reject."""
+from .channels import Endpoint
+
+VERSION = b"\x03"
+"""ZMTP's major version (RFC 23). It prompts the peer's greeting, and offers no mechanism to reject."""
 MECHANISM = slice(12, 32)
 """The bytes of the peer's greeting that name its mechanism, `NULL` or `CURVE`, padded with zeros."""
 ANSWER_SECONDS = 2.0
@@ -34,13 +36,13 @@ FIRST_SECONDS = 0.5
 """Longest time that a new connection waits for the resolution of its host name before it connects anyway."""
 
 
-def mechanism_of(endpoint: str) -> str:
-    """`NULL`, `CURVE` or another mechanism of the ZeroMQ peer at tcp://HOST:PORT; "" if no such peer answers."""
-    place = urlsplit(endpoint)
+def mechanism_of(endpoint: Endpoint) -> str:
+    """`NULL`, `CURVE` or another mechanism of the ZeroMQ peer at `endpoint`; "" if no such peer answers."""
+    place = urlsplit(endpoint.url)
     greeting = b""
     try:
         with network.create_connection((place.hostname or "", place.port or 0), ANSWER_SECONDS) as peer:
-            peer.sendall(OPENING)
+            peer.sendall(endpoint.channel.signature + VERSION)
             while len(greeting) < MECHANISM.stop and (part := peer.recv(64)):
                 greeting += part
     except (OSError, UnicodeError):
@@ -52,7 +54,7 @@ AGAIN_SECONDS = 2.0
 """Delay before reconnecting after a rejection: the broker may know the key by then."""
 LOOK_SECONDS = 0.05
 """Shortest time between two reads of the events: the caller's loop may turn a thousand times a second."""
-BROKEN_OFF = 5
+BROKEN_OFF = 3
 """Consecutive connections cut in the handshake after which the broker's mechanism is probed. If only one side has a
 key, one in three handshakes ends before the reason arrives, and nearly all on a busy machine.
 """
@@ -84,7 +86,7 @@ class Refusal(Enum):
 class ConnectionMonitor:
     """Monitor of one socket that will connect to `endpoint`. Used by the socket's own thread only."""
 
-    def __init__(self, context: zmq.Context[Any], socket: zmq.Socket[Any], endpoint: str, *, keyed: bool) -> None:
+    def __init__(self, context: zmq.Context[Any], socket: zmq.Socket[Any], endpoint: Endpoint, *, keyed: bool) -> None:
         self.refusal: Refusal | None = None
         """Why the last handshake was rejected; None if it was not, or no broker is reachable."""
         self.connected = False
@@ -95,6 +97,8 @@ class ConnectionMonitor:
         self._reconnect_at: float | None = None
         self._probe: Future[str] | None = None
         """The peer's mechanism, once it is known."""
+        self._probed = ""
+        """The result of the previous probe, if every handshake since has been cut."""
         place = f"inproc://handshakes-{next(NUMBERS)}"
         socket.monitor(place, EVENTS)
         self._events = context.socket(zmq.PAIR)
@@ -119,8 +123,8 @@ class ConnectionMonitor:
 
     def reconnect(self) -> None:
         """Disconnect and connect again, with the socket's present options."""
-        self._socket.disconnect(self._endpoint)
-        self._socket.connect(self._endpoint)
+        self._socket.disconnect(self._endpoint.url)
+        self._endpoint.connect(self._socket)
 
     def close(self) -> None:
         """Stop monitoring. Call before the socket itself is closed."""
@@ -137,7 +141,7 @@ class ConnectionMonitor:
             if self._broken_off >= BROKEN_OFF and self._probe is None and self.refusal is None:
                 self._start_probe()
             return
-        self._broken_off, self._probe = 0, None
+        self._broken_off, self._probe, self._probed = 0, None, ""
         if event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_CLOSED):  # CLOSED: no peer at the endpoint
             self.refusal = None
             return
@@ -158,7 +162,11 @@ class ConnectionMonitor:
 
     def _answered(self, mechanism: str) -> None:
         """Derive the reason from the mechanism of a peer that cuts handshakes; without an answer it is no broker."""
-        self._broken_off, self._probe = 0, None
+        previous, self._broken_off, self._probe, self._probed = self._probed, 0, None, mechanism
+        if mechanism != previous:
+            # A load balancer or tunnel also cuts handshakes while the broker is down. So the broker must have been up
+            # before and after them.
+            return
         if mechanism == "CURVE":
             self.refusal = Refusal.OTHER_BROKER if self._keyed else Refusal.WANTS_KEY
         elif mechanism == "NULL" and self._keyed:

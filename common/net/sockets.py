@@ -24,6 +24,7 @@ from ..config import DEFAULT_PORT, MESSAGE_BYTES
 from ..errors import Malformed, SettingError
 from ..process.limits import check_room
 from .auth_keys import Key
+from .channels import Channel, Endpoint
 from .connection_monitor import ConnectionMonitor, HostWatch, Refusal
 from .frames import decode, encode
 from .messages import ADDRESSED_KINDS, MAX_COUNT, Message
@@ -52,10 +53,10 @@ HOST_PATTERN = re.compile(rf"(?=.{{1,253}}\Z){LABEL}(\.{LABEL})*")
 # --- addresses -------------------------------------------------------------------------------------------------------
 @dataclass(frozen=True)
 class Address:
-    """The broker's address: its host and the first of its four consecutive ports.
+    """The broker's address.
 
-    >>> Address.parse("tcp://[::1]:5550").bulk_out
-    'tcp://[::1]:5553'
+    >>> Address.parse("tcp://[::1]:5550")
+    Address(host='::1', port=5550)
     """
 
     host: str
@@ -81,10 +82,8 @@ class Address:
             raise wrong
         if port is None or not (HOST_PATTERN.fullmatch(host) or is_ipv6(host)):
             raise wrong
-        if not 1 <= port <= 65_532:
-            raise SettingError(
-                f"the broker's port must be between 1 and 65532, not {port}: it uses four consecutive ports"
-            )
+        if port == 0:
+            raise SettingError("the broker's port must be between 1 and 65535, not 0")
         return cls(host, port)
 
     @classmethod
@@ -97,26 +96,23 @@ class Address:
         return list(dict.fromkeys(cls.parse(part) for part in re.split(r"\s*,\s*", text)))
 
     @property
-    def control_in(self) -> str:
-        return self._endpoint(0)
+    def control_in(self) -> Endpoint:
+        return Endpoint(str(self), Channel.CONTROL_IN)
 
     @property
-    def control_out(self) -> str:
-        return self._endpoint(1)
+    def control_out(self) -> Endpoint:
+        return Endpoint(str(self), Channel.CONTROL_OUT)
 
     @property
-    def bulk_in(self) -> str:
-        return self._endpoint(2)
+    def bulk_in(self) -> Endpoint:
+        return Endpoint(str(self), Channel.BULK_IN)
 
     @property
-    def bulk_out(self) -> str:
-        return self._endpoint(3)
+    def bulk_out(self) -> Endpoint:
+        return Endpoint(str(self), Channel.BULK_OUT)
 
     def __str__(self) -> str:
-        return self._endpoint(0)
-
-    def _endpoint(self, offset: int) -> str:
-        return f"tcp://{f'[{self.host}]' if is_ipv6(self.host) else self.host}:{self.port + offset}"
+        return f"tcp://{f'[{self.host}]' if is_ipv6(self.host) else self.host}:{self.port}"
 
 
 def is_ipv6(host: str) -> bool:
@@ -166,17 +162,17 @@ class BrokerConnection:
     again at each attempt.
     """
 
-    def __init__(self, context: Context, socket: Socket, endpoint: str, key: Key | None) -> None:
+    def __init__(self, context: Context, socket: Socket, endpoint: Endpoint, key: Key | None) -> None:
         self.socket = socket
         if key is not None:  # CURVE: both sides are authenticated, and the connection is encrypted
             socket.setsockopt(zmq.CURVE_PUBLICKEY, key.public.encode())
             socket.setsockopt(zmq.CURVE_SECRETKEY, key.secret.encode())
             socket.setsockopt(zmq.CURVE_SERVERKEY, key.broker.encode())
         self._monitor = ConnectionMonitor(context, socket, endpoint, keyed=key is not None)
-        self._host = HostWatch(urlsplit(endpoint).hostname or "")
+        self._host = HostWatch(urlsplit(endpoint.url).hostname or "")
         self._family = self._host.family or network.AF_INET6  # an IPv6 socket reaches IPv4 hosts as well
         socket.setsockopt(zmq.IPV6, self._family == network.AF_INET6)
-        socket.connect(endpoint)
+        endpoint.connect(socket)
 
     def look(self) -> None:
         """Update `refusal` and `unresolved`, and reconnect after a rejection. To be called often."""
@@ -224,7 +220,13 @@ class PublishSocket(BrokerConnection):
     """
 
     def __init__(
-        self, context: Context, endpoint: str, *, hwm_messages: int, key: Key | None = None, zero_copy: bool = False
+        self,
+        context: Context,
+        endpoint: Endpoint,
+        *,
+        hwm_messages: int,
+        key: Key | None = None,
+        zero_copy: bool = False,
     ) -> None:
         """zero_copy: send read-only payloads from where they are; they must never change. Only for a process that
         closes its context before it exits: pyzmq frees the payloads at exit, and libzmq crashes if it still sends one.
@@ -287,7 +289,7 @@ class SubscribeSocket(BrokerConnection):
     def __init__(
         self,
         context: Context,
-        endpoint: str,
+        endpoint: Endpoint,
         *,
         hwm_messages: int,
         key: Key | None = None,

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -127,6 +128,12 @@ def raise_file_limit() -> None:
         with suppress(OSError, ValueError):
             _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+def file_limit() -> int:
+    """Return how many files this process may have open at a time."""
+    soft = -1 if resource is None else resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    return sys.maxsize if soft < 0 else soft
 
 
 def _files_sentence() -> str:

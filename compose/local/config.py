@@ -53,8 +53,8 @@ class UpConfig(LocalOptions):
     """URL of a running Redis or Valkey, such as redis://HOST:6379/0. Without it: an embedded one is started."""
     redis_port: int = setting(0, at_least=0, at_most=65_535)
     """TCP port of the embedded Redis. 0 = a free one."""
-    broker_port: int = setting(0, at_least=0, at_most=65_532)
-    """First of the broker's four consecutive TCP ports. 0 = 5550, or the next four free ones."""
+    broker_port: int = setting(0, at_least=0, at_most=65_535)
+    """TCP port of the broker. 0 = 5550, or the next free one."""
     tape: bool = False
     """Write an event tape (every decision and step boundary) to the run's folder, for `diloco replay`."""
     as_json: bool = False

@@ -22,7 +22,7 @@ from ...common.errors import DilocoError, SettingError
 from ...common.process import signals
 from ...common.registry.client import connect
 from .child_processes import last_line, spawn
-from .ports import free_port, taken_port
+from .ports import free_port, is_taken
 
 READY_SECONDS = 10.0
 STOP_SECONDS = 1.0
@@ -79,7 +79,7 @@ class EmbeddedRedis:
         wanted = self.port
         for _ in range(1 if wanted else 5):  # another process may take a free port before the server binds it
             self.port = wanted or free_port()
-            if not taken_port(self.port):
+            if not is_taken(self.port):
                 self._child = self._launch()
                 if self._wait_until_it_answers():
                     return self._child
@@ -89,7 +89,7 @@ class EmbeddedRedis:
         last = last_line(log)
         raise SettingError(
             f"the embedded Redis did not start on 127.0.0.1:{port}"
-            + (" (the port is taken)" if taken_port(port) else "")
+            + (" (the port is taken)" if is_taken(port) else "")
             + f"; its log is {log}{last and f', last line: {last}'}"
         )
 

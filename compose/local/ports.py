@@ -1,4 +1,4 @@
-"""Free TCP ports; the broker needs four consecutive ones."""
+"""Free TCP ports."""
 
 from __future__ import annotations
 
@@ -14,8 +14,6 @@ from collections import deque
 from ...common.config import DEFAULT_PORT
 from ...common.errors import SettingError
 
-BROKER_PORTS = 4
-"""Number of consecutive ports."""
 _TRIES = 500
 _LAST_PORT = 65_535
 _RANDOM_PORTS = range(20_000, 32_000)
@@ -27,37 +25,33 @@ _handed_out: deque[int] = deque(maxlen=1000)
 def free_port() -> int:
     """A random free port on loopback, which this process has not handed out recently."""
     for port in random.sample(_RANDOM_PORTS, 200):
-        if port not in _handed_out and not taken_port(port):
+        if port not in _handed_out and not is_taken(port):
             _handed_out.append(port)
             return port
     raise SettingError(f"no free port found on {LOOPBACK} from {_RANDOM_PORTS.start} to {_RANDOM_PORTS.stop - 1}")
 
 
 def broker_port(wanted: int, host: str = LOOPBACK) -> int:
-    """First of four consecutive free ports: `wanted` itself, or if that is 0 the first such port from 5550 on.
-
-    SettingError if `wanted` or one of the next three is in use.
-    """
+    """`wanted` itself, or if that is 0 the first free port from 5550 on. SettingError if `wanted` is in use."""
     if wanted:
-        if taken := taken_port(wanted, BROKER_PORTS, host):
+        if is_taken(wanted, host):
             raise SettingError(
-                f"port {taken} on {host} is taken; the broker needs {wanted} to {wanted + BROKER_PORTS - 1}: "
-                "choose another --broker-port, or omit it to have free ports chosen"
+                f"port {wanted} on {host} is taken; choose another --broker-port, or omit it to use a free one"
             )
         return wanted
-    for first in range(DEFAULT_PORT, DEFAULT_PORT + _TRIES * BROKER_PORTS, BROKER_PORTS):
-        if not taken_port(first, BROKER_PORTS, host) and _claim(first):
-            return first
-    raise SettingError(f"no four consecutive free ports found from {DEFAULT_PORT} on; give --broker-port")
+    for port in range(DEFAULT_PORT, DEFAULT_PORT + _TRIES):
+        if not is_taken(port, host) and _claim(port):
+            return port
+    raise SettingError(f"no free port found from {DEFAULT_PORT} on; give --broker-port")
 
 
-def _claim(first: int) -> bool:
-    """Reserve the four ports from `first` on while this process runs; False if another `diloco up` has reserved them.
+def _claim(port: int) -> bool:
+    """Reserve `port` while this process runs; False if another `diloco up` has reserved it.
 
     A port that is free now may belong to another run that is just starting, or whose broker is being restarted. Only
     processes that call this function see the reservation.
     """
-    path = os.path.join(tempfile.gettempdir(), f"diloco-broker-{first}.lock")  # noqa: PTH118 no Path is needed
+    path = os.path.join(tempfile.gettempdir(), f"diloco-broker-{port}.lock")  # noqa: PTH118 no Path is needed
     try:
         handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o666)
     except OSError:
@@ -80,20 +74,16 @@ def port_of(url: object, host: str = LOOPBACK) -> int:
     return int(found[1]) if found and int(found[1]) <= _LAST_PORT else 0
 
 
-def taken_port(first: int, count: int = 1, host: str = LOOPBACK) -> int:
-    """The first of `count` ports on `host`, from `first` on, that cannot be bound; 0 if all can.
-
-    SettingError if `host` is not an address of this machine.
-    """
-    for port in range(first, first + count):
-        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a port in TIME_WAIT may be bound again
-            try:
-                probe.bind((host, port))
-            except (OSError, TypeError) as error:  # TypeError: a name that cannot be encoded
-                if getattr(error, "errno", None) not in (errno.EADDRINUSE, errno.EACCES):
-                    raise SettingError(
-                        f"--host {host} is not an address of this machine ({error}); 0.0.0.0 listens on all of them"
-                    ) from error
-                return port
-    return 0
+def is_taken(port: int, host: str = LOOPBACK) -> bool:
+    """Whether `port` cannot be bound on `host`. SettingError if `host` is not an address of this machine."""
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a port in TIME_WAIT may be bound again
+        try:
+            probe.bind((host, port))
+        except (OSError, TypeError) as error:  # TypeError: a name that cannot be encoded
+            if getattr(error, "errno", None) not in (errno.EADDRINUSE, errno.EACCES):
+                raise SettingError(
+                    f"--host {host} is not an address of this machine ({error}); 0.0.0.0 listens on all of them"
+                ) from error
+            return True
+    return False

@@ -21,7 +21,7 @@ from ...learner.task.hub import full_name, model_folder, new_task_settings
 from .command import Command
 from .config import UpConfig
 from .hub import local_host
-from .ports import BROKER_PORTS, LOOPBACK, broker_port, port_of, taken_port
+from .ports import LOOPBACK, broker_port, is_taken, port_of
 from .run_storage import (
     check_run_name,
     create_run,
@@ -306,13 +306,13 @@ def _with_ports(config: UpConfig, run: str, former: Mapping[str, Any]) -> UpConf
     """
     host = config.host or LOOPBACK
     broker, store = port_of(former.get("broker"), local_host(host)), port_of(former.get("redis"))
-    if not config.broker_port and broker and not taken_port(broker, BROKER_PORTS, host):
+    if not config.broker_port and broker and not is_taken(broker, host):
         config = replace(config, broker_port=broker)
     if config.redis is not None:
         check_redis(config.redis, run)
-    elif not config.redis_port and store and not taken_port(store):
+    elif not config.redis_port and store and not is_taken(store):
         config = replace(config, redis_port=store)
-    elif config.redis_port and taken_port(config.redis_port):
+    elif config.redis_port and is_taken(config.redis_port):
         raise SettingError(f"port {config.redis_port} on 127.0.0.1 is taken; choose another --redis-port, or omit it")
     return replace(config, broker_port=broker_port(config.broker_port, host))
 

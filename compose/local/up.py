@@ -123,7 +123,7 @@ def _how_to_join(supervisor: Supervisor) -> list[str]:
     if config.host is not None:
         key, port = display_path(key_file(supervisor.folder, REMOTE)), config.broker_port
         options = {"broker": public_address(config.host, port), "key": key}
-        lines += [f"  key:          copy the secret file {key} to each machine; open TCP ports {port}-{port + 3} here"]
+        lines += [f"  key:          copy the secret file {key} to each machine; open TCP port {port} here"]
     if (task := supervisor.prepared.setup.task) is not None:
         words = [word for name, value in options.items() for word in (f"--{name}", value)]
         words += join_inputs(task, config)

@@ -24,6 +24,7 @@ from ...common.errors import DilocoError
 from ...common.log import get_logger
 from ...common.net.auth_keys import held_key
 from ...common.net.brokers import BrokerList, contexts_for
+from ...common.net.channels import Endpoint
 from ...common.net.messages import ADDRESSED_KINDS, MESSAGES, Alive, Hello, Plane, beat_topic, prefix
 from ...common.net.sockets import (
     CONTROL_MESSAGES,
@@ -255,7 +256,7 @@ class Link:
             stop.set()
             thread.join()
 
-    def _subscriber(self, context: Context, endpoint: str, most_messages: int, *topics: bytes) -> SubscribeSocket:
+    def _subscriber(self, context: Context, endpoint: Endpoint, most_messages: int, *topics: bytes) -> SubscribeSocket:
         socket = SubscribeSocket(
             context,
             endpoint,

@@ -436,7 +436,7 @@ class LearnerCore:
         if beat is None:
             self.mailbox.note_wait("a beat of the syncer" + other_version(self.rejected))
         elif not (bulk_proven and bulk_beat and bulk_beat.epoch == beat.epoch):
-            self.mailbox.note_wait("its path for bulk messages (the last two of the broker's four ports) to be open")
+            self.mailbox.note_wait("its bulk connections to the broker")
         else:
             yield from self.join_request.hello(now)
 

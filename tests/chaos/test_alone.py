@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from run import MODEL, SCHEDULE, START_SECONDS, STOP_SECONDS, TEXT, Process, Run, is_alive
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 
 pytestmark = pytest.mark.slow
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def lonely(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:
     """A learner that looks for a broker where none is, while the other tests go on."""
-    address = f"tcp://127.0.0.1:{free_ports()}"
+    address = f"tcp://127.0.0.1:{free_port()}"
     with Process(
         tmp_path_factory.mktemp("lonely"), "learner", "--broker", address, "--name", "one", "--join-timeout", "12"
     ) as learner:
@@ -30,7 +30,7 @@ def lonely(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Process]:
 def test_learner_and_syncer_end_in_time_and_well_when_they_are_asked_to_after_the_broker_has_gone(
     tmp_path: Path,
 ) -> None:
-    port = free_ports()
+    port = free_port()
     at = ["--broker", f"tcp://127.0.0.1:{port}"]
     text = ["--data", TEXT]
     syncs = [*at, "--run", "it", "--steps", "100000", *MODEL, *SCHEDULE, *text]
@@ -63,12 +63,11 @@ def _log(path: Path) -> list[str]:
 
 @pytest.mark.parametrize("option", ["--broker-port", "--redis-port"])
 def test_a_port_that_another_process_has_is_named_and_nothing_is_begun(tmp_path: Path, option: str) -> None:
-    port = free_ports() + 2  # not one that the system gives away: a neighbour of such a port may be taken too
+    port = free_port()
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", port))
         taken.listen()
-        first = port - 2 if option == "--broker-port" else port  # one of the broker's four
-        with Run(tmp_path, option, str(first)) as run:
+        with Run(tmp_path, option, str(port)) as run:
             assert run.wait() == 2
             assert f"port {port} on 127.0.0.1 is taken" in run.error_sentence
             assert option in run.error_sentence

@@ -76,7 +76,7 @@ def test_only_the_broker_is_reachable_and_nobody_may_more_than_it_needs(project:
             assert host["RestartPolicy"]["Name"] == "on-failure", service
             assert host["Memory"] > 0 or service == "keys", service
             published = sorted(int(port["HostPort"]) for ports in host["PortBindings"].values() for port in ports)
-            assert published == ([project.port + n for n in range(4)] if service == "broker" else []), service
+            assert published == ([project.port] if service == "broker" else []), service
 
 
 def test_no_secret_is_told_to_anybody(project: Project) -> None:

@@ -10,7 +10,7 @@ import pytest
 from decoupled_diloco.common.run.folder import RunFolder
 from run import START_SECONDS, Process, wait_until_ended
 from safetensors.torch import load_file
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 
 pytestmark = [pytest.mark.extras, pytest.mark.timeout(900)]
@@ -46,8 +46,8 @@ def test_copies_are_interrupted_resumed_and_awaited(tmp_path: Path) -> None:
     pauses = [tmp_path / f"learner-{number}.training" for number in (1, 2)]
     for pause in pauses:
         pause.touch()
-    options = ["--run", "it", "--steps", "24", "--device", "cpu", "--broker-port", str(free_ports())]
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_ports()}"]
+    options = ["--run", "it", "--steps", "24", "--device", "cpu", "--broker-port", str(free_port())]
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}"]
     with Process(tmp_path, "up", *options, "--host", "127.0.0.1", "--", *torchrun, "train.py") as up:
         up.wait_for_output("[learner-1] training", 2 * START_SECONDS)
         up.wait_for_output("[learner-2] training")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from run import START_SECONDS, Process
 from safetensors.torch import load_file
-from transport import free_ports
+from transport import free_port
 
 pytestmark = [pytest.mark.extras, pytest.mark.timeout(900)]
 
@@ -31,7 +31,7 @@ sys.stdout.write(f"result {run.name} {run.may_stop} {run.local_steps} {model.bia
 
 def start(place: Path, *arguments: str) -> Process:
     (place / "train.py").write_text(SCRIPT)
-    return Process(place, "up", "--run", "it", "--device", "cpu", "--broker-port", str(free_ports()), *arguments)
+    return Process(place, "up", "--run", "it", "--device", "cpu", "--broker-port", str(free_port()), *arguments)
 
 
 def results(place: Path, up: Process) -> list[tuple[str, str, str]]:
@@ -42,7 +42,7 @@ def results(place: Path, up: Process) -> list[tuple[str, str, str]]:
 
 
 def test_the_ranks_of_a_lone_learner_take_exactly_the_steps_of_their_script(tmp_path: Path) -> None:
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_ports()}"]
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}"]
     with start(tmp_path, "--learners", "1", "--", *torchrun, "train.py", "3") as up:
         assert results(tmp_path, up) == [("learner-1", "True", "60")] * 2, up.output
 

@@ -15,7 +15,7 @@ from decoupled_diloco.common.net.auth_keys import Key
 from decoupled_diloco.common.run.folder import RunFolder
 from jupyter_client.manager import KernelManager
 from run import START_SECONDS, Process
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 
 pytestmark = [pytest.mark.extras, pytest.mark.timeout(900)]
@@ -107,7 +107,7 @@ def test_abandoned_sessions_leave_and_the_run_finishes(tmp_path: Path) -> None:
 
         wait_for(lambda: counts() == (joined, left), f"{joined} learners have joined and {left} have left")
 
-    hub = ["--learners", "0", "--host", "127.0.0.1", "--broker-port", str(free_ports())]
+    hub = ["--learners", "0", "--host", "127.0.0.1", "--broker-port", str(free_port())]
     with Process(tmp_path, "up", "--run", "it", "--steps", "24", *hub) as up:
         up.wait_for_output("python train.py")
         with notebook_in(tmp_path, dict(re.findall(r"(DILOCO_\w+)=(\S+)", up.output))) as notebook:

@@ -20,7 +20,7 @@ from safetensors.torch import load_file
 from scripted_syncer import ScriptedSyncer
 from syncer_run import SyncerRun, syncer_run
 from torch import nn
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 
 pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default"), pytest.mark.parametrize("library", LIBRARIES)]
@@ -92,7 +92,7 @@ def test_a_wrong_key_is_one_sentence(tmp_path: Path, library: str) -> None:
     for place in ("theirs", "mine"):
         (tmp_path / place).mkdir()
         new_key(tmp_path / place, role="learner", run="run", name="me")
-    broker = Broker(BrokerConfig(port=free_ports(), keys=tmp_path / "theirs"))
+    broker = Broker(BrokerConfig(port=free_port(), keys=tmp_path / "theirs"))
     broker.start()
     try:
         with pytest.raises(DilocoError, match=r"^[^\n]* key [^\n]*$"):

@@ -21,6 +21,7 @@ import msgpack
 import pytest
 import zmq
 from decoupled_diloco.common.errors import Malformed
+from decoupled_diloco.common.net.channels import Channel
 from decoupled_diloco.common.net.frames import decode, encode, split
 from decoupled_diloco.common.net.messages import (
     CHECKS,
@@ -346,8 +347,8 @@ def test_subscriptions_of_any_kind_do_no_harm(live: Live) -> None:
             socket.close()
 
 
-def test_a_stranger_s_bytes_at_the_ports_do_no_harm(live: Live) -> None:
-    greeting = b"\xff" + b"\0" * 8 + b"\x7f\x03\x01"
+def test_a_stranger_s_bytes_at_the_port_do_no_harm(live: Live) -> None:
+    greeting = Channel.CONTROL_IN.signature + b"\x03\x01"
     curve, null = (name.ljust(20, b"\0") + b"\0" * 32 for name in (b"CURVE", b"NULL"))
     hello = b"\x04\xc8\x05HELLO\x01\x00" + b"\0" * 72
     begins = st.sampled_from(
@@ -370,15 +371,15 @@ def test_a_stranger_s_bytes_at_the_ports_do_no_harm(live: Live) -> None:
     )
     address = live.run.address
 
-    def send(example: tuple[bytes, bytes, int]) -> None:
-        begin, rest, offset = example
+    def send(example: tuple[bytes, bytes, Channel]) -> None:
+        begin, rest, channel = example
         with (
             contextlib.suppress(OSError),  # it is right to hang up
-            network.create_connection((address.host, address.port + offset), timeout=5) as connection,
+            network.create_connection((address.host, address.port), timeout=5) as connection,
         ):
-            connection.sendall(begin + rest)
+            connection.sendall(begin.replace(Channel.CONTROL_IN.signature, channel.signature) + rest)
 
-    for_seconds(SHARES["bytes"], live, st.tuples(begins, rests, st.integers(0, 3)), send)
+    for_seconds(SHARES["bytes"], live, st.tuples(begins, rests, st.sampled_from(Channel)), send)
 
 
 def test_everything_that_is_sent_has_a_valid_origin(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 
 ROOT = Path(__file__).parents[2]
@@ -63,10 +63,10 @@ class Project:
     def __init__(self, *, small: bool = True, files: Sequence[str] = (FILE,), **variables: str) -> None:
         """`variables` as in `steps="48"`: DILOCO_STEPS."""
         self.name = f"diloco-test-{secrets.token_hex(3)}"
-        self.port = free_ports()
+        self.port = free_port()
         self.files = list(files)
         given = {f"DILOCO_{name.upper()}": value for name, value in variables.items()}
-        ports = {"DILOCO_PORTS": f"{self.port}-{self.port + 3}"}
+        ports = {"DILOCO_PORT": str(self.port)}
         clean = {name: value for name, value in os.environ.items() if not name.startswith(("DILOCO_", "COMPOSE_"))}
         self.environment = clean | (SMALL if small else {}) | ports | given | {"COMPOSE_PROJECT_NAME": self.name}
         self._attached: list[subprocess.Popen[bytes]] = []

@@ -12,6 +12,7 @@ import zmq
 from by_hand import events, learner, syncer
 from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.common.net.auth_keys import Key, Role, new_key
+from decoupled_diloco.common.net.channels import Endpoint
 from decoupled_diloco.common.net.frames import encode
 from decoupled_diloco.common.net.messages import Message, Plane, Welcome, beat_topic, prefix
 from decoupled_diloco.common.net.sockets import SUBSCRIBE, Address, SubscribeSocket
@@ -19,7 +20,7 @@ from decoupled_diloco.learner.model.layout import inventory
 from decoupled_diloco.learner.state.identity import identify, layout_to_send
 from decoupled_diloco.learner.task.transformer import Transformer
 from run import FOR_EVER, Process, resident_mib
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 
 TASK = TaskSettings(layers=1, width=32, sequence_length=32, batch_sequences=4)
@@ -35,7 +36,7 @@ class KeyedRun:
         self.keys = place / "keys"
         self.files: dict[str, Path] = {}
         self.processes: dict[str, Process] = {}
-        self.address = Address("127.0.0.1", free_ports())
+        self.address = Address("127.0.0.1", free_port())
         self._around = around
         self._stack = ExitStack()
 
@@ -98,7 +99,7 @@ class KeyedRun:
 
 
 class Insider:
-    """Connected to all four ports with somebody's key; whatever it sends is its own frames. Context manager."""
+    """Connected to all four channels with somebody's key; whatever it sends is its own frames. Context manager."""
 
     def __init__(self, run: KeyedRun, file: Path, called: str = "") -> None:
         self.key, self.address = Key.load(file), run.address
@@ -122,7 +123,7 @@ class Insider:
             self.down.subscribe(topic)
         self.heard: deque[Message] = deque(maxlen=1000)
 
-    def socket(self, kind: int, endpoint: str) -> Any:
+    def socket(self, kind: int, endpoint: Endpoint) -> Any:
         made: Any = self.context.socket(kind)
         made.setsockopt(zmq.LINGER, 0)
         made.setsockopt(zmq.CURVE_PUBLICKEY, self.key.public.encode())
@@ -130,7 +131,7 @@ class Insider:
         made.setsockopt(zmq.CURVE_SERVERKEY, self.key.broker.encode())
         if kind == zmq.XPUB:
             made.setsockopt(zmq.XPUB_NODROP, 1)
-        made.connect(endpoint)
+        endpoint.connect(made)
         return made
 
     def publish(self, frames: Sequence[bytes | memoryview], *planes: Plane) -> None:

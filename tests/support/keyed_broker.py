@@ -11,15 +11,16 @@ import zmq
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.net.auth_keys import Key, Role, new_key
+from decoupled_diloco.common.net.channels import Channel, Endpoint
 from decoupled_diloco.common.net.frames import encode
 from decoupled_diloco.common.net.messages import Alive, Beat, Call, Hello, Message, Welcome
 from decoupled_diloco.common.net.sockets import Address, Context, Socket
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 from zmq.utils.monitor import recv_monitor_message
 
-CONTROL, BULK = 0, 2
-"""The first port of each plane, counted from the broker's."""
+CONTROL, BULK = 1, 3
+"""The inbound channel of each plane. The outbound channel is the next one."""
 
 
 PLANE = {CONTROL: "control", BULK: "bulk"}
@@ -59,7 +60,7 @@ class Peers:
         self._context = made
         self.watch: dict[Socket, Watch] = {}
 
-    def connect(self, kind: int, port: int, key: Key | None, **changed: str) -> Socket:
+    def connect(self, kind: int, channel: int, key: Key | None, **changed: str) -> Socket:
         """`changed`: halves of the key that are other than they should be."""
         socket = self._context.socket(kind)
         self.watch[socket] = Watch(socket)  # before it connects: who is refused is refused once
@@ -71,7 +72,7 @@ class Peers:
             socket.setsockopt(zmq.XPUB_VERBOSER, 1)
             socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.setsockopt(zmq.SNDHWM, 0)  # else no more than 1000 subscriptions are sent
-        socket.connect(f"tcp://{self.address.host}:{self.address.port + port}")
+        Endpoint(str(self.address), Channel(channel)).connect(socket)
         return socket
 
     def sender(self, key: Key | str, plane: int = CONTROL) -> Socket:
@@ -104,7 +105,7 @@ class KeyedBroker(Peers):
     def __init__(self, directory: Path, made: Context) -> None:
         keys = {who: new_key(directory, role=role, run=run, name=name) for who, (role, run, name) in HOLDERS.items()}
         self.directory = directory
-        self.broker = Broker(BrokerConfig(port=free_ports(), keys=directory))
+        self.broker = Broker(BrokerConfig(port=free_port(), keys=directory))
         self.broker.start()
         super().__init__(made, self.broker.config.port, keys)
 
@@ -200,7 +201,7 @@ def everything(keyed: KeyedBroker, plane: int) -> list[Socket]:
 
 def barred(keyed: Peers, key: Key) -> bool:
     """Who comes with this key is refused in the handshake, soon."""
-    socket = keyed.connect(zmq.SUB, 1, key)
+    socket = keyed.connect(zmq.SUB, Channel.CONTROL_OUT, key)
     wait_for(lambda: keyed.watch[socket].seen(zmq.EVENT_HANDSHAKE_FAILED_AUTH), "the key is refused")
     socket.close()
     return True

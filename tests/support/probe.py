@@ -16,6 +16,7 @@ from typing import Any, Self
 import msgpack
 import zmq
 from decoupled_diloco.common.config import CHUNK_BYTES
+from decoupled_diloco.common.net.channels import Channel, Endpoint
 from decoupled_diloco.common.net.frames import encode, split
 from decoupled_diloco.common.net.messages import Delta
 from decoupled_diloco.common.net.sockets import SUBSCRIBE, Address, SubscribeSocket
@@ -25,7 +26,7 @@ Frames = list[bytes]
 
 
 class Probe:
-    """Connected to the four ports of a broker, as anybody can be."""
+    """Connected to the four channels of a broker, as anybody can be."""
 
     def __init__(self, broker: str, run: str) -> None:
         self.address, self.run = Address.parse(broker), run
@@ -35,11 +36,11 @@ class Probe:
         self._heard.subscribe(f"{run}/delta/".encode())
         self._up = [self._uplink(self.address.control_in), self._uplink(self.address.bulk_in)]
 
-    def _uplink(self, endpoint: str) -> Any:
+    def _uplink(self, endpoint: Endpoint) -> Any:
         socket = self._context.socket(zmq.XPUB)
         socket.setsockopt(zmq.LINGER, 2000)
         socket.setsockopt(zmq.XPUB_NODROP, 1)
-        socket.connect(endpoint)
+        endpoint.connect(socket)
         wait_for(lambda: socket.poll(10) and socket.recv() == SUBSCRIBE, f"the broker listens at {endpoint}")
         return socket
 
@@ -67,23 +68,17 @@ class Probe:
         self.publish([bytes(frame) for frame in encode(forged)])
 
     def send_raw(self, seed: int) -> None:
-        """Random bytes to each of the four ports, after no greeting, half a greeting, and a whole one."""
+        """Random bytes to each of the four channels, after no greeting, half a greeting, and a whole one."""
         noise = random.Random(seed)
-        greeting = b"\xff" + b"\0" * 8 + b"\x7f\x03\x00NULL" + b"\0" * 48
-        for endpoint in (
-            self.address.control_in,
-            self.address.control_out,
-            self.address.bulk_in,
-            self.address.bulk_out,
-        ):
-            port = int(endpoint.rpartition(":")[2])
+        for channel in Channel:
+            greeting = channel.signature + b"\x03\x00NULL" + b"\0" * 48
             for begin in (b"", greeting[:20], greeting):
                 with (
                     contextlib.suppress(OSError),  # it is right to hang up
-                    network.create_connection((self.address.host, port), timeout=5) as connection,
+                    network.create_connection((self.address.host, self.address.port), timeout=5) as connection,
                 ):
-                    connection.sendall(begin + noise.randbytes(4096))
-                    self.sent_bytes += 4096 + len(begin)
+                    connection.sendall(begin + noise.randbytes(2048))
+                    self.sent_bytes += 2048 + len(begin)
 
     def __enter__(self) -> Self:
         return self

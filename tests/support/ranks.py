@@ -10,14 +10,14 @@ from types import ModuleType
 from typing import Any
 
 import torch
-from transport import free_ports
+from transport import free_port
 
 SIZE = 2
 
 
 def run_ranks(script: ModuleType, folder: Path, *arguments: str) -> None:
     """Run a script with these arguments in each process. It writes to FOLDER, its first argument. None may fail."""
-    place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_ports()), "LOCAL_WORLD_SIZE": str(SIZE)}
+    place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "LOCAL_WORLD_SIZE": str(SIZE)}
     environment = os.environ | place | {"WORLD_SIZE": str(SIZE)}
     command = [sys.executable, str(script.__file__), str(folder), *arguments]
     started = [

@@ -20,7 +20,7 @@ from typing import Any, Self
 
 import redis
 from decoupled_diloco.common.run.folder import RunFolder
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 
 DILOCO = [sys.executable, "-P", "-m", "decoupled_diloco.cli"]
@@ -147,7 +147,7 @@ class Run(Process):
             "--json",
             *watch,
             *local,
-            *("--broker-port", str(free_ports())),
+            *("--broker-port", str(free_port())),
             *arguments,
             environment=environment,
             display_is_closed=display_is_closed,

@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 
 BUCKET = "runs"
@@ -24,7 +24,7 @@ class S3Server:
     """One server with one bucket. Clients need the variables in `environment`."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.port = folder, free_ports()
+        self.folder, self.port = folder, free_port()
         self.user, self.secret = f"user{secrets.token_hex(6)}", secrets.token_hex(16)
         self.environment = {
             "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.port}",

@@ -38,7 +38,7 @@ from decoupled_diloco.common.tensors.digests import digest, model_hash, version_
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, Plan
 from torch import Tensor
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 
 M = TypeVar("M", bound=Message)
@@ -49,7 +49,7 @@ BEAT_SECONDS = 0.05
 @contextlib.contextmanager
 def running_broker(port: int = 0, keys: Path | None = None) -> Iterator[str]:
     """A real broker's address."""
-    port = port or free_ports()
+    port = port or free_port()
     broker = Broker(BrokerConfig(port=port, keys=keys))
     broker.start()
     try:

@@ -25,7 +25,7 @@ from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from decoupled_diloco.syncer.telemetry import Telemetry
 from decoupled_diloco.syncer.transport import Transport
 from scripted_learner import LAYOUT, ScriptedLearner
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 
 
@@ -153,7 +153,7 @@ def syncer_run(
     directory: Path, redis: str | None = None, layout: Layout = LAYOUT, *, open_length: bool = False, **changes: Any
 ) -> Iterator[SyncerRun]:
     """A running broker and syncer; everything is stopped at the end, and a failure of the syncer is raised."""
-    run = SyncerRun(directory, free_ports(), settings(**changes), redis, layout)
+    run = SyncerRun(directory, free_port(), settings(**changes), redis, layout)
     if open_length:  # the syncer stores the length there
         RunFolder(directory).write_setup(Setup(settings=run.settings, task=None, data_hash="", open_length=True))
     run.start_broker()

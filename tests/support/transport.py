@@ -18,6 +18,7 @@ from typing import Any, Self
 import zmq
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig
+from decoupled_diloco.common.net.channels import Endpoint
 from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import Delta, Message, Update
 from decoupled_diloco.common.net.sockets import Address, Context, PublishSocket, SubscribeSocket, Waker, is_ipv6
@@ -25,7 +26,7 @@ from waiting import wait_for
 
 HWM = 256
 WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 8
-PORTS = range(10_000 + 1_200 * WORKER, 10_000 + 1_200 * (WORKER + 1), 4)
+PORTS = range(10_000 + 1_200 * WORKER, 10_000 + 1_200 * (WORKER + 1))
 """Each process that runs tests has some of its own, so that none takes those of another's broker that is away for a
 moment. And they are below those that systems give to outgoing connections: while a broker is away, no client of it,
 calling again and again, may get the very port and so keep it from coming back."""
@@ -40,25 +41,24 @@ sys.exit(main(BrokerConfig(port=int(sys.argv[1]), queue_mib=int(sys.argv[2]))))
 
 
 _given: deque[int] = deque(maxlen=50)
-"""The last results of `free_ports`: perhaps nobody listens there yet."""
+"""The last results of `free_port`: perhaps nobody listens there yet."""
 
 
-def free_ports(host: str = "127.0.0.1") -> int:
-    """The first of four consecutive ports on which nobody listens now."""
-    for first in random.sample([port for port in PORTS if port not in _given], 200):
-        with contextlib.ExitStack() as held, contextlib.suppress(OSError):
-            for port in range(first, first + 4):
-                family = network.AF_INET6 if is_ipv6(host) else network.AF_INET
-                held.enter_context(network.socket(family, network.SOCK_STREAM)).bind((host, port))
-            _given.append(first)
-            return first
-    raise AssertionError(f"no four ports are free on {host}")
+def free_port(host: str = "127.0.0.1") -> int:
+    """A port on which nobody listens now."""
+    family = network.AF_INET6 if is_ipv6(host) else network.AF_INET
+    for port in random.sample([port for port in PORTS if port not in _given], 200):
+        with network.socket(family, network.SOCK_STREAM) as probe, contextlib.suppress(OSError):
+            probe.bind((host, port))
+            _given.append(port)
+            return port
+    raise AssertionError(f"no port is free on {host}")
 
 
 @contextlib.contextmanager
 def broker_here(host: str = "127.0.0.1", queue_mib: int = 256) -> Iterator[tuple[Broker, Address]]:
     """A broker in this process: its counters can be read."""
-    port = free_ports(host)
+    port = free_port(host)
     broker = Broker(BrokerConfig(host=host, port=port, queue_mib=queue_mib))
     broker.start()
     try:
@@ -68,10 +68,10 @@ def broker_here(host: str = "127.0.0.1", queue_mib: int = 256) -> Iterator[tuple
 
 
 class BrokerChild:
-    """A broker that can be stopped, killed, and started again on the same ports. Use as a context manager."""
+    """A broker that can be stopped, killed, and started again on the same port. Use as a context manager."""
 
     def __init__(self, queue_mib: int = 256) -> None:
-        self.address = Address("127.0.0.1", free_ports())
+        self.address = Address("127.0.0.1", free_port())
         self.queue_mib = queue_mib
         self.start()
 
@@ -111,7 +111,7 @@ def context() -> Iterator[Context]:
         made.destroy(linger=0)
 
 
-def uplink(made: Context, endpoint: str, *, hwm_messages: int = HWM) -> PublishSocket:
+def uplink(made: Context, endpoint: Endpoint, *, hwm_messages: int = HWM) -> PublishSocket:
     """An uplink whose path to the broker is proven."""
     link = PublishSocket(made, endpoint, hwm_messages=hwm_messages)
 
@@ -123,7 +123,9 @@ def uplink(made: Context, endpoint: str, *, hwm_messages: int = HWM) -> PublishS
     return link
 
 
-def downlink(made: Context, endpoint: str, *prefixes: bytes, hwm_messages: int = HWM, **more: Any) -> SubscribeSocket:
+def downlink(
+    made: Context, endpoint: Endpoint, *prefixes: bytes, hwm_messages: int = HWM, **more: Any
+) -> SubscribeSocket:
     link = SubscribeSocket(made, endpoint, hwm_messages=hwm_messages, **more)
     for prefix in prefixes:
         link.subscribe(prefix)

@@ -14,6 +14,7 @@ import pytest
 import zmq
 from decoupled_diloco.common.config import CHUNK_BYTES
 from decoupled_diloco.common.net.auth_keys import revoke
+from decoupled_diloco.common.net.channels import Channel, Endpoint
 from decoupled_diloco.common.net.frames import encode, split
 from decoupled_diloco.common.net.messages import Alive, Beat, Call, Delta, Keyframe, Plane, Update, prefix
 from decoupled_diloco.common.net.sockets import SubscribeSocket
@@ -201,7 +202,7 @@ class Tap:
 def test_an_eavesdropper_who_reads_the_network_sees_no_word_and_what_it_plays_again_is_not_delivered(
     run: KeyedRun,
 ) -> None:
-    taps = [Tap(("127.0.0.1", run.address.port + offset)) for offset in range(4)]
+    taps = [Tap(("127.0.0.1", run.address.port)) for _ in Channel]
     try:
         with TappedInsider(run, taps) as mallory:
             mallory.join()
@@ -215,10 +216,10 @@ def test_an_eavesdropper_who_reads_the_network_sees_no_word_and_what_it_plays_ag
     for octets in kept:
         assert not any(word in octets for word in (b"it/", b"mallory", b"hello", b"alive", b"incarnation"))
     before = sum(row["learner"] == "mallory" for row in run.events("joined", "returned", "rejected", "left"))
-    for offset, octets in enumerate(kept):
+    for octets in kept:
         with (
             contextlib.suppress(OSError),  # it is right to hang up
-            network.create_connection((run.address.host, run.address.port + offset), timeout=5) as again,
+            network.create_connection((run.address.host, run.address.port), timeout=5) as again,
         ):
             again.sendall(octets)
             while again.recv(2**16):
@@ -231,12 +232,11 @@ class TappedInsider(Insider):
     """An insider whose every connection goes through a tap."""
 
     def __init__(self, run: KeyedRun, taps: list[Tap]) -> None:
-        self._taps = {run.address.port + offset: tap.port for offset, tap in enumerate(taps)}
+        self._taps = dict(zip(Channel, taps, strict=True))
         super().__init__(run, run.files["mallory"])
 
-    def socket(self, kind: int, endpoint: str) -> Any:
-        place, _, port = endpoint.rpartition(":")
-        return super().socket(kind, f"{place}:{self._taps[int(port)]}")
+    def socket(self, kind: int, endpoint: Endpoint) -> Any:
+        return super().socket(kind, Endpoint(f"tcp://127.0.0.1:{self._taps[endpoint.channel].port}", endpoint.channel))
 
     def alive(self) -> Alive:
         spent: dict[str, Any] = dict.fromkeys(

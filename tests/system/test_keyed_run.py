@@ -15,7 +15,7 @@ import pytest
 from decoupled_diloco.common.net.auth_keys import Role, new_key, revoke
 from decoupled_diloco.common.run.folder import RunFolder
 from run import FOR_EVER, Process
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 
 SECONDS = 120.0
@@ -65,7 +65,7 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
-    port = free_ports()
+    port = free_port()
     made = Site(tmp_path, f"tcp://127.0.0.1:{port}")
     made.key("observer", "nobody")  # a folder of keys has to be there when the broker starts
     with made.stack:

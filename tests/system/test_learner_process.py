@@ -25,7 +25,7 @@ from decoupled_diloco.learner.task.text_task import load_corpus
 from decoupled_diloco.learner.task.transformer import Transformer
 from logged import logged
 from scripted_syncer import ScriptedSyncer, running_broker
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 
 pytestmark = pytest.mark.slow
@@ -110,7 +110,7 @@ def test_a_device_that_is_not_here_is_named(device: str) -> None:
 
 
 def test_where_no_run_is_heard_the_learner_gives_up_after_its_time_out() -> None:
-    address = f"tcp://127.0.0.1:{free_ports()}"
+    address = f"tcp://127.0.0.1:{free_port()}"
     with pytest.raises(PeerLost, match=address):
         main(LearnerConfig(broker=address, name="a", join_timeout_seconds=0.5))
 
@@ -165,7 +165,7 @@ def test_a_learner_with_a_text_of_its_own_warns_and_trains(run: TextRun, book: P
 
 
 def test_a_learner_that_still_waits_for_a_run_stops_at_once() -> None:
-    process = started("learner", f"tcp://127.0.0.1:{free_ports()}", "--join-timeout", "500")
+    process = started("learner", f"tcp://127.0.0.1:{free_port()}", "--join-timeout", "500")
     assert process.stderr is not None
     wait_for(lambda: process.stderr is not None and "waiting" in process.stderr.readline(), "a learner that waits", 60)
     process.send_signal(signal.SIGTERM)

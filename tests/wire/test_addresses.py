@@ -8,7 +8,7 @@ import pytest
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.messages import prefix
 from decoupled_diloco.common.net.sockets import Address, is_ipv6
-from transport import broker_here, context, downlink, free_ports, meet, update, uplink
+from transport import broker_here, context, downlink, meet, update, uplink
 
 
 def has_ipv6() -> bool:
@@ -21,21 +21,21 @@ def has_ipv6() -> bool:
 
 
 @pytest.mark.parametrize(
-    ("text", "bulk_out"),
+    ("text", "host", "port"),
     [
-        ("tcp://127.0.0.1:5550", "tcp://127.0.0.1:5553"),
-        ("tcp://broker:1", "tcp://broker:4"),
-        ("tcp://a.b-c.example:65532", "tcp://a.b-c.example:65535"),
-        ("tcp://my_broker:5550", "tcp://my_broker:5553"),
-        ("tcp://[::1]:5550", "tcp://[::1]:5553"),
-        ("tcp://[2001:db8::7]:5550", "tcp://[2001:db8::7]:5553"),
+        ("tcp://127.0.0.1:5550", "127.0.0.1", 5550),
+        ("tcp://broker:1", "broker", 1),
+        ("tcp://a.b-c.example:65535", "a.b-c.example", 65535),
+        ("tcp://my_broker:5550", "my_broker", 5550),
+        ("tcp://[::1]:5550", "::1", 5550),
+        ("tcp://[2001:db8::7]:5550", "2001:db8::7", 5550),
     ],
 )
-def test_one_address_names_four_ports(text: str, bulk_out: str) -> None:
+def test_four_channels_share_one_address(text: str, host: str, port: int) -> None:
     address = Address.parse(text)
-    assert str(address) == address.control_in == text
-    assert address.bulk_out == bulk_out
-    assert len({address.control_in, address.control_out, address.bulk_in, address.bulk_out}) == 4
+    assert (address.host, address.port, str(address)) == (host, port, text)
+    endpoints = {address.control_in, address.control_out, address.bulk_in, address.bulk_out}
+    assert [endpoint.url for endpoint in endpoints] == [text] * 4
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_one_address_names_four_ports(text: str, bulk_out: str) -> None:
         "tcp://broker:",
         "tcp://broker:http",
         "tcp://broker:0",
-        "tcp://broker:65533",
+        "tcp://broker:65536",
         "tcp://broker:99999",
         "tcp://broker:-1",
         "http://broker:5550",
@@ -93,10 +93,3 @@ def test_a_broker_is_reached_by_its_address_and_by_name_over_either_protocol(lis
             meet(up, down, update())
             up.close()
             down.close()
-
-
-def test_four_free_ports_are_free() -> None:
-    first = free_ports()
-    for port in range(first, first + 4):
-        with network.socket() as listener:
-            listener.bind(("127.0.0.1", port))

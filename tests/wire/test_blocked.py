@@ -19,7 +19,7 @@ from decoupled_diloco.syncer.protocol import core, deltas, rejections, stall_dia
 from decoupled_diloco.syncer.rounds import membership
 from scripted_learner import LAYOUT, ScriptedLearner
 from syncer_run import SyncerRun, settings, syncer_run
-from transport import BrokerChild, free_ports
+from transport import BrokerChild, free_port
 from waiting import wait_for
 
 
@@ -183,7 +183,7 @@ def test_a_learner_that_was_chosen_to_begin_the_run_and_sends_nothing_is_named(r
 
 
 def test_a_broker_that_is_away_is_reported_and_its_return(tmp_path: Path) -> None:
-    port = free_ports()
+    port = free_port()
     broker = Broker(BrokerConfig(port=port))
     broker.start()
     run = SyncerRun(tmp_path, port, settings())

@@ -19,7 +19,7 @@ from decoupled_diloco.common.net.messages import Beat
 from decoupled_diloco.common.net.sockets import Address, PublishSocket
 from decoupled_diloco.monitor.broker_ping import ping
 from run import DILOCO
-from transport import context, free_ports
+from transport import context, free_port
 
 BEAT = Beat(
     run="r",
@@ -38,7 +38,7 @@ TIMES = r"control \d+\.\d ms, bulk \d+\.\d ms"
 
 @contextlib.contextmanager
 def broker(keys: Path | None = None) -> Iterator[str]:
-    port = free_ports()
+    port = free_port()
     running = Broker(BrokerConfig(port=port, keys=keys))
     running.start()
     try:
@@ -116,7 +116,7 @@ def test_a_client_that_is_refused_or_receives_nothing_is_notified(tmp_path: Path
     with broker() as address, pytest.raises(PeerLost, match=r"does not use keys: omit --key .*learner\.key"):
         ping(address, key=file, timeout_seconds=4)
     with pytest.raises(PeerLost, match=r"no broker answers at tcp://127\.0\.0\.1:\d+; is it running"):
-        ping(f"tcp://127.0.0.1:{free_ports()}", timeout_seconds=0.1)
+        ping(f"tcp://127.0.0.1:{free_port()}", timeout_seconds=0.1)
 
 
 def test_wrong_arguments_are_said_at_once(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import PeerLost, Refused
 from decoupled_diloco.common.net.auth_keys import Key, Role, new_key, revoke
+from decoupled_diloco.common.net.channels import Endpoint
 from decoupled_diloco.common.net.connection_monitor import BROKEN_OFF, Refusal, mechanism_of
 from decoupled_diloco.common.net.messages import Ping, beat_topic, prefix
 from decoupled_diloco.common.net.sockets import Address, BrokerConnection, PublishSocket, SubscribeSocket, refusal_of
@@ -23,7 +24,7 @@ from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.session import join
 from decoupled_diloco.syncer.transport import Transport
 from torch import nn
-from transport import context, free_ports
+from transport import context, free_port
 from waiting import wait_for
 
 
@@ -61,7 +62,7 @@ def broker(port: int, keys: Path | None = None) -> Iterator[Address]:
 @contextlib.contextmanager
 def keyed(place: Place) -> Iterator[Address]:
     place.new("syncer", "s")
-    with broker(free_ports(), place.path / "keys") as address:
+    with broker(free_port(), place.path / "keys") as address:
         yield address
 
 
@@ -104,7 +105,7 @@ def test_without_a_key_one_is_asked_for(place: Place) -> None:
 
 
 def test_a_key_is_not_wanted_where_nobody_has_one(place: Place) -> None:
-    with broker(free_ports()) as address, lines(address, place.new()) as mine:
+    with broker(free_port()) as address, lines(address, place.new()) as mine:
         wait_for_refusal(mine, Refusal.TAKES_NO_KEYS)
         assert "does not use keys: omit --key FILE" in refusal_of(mine, str(address), Path("FILE"))
 
@@ -129,7 +130,7 @@ def test_a_key_of_another_broker_is_distinguished_from_one_that_is_unknown(place
 
 
 def test_a_refusal_is_forgotten_when_the_broker_has_gone_or_has_changed_its_mind(place: Place) -> None:
-    port, file = free_ports(), place.new()
+    port, file = free_port(), place.new()
     with lines(Address("127.0.0.1", port), file) as mine:
         with broker(port):
             wait_for_refusal(mine, Refusal.TAKES_NO_KEYS)
@@ -180,27 +181,34 @@ def test_a_broker_is_asked_what_it_wants_where_it_hangs_up_before_that_is_heard(
         with lines(address, None) as mine:
             cut_off(mine)
             assert {line.refusal for line in mine} == {Refusal.WANTS_KEY}
-    with broker(free_ports()) as address:
+    with broker(free_port()) as address:
         assert {mechanism_of(e) for e in endpoints(address)} == {"NULL"}
         with lines(address, place.new()) as mine:
             cut_off(mine)
             assert {line.refusal for line in mine} == {Refusal.TAKES_NO_KEYS}
-    assert mechanism_of(f"tcp://127.0.0.1:{free_ports()}") == ""
+    assert mechanism_of(Address("127.0.0.1", free_port()).control_in) == ""
 
 
-def endpoints(address: Address) -> list[str]:
+def test_handshakes_that_a_load_balancer_cut_before_the_broker_was_up_are_no_refusal(place: Place) -> None:
+    with keyed(place) as address, lines(address, place.new()) as mine:
+        cut_off(mine, probes=1)
+        assert {line.refusal for line in mine} == {None}
+
+
+def endpoints(address: Address) -> list[Endpoint]:
     return [address.control_in, address.control_out, address.bulk_in, address.bulk_out]
 
 
-def cut_off(mine: list[BrokerConnection]) -> None:
+def cut_off(mine: list[BrokerConnection], probes: int = 2) -> None:
     """Let all of them be cut off again and again, as on a busy machine, and hear nothing else."""
     for line in mine:
         handshakes = line._monitor
-        for _ in range(BROKEN_OFF):
-            handshakes._take(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, 0)
-        question = handshakes._probe
-        assert question is not None
-        handshakes._answered(question.result(60))
+        for _ in range(probes):
+            for _ in range(BROKEN_OFF):
+                handshakes._take(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, 0)
+            question = handshakes._probe
+            assert question is not None
+            handshakes._answered(question.result(60))
 
 
 def test_discovery_and_syncer_say_why_they_wait(place: Place) -> None:
@@ -226,7 +234,7 @@ def test_with_a_key_discovery_asks_for_beats_of_its_run_alone(place: Place, monk
     asked: list[bytes] = []
     monkeypatch.setattr(SubscribeSocket, "subscribe", lambda _self, topic: asked.append(topic))
     with pytest.raises(PeerLost, match="no syncer of run r answered"):
-        discover(f"tcp://127.0.0.1:{free_ports()}", timeout_seconds=0.1, key=place.new())
+        discover(f"tcp://127.0.0.1:{free_port()}", timeout_seconds=0.1, key=place.new())
     assert asked == [beat_topic("r")]
 
 
@@ -234,14 +242,13 @@ def test_with_a_key_discovery_asks_for_beats_of_its_run_alone(place: Place, monk
 def hangs_up() -> Iterator[tuple[Address, list[Any]]]:
     """What takes every connection and closes it at once, as some do whose service behind them is away."""
     calls: list[Any] = []
-    port = free_ports()
+    port = free_port()
     with contextlib.ExitStack() as stack:
-        for offset in range(4):
-            listener = stack.enter_context(network.create_server(("127.0.0.1", port + offset)))
-            thread = threading.Thread(target=_hang_up, args=(listener, calls), daemon=True)
-            stack.callback(thread.join)
-            stack.callback(listener.shutdown, network.SHUT_RDWR)
-            thread.start()
+        listener = stack.enter_context(network.create_server(("127.0.0.1", port)))
+        thread = threading.Thread(target=_hang_up, args=(listener, calls), daemon=True)
+        stack.callback(thread.join)
+        stack.callback(listener.shutdown, network.SHUT_RDWR)
+        thread.start()
         yield Address("127.0.0.1", port), calls
 
 

@@ -21,7 +21,7 @@ from decoupled_diloco.syncer.storage.run_setup import write_setup
 from logged import logged
 from syncer_run import SyncerRun, syncer_run
 from torch import nn
-from transport import free_ports
+from transport import free_port
 from waiting import wait_for
 
 
@@ -84,7 +84,7 @@ def files(folder: Path) -> dict[Path, bytes]:
 
 
 def test_a_run_continues_after_losing_its_syncer_broker_and_storage(tmp_path: Path, learners: Learners) -> None:
-    redis, other_port = EmbeddedRedis(tmp_path), free_ports()
+    redis, other_port = EmbeddedRedis(tmp_path), free_port()
     redis.start()
     learners.stack.callback(redis.stop)
     options: dict[str, Any] = {"sync_every": 12, "checkpoint_every": 0, "outer_lr": 0.9, "grace_seconds": 10.0}

@@ -17,7 +17,7 @@ from decoupled_diloco.common.net import sockets
 from decoupled_diloco.common.net.frames import encode
 from decoupled_diloco.common.net.messages import Alive, Beat, Hello, Message, Update, Welcome, beat_topic, prefix
 from decoupled_diloco.common.net.sockets import Address, Context, PublishSocket, Waker
-from transport import BrokerChild, broker_here, context, downlink, free_ports, meet, next_of, take_all, update, uplink
+from transport import BrokerChild, broker_here, context, downlink, free_port, meet, next_of, take_all, update, uplink
 from waiting import wait_for
 
 
@@ -103,7 +103,7 @@ def test_a_program_may_end_while_a_thread_of_it_sends() -> None:
 
 def test_nothing_is_sent_or_numbered_while_no_broker_listens() -> None:
     with context() as made:
-        address = Address("127.0.0.1", free_ports())
+        address = Address("127.0.0.1", free_port())
         up, down = (
             PublishSocket(made, address.bulk_in, hwm_messages=10),
             downlink(made, address.bulk_out, prefix("run", "fragment")),
@@ -116,7 +116,7 @@ def test_nothing_is_sent_or_numbered_while_no_broker_listens() -> None:
 
 def test_closing_without_a_broker_does_not_wait_for_it() -> None:
     made: Context = zmq.Context()
-    address = Address("127.0.0.1", free_ports())
+    address = Address("127.0.0.1", free_port())
     up, down = PublishSocket(made, address.bulk_in, hwm_messages=10), downlink(made, address.bulk_out, b"run/")
     up.send(update())
     ended = threading.Event()
@@ -281,7 +281,7 @@ def test_messages_are_numbered_kind_by_kind_and_answers_to_one_are_not() -> None
 
 def test_gaps_are_counted_for_each_sender_life_and_kind_apart() -> None:
     with context() as made:
-        down = downlink(made, "tcp://127.0.0.1:1", b"")
+        down = downlink(made, Address("127.0.0.1", 1).control_out, b"")
         for message in (
             alive(sequence=5),
             alive(sequence=6),
@@ -310,7 +310,7 @@ def test_senders_with_invented_names_and_numbers_cost_a_receiver_bounded_memory(
 ) -> None:
     monkeypatch.setattr(sockets, "SENDERS_REMEMBERED", 50)
     with context() as made:
-        down = downlink(made, "tcp://127.0.0.1:1", b"")
+        down = downlink(made, Address("127.0.0.1", 1).control_out, b"")
         for i in range(500):
             down._note_sequence(alive(f"n{i}", sequence=1))
             down._note_sequence(alive("steady", sequence=i + 1))

@@ -18,7 +18,7 @@ from decoupled_diloco.common.config import DERIVED, RunSettings, TaskSettings
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.compose.local.ports import broker_port
 from decoupled_diloco.compose.local.preflight import new_name, prepare
-from transport import free_ports
+from transport import free_port
 
 UP_OPTIONS = [
     "--learners",
@@ -200,14 +200,14 @@ def test_text_of_one_sequence_and_its_target_is_enough(tmp_path: Path) -> None:
 
 
 def test_a_taken_port_is_named_and_by_default_avoided(refuse: Refuse, monkeypatch: pytest.MonkeyPatch) -> None:
-    port = free_ports() + 2  # not one that the system gives away: a neighbour of such a port may be taken too
+    port = free_port()
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", port))
         taken.listen()
-        assert str(port) in refuse("up", "--broker-port", str(port - 2))
+        assert str(port) in refuse("up", "--broker-port", str(port))
         assert str(port) in refuse("up", "--redis-port", str(port))
-        monkeypatch.setattr("decoupled_diloco.compose.local.ports.DEFAULT_PORT", port - 2)
-        assert broker_port(0) >= port + 2
+        monkeypatch.setattr("decoupled_diloco.compose.local.ports.DEFAULT_PORT", port)
+        assert broker_port(0) > port
 
 
 def test_two_runs_that_start_in_the_same_moment_do_not_choose_the_same_ports() -> None:
@@ -314,7 +314,7 @@ def test_a_resumed_run_is_where_it_was_unless_somebody_else_is_there(stopped: Ru
     stopped.write_run_map(where)
     assert ports() == (first, first + 8)
     with socket.socket() as taken, socket.socket() as also:
-        taken.bind(("127.0.0.1", first + 3))
+        taken.bind(("127.0.0.1", first))
         also.bind(("127.0.0.1", first + 8))
         assert ports()[0] not in (0, first)
         assert ports()[1] == 0

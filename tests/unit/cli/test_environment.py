@@ -139,13 +139,13 @@ def test_unknown_variables_get_one_warning_that_names_what_was_meant(
 ) -> None:
     said.setenv("DILOCO_SYNC_EVRY", "12")
     said.setenv("DILOCO_XYZZY", "hidden")
-    said.setenv("DILOCO_PORTS", "7000-7003")
+    said.setenv("DILOCO_RESULTS", "./results")
     run_command(["status"])
     (warning,) = [line for line in capsys.readouterr().err.splitlines() if "DILOCO_" in line]
     assert "DILOCO_SYNC_EVRY (did you mean DILOCO_SYNC_EVERY?)" in warning
     assert "DILOCO_XYZZY" in warning
     assert "hidden" not in warning
-    assert "DILOCO_PORTS" not in warning
+    assert "DILOCO_RESULTS" not in warning
 
 
 def test_a_name_that_another_command_reads_is_no_stranger(

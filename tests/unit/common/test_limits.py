@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 from child import output_of
-from decoupled_diloco.broker.__main__ import ConnectionLimit
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import LimitReached
@@ -24,7 +23,7 @@ from decoupled_diloco.learner.session import join
 from decoupled_diloco.monitor.broker_ping import ping
 from decoupled_diloco.syncer.transport import Transport
 from torch import nn
-from transport import free_ports
+from transport import free_port
 
 NOWHERE = "tcp://127.0.0.1:1"
 FEW_THREADS = (  # root is above the limit
@@ -60,7 +59,7 @@ NEEDS: dict[str, tuple[Callable[[], object], str]] = {
     "an observer": (lambda: Observer(NOWHERE, nn.Linear(2, 2), run="r", name="eye"), "observer eye needs"),
     "looking for a run": (lambda: discover(NOWHERE), "looking for a run needs"),
     "a syncer": (lambda: Transport(NOWHERE, "r", lambda *_: None), "the syncer of run r needs"),
-    "a broker": (lambda: Broker(BrokerConfig(port=free_ports())).start(), "the broker needs"),
+    "a broker": (lambda: Broker(BrokerConfig(port=free_port())).start(), "the broker needs"),
     "a ping": (lambda: ping(NOWHERE), "a ping needs"),
 }
 
@@ -109,18 +108,6 @@ def test_a_command_under_a_limit_ends_with_one_sentence(command: str) -> None:
     )
     assert said.startswith("1 diloco: ")
     assert "may have 20 files open at a time (ulimit -n)" in said
-
-
-def test_a_broker_says_once_that_it_is_full_and_once_that_it_has_room_again(capsys: pytest.CaptureFixture[str]) -> None:
-    room = ConnectionLimit()
-    with few_files(3):
-        room.look()
-        room.look()
-    room.look()
-    room.look()
-    said = capsys.readouterr().err
-    assert said.count("broker_full") == said.count("broker_has_room") == 1
-    assert "no further client can connect" in said
 
 
 def test_room_that_is_there_is_only_looked_at() -> None:

@@ -74,7 +74,7 @@ def test_nothing_has_a_name_or_a_place_that_a_second_project_would_want_too() ->
         assert "container_name" not in text
         assert not re.search(r"^ +(image|name): (?!redis:)", text, re.MULTILINE), path.name
     ports = re.findall(r"ports: (.*)", (COMPOSE / "compose.yaml").read_text("utf-8"))
-    assert ports == ['["${DILOCO_PORTS:-5550-5553}:5550-5553"]']
+    assert ports == ['["${DILOCO_PORT:-5550}:5550"]']
 
 
 def test_an_image_is_made_of_the_package_alone() -> None:

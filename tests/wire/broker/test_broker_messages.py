@@ -12,7 +12,9 @@ import zmq
 from broker_clients import BEAT, BrokerClients
 from decoupled_diloco.broker.acl import topic_pattern
 from decoupled_diloco.broker.forwarder import NewestBeats
+from decoupled_diloco.broker.relay import HANDSHAKE_BYTES
 from decoupled_diloco.common.config import MESSAGE_BYTES
+from decoupled_diloco.common.net.channels import Channel
 from decoupled_diloco.common.net.frames import encode
 from decoupled_diloco.common.net.messages import BOTH_PLANES, MESSAGES, Call, Fetch, Message, Plane, beat_topic, prefix
 from transport import broker_here, context, downlink, meet, next_of, take_all, update, uplink
@@ -119,7 +121,7 @@ def test_a_frame_above_the_largest_message_is_refused_and_the_broker_continues(c
         for endpoint in (clients.address.control_in, clients.address.bulk_in):
             hostile = made.socket(zmq.XPUB)
             hostile.setsockopt(zmq.XPUB_VERBOSE, 1)
-            hostile.connect(endpoint)
+            endpoint.connect(hostile)
             assert hostile.poll(30_000), "the broker greets"
             hostile.recv()
             hostile.send_multipart([UPDATE[0], UPDATE[1], bytes(MESSAGE_BYTES + 1)])
@@ -136,7 +138,7 @@ def test_a_receiver_that_sends_other_things_than_subscriptions_changes_nothing_f
     with context() as made:
         strange, endless = made.socket(zmq.XSUB), made.socket(zmq.XSUB)
         for peer in (strange, endless):
-            peer.connect(clients.address.bulk_out)
+            clients.address.bulk_out.connect(peer)
         endless.send(b"\x01" + b"x" * 2000)  # no topic is so long: its connection is cut each time
         for frame in (b"\x02not a subscription", b"", b"\x00never subscribed", b"\x01run/fragment/"):
             strange.send(frame)
@@ -150,27 +152,32 @@ def test_a_receiver_that_sends_other_things_than_subscriptions_changes_nothing_f
     wait_for(lambda: clients.broker.counters()["bulk"]["subscriptions"] == subscriptions, "who leaves is not counted")
 
 
+SIGNATURE = b"\xff" + bytes(8) + b"\x7f"
+"""Selects no channel. The test replaces it with each channel's signature."""
 RAW: dict[str, bytes] = {
     "random bytes": bytes((i * 7919 + i // 251) % 256 for i in range(100_000)),
     "zeros": bytes(100_000),
     "a web request": b"GET / HTTP/1.1\r\nHost: broker\r\n\r\n",
-    "half a greeting": b"\xff\x00\x00\x00\x00\x00\x00\x00\x01\x7f\x03",
-    "a greeting with an unknown mechanism": b"\xff" + bytes(8) + b"\x7f\x03\x00NOBODY" + bytes(46),
-    "a greeting, then noise": b"\xff" + bytes(8) + b"\x7f\x03\x00NULL" + bytes(48) + bytes(range(256)) * 20,
-    "a frame said to have 2^63 bytes": b"\xff" + bytes(8) + b"\x7f\x03\x00NULL" + bytes(48) + b"\x02" + b"\x7f" * 8,
+    "half a greeting": SIGNATURE + b"\x03",
+    "a greeting with an unknown mechanism": SIGNATURE + b"\x03\x00NOBODY" + bytes(46),
+    "a greeting, then noise": SIGNATURE + b"\x03\x00NULL" + bytes(48) + bytes(range(256)) * 20,
+    "a frame said to have 2^63 bytes": SIGNATURE + b"\x03\x00NULL" + bytes(48) + b"\x02" + b"\x7f" * 8,
+    "no channel": SIGNATURE[:-1] + b"\x01\x03",
+    "an older protocol": SIGNATURE + b"\x01\x01\x00\x00",
     "the oldest protocol, a frame said to have 2^63 bytes": b"\x01\x00\xff" + struct.pack(">Q", 2**63),
     "the oldest protocol, a small message": b"\x01\x00" + b"\x05\x01hell" + b"\x03\x00ab",
 }
 
 
-def test_raw_bytes_to_any_port_are_survived_and_half_open_connections_too(clients: BrokerClients) -> None:
+def test_raw_bytes_to_any_channel_are_survived_and_half_open_connections_too(clients: BrokerClients) -> None:
     kept = []
-    for endpoint in range(clients.address.port, clients.address.port + 4):
+    for channel in Channel:
         for octets in RAW.values():
-            peer = network.create_connection((clients.address.host, endpoint), timeout=30)
+            peer = network.create_connection((clients.address.host, clients.address.port), timeout=30)
             kept.append(peer)
             try:
-                peer.sendall(octets)
+                peer.sendall(octets.replace(SIGNATURE, channel.signature)[:HANDSHAKE_BYTES])
+                peer.sendall(octets[HANDSHAKE_BYTES:])
             except OSError:
                 continue  # cut off already: as good an answer as silence
     clients.works()

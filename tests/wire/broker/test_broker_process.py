@@ -28,7 +28,7 @@ from transport import (
     context,
     delta,
     downlink,
-    free_ports,
+    free_port,
     meet,
     next_of,
     take_all,
@@ -66,7 +66,7 @@ def test_a_broker_killed_and_started_again_is_found_by_both_directions_while_the
 
 
 def test_what_is_sent_as_soon_as_a_restarted_broker_is_heard_reaches_it() -> None:
-    config = BrokerConfig(port=free_ports())
+    config = BrokerConfig(port=free_port())
     with context() as made:
         up = PublishSocket(made, Address("127.0.0.1", config.port).bulk_in, hwm_messages=HWM)
         for _ in range(5):
@@ -80,9 +80,9 @@ def test_what_is_sent_as_soon_as_a_restarted_broker_is_heard_reaches_it() -> Non
 
 STOPPED_RECEIVER = """
 import json, sys, zmq
-from decoupled_diloco.common.net.sockets import SubscribeSocket
+from decoupled_diloco.common.net.sockets import Address, SubscribeSocket
 context = zmq.Context()
-down = SubscribeSocket(context, sys.argv[1], hwm_messages=8)
+down = SubscribeSocket(context, Address.parse(sys.argv[1]).bulk_out, hwm_messages=8)
 down.subscribe(b"run/fragment/")
 first, count = None, 0
 while True:
@@ -103,7 +103,7 @@ print(json.dumps({"first": first, "last": message.sequence, "received": count, "
 def test_a_stopped_receiver_costs_a_bounded_queue_and_the_others_keep_pace_and_it_sees_what_it_missed() -> None:
     queue_mib, messages, chunk = 8, 1_500, bytes(64 * 1024)
     with BrokerChild(queue_mib=queue_mib) as broker, context() as made:
-        arguments = [sys.executable, "-P", "-c", STOPPED_RECEIVER, broker.address.bulk_out]
+        arguments = [sys.executable, "-P", "-c", STOPPED_RECEIVER, str(broker.address)]
         sleeper = subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True)
         assert sleeper.stdout is not None
         try:
@@ -146,20 +146,13 @@ def select_reader(stream: Any) -> Any:
     return lambda seconds: poller.poll(seconds * 1000)
 
 
-@pytest.mark.parametrize("offset", range(4))
-def test_a_taken_port_is_named_and_the_other_three_are_given_back(offset: int) -> None:
-    port = free_ports()
-    broker = Broker(BrokerConfig(port=port))
-    with (
-        network.create_server(("127.0.0.1", port + offset)),
-        pytest.raises(SettingError, match=f"port {port + offset} "),
-    ):
-        broker.start()
-    for each in range(port, port + 4):
-        network.create_server(("127.0.0.1", each)).close()
+def test_a_taken_port_is_named() -> None:
+    port = free_port()
+    with network.create_server(("127.0.0.1", port)), pytest.raises(SettingError, match=f"port {port} is taken"):
+        Broker(BrokerConfig(port=port)).start()
 
 
-def test_a_second_broker_on_the_same_ports_is_refused_and_the_first_continues(clients: BrokerClients) -> None:
+def test_a_second_broker_on_the_same_port_is_refused_and_the_first_continues(clients: BrokerClients) -> None:
     with pytest.raises(SettingError, match="taken"):
         Broker(BrokerConfig(port=clients.address.port)).start()
     clients.works()
@@ -168,12 +161,12 @@ def test_a_second_broker_on_the_same_ports_is_refused_and_the_first_continues(cl
 def test_a_host_that_is_not_ours_is_refused_in_one_sentence() -> None:
     for host in ("192.0.2.1", "no such host", "host.invalid", "a" * 64, ""):
         with pytest.raises(SettingError, match="--host") as caught:
-            Broker(BrokerConfig(host=host, port=free_ports(), insecure=True)).start()
+            Broker(BrokerConfig(host=host, port=free_port(), insecure=True)).start()
         assert "\n" not in str(caught.value)
 
 
 def test_listening_beyond_loopback_is_refused_unless_it_is_said_to_be_meant() -> None:
-    everywhere, port = "0.0.0.0", free_ports()  # noqa: S104 - what is tested
+    everywhere, port = "0.0.0.0", free_port()  # noqa: S104 - what is tested
     with pytest.raises(SettingError, match="--insecure"):
         BrokerConfig(host=everywhere, port=port)
     broker = Broker(BrokerConfig(host=everywhere, port=port, insecure=True))
@@ -203,8 +196,8 @@ def test_a_signal_ends_the_broker_as_interrupted_with_its_totals_even_with_recei
         assert '"bytes"' in told
 
 
-def test_a_broker_that_was_stopped_can_be_started_again_on_the_same_ports_at_once() -> None:
-    port = free_ports()
+def test_a_broker_that_was_stopped_can_be_started_again_on_the_same_port_at_once() -> None:
+    port = free_port()
     with context() as made:
         for _ in range(3):
             broker = Broker(BrokerConfig(port=port))
@@ -220,7 +213,7 @@ def test_a_broker_that_was_stopped_can_be_started_again_on_the_same_ports_at_onc
 
 def test_half_a_broker_is_none_a_plane_that_fails_ends_it_with_its_reason() -> None:
     told = threading.Event()
-    broker = Broker(BrokerConfig(port=free_ports()), on_failure=told.set)
+    broker = Broker(BrokerConfig(port=free_port()), on_failure=told.set)
     broker.start()
     failing = broker._planes[1]
     failing._log_drops = lambda: 1 / 0  # type: ignore[method-assign,assignment]

@@ -21,20 +21,20 @@ def made_up() -> dict[str, str]:
 STRANGERS = ["without a key", "with a key of his own", "with the wrong key of the broker", "with another's public half"]
 
 
-def stranger(keyed: KeyedBroker, which: str, kind: int, port: int) -> Socket:
+def stranger(keyed: KeyedBroker, which: str, kind: int, channel: int) -> Socket:
     key = keyed.keys["bob"]
     if which == "without a key":
-        return keyed.connect(kind, port, None)
+        return keyed.connect(kind, channel, None)
     if which == "with a key of his own":
-        return keyed.connect(kind, port, key, **made_up())
+        return keyed.connect(kind, channel, key, **made_up())
     if which == "with the wrong key of the broker":
-        return keyed.connect(kind, port, key, broker=made_up()["public"])
-    return keyed.connect(kind, port, key, secret=made_up()["secret"])
+        return keyed.connect(kind, channel, key, broker=made_up()["public"])
+    return keyed.connect(kind, channel, key, secret=made_up()["secret"])
 
 
 @pytest.mark.parametrize("which", STRANGERS)
 def test_a_stranger_says_and_hears_nothing(keyed: KeyedBroker, which: str) -> None:
-    sockets = [stranger(keyed, which, kind, port) for port, kind in enumerate((zmq.XPUB, zmq.SUB, zmq.XPUB, zmq.SUB))]
+    sockets = [stranger(keyed, which, kind, channel) for channel, kind in enumerate((zmq.XPUB, zmq.SUB) * 2, 1)]
     for down in sockets[1::2]:
         down.subscribe(b"")
     wait_for(lambda: all(keyed.watch[socket].seen() for socket in sockets), "he is cut off")
@@ -49,24 +49,24 @@ def test_a_stranger_says_and_hears_nothing(keyed: KeyedBroker, which: str) -> No
 
 def test_a_stranger_s_connections_leave_nothing_behind(keyed: KeyedBroker) -> None:
     keyed.works()
-    fresh = [network.create_connection((keyed.address.host, keyed.address.port + i % 4)) for i in range(100)]
+    fresh = [network.create_connection((keyed.address.host, keyed.address.port)) for _ in range(100)]
     for peer in fresh:
         peer.close()
-    wait_for(lambda: descriptors(keyed.address.port) <= 8, "connections that closed are gone")
-    sockets = [stranger(keyed, which, zmq.SUB, 1) for which in STRANGERS for _ in range(25)]
+    wait_for(lambda: descriptors(keyed.address.port) == 1, "connections that closed are gone")
+    sockets = [stranger(keyed, which, zmq.SUB, CONTROL + 1) for which in STRANGERS for _ in range(25)]
     wait_for(lambda: all(keyed.watch[socket].seen() for socket in sockets), "each is cut off")
     for socket in sockets:
         socket.close()
-    wait_for(lambda: descriptors(keyed.address.port) <= 8, "connections that closed are gone")
+    wait_for(lambda: descriptors(keyed.address.port) == 1, "connections that closed are gone")
     keyed.works()
 
 
 def descriptors(port: int) -> int:
-    """TCP sockets of this process that belong to the broker's ports."""
+    """TCP sockets of this process that belong to the broker's port."""
     inodes = set()
     for line in Path("/proc/self/net/tcp").read_text().splitlines()[1:]:
         local, state, inode = (line.split()[i] for i in (1, 3, 9))
-        if port <= int(local.rpartition(":")[2], 16) < port + 4 and state != "06":
+        if int(local.rpartition(":")[2], 16) == port and state != "06":
             inodes.add(f"socket:[{inode}]")
     found = 0
     for entry in Path("/proc/self/fd").iterdir():

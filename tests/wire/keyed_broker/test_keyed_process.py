@@ -20,14 +20,14 @@ from decoupled_diloco.common.net.auth_keys import new_key, revoke
 from decoupled_diloco.common.net.messages import Ping
 from decoupled_diloco.common.net.sockets import Socket
 from keyed_broker import BULK, CALL, CONTROL, KeyedBroker, Peers, barred, frames, pass_on, read
-from transport import context, free_ports
+from transport import context, free_port
 from waiting import wait_for
 from zmq.auth.thread import ThreadAuthenticator
 
 
 def test_a_broker_whose_handshakes_nobody_answers_ends(tmp_path: Path) -> None:
     new_key(tmp_path, role="learner", run="run", name="bob")
-    broker = Broker(BrokerConfig(port=free_ports(), keys=tmp_path))
+    broker = Broker(BrokerConfig(port=free_port(), keys=tmp_path))
     broker.start()
     assert broker._authenticator is not None
     broker._authenticator._authenticator.stop()
@@ -43,7 +43,7 @@ def test_a_broker_whose_handshakes_are_answered_no_more_since_that_failed_ends(
         raise ZeroDivisionError
 
     key = new_key(tmp_path, role="learner", run="run", name="bob")
-    broker = Broker(BrokerConfig(port=free_ports(), keys=tmp_path))
+    broker = Broker(BrokerConfig(port=free_port(), keys=tmp_path))
     monkeypatch.setattr(ThreadAuthenticator, "handle_zap_message", fails)
     broker.start()
     with context() as made:
@@ -75,7 +75,7 @@ def test_a_broker_that_gets_no_socket_for_a_moment_when_it_cuts_connections_cont
 
 
 def test_beyond_loopback_keys_or_insecure_is_needed_and_keys_are_enough(tmp_path: Path) -> None:
-    everywhere, port = "0.0.0.0", free_ports()  # noqa: S104 - what is tested
+    everywhere, port = "0.0.0.0", free_port()  # noqa: S104 - what is tested
     with pytest.raises(SettingError, match="--keys"):
         BrokerConfig(host=everywhere, port=port)
     new_key(tmp_path, role="learner", run="run", name="bob")
@@ -85,24 +85,10 @@ def test_beyond_loopback_keys_or_insecure_is_needed_and_keys_are_enough(tmp_path
 
 
 def test_a_folder_without_keys_is_refused_and_no_port_is_taken(tmp_path: Path) -> None:
-    port = free_ports()
+    port = free_port()
     with pytest.raises(SettingError, match=r"broker\.key"):
         Broker(BrokerConfig(port=port, keys=tmp_path)).start()
-    for each in range(port, port + 4):
-        network.create_server(("127.0.0.1", each)).close()
-
-
-@pytest.mark.parametrize("offset", range(4))
-def test_a_taken_port_is_named_and_the_others_are_given_back(tmp_path: Path, offset: int) -> None:
-    new_key(tmp_path, role="learner", run="run", name="bob")
-    port = free_ports()
-    with (
-        network.create_server(("127.0.0.1", port + offset)),
-        pytest.raises(SettingError, match=f"port {port + offset} "),
-    ):
-        Broker(BrokerConfig(port=port, keys=tmp_path)).start()
-    for each in range(port, port + 4):
-        network.create_server(("127.0.0.1", each)).close()
+    network.create_server(("127.0.0.1", port)).close()
 
 
 def child(port: int, *arguments: str) -> subprocess.Popen[str]:
@@ -114,13 +100,13 @@ def child(port: int, *arguments: str) -> subprocess.Popen[str]:
 def test_a_broker_ends_by_itself_once_all_clients_have_left_and_pings_do_not_count(tmp_path: Path, keyed: bool) -> None:
     boss = new_key(tmp_path, role="syncer", run="run", name="boss")
     bob = new_key(tmp_path, role="learner", run="run", name="bob")
-    port = free_ports()
+    port = free_port()
     process = child(port, "--exit-when-idle", "1.5", *(["--keys", str(tmp_path)] if keyed else []))
     with context() as made:
         peers, ping = Peers(made, port, {}), frames(Ping(run="run", name="boss", nonce=1))
         up, down = (
             peers.connect(zmq.XPUB, CONTROL, boss if keyed else None),
-            peers.connect(zmq.SUB, 1, boss if keyed else None),
+            peers.connect(zmq.SUB, CONTROL + 1, boss if keyed else None),
         )
         down.subscribe(ping[0])
         wait_for(lambda: up.poll(50), "the broker greets", seconds=60)
@@ -144,7 +130,7 @@ def test_a_broker_ends_by_itself_once_all_clients_have_left_and_pings_do_not_cou
 def test_no_secret_appears_in_what_a_broker_tells_of_itself(tmp_path: Path) -> None:
     bob = new_key(tmp_path / "keys", role="learner", run="run", name="bob")
     pair = (tmp_path / "keys" / "broker.key").read_text()
-    port = free_ports()
+    port = free_port()
     process = child(port, "--keys", str(tmp_path / "keys"))
     with context() as made:
         keyed = Peers(made, port, {"bob": bob})

@@ -1,0 +1,301 @@
+"""The broker's only TCP port. Each connection is relayed to the ZeroMQ socket of the channel that it selects.
+
+libzmq can neither share a port between sockets nor limit its connections, so the broker's sockets listen on private
+Unix addresses behind this relay. CURVE runs end to end: the relay sees no plaintext and grants no rights.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import selectors
+import socket
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+
+from ..common.errors import SettingError
+from ..common.log import get_logger
+from ..common.net.channels import SIGNATURE_BYTES, Channel
+from ..common.net.sockets import LINGER_SECONDS, SILENCE_SECONDS, Waker
+from .handshakes import EvictionQueue, handshake_result
+
+log = get_logger("broker")
+
+CHANNELS = {channel.signature: channel for channel in Channel}
+HANDSHAKE_SECONDS = 10.0
+HANDSHAKE_BYTES = 4096
+"""Limit for what a client sends before it has authenticated. A CURVE handshake takes under 600 bytes."""
+SLICE_BYTES = 2**18
+"""Bytes moved for one connection before the others have their turn, so that bulk traffic cannot starve control."""
+ACCEPTS_PER_TURN = 16
+SWEEP_SECONDS = 0.25
+LOG_SECONDS = 10.0
+"""Minimum interval between warnings about dropped connections."""
+HOSTS_REMEMBERED = 4096
+
+
+class _Side:
+    """One of the two sockets of a relayed connection."""
+
+    def __init__(self, sock: socket.socket, connection: _Connection) -> None:
+        sock.setblocking(False)
+        self.socket, self.connection = sock, connection
+        self.unsent = memoryview(b"")
+        """Bytes that this socket has not accepted yet. The other side is not read meanwhile."""
+        self.at_eof = False
+        self.events = 0
+
+
+class _Connection:
+    def __init__(self, client: socket.socket, host: str, port: int) -> None:
+        self.host, self.port = host, port
+        self.client = _Side(client, self)
+        self.backend: _Side | None = None
+        """None until the client has selected a channel."""
+        self.authenticated = False
+        self.received = self.sent = b""
+        """The handshake so far, from and to the client."""
+        self.deadline = time.monotonic() + HANDSHAKE_SECONDS
+
+    @property
+    def sides(self) -> tuple[_Side, ...]:
+        return (self.client,) if self.backend is None else (self.client, self.backend)
+
+
+class Relay(threading.Thread):
+    """Accepts clients and copies their bytes to and from the broker's sockets, from `start` until `stop`.
+
+    Args:
+        host: The interface to listen on. IPv4 is preferred if a name has several addresses.
+        port: The TCP port.
+        backends: The Unix address of each channel, looked up for every connection. There are no other destinations.
+        max_connections: At this limit, a new connection evicts an unauthenticated one, or is refused if there is none.
+        on_failure: Called from this thread if it fails.
+
+    Raises:
+        SettingError: If the port cannot be opened.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        backends: Mapping[Channel, str],
+        max_connections: int,
+        on_failure: Callable[[], object],
+    ) -> None:
+        super().__init__(name="broker-relay", daemon=True)
+        self.failure: BaseException | None = None
+        self.connections: set[_Connection] = set()
+        self.dropped: Counter[str] = Counter()
+        """Connections that the relay or the authenticator has ended, by reason."""
+        self._listener = _listen(host, port)
+        self._backends, self._max_connections, self._on_failure = backends, max_connections, on_failure
+        self._unauthenticated = EvictionQueue[_Connection]()
+        self._buffer = memoryview(bytearray(SLICE_BYTES))
+        self._waker = Waker()
+        self._selector = selectors.DefaultSelector()
+        self._stopping = False
+        self._known_hosts: set[str] = set()
+        self._unlogged_reasons, self._unlogged_hosts = Counter[str](), Counter[str]()
+        self._logged_at = self._swept_at = -math.inf
+
+    def stop(self) -> None:
+        """Deliver what the closed backends have left, close all connections, and free the port."""
+        self._stopping = True
+        self._waker.wake()
+        if self.is_alive():
+            self.join()
+        for connection in list(self.connections):
+            self._close(connection)
+        self._selector.close()
+        self._listener.close()
+        self._waker.close()
+
+    def run(self) -> None:
+        try:
+            self._selector.register(self._listener, selectors.EVENT_READ)
+            self._selector.register(self._waker, selectors.EVENT_READ)
+            while not self._stopping:
+                self._turn()
+            self._selector.unregister(self._listener)
+            self._selector.unregister(self._waker)
+            deadline = time.monotonic() + LINGER_SECONDS
+            while any(each.authenticated for each in self.connections) and time.monotonic() < deadline:
+                self._turn()
+        except BaseException as failure:  # an unreachable broker must not look alive
+            self.failure = failure
+            log.exception("relay_failed")
+            self._on_failure()
+
+    def _turn(self) -> None:
+        for key, events in self._selector.select(SWEEP_SECONDS):
+            side = key.data
+            if key.fileobj is self._listener:
+                self._accept()
+            elif side is not None and side.connection in self.connections:  # it may have been closed in this turn
+                if events & selectors.EVENT_WRITE:
+                    self._write(side, side.unsent)
+                if events & selectors.EVENT_READ:
+                    self._read(side)
+                self._update(side.connection)
+        if (now := time.monotonic()) - self._swept_at >= SWEEP_SECONDS:
+            self._swept_at = now
+            for connection in [each for each in self.connections if each.deadline < now]:
+                self._drop(connection, "stalled" if connection.authenticated else "handshake_timeout")
+            self._log_drops(now)
+
+    def _accept(self) -> None:
+        for _ in range(ACCEPTS_PER_TURN):
+            try:
+                client, (host, port, *_) = self._listener.accept()
+            except OSError as error:  # usually none is waiting, or the peer has already given up
+                if error.errno in (errno.EMFILE, errno.ENFILE):
+                    time.sleep(0.01)  # the listener stays readable
+                return
+            connection = _Connection(client, host.removeprefix("::ffff:"), port)
+            self.connections.add(connection)
+            self._unauthenticated.add(connection.host, connection)
+            self._update(connection)
+            if len(self.connections) > self._max_connections and (victim := self._unauthenticated.victim()):
+                self._drop(victim, "broker_full" if victim is connection else "evicted")
+
+    def _read(self, side: _Side) -> None:
+        connection = side.connection
+        try:
+            data = self._buffer[: side.socket.recv_into(self._buffer)]
+        except BlockingIOError:
+            return
+        except OSError:  # a reset ends the stream too
+            data = self._buffer[:0]
+        if not data:
+            self._end_of_stream(side)
+        elif connection.backend is None:
+            self._select_channel(connection, data)
+        elif connection.authenticated or self._follow_handshake(side, data):
+            self._write(connection.backend if side is connection.client else connection.client, data)
+
+    def _write(self, side: _Side, data: memoryview) -> None:
+        try:
+            sent = side.socket.send(data)
+        except BlockingIOError:
+            sent = 0
+        except OSError:  # the peer has closed, but what it sent before that must still be read
+            sent = len(data)
+        side.unsent = data[sent:] if data is side.unsent else memoryview(bytes(data[sent:]))
+        if side.connection.authenticated:
+            # libzmq closes silent connections, but the relay cannot see that while it waits for the client.
+            side.connection.deadline = time.monotonic() + SILENCE_SECONDS if side.connection.client.unsent else math.inf
+
+    def _select_channel(self, connection: _Connection, data: memoryview) -> None:
+        connection.received += data
+        signature = connection.received[:SIGNATURE_BYTES]
+        if len(connection.received) > HANDSHAKE_BYTES or not any(each.startswith(signature) for each in CHANNELS):
+            self._drop(connection, "unknown_protocol")
+        elif signature in CHANNELS:
+            try:
+                connection.backend = _Side(socket.socket(socket.AF_UNIX), connection)
+                connection.backend.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SLICE_BYTES)
+                connection.backend.socket.connect(self._backends[CHANNELS[signature]])
+                connection.client.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            except OSError:  # the backend is overloaded or being reopened; the client will retry
+                self._drop(connection, "busy")
+            else:
+                self._write(connection.backend, memoryview(connection.received))
+
+    def _follow_handshake(self, side: _Side, data: memoryview) -> bool:
+        """Track the handshake as `data` arrives from `side`, and return whether the connection is still open."""
+        connection = side.connection
+        if side is connection.client:
+            connection.received += data
+        else:
+            connection.sent += data
+        if handshake_result(connection.sent) == "accepted":
+            connection.authenticated, connection.received, connection.sent = True, b"", b""
+            self._unauthenticated.discard(connection.host, connection)
+            if connection.host not in self._known_hosts and len(self._known_hosts) < HOSTS_REMEMBERED:
+                self._known_hosts.add(connection.host)  # health checks reconnect every few seconds
+                log.info("client_connected", peer=connection.host, port=connection.port)
+        elif max(len(connection.received), len(connection.sent)) > HANDSHAKE_BYTES:
+            self._drop(connection, "unknown_protocol")
+        return connection in self.connections
+
+    def _end_of_stream(self, side: _Side) -> None:
+        connection = side.connection
+        if connection.backend is not None and not connection.authenticated:
+            rejected = handshake_result(connection.sent) == "rejected"
+            self._drop(connection, "unknown_key" if rejected else "handshake_failed")
+        elif connection.backend is not None and side is connection.client:
+            # After a full close, libzmq would discard what it has not read yet because its queue is full.
+            side.at_eof = True
+            with suppress(OSError):
+                connection.backend.socket.shutdown(socket.SHUT_WR)
+        else:
+            self._close(connection)
+
+    def _update(self, connection: _Connection) -> None:
+        """Register the events that the connection's sockets now wait for."""
+        if connection in self.connections:
+            for side, other in zip(connection.sides, reversed(connection.sides), strict=True):
+                events = 0 if side.at_eof or other.unsent else selectors.EVENT_READ
+                self._register(side, events | (selectors.EVENT_WRITE if side.unsent else 0))
+
+    def _register(self, side: _Side, events: int) -> None:
+        if events != side.events:
+            if side.events:
+                self._selector.unregister(side.socket)
+            if events:
+                self._selector.register(side.socket, events, side)
+            side.events = events
+
+    def _close(self, connection: _Connection) -> None:
+        self.connections.remove(connection)
+        self._unauthenticated.discard(connection.host, connection)
+        for side in connection.sides:
+            self._register(side, 0)
+            side.socket.close()
+
+    def _drop(self, connection: _Connection, reason: str) -> None:
+        self._close(connection)
+        self.dropped[reason] += 1
+        self._unlogged_reasons[reason] += 1
+        if len(self._unlogged_hosts) < HOSTS_REMEMBERED:
+            self._unlogged_hosts[connection.host] += 1
+
+    def _log_drops(self, now: float) -> None:
+        if not self._unlogged_reasons or now - self._logged_at < LOG_SECONDS:
+            return
+        log.warning("connections_dropped", peers=dict(self._unlogged_hosts.most_common(5)), **self._unlogged_reasons)
+        if self._unlogged_reasons["broker_full"]:
+            log.warning(
+                "broker_full",
+                sentence=f"all {self._max_connections} connections are in use, and each learner needs four; raise "
+                "--max-connections and the limit of open files (ulimit -n)",
+            )
+        self._logged_at = now
+        self._unlogged_reasons.clear()
+        self._unlogged_hosts.clear()
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError) as cause:
+        raise SettingError(f"--host {host} is not an address of this machine: {cause}") from cause
+    family, *_, address = min(found, key=lambda entry: entry[0] != socket.AF_INET)
+    try:
+        listener = socket.create_server(
+            address, family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=family == socket.AF_INET6
+        )
+    except OSError as cause:
+        if cause.errno == errno.EADDRINUSE:
+            raise SettingError(
+                f"port {port} is taken on {host}; choose another --port, or use the broker that listens there, since "
+                "a broker serves any number of runs"
+            ) from cause
+        raise SettingError(f"cannot listen on {host} port {port}: {cause}; check --host and --port") from cause
+    listener.setblocking(False)
+    return listener
