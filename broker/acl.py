@@ -44,14 +44,17 @@ CONTROL_A_SECOND, CONTROL_AT_ONCE = 500, 2000
 fetches. Without a limit one key could fill the syncer's queue, and the other learners' messages would be lost.
 """
 NAME = "[a-z0-9][a-z0-9-]{0,39}"
-PING = re.compile(f"{NAME}/ping/".encode())
+PROBE = re.compile(f"{NAME}/probe/".encode())
+DIAGNOSTIC_KINDS = frozenset({"ping", "probe"})
+"""Kinds that every role may send and receive under its own name."""
+DIAGNOSTIC = re.compile(f"{NAME}/(?:ping|probe)/".encode())
 
 SAYS: Mapping[Role, frozenset[str]] = {
-    "syncer": ADDRESSED_KINDS | {"beat", "call", "fragment", "survey", "ping"},
-    "learner": frozenset({"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "inventory", "ping"}),
-    "observer": frozenset({"hello", "fetch", "ping"}),
+    "syncer": ADDRESSED_KINDS | {"beat", "call", "fragment", "survey"},
+    "learner": frozenset({"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "inventory"}),
+    "observer": frozenset({"hello", "fetch"}),
 }
-"""Kinds that each role publishes, of its own run."""
+"""Kinds that each role publishes, of its own run, in addition to the diagnostic ones."""
 HEARS: Mapping[Role, tuple[str, ...]] = {
     "syncer": ("hello", "alive", "goodbye", "stop", "fetch", "delta", "seed", "buffers", "inventory"),
     "learner": ("call", "fragment", "survey"),
@@ -93,11 +96,11 @@ class Rule:
     def of(cls, grant: Grant, plane: Plane) -> Rule:
         run, name = grant.run, grant.name
         own = f"{name}(?:-[a-z0-9-]{{0,{39 - len(name)}}})?" if len(name) < 40 else name
-        kinds = {kind: NAME if kind in ADDRESSED_KINDS else own for kind in SAYS[grant.role]}
+        kinds = {kind: NAME if kind in ADDRESSED_KINDS else own for kind in SAYS[grant.role] | DIAGNOSTIC_KINDS}
         if grant.can_stop:
             kinds["stop"] = own
         readable = [beat_topic(run), *(prefix(run, kind) for kind in HEARS[grant.role])]
-        for kind in ("ping",) if grant.role == "syncer" else ("ping", *sorted(ADDRESSED_KINDS)):
+        for kind in sorted(DIAGNOSTIC_KINDS if grant.role == "syncer" else DIAGNOSTIC_KINDS | ADDRESSED_KINDS):
             readable += [prefix(run, kind, name), prefix(run, kind) + f"{name}-".encode()]
         return cls(grant, topic_pattern(plane, run, kinds).fullmatch, tuple(readable))
 
@@ -144,12 +147,12 @@ class RateLimit:
         self._left: dict[str, tuple[float, float]] = {}
         """For each key: tokens left, and the time of that count."""
 
-    def take(self, user: str, now: float) -> bool:
-        """Count one message of this key; returns whether it may pass."""
+    def take(self, user: str, now: float, cost: int = 1) -> bool:
+        """Count one message of this key, which takes `cost` tokens; returns whether it may pass."""
         left, since = self._left.get(user, (self._at_once, now))
         left = min(self._at_once, left + (now - since) * self._a_second)
-        self._left[user] = (left - (left >= 1), now)
-        return left >= 1
+        self._left[user] = (left - cost if left >= cost else left, now)
+        return left >= cost
 
 
 @dataclass
@@ -172,8 +175,8 @@ class Subscriptions:
 
     @property
     def others(self) -> int:
-        """Distinct live prefixes other than those for pings. Thread-safe."""
-        return sum(not PING.match(prefix) for prefix in tuple(self.live))
+        """Distinct live prefixes other than those for pings and probes. Thread-safe."""
+        return sum(not DIAGNOSTIC.match(prefix) for prefix in tuple(self.live))
 
     def full(self, user: str) -> bool:
         return self.admitted[user] >= SUBSCRIPTIONS

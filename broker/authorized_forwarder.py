@@ -14,7 +14,7 @@ import zmq
 
 from ..common.net.messages import Plane
 from ..common.net.sockets import SUBSCRIBE, UNSUBSCRIBE
-from .acl import PING, PREFIX_BYTES, REFUSALS, SUBSCRIPTIONS_SECONDS, AccessControl, RateLimit
+from .acl import DIAGNOSTIC, PREFIX_BYTES, REFUSALS, SUBSCRIPTIONS_SECONDS, AccessControl, RateLimit
 from .authenticator import Authenticator
 from .forwarder import BATCH, Forwarder, OpenPair
 
@@ -58,7 +58,7 @@ class AuthorizedForwarder(Forwarder):
         if self.subscriptions.admit(user, prefix, rule):
             self._sink.setsockopt(zmq.SUBSCRIBE, prefix)
             self._beats.wanted.add(prefix)
-            self.visited |= not PING.match(prefix)
+            self.visited |= not DIAGNOSTIC.match(prefix)
             return
         self.dropped["subscription"] += 1
         if rule is not None:

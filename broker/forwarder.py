@@ -11,10 +11,12 @@ from collections.abc import Callable
 import zmq
 
 from ..common.config import BEAT_SECONDS, MESSAGE_BYTES
+from ..common.errors import Malformed
 from ..common.log import get_logger
 from ..common.net.messages import Plane, beat_topic
 from ..common.net.sockets import SUBSCRIBE, UNSUBSCRIBE, Socket, Waker
-from .acl import PING, Subscriptions, topic_pattern
+from .acl import DIAGNOSTIC, PROBE, Subscriptions, topic_pattern
+from .probes import ProbeResponder
 
 log = get_logger("broker")
 
@@ -83,6 +85,7 @@ class Forwarder(threading.Thread):
         self._topic = topic_pattern(plane)
         self._waker = Waker()
         self._beats = NewestBeats()
+        self._probes = ProbeResponder()
         self._stopping = self._reopening = False
         self._logged_at, self._logged = 0.0, 0
 
@@ -161,7 +164,7 @@ class Forwarder(threading.Thread):
                 if frame[:1] == SUBSCRIBE:
                     self.subscriptions.live[frame[1:]] = 1  # its end is reported once, when the last receiver leaves
                     self._beats.wanted.add(frame[1:])
-                    self.visited = self.visited or not PING.match(frame, 1)
+                    self.visited = self.visited or not DIAGNOSTIC.match(frame, 1)
                 elif frame[:1] == UNSUBSCRIBE:
                     self.subscriptions.cancel(frame[1:])
 
@@ -182,12 +185,21 @@ class Forwarder(threading.Thread):
                 if reason:
                     self._drop(reason, first)
                     continue
+                if PROBE.match(topic):
+                    self._answer_probe(first, header)
+                    continue
                 self.messages += 1
                 self.bytes += size
                 self._forward(topic, header, payload)
                 if topic.startswith(BEATS):
                     self._beats.keep(topic, header, time.monotonic())
-                self.visited = self.visited or not PING.match(topic)
+                self.visited = self.visited or not DIAGNOSTIC.match(topic)
+
+    def _answer_probe(self, first: zmq.Frame, header: bytes) -> None:
+        try:
+            self._sink.send_multipart(self._probes.answer(first.bytes, header, time.monotonic()))
+        except Malformed as error:
+            self._drop(error.reason, first)
 
     def _forward(self, topic: bytes, header: bytes, payload: zmq.Frame | None) -> None:
         send = self._sink.send  # send_multipart takes three times as long

@@ -10,10 +10,12 @@ import errno
 import os
 import shutil
 import sys
+from collections.abc import Iterator
 from contextlib import nullcontext
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
@@ -39,6 +41,9 @@ from .environment import EnvironmentGroup, effective_settings, from_environment,
 from .keys_command import keys
 from .options_from_settings import AS_JSON, PATH, explicit_options, options_of, reject_options
 from .simulate import compare, replay, simulate
+
+if TYPE_CHECKING:
+    from ..monitor.doctor.checks import Check
 
 _EVALUATOR_NICENESS = 10
 """On a busy machine a learner's thread gets about ten times as much CPU time as the evaluator."""
@@ -300,19 +305,49 @@ def evaluator(context: click.Context, /, **options: Any) -> int:
 @group.command()
 @options_of(LearnerConfig, "broker", "key")
 @click.option("--run", default="", help="Name of the run. Without it: the key's run, or any.")
-@click.option("--quick", is_flag=True, expose_value=False, help="Check only one round trip, as a health check.")
+@click.option(
+    "--device", default="", help="Also check capture, encoding and adoption on this device: cpu, cuda or cuda:N."
+)
+@click.option("--quick", is_flag=True, help="Check only one round trip, as a health check.")
 @click.option("--require-run", is_flag=True, help="Fail unless the run's syncer sends heartbeats.")
-@click.option("--timeout", "timeout_seconds", type=float, default=5.0, show_default=True, help="Timeout in seconds.")
-def doctor(broker: str, key: Path | None, run: str, timeout_seconds: float, *, require_run: bool) -> None:
-    """Check the connection to a broker.
+@click.option(
+    "--timeout", "timeout_seconds", default=5.0, show_default=True, help="Seconds to wait for each of the answers."
+)
+@AS_JSON
+def doctor(broker: str, device: str, *, as_json: bool, **options: Any) -> int:
+    """Check whether this machine can take part in a run.
 
-    Exit code 0 if messages pass through the broker and return, 3 if not. With a list of brokers, one is enough.
+    Checks the broker, the key, the versions and the link, and estimates how much of this machine's work would be
+    merged. It takes a few seconds, transfers at most 64 MiB in each direction, and does not join the run. With a list
+    of brokers, the one that a learner would use determines the exit code.
+
+    Exit codes: 0 no check failed; 2 a rejected key, a different protocol or an invalid option; 3 no answer; 8 the link
+    is too slow, or the device is missing or computes wrong values.
+
+    Example: diloco doctor --broker tcp://HOST:5550 --key my.key --device cuda
 
     Example: diloco doctor --broker tcp://HOST:5550 --quick --require-run
     """
-    from ..monitor.broker_ping import ping
+    from ..monitor.doctor.diagnose import diagnose, exit_code
 
-    echo(ping(broker, key=key, run=run, wants_beat=require_run, timeout_seconds=timeout_seconds))
+    if options["quick"]:  # a health check ignores the DILOCO_DEVICE of its learner
+        reject_options(["device"], "cannot be combined with --quick")
+    checks = []
+    for check in chain(diagnose(broker, **options), _device_checks("" if options["quick"] else device)):
+        checks.append(check)
+        if not as_json:
+            echo(check.line())
+    code = exit_code(checks)
+    if as_json:
+        echo(json_line({"ok": not code, "exit_code": code, "checks": [check.to_json() for check in checks]}))
+    return code
+
+
+def _device_checks(device: str) -> Iterator[Check]:
+    if device:
+        with loading():
+            from ..monitor.doctor.device import check_device
+        yield check_device(device)
 
 
 @group.command()

@@ -119,6 +119,21 @@ class Malformed(DilocoError):
         self.reason = reason
 
 
+class ProtocolMismatch(Malformed):
+    """A message of a different protocol version.
+
+    Attributes:
+        protocol: The sender's protocol version; 0 if unknown.
+        package: The sender's package version; empty if unknown.
+    """
+
+    def __init__(self, own: int, protocol: object = None, package: object = None) -> None:
+        self.protocol = protocol if type(protocol) is int and protocol > 0 else 0
+        self.package = package[:64] if isinstance(package, str) else ""
+        theirs = self.protocol or "unknown"
+        super().__init__("protocol", f"{theirs} there, {own} here; install the same version on both sides")
+
+
 PERMANENT_EXIT_CODES = frozenset(
     error.exit_code for error in (SettingError, TapeError, Refused, Superseded, SaveFailed, Diverged)
 )

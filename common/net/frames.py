@@ -14,7 +14,7 @@ from typing import Any
 import msgpack
 
 from ..config import CHUNK_BYTES, MAX_FRAGMENTS, MAX_TENSORS, MESSAGE_BYTES
-from ..errors import Malformed
+from ..errors import Malformed, ProtocolMismatch
 from ..tensors.fragments import Layout, tensor_from_wire
 from ..tensors.memory_pool import new_memory
 from .messages import CHECKS, MAX_CALLS, MESSAGES, PROTOCOL, Chunked, Message, build_message
@@ -67,8 +67,8 @@ def decode(frames: Sequence[bytes | memoryview]) -> Message:
     rows = unpack(frames[1], "header")
     if type(rows) is not dict:
         raise Malformed("header", "not a map")
-    if rows.pop("protocol", None) != PROTOCOL:
-        raise Malformed("protocol", f"this side speaks protocol {PROTOCOL}; install the same version on both sides")
+    if (protocol := rows.pop("protocol", None)) != PROTOCOL:
+        raise ProtocolMismatch(PROTOCOL, protocol, rows.get("package"))
     message = build_message(cls, rows, **({"payload": frames[2]} if cls.HAS_PAYLOAD else {}))
     if message.topic() != topic:
         raise Malformed("topic", f"{topic[:80]!r} does not fit the {cls.KIND}'s header")

@@ -12,7 +12,7 @@ from ..config import CODEC_NAMES, MAX_FRAGMENTS, MAX_STEPS, MAX_TENSORS, NAME_PA
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 9
+PROTOCOL = 10
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -30,6 +30,8 @@ FINGERPRINTED_BATCHES = 32
 """Number of batches after a join whose fingerprints are reported."""
 MAX_RESCUED_FRAGMENTS = 4096
 """Maximum number of fragments that an Inventory can describe."""
+PROBE_BYTES = 2**18
+"""Maximum padding that one Probe can request."""
 LAST_DELTA = 0
 """The `attempt` of a Delta that a leaving learner sends without a call. Its `slot` is the fragment's index."""
 Who = tuple[str, int]
@@ -273,6 +275,12 @@ class Beat(Message, kind="beat"):
     """The syncer's clock in seconds, which learners echo to measure the round trip."""
     syncer: int = _f(_whole(0))
     """Random number of the syncer process. A Beat with another number and a higher epoch supersedes this syncer."""
+    package: str = _f(_text(64), default="")
+    """The syncer's package version."""
+    delta_bytes: int = _f(_count, default=0)
+    update_bytes: int = _f(_count, default=0)
+    model_bytes: int = _f(_count, default=0)
+    """Payload bytes of one delta, one update and one keyframe of every fragment; 0 until the run is seeded."""
 
     def topic(self) -> bytes:
         return beat_topic(self.run)
@@ -557,6 +565,22 @@ class Ping(Message, kind="ping"):
     """Random number that distinguishes this ping from others of the same name."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class Probe(Message, kind="probe"):
+    """`diloco doctor` -> broker, and the broker's answer. Their payloads are padding, to measure bandwidth."""
+
+    PLANE: ClassVar[Plane] = Plane.BULK
+    HAS_PAYLOAD: ClassVar[bool] = True
+
+    name: str = _f(_name)
+    nonce: int = _f(_whole(1))
+    reply_bytes: int = _f(_whole(0, PROBE_BYTES), default=0)
+    """The padding requested for the answer."""
+    package: str = _f(_text(64), default="")
+    """In an answer: the broker's package version."""
+    payload: bytes | memoryview = b""
+
+
 MESSAGES: dict[str, type[Message]] = {
     cls.KIND: cls
     for cls in (
@@ -578,6 +602,7 @@ MESSAGES: dict[str, type[Message]] = {
         Survey,
         Inventory,
         Ping,
+        Probe,
     )
 }
 CHECKS: dict[type[Message], dict[str, Check]] = {
@@ -598,6 +623,7 @@ NAMED_KINDS = ADDRESSED_KINDS | {
     "buffers",
     "inventory",
     "ping",
+    "probe",
 }
 BOTH_PLANES = frozenset({"beat", "ping"})
 """Kinds that are sent on both planes."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 
 from ...common.log import get_logger
-from ...common.net.downlink import HEADROOM, downlink_advice, mbit
+from ...common.net.capacity import HEADROOM, downlink_advice, join_seconds, mbit
 from ...common.net.messages import Beat
 from .public_model import PublicModel
 
@@ -69,7 +69,7 @@ class DownlinkMeter:
         """Why a join cannot keep up and what to change; empty if it can."""
         if not self.is_slow:
             return ""
-        seconds = self._model_bytes / (self.rate * (1 - 1 / HEADROOM))
+        seconds = join_seconds(self._model_bytes, self.rate, self.rate / HEADROOM)
         advice = downlink_advice(self.rate, self.needed, self._sync_every)
         return f"{advice}, with which joining takes about {seconds:.0f} s"
 

@@ -33,6 +33,7 @@ from ...common.net.messages import (
     Seed,
     Stop,
 )
+from ...common.version import __version__
 from ..model.global_model import MergeResult
 from ..rounds.journal import End as RunEnded
 from ..rounds.journal import EndEarly, Failed, Forget, Leave, Pause, Reconnect, SetLength, Tick
@@ -114,6 +115,7 @@ class SyncerCore:
             "task": config.task.to_map() if config.task else {},
             "data_hash": config.data_hash,
             "syncer": number,
+            "package": __version__,
         }
         """What all beats of this syncer have in common."""
         self._number, self._beat_seconds = number, beat_seconds
@@ -536,6 +538,7 @@ class SyncerCore:
                 "step_seconds": coordinator.rounds.step_seconds,
                 "versions": tuple(self.store.model.versions),
                 "fingerprint": self.store.model.plan.layout.fingerprint,
+                **self.store.payload_bytes,
                 "calls": coordinator.rounds.wire_calls(),
                 "starters": coordinator.rounds.starters,
                 "pacer": coordinator.rounds.pacer and coordinator.rounds.pacer.who,

@@ -9,6 +9,7 @@ from concurrent.futures import Executor
 from ...common.errors import Malformed
 from ...common.net.frames import split
 from ...common.net.messages import Alive, Delta, Update
+from ...common.tensors.codec import CODECS
 from ..model import spill
 from ..model.aggregate import step_scale, token_weight
 from ..model.global_model import GlobalModel, MergeResult
@@ -29,6 +30,13 @@ class FragmentStore:
         self.retransmissions = Retransmissions(model, epoch)
         self._digests = [deque[tuple[int, str]](maxlen=DIGESTS_KEPT) for _ in model.versions]
         """For each fragment: (version, digest) of the versions before the current one."""
+        fragments, settings = model.plan.fragments, model.settings
+        self.payload_bytes = {
+            "delta_bytes": sum(CODECS[f.codec(settings.codec_up)].most_bytes(f.length) for f in fragments),
+            "update_bytes": sum(CODECS[f.codec(settings.codec_down)].most_bytes(f.length) for f in fragments),
+            "model_bytes": sum(4 * f.length for f in fragments) + model.plan.layout.static_bytes,
+        }
+        """The fields of a Beat that give the size of the run's traffic."""
 
     def assemble(self, delta: Delta, live: Collection[str]) -> Contribution | None:
         """Add a chunk that passed `Coordinator.check_header`.

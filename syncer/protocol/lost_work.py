@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from ...common.net.downlink import downlink_advice, mbit
+from ...common.net.capacity import LOW_MERGED_SHARE, downlink_advice, mbit, sync_every_for_uplink
 from ...common.net.messages import Who
 from ..rounds.ledger import TokenAccount
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
 
-WARN_BELOW = 0.5
 WINDOW_CYCLES, WINDOW_SECONDS = 3, 15.0
 """The merged share is measured over at least this many cycles and seconds."""
 WARN_EARLY_BELOW = 0.1
@@ -84,7 +82,7 @@ class LostWorkMonitor:
         has_left = member.who != window.who or member.state in ("left", "lost")
         # A single crash or pause loses up to a cycle of work, which needs no advice.
         is_brief = (has_left or member.state != "live") and steps - window.steps < rounds.settings.sync_every
-        if share >= WARN_BELOW or is_brief:
+        if share >= LOW_MERGED_SHARE or is_brief:
             return ""
         cause = _downlink_cause(rounds, member) or _cause_and_remedy(rounds, window.measured, has_left=has_left)
         return f"only {share:.0%} of the recent work of {name} was merged: {cause}"
@@ -105,8 +103,7 @@ def _downlink_cause(rounds: Rounds, member: Member) -> str:
 def _cause_and_remedy(rounds: Rounds, member: Member, *, has_left: bool) -> str:
     link, step, H = member.link, rounds.step_seconds, rounds.settings.sync_every
     upload = link.upload_seconds(sum(rounds.sizes)) / step
-    # With this H the model fits through the uplink, and a quarter of the work is overwritten.
-    enough = math.ceil(max(1.25 * upload, 4 * (link.transit_seconds(max(rounds.sizes)) + member.step_seconds) / step))
+    enough = sync_every_for_uplink(upload, (link.transit_seconds(max(rounds.sizes)) + member.step_seconds) / step)
     remedy = f"start the run with --sync-every {enough} or more"
     if not rounds.settings.max_lead:
         return "lead times are disabled, so late deltas are rejected; start the run with the default --max-lead"

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from ...common.net.downlink import mbit
+from ...common.net.capacity import mbit
 from ...common.run.metrics import LearnerFigures, RunFigures
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds

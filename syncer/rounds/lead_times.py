@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from ...common.config import RunSettings
+from ...common.net.capacity import UTILIZATION
 from ...common.net.messages import Who
 from ...common.numerics import weighted_quantile
 from .membership import Member, compute_weights
@@ -20,8 +21,6 @@ STEP_MARGIN = 1.05
 """Allows for the variation of step times."""
 RESOLUTION_STEPS = 0.5
 """Leads are multiples of this, so that similar learners share one call message."""
-UTILIZATION = 0.95
-"""Highest planned load of an uplink. The rest lets a queue drain."""
 PACE_SHARE = 0.3
 """Rounds keep their pace as long as this share of the compute can. At one half, one of two equal learners could slow
 the run without limit; at any other simple fraction, step noise would decide."""

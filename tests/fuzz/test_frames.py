@@ -36,6 +36,7 @@ from decoupled_diloco.common.net.messages import (
     Keyframe,
     Message,
     Ping,
+    Probe,
     Repair,
     Resend,
     Seed,
@@ -211,6 +212,7 @@ def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str
         ),
         Seed(**who, epoch=epoch, digest="ab" * 32, fragment=call.fragment, **part),
         Ping(run=RUN, name=name, nonce=1),
+        Probe(run=RUN, name=name, nonce=1, reply_bytes=1000, payload=b"padding"),
     ]
     return {message.KIND: replace(message, sequence=0) for message in made}
 

@@ -15,6 +15,7 @@ from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.model.tensors import own_part
 from decoupled_diloco.learner.session import join
+from decoupled_diloco.monitor.doctor.device import check_device
 from ranks import results, run_ranks
 from scripted_syncer import ScriptedSyncer, running_broker
 from torch import Tensor, nn
@@ -74,6 +75,11 @@ def test_an_adoption_through_staging_buffers_rounds_like_a_cpu(dtype: torch.dtyp
     span = fragment.spans[0]
     expected = public[span.offset : span.stop].view(span.tensor.shape).to(dtype)
     assert torch.equal(model.get_parameter(span.tensor.name).detach().cpu(), expected)
+
+
+def test_the_doctor_finds_that_the_device_matches_the_cpu() -> None:
+    check = check_device("cuda")
+    assert check.status == "ok", check.message
 
 
 def test_a_copy_into_mixed_dtypes_keeps_the_values() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ from decoupled_diloco.common.net import connection_monitor
 from decoupled_diloco.common.net.sockets import Address, PublishSocket, SubscribeSocket, unresolved_of
 from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.observer import Observer
-from decoupled_diloco.monitor.broker_ping import ping
+from decoupled_diloco.monitor.doctor.diagnose import diagnose
 from decoupled_diloco.syncer.transport import Transport
 from logged import logged
 from torch import nn
@@ -24,8 +25,8 @@ SENTENCE = r"host name nowhere\.invalid cannot be resolved \(.*\); is it spelled
 
 
 def test_a_process_that_looks_for_a_broker_whose_name_leads_nowhere_reports_it(tmp_path: Path) -> None:
-    with pytest.raises(PeerLost, match=SENTENCE):
-        ping(NOWHERE, timeout_seconds=0.3)
+    (check,) = diagnose(NOWHERE, timeout_seconds=0.3)
+    assert re.match(SENTENCE, check.message)
     with pytest.raises(PeerLost, match=SENTENCE):
         discover(NOWHERE, timeout_seconds=0.3)
     with logged(tmp_path) as events:

@@ -10,12 +10,12 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from .common.errors import DilocoError, Diverged, LimitReached, Orphaned, PeerLost, Refused, SettingError
+from .common.version import __version__
 
 if TYPE_CHECKING:
     from .learner.observer import Observer
     from .learner.session import Session, join
 
-__version__ = "0.1.0"
 __all__ = [
     "DilocoError",
     "Diverged",

@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 GRANTS: dict[str, Grant] = {role: Grant(run="run", role=role, name="bob", public=role) for role in ROLES}
 ADDRESSED = ("welcome", "resend", "repair", "keyframe")
 SAID: dict[str, set[str]] = {
-    "syncer": {"beat", "call", "fragment", "ping", "stop", "survey", *ADDRESSED},
-    "learner": {"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "inventory", "ping"},
-    "observer": {"hello", "fetch", "ping"},
+    "syncer": {"beat", "call", "fragment", "ping", "probe", "stop", "survey", *ADDRESSED},
+    "learner": {"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "inventory", "ping", "probe"},
+    "observer": {"hello", "fetch", "ping", "probe"},
 }
 HEARD: dict[str, set[str]] = {
     "syncer": {"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "beat", "stop", "inventory"},
@@ -40,7 +40,7 @@ def topic(kind: str, name: str, run: str = "run") -> bytes:
     parts = [run, kind]
     named = (*ADDRESSED, "hello", "stop", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "inventory", "ping")
     parts += ["3"] if kind in ("call", "delta", "fragment", "seed", "buffers") else []
-    parts += [name] if kind in named else []
+    parts += [name] if kind in (*named, "probe") else []
     return beat_topic(run) if kind == "beat" else ("/".join(parts) + "/").encode()
 
 
@@ -139,7 +139,7 @@ def test_a_role_hears_its_kinds_of_its_own_run(role: Role, kind: str) -> None:
     whole = beat_topic("run") if kind == "beat" else f"run/{kind}/".encode()
     assert admits(role, whole) is (kind in HEARD[role])
     assert admits(role, topic(kind, "bob")) is (
-        kind in HEARD[role] or kind == "ping" or (kind in ADDRESSED and role != "syncer")
+        kind in HEARD[role] or kind in ("ping", "probe") or (kind in ADDRESSED and role != "syncer")
     )
     assert not admits(role, topic(kind, "bob", run="run1"))
 

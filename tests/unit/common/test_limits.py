@@ -20,7 +20,7 @@ from decoupled_diloco.compose.local.child_processes import spawn
 from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.observer import Observer
 from decoupled_diloco.learner.session import join
-from decoupled_diloco.monitor.broker_ping import ping
+from decoupled_diloco.monitor.doctor.diagnose import diagnose
 from decoupled_diloco.syncer.transport import Transport
 from torch import nn
 from transport import free_port
@@ -60,7 +60,7 @@ NEEDS: dict[str, tuple[Callable[[], object], str]] = {
     "looking for a run": (lambda: discover(NOWHERE), "looking for a run needs"),
     "a syncer": (lambda: Transport(NOWHERE, "r", lambda *_: None), "the syncer of run r needs"),
     "a broker": (lambda: Broker(BrokerConfig(port=free_port())).start(), "the broker needs"),
-    "a ping": (lambda: ping(NOWHERE), "a ping needs"),
+    "a doctor": (lambda: list(diagnose(NOWHERE)), "diloco doctor needs"),
 }
 
 

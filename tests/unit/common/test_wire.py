@@ -28,6 +28,7 @@ from decoupled_diloco.common.net.messages import (
     MAX_COUNT,
     MESSAGES,
     NAMED_KINDS,
+    PROBE_BYTES,
     PROTOCOL,
     Alive,
     Beat,
@@ -146,6 +147,11 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "withheld": st.integers(0, 2**22),
     "delayed": st.booleans(),
     "nonce": INCARNATIONS,
+    "package": text(64),
+    "reply_bytes": st.integers(0, PROBE_BYTES),
+    "delta_bytes": COUNTS,
+    "update_bytes": COUNTS,
+    "model_bytes": COUNTS,
     "buffer_source": st.none() | st.tuples(NAMES, INCARNATIONS),
     "buffers_held": st.booleans(),
     "buffers": st.none() | COUNTS,
@@ -175,7 +181,7 @@ def messages(draw: st.DrawFn, kind: str) -> Message:
     for field in fields(cls):
         if field.name == "calls":
             values["calls"] = draw(tuples(messages("call"), 3))
-        elif field.name == "payload" and kind == "hello":
+        elif field.name == "payload" and kind in ("hello", "probe"):
             values["payload"] = draw(st.binary(max_size=300))
         elif not (issubclass(cls, Chunked) and field.name in CHUNK_FIELDS):
             values[field.name] = draw(

@@ -5,10 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from decoupled_diloco import PeerLost
 from decoupled_diloco.common.net.auth_keys import new_key
 from decoupled_diloco.common.net.messages import LAST_DELTA, Alive, Delta, Fetch, Goodbye, Stop, Update
-from decoupled_diloco.monitor.broker_ping import ping
+from decoupled_diloco.monitor.doctor.diagnose import diagnose, exit_code
 from decoupled_diloco.monitor.stop_run import stop_run
 from link_trainer import Trainer, in_thread, syncer_at, talk_of, trainer, vectors
 from scripted_syncer import ScriptedSyncer, running_broker
@@ -110,13 +109,17 @@ def test_a_learner_follows_the_highest_epoch_through_a_list_of_brokers(tmp_path:
         assert not old.all_of(Goodbye)
 
 
-def test_stop_and_ping_take_a_list_of_brokers(broker: str, syncer: ScriptedSyncer) -> None:
+def test_stop_and_doctor_take_a_list_of_brokers(broker: str, syncer: ScriptedSyncer) -> None:
     brokers = f"{UNREACHABLE},{broker}"
     thread, result = in_thread(lambda: stop_run(brokers, "r"))
     syncer.wait_for(Stop)
     syncer.finish()
     thread.join()
     assert result[0].model_hash == syncer.model_hash
-    assert ping(brokers, timeout_seconds=2).splitlines()[2].startswith(f"{broker}: control ")
-    with pytest.raises(PeerLost, match=r"cannot be resolved.*no broker answers at tcp://127\.0\.0\.1:1"):
-        ping(UNREACHABLE, timeout_seconds=0.3)
+    checks = list(diagnose(brokers, quick=True, timeout_seconds=2))
+    assert [check.status for check in checks] == ["warn", "warn", "ok"]
+    assert checks[2].broker == broker
+    unresolved, silent = checks = list(diagnose(UNREACHABLE, quick=True, timeout_seconds=0.3))
+    assert exit_code(checks) == 3
+    assert "cannot be resolved" in unresolved.message
+    assert "no broker answers at tcp://127.0.0.1:1" in silent.message

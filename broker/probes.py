@@ -1,0 +1,42 @@
+"""Answers the probes with which `diloco doctor` reads the broker's version and measures bandwidth. No I/O."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+
+from ..common.errors import Malformed, ProtocolMismatch
+from ..common.net.frames import decode, encode
+from ..common.net.messages import PROBE_BYTES, Probe
+from ..common.version import __version__
+from .acl import RateLimit
+
+HEADER_BYTES = 1024
+"""A longer header is not parsed."""
+BURST_BYTES, BYTES_PER_SECOND = 512 * 2**20, 2 * 2**20
+"""Budget for the padding of answers. All clients share it, so more keys or connections do not raise it."""
+
+
+class ProbeResponder:
+    """Discards the padding of each probe, and pads the answer as requested while the budget lasts."""
+
+    def __init__(self) -> None:
+        self._budget = RateLimit(BYTES_PER_SECOND, BURST_BYTES)
+        self._padding = memoryview(os.urandom(PROBE_BYTES))  # random, because a tunnel may compress
+
+    def answer(self, topic: bytes, header: bytes, now: float) -> list[bytes | memoryview]:
+        """Return the frames of the answer to a probe with a valid topic.
+
+        Raises:
+            Malformed: The header is invalid.
+        """
+        if len(header) > HEADER_BYTES:
+            raise Malformed("header", "too long for a probe")
+        try:
+            probe = decode([topic, header, b""])
+        except ProtocolMismatch:  # the answer's header tells the sender which protocol this broker uses
+            run, _, name, _ = topic.decode().split("/")
+            probe = Probe(run=run, name=name, nonce=1)
+        assert isinstance(probe, Probe)  # noqa: S101 the topic determines the kind
+        size = probe.reply_bytes if self._budget.take("", now, probe.reply_bytes) else 0
+        return encode(replace(probe, sequence=0, package=__version__, payload=self._padding[:size]))

@@ -1,0 +1,178 @@
+"""The result of a check, and the checks that judge versions, runs and links. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal, NamedTuple
+
+from ...common.config import RunSettings
+from ...common.errors import Malformed, PeerLost, Refused, Unavailable
+from ...common.net.capacity import (
+    HEADROOM,
+    LOW_MERGED_SHARE,
+    UTILIZATION,
+    join_seconds,
+    mbit,
+    sync_every_for_downlink,
+    sync_every_for_uplink,
+)
+from ...common.net.messages import PROTOCOL, Beat
+from ...common.printable import first_names, printable
+from ...common.version import __version__
+from .bandwidth import Rate
+
+Status = Literal["ok", "warn", "fail", "skip"]
+UNLIMITED = 1e18
+"""Bytes per second."""
+NEGLIGIBLE_STEPS = 0.5
+"""A link that delays a merge by less than this is as good as a local one."""
+
+
+@dataclass(frozen=True)
+class Check:
+    """The result of one check.
+
+    Attributes:
+        name: What was checked.
+        status: Only `fail` affects the exit code.
+        message: The finding, and a remedy if one is needed.
+        metrics: The numbers in the message, for --json.
+        exit_code: The command's exit code if this is the first check that fails.
+        broker: The address that was checked; empty for a local check.
+    """
+
+    name: str
+    status: Status
+    message: str
+    metrics: Mapping[str, Any] = field(default_factory=dict)
+    exit_code: int = Unavailable.exit_code
+    broker: str = ""
+
+    def line(self) -> str:
+        status = self.status.upper() if self.status == "fail" else self.status
+        return f"{status:<5} {self.name:<10} {printable(self.message)}"
+
+    def to_json(self) -> dict[str, Any]:
+        about = {"name": self.name, "status": self.status, "message": self.message, "broker": self.broker or None}
+        return {**about, **self.metrics}
+
+
+class Version(NamedTuple):
+    """The versions that a process reports. 0 and an empty string mean unknown."""
+
+    protocol: int
+    package: str
+
+    def __str__(self) -> str:
+        protocol = f"protocol {self.protocol}" if self.protocol else "an unknown protocol"
+        return f"{self.package} ({protocol})" if self.package else protocol
+
+
+OWN_VERSION = Version(PROTOCOL, __version__)
+
+
+def check_versions(peers: Mapping[str, Version]) -> Check:
+    """Compare this machine's versions with those of `peers`, by role."""
+    metrics = {"versions": {role: each._asdict() for role, each in {"local": OWN_VERSION, **peers}.items()}}
+    others = {role: version for role, version in peers.items() if version != OWN_VERSION}
+    if not others:
+        return Check("versions", "ok", f"{OWN_VERSION} here and on the {' and the '.join(peers)}", metrics)
+    found = ", ".join(f"the {role} has {version}" for role, version in others.items())
+    message = f"this machine has {OWN_VERSION}, but {found}; install the same version everywhere"
+    is_compatible = all(version.protocol == PROTOCOL for version in others.values())
+    return Check("versions", "warn" if is_compatible else "fail", message, metrics, Refused.exit_code)
+
+
+def check_run(runs: Mapping[str, Beat | Version], wanted: str, *, required: bool) -> Check:
+    """Report the runs whose heartbeats arrived. `wanted` is empty if any run will do."""
+    if not runs:
+        message = f"no heartbeat of {f'run {wanted}' if wanted else 'any run'} arrived; is the syncer running?"
+        return Check("run", "fail" if required else "warn", message, exit_code=PeerLost.exit_code)
+    if len(runs) > 1:
+        return Check("run", "warn", f"several runs are here: {first_names(sorted(runs))}; choose one with --run")
+    ((name, beat),) = runs.items()
+    if isinstance(beat, Version):
+        return Check("run", "skip", f"the heartbeats of {name} use a different protocol", {"run": name})
+    progress = f" at step {beat.t} of {beat.steps}" if beat.versions else ""
+    metrics = {"run": name, "state": beat.state, "step": beat.t, "steps": beat.steps}
+    return Check("run", "ok", f"{name} is {beat.state}{progress}", metrics)
+
+
+@dataclass(frozen=True)
+class Link:
+    """The measured link between this machine and a broker."""
+
+    rtt_seconds: float
+    up: Rate
+    down: Rate
+
+    def check(self) -> Check:
+        up, down = (f"{'at least ' * r.is_lower_bound}{mbit(r.bytes_per_second):g}" for r in (self.up, self.down))
+        metrics = {"up_mbit": mbit(self.up.bytes_per_second), "down_mbit": mbit(self.down.bytes_per_second)}
+        return Check("bandwidth", "ok", f"{up} Mbit/s up, {down} Mbit/s down", metrics)
+
+
+def check_capacity(link: Link, beat: Beat) -> Check:
+    """Estimate whether a learner behind `link`, with the run's typical step time, keeps up with the run."""
+    try:
+        settings = RunSettings.from_map(beat.settings)
+    except Malformed as error:
+        message = f"this version cannot read the run's {error}; install the syncer's version"
+        return Check("capacity", "fail", message, exit_code=Refused.exit_code)
+    if beat.state in ("draining", "finished", "stopping"):
+        return Check("capacity", "skip", f"the run is {beat.state}")
+    if not (beat.versions and beat.step_seconds > 1e-9):
+        return Check("capacity", "skip", "the run's size and step time are unknown until its first learner trains")
+    check = _capacity(link, beat, settings)
+    best_case = Link(link.rtt_seconds, *(Rate(UNLIMITED) if r.is_lower_bound else r for r in (link.up, link.down)))
+    if check.status == "fail" and _capacity(best_case, beat, settings).status != "fail":
+        return replace(check, status="warn", message=f"{check.message}; the link may be faster than measured")
+    return check
+
+
+def _capacity(link: Link, beat: Beat, settings: RunSettings) -> Check:
+    H, P, step = settings.sync_every, len(beat.versions), beat.step_seconds
+    up, down = link.up.bytes_per_second, link.down.bytes_per_second
+    needed_up, needed_down = beat.delta_bytes / (H * step), beat.update_bytes / (H * step)
+    upload_steps, download_steps = beat.delta_bytes / up / step, beat.update_bytes / down / step
+    transit_steps = link.rtt_seconds / step + upload_steps / P
+    delay_steps = transit_steps + download_steps / P
+
+    # The steps between a capture and the adoption of its merge are overwritten (docs/slow-links.md). With H = 1,
+    # that is every other step.
+    share = max(0.0, 1 - (delay_steps + 1) / max(2, H))
+    if upload_steps > UTILIZATION * H:  # it is called for a subset of the fragments
+        share *= UTILIZATION * H / upload_steps
+    can_join = down > needed_down
+    if not can_join or transit_steps > settings.max_lead * H + 1:  # no lead time is long enough
+        share = 0.0
+    join = join_seconds(beat.model_bytes, down, needed_down) if can_join else None
+    enough = max(sync_every_for_uplink(upload_steps, delay_steps + 1), sync_every_for_downlink(down, needed_down, H))
+
+    status: Status = "ok"
+    needs = f"the run needs {mbit(needed_up):g} Mbit/s up and {mbit(needed_down):g} down"
+    message = f"{needs}; about {share:.0%} of this machine's work would be merged"
+    message = f"{message}, and joining takes about {max(1, join):,.0f} s" if join is not None else needs
+    is_local = delay_steps < NEGLIGIBLE_STEPS and max(1.25 * upload_steps, HEADROOM * download_steps) <= H
+    if not settings.max_lead and can_join and not is_local:
+        status, message = "warn", f"{needs}; lead times are disabled, so late deltas are rejected"
+        message += "; start the run with the default --max-lead"
+    elif enough > H and not is_local:
+        status = "fail" if share < LOW_MERGED_SHARE else "warn"
+        causes = {
+            4 * link.rtt_seconds / step: "a closer broker",
+            max(1.25, 4 / P) * upload_steps: "a faster uplink",
+            max(HEADROOM, 4 / P) * download_steps: "a faster downlink",
+        }
+        message += "" if can_join else ", so this machine cannot join"
+        message += f"; use {causes[max(causes)]}, or start the run with --sync-every {enough} (now {H})"
+    metrics = {
+        "needed_up_mbit": mbit(needed_up),
+        "needed_down_mbit": mbit(needed_down),
+        "merged_share": round(share, 2) if settings.max_lead else None,
+        "join_seconds": None if join is None else round(join, 1),
+        "sync_every": H,
+        "suggested_sync_every": H if is_local else max(H, enough),
+    }
+    return Check("capacity", status, message, metrics)

@@ -1,0 +1,200 @@
+"""A connection to one broker that measures round trips and rates, and listens for heartbeats. It joins no run."""
+
+from __future__ import annotations
+
+import os
+import random
+import secrets
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import zmq
+
+from ...common.config import BEAT_SECONDS, NAME_PATTERN
+from ...common.errors import Malformed, PeerLost, ProtocolMismatch
+from ...common.net.auth_keys import Key
+from ...common.net.messages import MAX_COUNT, PROBE_BYTES, PROTOCOL, Beat, Ping, Plane, Probe, beat_topic, prefix
+from ...common.net.sockets import (
+    CONTROL_MESSAGES,
+    Address,
+    Context,
+    PublishSocket,
+    SubscribeSocket,
+    refusal_of,
+    unresolved_of,
+)
+from .bandwidth import Rate, RateMeter
+from .checks import Version
+
+INTERVAL_SECONDS = 0.1
+"""A request is repeated, because its answer is lost until the broker has the subscription."""
+POLL_SECONDS = 0.02
+BATCH = 256
+"""Maximum number of messages read at a time, so that a flood cannot extend a timeout."""
+MAX_RUNS = 64
+RTT_SAMPLES = 5
+HEARTBEAT_WAIT_SECONDS = 2.5 * BEAT_SECONDS
+OTHER_RUNS_SECONDS = 0.15
+"""A new subscriber receives the newest heartbeats of all runs within this time of each other."""
+NUMBERS = random.SystemRandom()
+
+
+class Connection:
+    """Sockets on both planes of one broker. They are closed with their context.
+
+    Args:
+        context: For the sockets.
+        address: The broker.
+        run: The run to listen to; empty for all runs.
+        key: Used at the broker.
+        timeout_seconds: Limit of each wait for an answer.
+    """
+
+    def __init__(self, context: Context, address: Address, run: str, key: Key | None, timeout_seconds: float) -> None:
+        self.address, self.run, self.timeout_seconds = address, run, timeout_seconds
+        self.round_trips: dict[Plane, list[float]] = {plane: [] for plane in Plane}
+        self.broker_version: Version | None = None
+        self.runs: dict[str, Beat | Version] = {}
+        """The newest heartbeat of each run, or only its syncer's version if that uses a different protocol."""
+        self.is_cancelled = False
+        """Set by another thread to end `contact` early."""
+        name = f"{key.name if key else 'doctor'}-{secrets.token_hex(3)}"  # several machines may share the key
+        self._name = key.name if key and not NAME_PATTERN.fullmatch(name) else name
+        self._topic_run = run or "doctor"
+        self._up = {
+            plane: PublishSocket(context, endpoint, hwm_messages=CONTROL_MESSAGES, key=key)
+            for plane, endpoint in zip(Plane, (address.control_in, address.bulk_in), strict=True)
+        }
+        self._down = {
+            plane: SubscribeSocket(context, endpoint, hwm_messages=CONTROL_MESSAGES, key=key, on_malformed=self._reject)
+            for plane, endpoint in zip(Plane, (address.control_out, address.bulk_out), strict=True)
+        }
+        self._sockets = [*self._up.values(), *self._down.values()]
+        for each in self._sockets:
+            each.socket.setsockopt(zmq.LINGER, 0)
+        self._pings: dict[int, float] = {}
+        self._nonce = NUMBERS.randrange(1, MAX_COUNT // 2)
+        for downlink in self._down.values():
+            downlink.subscribe(prefix(self._topic_run, Ping.KIND, self._name))
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether a ping has returned on both planes."""
+        return all(self.round_trips.values())
+
+    def contact(self, *, quick: bool, require_run: bool) -> None:
+        """Wait for a round trip on each plane and, if required, for a heartbeat.
+
+        Unless `quick`, also collect more round trips, the broker's version and the heartbeats of all its runs.
+        """
+        deadline = time.monotonic() + self.timeout_seconds
+        if require_run or not quick:  # a broker with a subscriber does not count as idle
+            self._down[Plane.CONTROL].subscribe(beat_topic(self.run))
+        self._wait(lambda: self.is_reachable or bool(self.refusal(None)), self._send_pings)
+        if require_run and self.is_reachable:
+            self._wait(lambda: bool(self.runs), seconds=max(POLL_SECONDS, deadline - time.monotonic()))
+        if quick or not self.is_reachable:
+            return
+        self._down[Plane.BULK].subscribe(prefix(self._topic_run, Probe.KIND, self._name))
+        self._wait(lambda: self.broker_version is not None, lambda: self._send_probe(b"", 0))
+        self._wait(lambda: len(self.round_trips[Plane.CONTROL]) >= RTT_SAMPLES, self._send_pings)
+        self._wait(lambda: bool(self.runs) or require_run, seconds=min(self.timeout_seconds, HEARTBEAT_WAIT_SECONDS))
+        if not self.run:
+            self._wait(lambda: len(self.runs) != 1, seconds=OTHER_RUNS_SECONDS)
+
+    def refusal(self, key_file: Path | None) -> str:
+        """Return why the broker rejects the connection; empty if it does not."""
+        return refusal_of(self._sockets, str(self.address), key_file)
+
+    def silence(self) -> str:
+        """Return why a broker that does not reject the connection is not reachable."""
+        if unresolved := unresolved_of(self._sockets):
+            return unresolved
+        if not any(uplink.proven for uplink in self._up.values()):
+            return f"no broker answers at {self.address}; is it running, and are the address and the firewall right?"
+        planes = " and ".join(plane.name.lower() for plane in Plane if not self.round_trips[plane])
+        remedy = "check that it has this machine's version, or retry with a longer --timeout"
+        return f"the broker at {self.address} answers, but no {planes} message returned; {remedy}"
+
+    def measure(self, rtt_seconds: float, *, upload: bool) -> Rate | None:
+        """Measure one direction of the bulk plane. Returns None if the broker's budget for probes is used up.
+
+        Raises:
+            PeerLost: The probes stopped returning.
+        """
+        padding = memoryview(os.urandom(PROBE_BYTES))  # random, because a tunnel may compress
+        meter = RateMeter(rtt_seconds, time.monotonic())
+        sizes: dict[int, int] = {}
+        while not meter.is_done(now := time.monotonic()):
+            if now - meter.progress_at > self.timeout_seconds + rtt_seconds:
+                raise PeerLost(
+                    f"the {'upload' if upload else 'download'} stalled for {self.timeout_seconds:g} s, although small "
+                    "messages pass; check the link's load and packet loss, and the MTU of any tunnel"
+                )
+            while size := meter.next_size(now):
+                if not (self._send_probe(padding[:size], 0) if upload else self._send_probe(b"", size)):
+                    break
+                sizes[self._nonce] = size
+                meter.record_sent(size)
+            for answer in self._receive():
+                if size := sizes.pop(answer.nonce, 0):
+                    if not upload and len(answer.payload) != size:
+                        return None
+                    meter.record_delivered(size, time.monotonic())
+        return meter.rate()
+
+    def _wait(self, done: Callable[[], bool], request: Callable[[], object] = bool, seconds: float = 0.0) -> None:
+        """Receive until `done` or the timeout, and call `request` at intervals."""
+        due = time.monotonic()
+        deadline = due + (seconds or self.timeout_seconds)
+        while not (done() or self.is_cancelled) and (now := time.monotonic()) < deadline:
+            if now >= due and request():
+                due = now + INTERVAL_SECONDS
+            self._receive()
+
+    def _send_pings(self) -> bool:
+        self._nonce += 1
+        self._pings[self._nonce] = time.monotonic()
+        ping = Ping(run=self._topic_run, name=self._name, nonce=self._nonce)
+        return sum(uplink.send(ping) for uplink in self._up.values()) > 0
+
+    def _send_probe(self, padding: bytes | memoryview, reply_bytes: int) -> bool:
+        self._nonce += 1
+        probe = Probe(run=self._topic_run, name=self._name, nonce=self._nonce, reply_bytes=reply_bytes, payload=padding)
+        return self._up[Plane.BULK].send(probe)
+
+    def _receive(self) -> list[Probe]:
+        """Wait up to `POLL_SECONDS` for messages and record them. Returns the answers to probes."""
+        for each in self._sockets:
+            each.look()
+        for uplink in self._up.values():
+            uplink.read_subscriptions()
+        zmq.select([each.socket for each in self._sockets], [], [], POLL_SECONDS)
+        answers = []
+        for plane, downlink in self._down.items():
+            for _ in range(BATCH):
+                match message := downlink.receive():
+                    case None:
+                        break
+                    case Ping() if message.nonce in self._pings:
+                        self.round_trips[plane].append(time.monotonic() - self._pings[message.nonce])
+                    case Probe():
+                        self.broker_version = Version(PROTOCOL, message.package)
+                        answers.append(message)
+                    case Beat():
+                        self._record_run(message.run, message)
+        return answers
+
+    def _reject(self, topic: bytes, error: Malformed) -> None:
+        if isinstance(error, ProtocolMismatch):
+            version = Version(error.protocol, error.package)
+            _, kind, name, *_ = topic.decode("ascii", "replace").split("/")
+            if kind == Beat.KIND:
+                self._record_run(name, version)
+            elif kind == Probe.KIND:
+                self.broker_version = version
+
+    def _record_run(self, run: str, heard: Beat | Version) -> None:
+        if run in self.runs or len(self.runs) < MAX_RUNS:
+            self.runs[run] = heard

@@ -1,0 +1,176 @@
+"""Checks a learner's data path on one device: capture, encoding and adoption must give the bits of a CPU reference.
+
+The model is small, but the code, the threads and the CUDA streams are those of a learner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from itertools import product
+from typing import get_args
+
+import torch
+from torch import Tensor, nn
+
+from ...common.config import AdoptName, RunSettings
+from ...common.errors import Malformed, SettingError
+from ...common.net.frames import split
+from ...common.net.messages import Call, Update
+from ...common.tensors.codec import CODECS, BlockQuantized
+from ...common.tensors.digests import digest, version_digest
+from ...common.tensors.flat_vectors import bytes_of, cast_through, holes, rows_of, views
+from ...common.tensors.fragmentation import balanced_plan
+from ...common.tensors.fragments import Fragment
+from ...common.tensors.kernels import FROM_PARAMETERS, load_kernels
+from ...learner.exchange import ModelExchange
+from ...learner.model.layout import layout_of
+from ...learner.model.local_model import LocalModel
+from ...learner.net.thread_setup import own_stream
+from ...learner.protocol.outbox import encode_answer
+from ...learner.protocol.public_model import PublicModel
+from ...learner.state.counters import Counters
+from ...learner.state.identity import Identity
+from ...learner.state.mailbox import Arrival, Joined, Mailbox
+from ...learner.task import process_startup
+from .checks import Check
+
+CPU = torch.device("cpu")
+EPOCH, FRAGMENTS = 1, 3
+"""Three fragments make the learner reuse one of its two staging buffers."""
+
+
+def check_device(name: str) -> Check:
+    """Check the device that --device names, with the compiled kernels if they are installed."""
+    try:
+        device = process_startup.check_device(name)
+    except SettingError as error:
+        return Check("device", "fail", str(error), exit_code=error.exit_code)
+    load_kernels(FROM_PARAMETERS)
+    return check_data_path(device)
+
+
+def check_data_path(device: torch.device) -> Check:
+    """Run one round with every codec and adoption rule on `device`."""
+    name = torch.cuda.get_device_name(device) if device.type == "cuda" else str(device)
+    about = f"{name} (torch {torch.__version__})"
+    metrics = {"device": name, "torch": str(torch.__version__)}
+    public_devices = [CPU, device] if device.type == "cuda" else [CPU]
+    for public_device, codec, adopt in product(public_devices, CODECS, get_args(AdoptName)):
+        try:
+            with _network_thread(public_device) as network:
+                learner = _Learner(RunSettings(codec_up=codec, codec_down=codec, adopt=adopt), device, public_device)
+                problem = learner.run_cycle(network)
+        except (RuntimeError, Malformed) as error:  # torch reports all device errors as RuntimeError
+            problem = f"{type(error).__name__}: {error}".splitlines()[0]
+        if problem:
+            case = f"codec {codec}, --adopt {adopt}, global model on {public_device}"
+            remedy = "do not train on this device; try a different driver or PyTorch build"
+            return Check("device", "fail", f"{about}: {problem} ({case}); {remedy}", metrics)
+    return Check("device", "ok", f"{about}: capture, encoding and adoption match the CPU reference", metrics)
+
+
+@contextmanager
+def _network_thread(public_device: torch.device) -> Iterator[Executor]:
+    """A thread with its own CUDA stream, like a learner's network thread."""
+    with ThreadPoolExecutor(1) as thread:
+        stream = ExitStack()
+        thread.submit(stream.enter_context, own_stream(public_device)).result()
+        try:
+            yield thread
+        finally:
+            thread.submit(stream.close).result()
+
+
+class _Learner:
+    """A learner's exchange with a model on `device`. The reference computes the same with flat vectors on the CPU."""
+
+    def __init__(self, settings: RunSettings, device: torch.device, public_device: torch.device) -> None:
+        # Mixed dtypes, and sizes that leave holes between the tensors of a fragment.
+        layers = [nn.Linear(97, 101, dtype=dtype) for dtype in 2 * (torch.float32, torch.bfloat16, torch.float16)]
+        self.model, self.device, self.settings = nn.Sequential(*layers).to(device), device, settings
+        self.plan = balanced_plan(layout_of(self.model), FRAGMENTS)
+        self.me = Identity(run=settings.run, name="doctor", incarnation=1, layout=self.plan.layout)
+        self.mailbox, self.counters = Mailbox(), Counters(self.me.who, self.plan.P)
+        self.public = PublicModel(self.plan, settings.codec_down, EPOCH, device=public_device)
+        self.local = LocalModel(self.model, self.plan, public_device=public_device)
+        codec = CODECS[settings.codec_up]
+        self.reference = BlockQuantized(codec.name, codec.levels) if isinstance(codec, BlockQuantized) else codec
+        """Never uses the compiled kernels."""
+        self.generator = torch.Generator().manual_seed(0)
+
+    def run_cycle(self, network: Executor) -> str:
+        """Join, and exchange every fragment once. Returns the first difference from the reference, or ''."""
+        initial = [self._random(fragment) for fragment in self.plan.fragments]
+        for index, vector in enumerate(initial):
+            content = bytes_of(vector.clone())
+            network.submit(self.public.take_content, index, 0, content, digest(content), 0.0).result()
+        joined = Joined(self.plan, self.settings, None, EPOCH, 0, tuple(self.public.fragments()), b"")
+        exchange = ModelExchange(self.mailbox, joined, self.local, self.counters)
+        exchange.begin(joined)
+        for fragment, anchor in zip(self.plan.fragments, initial, strict=True):
+            if not self._holds(fragment, anchor):
+                return "the adopted initial model differs from the CPU reference"
+            if stage := self._round(exchange, network, fragment, anchor):
+                return f"the {stage} differs from the CPU reference"
+        return ""
+
+    def _round(self, exchange: ModelExchange, network: Executor, fragment: Fragment, anchor: Tensor) -> str:
+        """Returns the first result of one round that differs from the reference, or ''."""
+        index, run = fragment.index, self.settings.run
+        theta, later = (cast_through(fragment, anchor + 0.01 * self._random(fragment)) for _ in range(2))
+        first_step, second_step = theta.to(self.device), later.to(self.device)
+        self._step(fragment, first_step)
+        exchange.answer([Call(run=run, epoch=EPOCH, slot=index, t=0, fragment=index, version=0, attempt=1)])
+        self._step(fragment, second_step)  # training continues while the capture is in flight
+        (capture,) = self.mailbox.take_captures()
+        deltas = network.submit(encode_answer, self.me, fragment, self.settings.codec_up, capture).result()
+        if not torch.equal(capture.theta.cpu(), theta):
+            return "captured fragment"
+        expected = self.reference.encode_delta(cast_through(fragment, anchor), theta)
+        if b"".join(delta.payload for delta in deltas) != bytes_of(expected):
+            return "encoded delta"
+
+        payload, merged = self.reference.encode_step(anchor, theta)
+        (chunk,) = split(bytes_of(payload))
+        update = Update(
+            run=run,
+            epoch=EPOCH,
+            slot=index,
+            t=0,
+            fragment=index,
+            version=1,
+            base_version=0,
+            codec=self.settings.codec_down,
+            digest=version_digest(1, exchange.public[index].digest, bytes_of(payload), merged),
+            **chunk,
+        )
+        public = network.submit(self.public.take_update, update, 0.0).result()
+        if public is None or not torch.equal(public.vector.cpu(), merged):
+            return "decoded update"
+        exchange.adopt([Arrival(index, EPOCH, public, own=capture.until)], reset=False)
+        alpha = self.settings.mix_alpha
+        adopted = {"overwrite": merged, "rebase": later - theta + merged, "mix": later * alpha + merged * (1 - alpha)}
+        return "" if self._holds(fragment, adopted[self.settings.adopt]) else "adopted fragment"
+
+    def _random(self, fragment: Fragment) -> Tensor:
+        vector = torch.randn(fragment.length, generator=self.generator)
+        for hole in holes(fragment, vector):
+            hole.zero_()
+        return vector
+
+    def _parameters(self, fragment: Fragment) -> list[Tensor]:
+        return [rows_of(span, self.model.get_parameter(span.tensor.name).detach()) for span in fragment.spans]
+
+    def _step(self, fragment: Fragment, values: Tensor) -> None:
+        """Queue an inner step that sets the fragment to `values`."""
+        if self.device.type == "cuda":  # keep the device busy, so that a missing synchronization shows
+            torch.ones(2048, 2048, device=self.device).matrix_power(4)
+        for parameter, view in zip(self._parameters(fragment), views(fragment, values), strict=True):
+            parameter.copy_(view)
+        self.counters.count(1)
+
+    def _holds(self, fragment: Fragment, expected: Tensor) -> bool:
+        pairs = zip(self._parameters(fragment), views(fragment, expected), strict=True)
+        return all(torch.equal(parameter.cpu(), view.to(parameter.dtype)) for parameter, view in pairs)
