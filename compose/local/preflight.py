@@ -254,7 +254,8 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup
 
     SettingError if another given option would change the run.
     """
-    if given.get("preset", "decoupled") != "decoupled":
+    implied = preset(given.get("preset", "decoupled"), setup.settings.quorum)
+    if any(name not in given and getattr(setup.settings, name) != value for name, value in implied.items()):
         raise SettingError(f"{where} continues with its own settings; omit --preset")
     if "model" in given:
         given = {**given, "model": full_name(given["model"])}

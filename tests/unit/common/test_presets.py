@@ -39,6 +39,15 @@ def test_a_syncer_continues_with_what_its_folder_has(place: Path, capsys: pytest
     assert "omit --preset" in capsys.readouterr().err
 
 
+@pytest.mark.usefixtures("place")
+@pytest.mark.parametrize("name", PRESETS)
+def test_the_command_that_started_a_syncer_also_restarts_it_and_starts_a_spare(name: str) -> None:
+    given = {"run": "it", "own_model": True, "storage": "shared", "preset": name, "quorum": 2, "outer_lr": 0.5}
+    first = syncer_config(given).settings
+    assert syncer_config(given).settings == first
+    assert syncer_config(given | {"directory": Path("spare")}).settings == first
+
+
 def test_up_continues_with_what_its_run_has(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = RunFolder.create(place / "runs" / "it", Setup(settings=RunSettings(run="it"), task=TaskSettings()))
     assert run_command(["up", "--resume", "it", "--preset", "diloco"]) == 2
