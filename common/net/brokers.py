@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -80,13 +80,13 @@ class BrokerList:
                 else:
                     self._surveyed_at[address] = time.monotonic()
 
-    def leader_beats(self) -> list[Beat]:
-        """Update `leader` and return its new heartbeats. Requires a `run`."""
+    def leader_beats(self, ignores: Callable[[Beat], bool] = lambda _: False) -> list[Beat]:
+        """Update `leader` and return its new heartbeats, except those that the caller `ignores`. Requires a `run`."""
         beats, now = [], time.monotonic()
         for address, beat in sorted(self.beats(), key=lambda each: (-each[1].epoch, each[0] != self.leader)):
             # Two addresses may be different routes to one broker.
             is_usable = address == self.leader or not self.has_leader
-            if beat.epoch > self.epoch or (beat.epoch == self.epoch and is_usable):
+            if not ignores(beat) and (beat.epoch > self.epoch or (beat.epoch == self.epoch and is_usable)):
                 self.leader, self.epoch, self._heard_at = address, beat.epoch, now
                 beats.append(beat)
         rescuers = [address for address, at in self._surveyed_at.items() if now - at < SILENT_BEATS * BEAT_SECONDS]

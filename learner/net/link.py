@@ -223,7 +223,7 @@ class Link:
 
     def _switch_broker(self, brokers: BrokerList) -> bool:
         """Set `address` to the leader's broker. Returns whether that changed it."""
-        beats = brokers.leader_beats()
+        beats = brokers.leader_beats(self.core.ignores)
         if brokers.leader is None or brokers.leader == self.address:
             return False
         self.address = brokers.leader

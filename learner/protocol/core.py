@@ -95,6 +95,10 @@ class LearnerCore:
         self._weights_id = ""
         self._mismatches = self._welcomed_at_step = 0
         self._final_hash = ""
+        self._ignored: set[int] = set()
+        """The syncers that `ignores` has warned about."""
+        self._hears_ignored = False
+        """The last heartbeat at this broker was ignored. A Welcome names only its epoch, which may equal this one's."""
 
     # --- receiving ---------------------------------------------------------------------------------------------------
     def receive(self, message: Message, plane: Plane, now: float) -> None:
@@ -126,11 +130,36 @@ class LearnerCore:
         if self.rejected[error.reason].bit_count() == 1:
             log.warning("rejected", reason=error.reason, detail=str(error)[:200], times=self.rejected[error.reason])
 
+    def ignores(self, beat: Beat) -> bool:
+        """Whether following this syncer would undo published updates. Logs a warning once per syncer.
+
+        A syncer on empty or outdated storage refuses to start only if it hears of the run in time. Otherwise the
+        learners' copies may be the only ones left. A rescue may drop one version, so that much is accepted.
+        """
+        if not self._joined or self.public_model is None or beat.epoch < self.epoch or beat.syncer == self._syncer:
+            return False
+        held = [public.version for public in self.public_model.fragments()]
+        if not beat.versions:
+            is_behind = any(held) or beat.epoch == self.epoch
+        else:
+            pairs = zip(held, beat.versions, strict=True) if len(held) == len(beat.versions) else ()
+            is_behind = any(own > version + 1 for own, version in pairs)
+        if is_behind and beat.syncer not in self._ignored:
+            self._ignored.add(beat.syncer)
+            sentence = (
+                f"ignoring a syncer of run {beat.run} that has {sum(beat.versions)} merges, because {self.me.name} has "
+                f"{sum(held)}; stop that syncer and pass it the run's current --storage or --dir, or if that is lost, "
+                f"run `diloco rescue`. To discard the newer merges instead, restart {self.me.name}"
+            )
+            log.warning("syncer_outdated", learner=self.me.name, epoch=beat.epoch, sentence=sentence)
+        return is_behind
+
     def _on_beat(self, beat: Beat, plane: Plane, now: float) -> None:
         if beat.epoch < self.epoch:
             return
-        if self._joined and beat.epoch == self.epoch and beat.syncer != self._syncer and not beat.versions:
-            return  # that syncer started on empty storage without knowing of this run, which can still be rescued
+        self._hears_ignored = self.ignores(beat)
+        if self._hears_ignored:
+            return
         if plane is Plane.BULK:  # proves the path; its content may be older than that of the control plane
             self._contact.bulk_beat = beat
             if self.public_model is not None and beat.syncer == self._syncer:
@@ -202,6 +231,8 @@ class LearnerCore:
     # --- joining -----------------------------------------------------------------------------------------------------
     def _on_welcome(self, welcome: Welcome, now: float) -> None:
         if welcome.who != self.me.who or welcome.epoch != self.epoch:
+            return
+        if self._hears_ignored and welcome.verdict != "reset":  # `diloco rescue` sends resets, but no heartbeats
             return
         if welcome.verdict == "receipt":
             if (last := self._departure.last_deltas) is not None:

@@ -242,8 +242,7 @@ class ScriptedSyncer:
             calls=tuple(self.calls.values()),
             settings=self.settings.to_map(),
             model_hash=self.model_hash,
-            syncer=1,
-            **self.beat_more,
+            **({"syncer": 1} | self.beat_more),
         )
 
     def _run(self) -> None:

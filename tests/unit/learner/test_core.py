@@ -248,11 +248,20 @@ def test_a_learner_in_training_never_gives_version_0_of_a_run_that_starts_again(
     assert "was started again from version 0" in str(joined.mailbox.failure)
 
 
-def test_a_learner_outlives_a_syncer_that_starts_on_empty_storage_at_another_broker(joined: Talk) -> None:
-    joined.hear(beat(state="waiting", versions=(), syncer=2), 101.0)
-    assert Hello not in joined.kinds(101.1)
-    joined.welcome(101.2, verdict="seed")
-    assert joined.mailbox.failure is None
+@pytest.mark.parametrize("epoch", [1, 2])
+@pytest.mark.parametrize(("versions", "verdict"), [((), "seed"), ((0,), "wait"), ((2,), "wait")])
+def test_a_learner_keeps_its_copy_if_a_syncer_starts_on_empty_or_outdated_storage(
+    joined: Talk, tmp_path: Path, epoch: int, versions: tuple[int, ...], verdict: str
+) -> None:
+    with logged(tmp_path) as events:
+        for now in (100.5, 101.0):
+            joined.hear(beat(epoch=epoch, versions=versions, syncer=2), now)
+    [warning] = events("syncer_outdated")
+    assert "diloco rescue" in warning["sentence"]
+    joined.welcome(101.2, epoch=epoch, verdict=verdict)
+    assert (joined.mailbox.failure, joined.core.phase) == (None, Phase.FOLLOWING)
+    joined.hear(beat(epoch=2, versions=(3,), syncer=3), 102.0)
+    assert (joined.core.epoch, joined.core.phase) == (2, Phase.JOINING), "a rescue may drop one version"
 
 
 def test_a_running_rescue_restarts_the_orphan_timeout(joined: Talk) -> None:

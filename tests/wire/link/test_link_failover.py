@@ -109,6 +109,16 @@ def test_a_learner_follows_the_highest_epoch_through_a_list_of_brokers(tmp_path:
         assert not old.all_of(Goodbye)
 
 
+def test_a_learner_stays_with_its_leader_if_an_outdated_syncer_has_a_higher_epoch(broker: str) -> None:
+    with running_broker() as second, syncer_at(broker) as leader:
+        leader.put(vectors(5.0), 3, static=bytes(12))
+        leader.beat_more = {"syncer": 2}
+        with (me := trainer(f"{broker},{second}")).session, syncer_at(second, epoch=2) as outdated:
+            wait_for(lambda: talk_of(me.session)._ignored, "the learner hears the outdated syncer")
+            assert answer(leader, me, 0, slot=0) == (0, 1, -1)
+        assert not outdated.all_of(Alive)
+
+
 def test_stop_and_doctor_take_a_list_of_brokers(broker: str, syncer: ScriptedSyncer) -> None:
     brokers = f"{UNREACHABLE},{broker}"
     thread, result = in_thread(lambda: stop_run(brokers, "r"))
