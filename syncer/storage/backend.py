@@ -22,7 +22,7 @@ from ...common.log import Repeats, get_logger
 
 T = TypeVar("T")
 Bytes = bytes | memoryview
-PROBE = "probe-"
+PROBE, SETTINGS = "probe-", "settings.json"
 CHUNK_BYTES = 2**20
 TIMEOUT_SECONDS = 10.0
 """How long an object store may be silent before a request fails."""
@@ -146,7 +146,7 @@ class FolderStorage(Storage):
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self._has_existed = self._lacks_links = False
+        self._has_existed = self._has_held_run = self._lacks_links = False
 
     def __str__(self) -> str:
         return str(self.root)
@@ -243,7 +243,10 @@ class FolderStorage(Storage):
 
     @contextmanager
     def _present(self) -> Iterator[None]:
-        """A folder that was removed or unmounted must not look empty, nor be created again."""
+        """A folder that was removed or unmounted must not look empty, nor be created again.
+
+        An unmount can also leave an empty mount point, in which a write would succeed without being durable.
+        """
         self._check_root()
         try:
             yield
@@ -251,13 +254,15 @@ class FolderStorage(Storage):
             self._check_root()
 
     def _check_root(self) -> None:
-        has_existed = self._has_existed
-        if self.root.is_dir():
+        has_existed, has_held_run = self._has_existed, self._has_held_run
+        if (self.root / SETTINGS).is_file():
+            self._has_existed = self._has_held_run = True
+        elif (exists := self.root.is_dir()) and not has_held_run:
             self._has_existed = True
         elif has_existed:
             raise OSError(
-                f"{self} no longer exists; restore it, or stop the syncer and run `diloco rescue` to continue from "
-                "the learners' copies of the model"
+                f"{self} no longer {f'holds the run ({SETTINGS})' if exists else 'exists'}; restore it, or stop the "
+                "syncer and run `diloco rescue` to continue from the learners' copies of the model"
             )
 
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 from ...common.errors import SettingError
 from ...common.run.folder import Setup
-from .backend import PROBE, Storage
+from .backend import PROBE, SETTINGS, Storage
 
-KEY = "settings.json"
+KEY = SETTINGS
 
 
 def read_setup(storage: Storage) -> Setup | None:

@@ -17,6 +17,7 @@ from decoupled_diloco.common.run.folder import find_run
 from decoupled_diloco.compose.local.preflight import prepare, syncer_config
 from decoupled_diloco.compose.local.run_storage import release
 from decoupled_diloco.syncer.storage.backend import open_storage
+from decoupled_diloco.syncer.storage.log import Log
 from storage_contract import check_contract
 
 
@@ -55,6 +56,20 @@ def test_a_folder_that_disappears_is_neither_empty_nor_created_again() -> None:
         storage.put("a", b"2")
     Path("away").rename("shared")
     assert storage.get("a") == b"1"
+
+
+def test_nothing_is_committed_to_the_empty_mount_point_that_an_unmount_leaves() -> None:
+    log = Log(open_storage("shared"))
+    log.storage.put("settings.json", b"{}")
+    log.take_over()
+    Path("shared").rename("away")
+    Path("shared").mkdir()
+    with pytest.raises(OSError, match=r"no longer holds the run.*diloco rescue"):
+        log.append([b"update"])
+    Path("shared").rmdir()
+    Path("away").rename("shared")
+    assert log.append([b"update"]) == 2
+    assert [entry.records for entry in log.read(0)] == [[b"update"]]
 
 
 def test_storage_alone_provides_the_settings_and_a_raised_length_reaches_the_first_machine() -> None:
