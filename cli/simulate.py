@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from ..common.config import LocalOptions, RunSettings, Settings, SyncerConfig, TaskSettings, setting
+from ..common.config import InnerOptimizerName, LocalOptions, RunSettings, Settings, SyncerConfig, TaskSettings, setting
 from ..common.errors import DilocoError, SettingError
 from ..common.printable import json_line
 from ..common.process.limits import usable_cores
@@ -200,6 +200,9 @@ class ComparePlan(Settings):
 
     suite: str = "quick"
     """Name of a suite (see --list), or full for all of them."""
+    inner_optimizer: InnerOptimizerName = "adamw"
+    """Inner optimizer of all methods. With muon, results are written to SUITE-muon.*, and the learning rates remain
+    those that were tuned for AdamW."""
     out: Path = Path("compare")
     """Folder for the results."""
     seeds: int = setting(0, at_least=0, at_most=1000)
@@ -244,7 +247,8 @@ def compare(*, data: Path | None, as_json: bool, **options: Any) -> None:
         return
     plan = ComparePlan.of(options)
     ends_at, reports, failed = time.monotonic() + 60 * (plan.minutes or math.inf), [], []
-    for wanted in map(suite, SUITES if plan.suite == "full" else [plan.suite]):
+    for name in SUITES if plan.suite == "full" else [plan.suite]:
+        wanted = suite(name).with_inner_optimizer(plan.inner_optimizer)
         seeds = plan.seeds or wanted.seeds
         results, untrained = runner.run(
             wanted,

@@ -70,6 +70,7 @@ CODEC_NAMES = ["f32", "bf16", "int8", "int4"]
 """Names of the codecs in common/tensors/codec.py, where `register` adds others. This module needs no torch."""
 CodecName = Annotated[str, CODEC_NAMES]
 AdoptName = Literal["overwrite", "rebase", "mix"]
+InnerOptimizerName = Literal["adamw", "muon"]
 PresetName = Literal["decoupled", "paper", "streaming", "diloco"]
 ALL_LEARNERS = -1
 """Quorum of a preset that waits for every learner of the run."""
@@ -314,8 +315,11 @@ class TaskSettings(Settings):
     """Length of a training sequence in tokens. Without --model a token is a byte; with it the default is 512."""
     batch_sequences: int = setting(16, at_least=1, at_most=65_536)
     """Batch size of one learner's inner step, in sequences. With --model the default is 4."""
+    inner_optimizer: InnerOptimizerName = "adamw"
+    """Optimizer of the inner steps. muon: Muon for the hidden weight matrices and AdamW for all other parameters, with
+    the same --inner-lr; it requires PyTorch 2.9 or later."""
     inner_lr: float = setting(1.5e-3, above=0)
-    """Peak learning rate of the inner AdamW optimizer (5 times this for the embeddings, head and gains of the
+    """Peak learning rate of the inner optimizer (5 times this for the embeddings, head and gains of the
     byte-level model). It rises over a learner's first 20 steps and decays to zero at the run's last global step. With
     --model the default is 2e-5, or 2e-4 with --lora, or 3e-4 with --from-scratch."""
     model: str = ""

@@ -110,7 +110,8 @@ class ReturningTrainee(TaskTrainee):
             source = next((peer for peer in latest.values() if peer.is_live), None)
         latest[link.me.name] = self
         if source is not None:
-            self.optimizer.load_state_dict(copy.deepcopy(source.optimizer.state_dict()))
+            for own, other in zip(self.optimizers, source.optimizers, strict=True):
+                own.load_state_dict(copy.deepcopy(other.state_dict()))
             self.earlier_steps = source.earlier_steps + source.session.local_steps
 
     def close(self) -> None:

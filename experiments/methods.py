@@ -60,6 +60,7 @@ MAX_STRETCH = 32
 _HASHED_IF_SET = (
     "outer_optimizer",
     "task",
+    "inner_optimizer",
     "merge_ns",
     "max_lead",
     "machines",
@@ -171,9 +172,9 @@ def initial_model(cell: Cell, seed: int, task: Task) -> nn.Module:
     model = task.model(seed)
     if cell.variant.warm_steps:
         warm = replace(task, settings=replace(cell.task, inner_lr=cell.variant.warm_lr))
-        optimizer, data = warm.optimizer(model), task.batches(seed, "before", 1)
+        optimizers, data = warm.optimizers(model), task.batches(seed, "before", 1)
         for step in range(cell.variant.warm_steps):
-            warm.inner_step(model, optimizer, next(data), fraction=0.0, local_step=step)
+            warm.inner_step(model, optimizers, next(data), fraction=0.0, local_step=step)
     return model
 
 
@@ -195,12 +196,12 @@ class _Trial:
 def _data_parallel(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
     """Train on the batches of all learners at every step. Late learners enlarge the batch from when they join."""
     plan = cell.cluster_plan()
-    optimizer, data, tokens = task.optimizer(model), streams(task, seed, plan.learners + plan.late), 0
+    optimizers, data, tokens = task.optimizers(model), streams(task, seed, plan.learners + plan.late), 0
     for step in range(cell.steps):
         present = plan.learners + (plan.late if step * plan.step(0.0) >= plan.late_seconds else 0)
         drawn = [next(stream) for stream in data[:present]]
         batch = tuple(torch.cat(parts) for parts in zip(*drawn, strict=True))
-        task.inner_step(model, optimizer, batch, fraction=step / cell.steps, local_step=step)
+        task.inner_step(model, optimizers, batch, fraction=step / cell.steps, local_step=step)
         tokens += task.tokens(batch)
     return _Trial(model, tokens, {"virtual_seconds": cell.steps * plan.step(0.0)})
 
@@ -218,14 +219,14 @@ def _synchronous(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
     models = [model, *(task.model(seed) for _ in range(cell.learners - 1))]
     local_models, optimizers = (
         [LocalModel(each, state.plan) for each in models],
-        [task.optimizer(each) for each in models],
+        [task.optimizers(each) for each in models],
     )
     for local_model in local_models:
         local_model.overwrite(fragment, state.public[0])
     data, since = streams(task, seed, cell.learners), 0
     for step in range(cell.steps):
-        for each, optimizer, stream in zip(models, optimizers, data, strict=True):
-            task.inner_step(each, optimizer, next(stream), fraction=step / cell.steps, local_step=step)
+        for each, own, stream in zip(models, optimizers, data, strict=True):
+            task.inner_step(each, own, next(stream), fraction=step / cell.steps, local_step=step)
         since += 1
         fraction = (step + 1) / cell.steps
         if since >= variant.sync_every(settings, fraction) or step == cell.steps - 1:

@@ -165,7 +165,9 @@ def run(
     also after a first Ctrl-C. Returns the results, and the cells that could not be trained.
     """
     ends_at = time.monotonic() + 60 * minutes
-    data_set = make_task(max((cell.task for cell in suite.cells), key=lambda task: task.sequence_length), data).data
+    task = make_task(max((cell.task for cell in suite.cells), key=lambda task: task.sequence_length), data)
+    task.optimizers(task.model(0))  # fails once here, instead of in every cell
+    data_set = task.data
     if not data_set.holds_out:
         raise SettingError(f"{data_set.source} is too small for a held-out part; give --data more text")
     results, failed = ResultsFile(folder, suite, data_set.sha256), list[str]()
@@ -292,6 +294,7 @@ def _cell_columns(cell: Cell) -> dict[str, Any]:
         "M": cell.learners,
         "T": cell.steps,
         "H": settings.sync_every,
+        "inner_optimizer": cell.task.inner_optimizer,
         "inner_lr": cell.task.inner_lr,
         "outer_lr": settings.outer_lr,
         "outer_momentum": settings.outer_momentum,

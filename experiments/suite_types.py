@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from ..common.config import TaskSettings, preset
+from ..common.config import InnerOptimizerName, TaskSettings, preset
 from .ablation_variants import Ablation
 from .methods import Cell
 
@@ -79,6 +79,13 @@ class Suite:
         steps = (cell.steps * (1 if cell.method == "lone" else cell.learners) for cell in self.cells)
         tokens = (cell.task.tokens_per_step * count for cell, count in zip(self.cells, steps, strict=True))
         return self.seeds * sum(tokens) * TOKEN_SECONDS / 3600
+
+    def with_inner_optimizer(self, name: InnerOptimizerName) -> Suite:
+        """Return this suite with `name` in every cell, baselines included, and with its own result files."""
+        if name == TaskSettings.inner_optimizer:
+            return self
+        cells = tuple(replace(cell, task=replace(cell.task, inner_optimizer=name)) for cell in self.cells)
+        return replace(self, name=f"{self.name}-{name}", cells=cells)
 
     def __post_init__(self) -> None:
         names = [cell.name for cell in self.cells]

@@ -45,8 +45,8 @@ class TaskTrainee:
 
     def __init__(self, link: SessionLink, joined: Joined, task: Task) -> None:
         self.task, self.model = task, task.model(joined.settings.seed)
-        self.optimizer = task.optimizer(self.model)
-        self.session = Session(link, joined, LocalModel(self.model, joined.plan), self.optimizer)
+        self.optimizers = task.optimizers(self.model)
+        self.session = Session(link, joined, LocalModel(self.model, joined.plan), self.optimizers)
         self._batches = task.batches(joined.settings.seed, link.me.name, link.me.incarnation)
         self.earlier_steps = 0
         """Steps that the optimizer took before this join. They count toward the learning rate warm-up."""
@@ -77,7 +77,7 @@ class TaskTrainee:
     def _train(self, batch: Batch) -> None:
         loss = self.task.inner_step(
             self.model,
-            self.optimizer,
+            self.optimizers,
             batch,
             fraction=self.session.progress.fraction,
             local_step=self.earlier_steps + self.session.total_steps,

@@ -196,7 +196,9 @@ def run(
         counted = counting_run(settings, int(plan.params), task_settings.tokens_per_step, tape=tape)
         return _figures(in_cluster(counted, plan, failures, on_progress=on_progress).run()) | {"model_hash": ""}
     task = make_task(task_settings, data, local)
-    trained, model = training_run(settings, task, tape=tape), task.model(settings.seed)
+    model = task.model(settings.seed)
+    task.optimizers(model)  # fails before a tape is started
+    trained = training_run(settings, task, tape=tape)
     first = task.evaluate(model, "B", "full", settings.seed)
     outcome = in_cluster(trained, plan, failures, on_progress=on_progress).run()
     LocalModel(model, trained.store.model.plan).show(trained.store.model.public)

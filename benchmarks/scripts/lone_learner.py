@@ -39,11 +39,11 @@ def parse() -> argparse.Namespace:
 
 def train(model: nn.Module, task: Task, *, steps: int, seed: int) -> list[float]:
     """Take `steps` inner steps; returns the seconds of each."""
-    optimizer, batches = task.optimizer(model), task.batches(seed, "lone", 1)
+    optimizers, batches = task.optimizers(model), task.batches(seed, "lone", 1)
     seconds = []
     for step in range(steps):
         start = time.perf_counter()
-        task.inner_step(model, optimizer, next(batches), fraction=step / steps, local_step=step)
+        task.inner_step(model, optimizers, next(batches), fraction=step / steps, local_step=step)
         seconds.append(time.perf_counter() - start)
     return seconds
 

@@ -58,13 +58,15 @@ def _local_options(setup: Setup, config: UpConfig) -> LocalOptions:
 
 
 def _check_task(setup: Setup, config: UpConfig) -> None:
-    """Check the data of a --model run, and download its weights here, where the user sees the progress."""
+    """Check the optimizer and the data, and download the weights of --model here, where the user sees the progress."""
     from ...learner.task.catalogue import make_task
     from ...learner.task.huggingface_task import HuggingFaceTask
 
     if setup.task is None:
         return
     task = make_task(setup.task, config.data, _local_options(setup, config))
+    if config.learners and setup.task.inner_optimizer == "muon":  # the default needs no check, which would load torch
+        task.optimizers(task.skeleton() if isinstance(task, HuggingFaceTask) else task.model(setup.settings.seed))
     if isinstance(task, HuggingFaceTask):
         used = [*([task.data] if config.learners else []), *([task.evaluation_data] if config.evaluator else [])]
         if used and config.data:

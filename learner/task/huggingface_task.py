@@ -140,6 +140,16 @@ class HuggingFaceTask(Task):
         ]
         return torch.optim.AdamW([group for group in groups if group["params"]], betas=(0.9, 0.95), fused=True)
 
+    def hidden_matrices(self, model: nn.Module) -> list[Tensor]:
+        """The weights of linear layers, including LoRA's, outside the input embeddings and the output layer."""
+        from torch import nn
+        from transformers.pytorch_utils import Conv1D
+
+        ends = cast("Any", model).get_input_embeddings(), cast("Any", model).get_output_embeddings()
+        excluded = {p for module in ends if module is not None for p in module.parameters()}
+        weights = (module.weight for module in model.modules() if isinstance(module, nn.Linear | Conv1D))
+        return [weight for weight in weights if weight.ndim == 2 and weight not in excluded]
+
     # --- data --------------------------------------------------------------------------------------------------------
     @cached_property
     def _rows(self) -> Rows:

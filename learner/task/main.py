@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 import torch
@@ -65,14 +66,14 @@ def main(
             log.warning("text_differs", run=beat.run, sentence="the run began with another text; it now trains on both")
         seed = RunSettings.from_map(beat.settings).seed
         model = work.model_on(seed, torch_device)
-        optimizer = work.optimizer(model)
+        optimizers = work.optimizers(model)
         if save_state:
             owner = config.name if is_named else f"data_{work.data.sha256[:8]}"
             saved.open(config.directory or Path(), f"{beat.run}.{owner}", work, seed)
         session = join(
             config.broker,
             model,
-            optimizer,
+            optimizers,
             name=config.name,
             run=beat.run,
             data_hash=work.data.sha256,
@@ -92,7 +93,7 @@ def main(
         with session:
             batches = saved.restore(session, work, config.tape)
             try:
-                train(session, work, model, optimizer, batches, saved=saved, stop=stop_flag.requested)
+                train(session, work, model, optimizers, batches, saved=saved, stop=stop_flag.requested)
             except (Orphaned, PeerLost):  # raised between two steps, so the state is consistent
                 saved.save(session, batches)
                 raise
@@ -107,7 +108,7 @@ def train(
     session: Session,
     task: Task,
     model: nn.Module,
-    optimizer: torch.optim.Optimizer,
+    optimizers: Sequence[torch.optim.Optimizer],
     batches: BatchStream,
     *,
     saved: SavedState,
@@ -117,7 +118,7 @@ def train(
     logged_at = time.monotonic()
     for batch in batches:
         loss = task.inner_step(
-            model, optimizer, batch, fraction=session.progress.fraction, local_step=session.total_steps
+            model, optimizers, batch, fraction=session.progress.fraction, local_step=session.total_steps
         )
         if not session.step(tokens=task.tokens(batch), loss=loss) or stop.is_set():
             return

@@ -6,7 +6,7 @@ docs/adding-a-task.md shows how to add one. This module loads no torch: `diloco 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
@@ -89,6 +89,43 @@ class Task(ABC):
     def optimizer(self, model: nn.Module) -> Optimizer:
         """Inner optimizer. The learning rate of a parameter group is multiplied by its "share", if it has one."""
 
+    def hidden_matrices(self, model: nn.Module) -> list[Tensor]:
+        """Return the 2-D weights that Muon may train, which excludes embeddings and the output layer."""
+        del model
+        return []
+
+    def optimizers(self, model: nn.Module) -> list[Optimizer]:
+        """Return the optimizers that --inner-optimizer selects. Muon takes the hidden matrices from `optimizer()`.
+
+        Raises:
+            SettingError: Muon is selected, but PyTorch does not have it or the task has no hidden matrices.
+        """
+        import torch
+
+        optimizer = self.optimizer(model)
+        if self.settings.inner_optimizer != "muon":
+            return [optimizer]
+        if not hasattr(torch.optim, "Muon"):
+            raise SettingError(
+                f"--inner-optimizer muon requires PyTorch 2.9 or later, but this machine has {torch.__version__}; "
+                "upgrade PyTorch, or start a run with --inner-optimizer adamw"
+            )
+        hidden, groups = set(self.hidden_matrices(model)), []
+        for group in optimizer.param_groups:
+            if matrices := [p for p in group["params"] if p in hidden]:
+                groups.append({key: group[key] for key in ("weight_decay", "share") if key in group})
+                groups[-1]["params"] = matrices
+                group["params"] = [p for p in group["params"] if p not in hidden]
+        if not groups:
+            raise SettingError(
+                f"{self.settings.model or f'task {self.settings.task}'} trains no hidden matrices that Muon could "
+                "optimize; omit --inner-optimizer muon"
+            )
+        optimizer.param_groups = [group for group in optimizer.param_groups if group["params"]]
+        # Updates as large as AdamW's let both optimizers share one learning rate (arXiv 2502.16982, section 2.2).
+        muon = torch.optim.Muon(groups, weight_decay=0.0, adjust_lr_fn="match_rms_adamw")
+        return [muon, optimizer] if optimizer.param_groups else [muon]
+
     @abstractmethod
     def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
         """Endless training batches; a different stream for each learner and incarnation.
@@ -119,21 +156,23 @@ class Task(ABC):
         return len(batch[0]) * self.settings.sequence_length
 
     def inner_step(
-        self, model: nn.Module, optimizer: Optimizer, batch: Batch, *, fraction: float, local_step: int
+        self, model: nn.Module, optimizers: Sequence[Optimizer], batch: Batch, *, fraction: float, local_step: int
     ) -> float:
-        """Take one optimizer step; returns the loss before it.
+        """Take one step with each optimizer; returns the loss before it.
 
         `fraction`: share of the run's global steps that are done; `local_step`: the learner's own, from 0.
         """
         import torch
 
-        optimizer.zero_grad()
+        for optimizer in optimizers:
+            optimizer.zero_grad()
         loss = self.backward(model, batch)
         torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
         rate = self.settings.inner_lr * schedule(fraction, local_step)
-        for group in optimizer.param_groups:
-            group["lr"] = rate * group.get("share", 1.0)
-        optimizer.step()
+        for optimizer in optimizers:
+            for group in optimizer.param_groups:
+                group["lr"] = rate * group.get("share", 1.0)
+            optimizer.step()
         return float(loss)
 
     def backward(self, model: nn.Module, batch: Batch) -> Tensor:

@@ -58,13 +58,16 @@ class TextTask(Task):
         """AdamW with weight decay for the blocks' matrices only."""
         import torch
 
-        matrices = [p for name, p in model.named_parameters() if name.startswith("blocks.") and p.ndim == 2]
+        matrices = self.hidden_matrices(model)
         others = [p for name, p in model.named_parameters() if not name.startswith("blocks.") or p.ndim != 2]
         groups = [
             {"params": matrices, "weight_decay": 0.1},
             {"params": others, "weight_decay": 0.0, "share": EMBEDDING_LR_FACTOR},
         ]
         return torch.optim.AdamW(groups, betas=(0.9, 0.95), fused=True)
+
+    def hidden_matrices(self, model: nn.Module) -> list[Tensor]:
+        return [p for name, p in model.named_parameters() if name.startswith("blocks.") and p.ndim == 2]
 
     def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
         """Random windows of the training text."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import json
 import os
+import re
 import shutil
 import threading
 import warnings
@@ -140,17 +141,43 @@ def variant(folder: Path, place: Path, **changes: Any) -> Path:
 # --- training ---------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("name", "data", "options"),
-    [("gpt2", "text", {"from_scratch": True}), ("llama", "chats.jsonl", {"lora": 4, "lora_targets": "all-linear"})],
+    [
+        ("gpt2", "text", {"from_scratch": True}),
+        ("gpt2", "text", {"from_scratch": True, "inner_optimizer": "muon"}),
+        ("llama", "chats.jsonl", {"lora": 4, "lora_targets": "all-linear"}),
+        (
+            "llama",
+            "chats.jsonl",
+            {"lora": 4, "lora_targets": "all-linear", "inner_optimizer": "muon", "inner_lr": 3e-2},
+        ),
+    ],
 )
 def test_a_run_trains_a_model_and_its_tape_is_replayed(
     folder: Path, tmp_path: Path, name: str, data: str, options: dict[str, Any]
 ) -> None:
     """GPT-2 has dropout, and the chats have different lengths."""
-    it, settings = task(folder, name, data, inner_lr=1e-2, **options), RunSettings(steps=24, sync_every=4, fragments=4)
-    plan = ClusterPlan(learners=2)
+    it = task(folder, name, data, **{"inner_lr": 1e-2} | options)
+    plan, settings = ClusterPlan(learners=2), RunSettings(steps=24, sync_every=4, fragments=4)
     result = run(plan, settings, it.settings, FailureModel(), data=it.path, local=it.local, tape=tmp_path)
     assert result["val_loss_last"] < result["val_loss_first"] - 0.2
     assert replay(read_journal(tmp_path), it.path, local=it.local).model_hash == result["model_hash"]
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "expected"),
+    [
+        ("gpt2", {}, r"\.h\.\d+\.(attn|mlp)\.\w+\.weight"),
+        ("llama", {}, r"_proj\.weight"),
+        ("llama", {"lora": 2, "lora_targets": "q_proj,lm_head"}, r"q_proj\.lora_"),
+    ],
+)
+def test_muon_gets_the_hidden_matrices(folder: Path, name: str, options: dict[str, Any], expected: str) -> None:
+    it = task(folder, name, inner_optimizer="muon", **options)
+    model = it.skeleton()
+    names = {p: name for name, p in model.named_parameters() if p.requires_grad}
+    muon, adamw = ({names[p] for g in each.param_groups for p in g["params"]} for each in it.optimizers(model))
+    assert muon == {name for name in names.values() if re.search(expected, name)}
+    assert adamw == set(names.values()) - muon
 
 
 @pytest.mark.parametrize("lora", [0, 2])

@@ -71,10 +71,12 @@ class FewNumbers(Task):
     def loss(self, *_: Any) -> Tensor:
         raise NotImplementedError
 
-    def inner_step(self, model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch, **_: Any) -> float:
+    def inner_step(
+        self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], batch: Batch, **_: Any
+    ) -> float:
         for parameter in model.parameters():
             parameter.grad = parameter.detach() - batch[0][0]
-        optimizer.step()
+        optimizers[0].step()
         return 0.0
 
 

@@ -206,7 +206,9 @@ def test_tables_and_pictures_are_made_from_the_results_alone(tmp_path: Path) -> 
     assert all(path.stat().st_size for path in paths)
     assert "| ours | theirs | +0.05% |" in markdown(results.suite, results.rows)
     assert paths[0].read_text().count("\n") == 7
-    assert paths[0].read_text().startswith("name,method,M,T,H,inner_lr,outer_lr,outer_momentum,cell,seed,")
+    assert (
+        paths[0].read_text().startswith("name,method,M,T,H,inner_optimizer,inner_lr,outer_lr,outer_momentum,cell,seed,")
+    )
     results.rows.clear()
     assert write(results, tmp_path) == paths[:2]
     assert not paths[2].exists(), "of other results"

@@ -57,7 +57,7 @@ def trained(stop: threading.Event) -> Counting:
         cast("Session", session),
         task,
         model,
-        task.optimizer(model),
+        task.optimizers(model),
         BatchStream(task, 0, "a", 1),
         saved=SavedState(),
         stop=stop,

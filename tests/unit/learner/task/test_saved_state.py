@@ -31,6 +31,7 @@ from torch.distributed.checkpoint.state_dict_saver import save
 
 TASK = TaskSettings(layers=1, width=32, sequence_length=8, batch_sequences=2)
 TEXT = TextTask(TASK, Path(__file__))
+MUON = TextTask(replace(TASK, inner_optimizer="muon"), TEXT.path)
 GPU = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")]
 
 
@@ -46,19 +47,19 @@ def reach(lone: Lone, step: int) -> None:
 def live(place: Path, steps: int, task: Task = TEXT, model: nn.Module | None = None, at: int = 0) -> Lone:
     """Start a built-in learner at the global step `at`, train, and stop it."""
     model, stop = model or task.model(0), threading.Event()
-    lone = Lone(model, optimizer := task.optimizer(model))
+    lone = Lone(model, optimizers := task.optimizers(model))
     reach(lone, at)
     stop.set()
     with closing(SavedState()) as saved:
         saved.open(place, "me", task, 0)
         batches = saved.restore(lone.session, task)
         for _ in range(steps):
-            train(lone.session, task, model, optimizer, batches, saved=saved, stop=stop)
+            train(lone.session, task, model, optimizers, batches, saved=saved, stop=stop)
         saved.save(lone.session, batches)
     return lone
 
 
-@pytest.mark.parametrize("task", [TEXT, PlainGenerator(TASK, TEXT.path)])
+@pytest.mark.parametrize("task", [TEXT, MUON, PlainGenerator(TASK, TEXT.path)])
 def test_restarts_do_not_change_a_bit_of_the_training(tmp_path: Path, task: Task) -> None:
     undisturbed, restarted = task.model(0), task.model(0)
     live(tmp_path / "a", 6, task, undisturbed)

@@ -80,7 +80,7 @@ def test_every_parameter_gets_a_gradient_and_is_stepped() -> None:
     task = TextTask(SMALL)
     before = [p.detach().clone() for p in model.parameters()]
     tokens = torch.randint(0, 256, (4, 16))
-    task.inner_step(model, task.optimizer(model), (tokens, tokens), fraction=0.0, local_step=0)
+    task.inner_step(model, task.optimizers(model), (tokens, tokens), fraction=0.0, local_step=0)
     unmoved = [n for (n, p), old in zip(model.named_parameters(), before, strict=True) if torch.equal(p, old)]
     assert unmoved == []
 
@@ -89,9 +89,9 @@ def test_a_few_steps_on_a_simple_text_bring_the_loss_far_below_uniform(tmp_path:
     (tmp_path / "text").write_bytes(b"the quick brown fox jumps over the lazy dog. " * 200)
     task = TextTask(replace(SMALL, inner_lr=1e-2), tmp_path / "text")
     model = Transformer(SMALL, seed=0)
-    optimizer, stream = task.optimizer(model), task.batches(0, "a", 1)
+    optimizers, stream = task.optimizers(model), task.batches(0, "a", 1)
     for _ in range(60):
-        task.inner_step(model, optimizer, next(stream), fraction=0.0, local_step=WARM_UP_STEPS)
+        task.inner_step(model, optimizers, next(stream), fraction=0.0, local_step=WARM_UP_STEPS)
     assert task.evaluate(model, "B", "small", seed=0) < 1.5
     assert sample(model, b"the quick brown ", 10, temperature=0) == b"fox jumps "
 
