@@ -12,6 +12,7 @@ import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import nullcontext
+from importlib.util import find_spec
 from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -332,8 +333,11 @@ def doctor(broker: str, device: str, *, as_json: bool, **options: Any) -> int:
 
     if options["quick"]:  # a health check ignores the DILOCO_DEVICE of its learner
         reject_options(["device"], "cannot be combined with --quick")
+        device = ""
+    if device and not find_spec("torch"):
+        raise SettingError("--device needs PyTorch, which is not installed here; run it where the learner runs")
     checks = []
-    for check in chain(diagnose(broker, **options), _device_checks("" if options["quick"] else device)):
+    for check in chain(diagnose(broker, **options), _device_checks(device)):
         checks.append(check)
         if not as_json:
             echo(check.line())

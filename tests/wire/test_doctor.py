@@ -216,6 +216,7 @@ def test_a_health_check_reads_the_environment_and_needs_only_the_broker_s_librar
     unhealthy = command(absent, "--quick", "--require-run", "--timeout", "0.2", **environment)
     assert unhealthy.returncode == 3
     assert unhealthy.stdout.startswith("FAIL  broker     no broker answers at ")
+    assert command(absent, "--device", "cpu").stderr.startswith("diloco: --device needs PyTorch")
 
 
 @pytest.mark.slow
