@@ -153,7 +153,7 @@ def join(
         orphan_timeout_seconds: How long to train without a syncer heartbeat before step() raises Orphaned.
         leave_on_sigterm: If True, SIGTERM makes the next step() return False, so that the loop ends and close()
             uploads the unmerged work. A handler that is already installed is still called. A second SIGTERM exits
-            at once. Requires the main thread.
+            at once, unless it comes within 2 s of the first. Requires the main thread.
         notice_seconds: How long close() may upload unmerged work. With `leave_on_sigterm`, counted from the signal.
         directory: Where step() saves the parameters before it raises Orphaned. Defaults to the working directory.
         tape: Directory for this learner's event tape (see docs/tapes.md). By default, no tape is written.

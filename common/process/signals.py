@@ -19,6 +19,9 @@ from typing import Any, NoReturn
 _STOP = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 STOP_EXIT_CODES = frozenset(128 + number for number in _STOP)
 """Exit codes after a graceful stop. Shells and container engines use the same if the signal kills a process."""
+REPEAT_SECONDS = 2.0
+"""SIGTERMs within this time count as one. Slurm and systemd may signal every process of a job, and a launcher such as
+torchrun then forwards its own signal too."""
 _received: list[int] = []
 
 
@@ -37,25 +40,34 @@ def handle_stop_signals(handler: Callable[[int, FrameType | None], object]) -> d
     return {each: signal.signal(each, record_and_handle) for each in handled}
 
 
+class ExitOnSecondSigterm:
+    """Signal handler to install at the first SIGTERM. It exits at once, unless the signal only repeats the first."""
+
+    def __init__(self) -> None:
+        self._first_at = time.monotonic()
+
+    def __call__(self, number: int, _frame: FrameType | None) -> None:
+        if time.monotonic() - self._first_at >= REPEAT_SECONDS:
+            os._exit(128 + number)
+
+
 def on_first_sigterm(callback: Callable[[], object]) -> Callable[[], None]:
     """Call `callback` at the next SIGTERM, followed by the handler that is installed now, if any.
 
-    A second SIGTERM exits at once. If the signal is ignored or handled outside Python, nothing is installed.
-    Returns a function that restores the previous handler.
+    A second SIGTERM, after REPEAT_SECONDS, exits at once. If the signal is ignored or handled outside Python, nothing
+    is installed. Returns a function that restores the previous handler.
     """
     previous, pid = signal.getsignal(signal.SIGTERM), os.getpid()
 
     def uninstall() -> None:
-        is_ours = signal.getsignal(signal.SIGTERM) in (handle, exit_now)
+        current = signal.getsignal(signal.SIGTERM)
+        is_ours = current is handle or isinstance(current, ExitOnSecondSigterm)
         if is_ours and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, previous)
 
-    def exit_now(number: int, _: FrameType | None) -> None:
-        os._exit(128 + number)
-
     def handle(number: int, frame: FrameType | None) -> None:
         if signal.getsignal(number) is handle:  # a handler that was installed later stays in charge
-            signal.signal(number, exit_now if callable(previous) else previous)
+            signal.signal(number, ExitOnSecondSigterm())
         callback()
         if callable(previous):
             previous(number, frame)

@@ -9,7 +9,7 @@ from types import FrameType
 import torch
 
 from ...common.errors import SettingError, Unavailable
-from ...common.process.signals import handle_stop_signals
+from ...common.process.signals import ExitOnSecondSigterm, handle_stop_signals
 
 
 class StopFlag:
@@ -26,7 +26,10 @@ class StopFlag:
 
     def __call__(self, number: int, _frame: FrameType | None) -> None:
         self.requested.set()
-        signal.signal(number, signal.SIG_IGN if number == signal.SIGHUP else signal.SIG_DFL)
+        if number == signal.SIGTERM:
+            signal.signal(number, ExitOnSecondSigterm())
+        else:
+            signal.signal(number, signal.SIG_IGN if number == signal.SIGHUP else signal.SIG_DFL)
         if self.interrupts:
             raise KeyboardInterrupt
 
