@@ -44,6 +44,7 @@ NO_REDIS = (
     "to see more, pass the syncer's --redis URL to this command too (restart the syncer with one if it has none)"
 )
 NO_SUMMARY = "the step is that of the last checkpoint, because the run ended without a summary; continue it with {}"
+REMOTE_HUB = "the step is that of the last checkpoint, because the hub runs on {}; run this command there to see more"
 NOT_BEGUN = "no learner has joined yet, and its syncer is still starting or has stopped; continue it with {}"
 
 
@@ -203,6 +204,8 @@ class RunSource:
         """The current status; the last one, with `trouble` set, if Redis does not answer."""
         if self._folder is not None and not self._folder.is_up():
             return _ended(self._folder)
+        if self._folder is not None and "//127.0.0.1:" in self._url and self._folder.remote_hub():
+            return _from_shared_folder(self._folder)
         local = _read_files(self._folder) if self._folder is not None else {}
         try:
             stored = read_status(self._url, self._run)
@@ -280,6 +283,20 @@ def _ended(folder: RunFolder) -> RunStatus:
     ended = NOT_BEGUN if saved_step is None else NO_SUMMARY
     trouble = NO_REDIS if served else ended.format(folder.how_to_continue)
     return replace(status, figures=figures, learners=(), trouble=trouble)
+
+
+def _from_shared_folder(folder: RunFolder) -> RunStatus:
+    """The status of a run whose Redis accepts only connections from the hub's machine."""
+    settings = folder.setup().settings
+    figures = RunFigures(
+        run=settings.run,
+        state="running",
+        step=folder.saved_step(),
+        steps_total=settings.steps,
+        saved_at=saved_at(folder.path / "global"),
+    )
+    trouble = REMOTE_HUB.format(printable(folder.remote_hub()))
+    return RunStatus(figures=figures, evaluations=folder.evaluations(), trouble=trouble)
 
 
 def _read_files(folder: RunFolder) -> dict[str, Any]:

@@ -27,7 +27,7 @@ def locate(run: str, broker: str | None, key: Path | None) -> tuple[str, str, Pa
     else:
         run = folder.setup().settings.run
         if broker is None and folder.is_up():
-            broker = folder.run_map().get("broker")
+            broker = folder.address_file.read_text().strip() if folder.remote_hub() else folder.run_map().get("broker")
             if key is None and (folder.setup().local or {}).get("host"):
                 key = folder.keys / "syncer.key"
     return broker or DEFAULT_BROKER, run_of(held_key(key), run, key), key

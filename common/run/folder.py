@@ -4,6 +4,7 @@ settings.json        the run's settings, the hash of its text, and the options o
 run.json             ports, process ids and faults of the current or last `diloco up`
 command.json         the command of `diloco up -- COMMAND`, for --resume
 keys/, learner.key   secret keys of `diloco up --host`: of the local processes, and for remote learners
+address              the broker's address for remote learners, written at each start of `diloco up --host`
 up.lock              locked by that `diloco up` while it runs
 global/              the syncer's directory; without --storage, it holds version 0, checkpoints and the log
 logs/NAME.jsonl      one JSON line per event; logs/NAME.err: the process's stderr
@@ -17,6 +18,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import socket
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -107,6 +109,10 @@ class RunFolder:
         return self.path / "keys"
 
     @property
+    def address_file(self) -> Path:
+        return self.path / "address"
+
+    @property
     def storage_location(self) -> str:
         return self.setup().storage or str(self.path / "global")
 
@@ -170,7 +176,7 @@ class RunFolder:
     def run_map(self) -> dict[str, Any]:
         """run.json; {} if `diloco up` never ran here. SettingError if it is invalid."""
         rows = self._read("run.json", missing={})
-        kinds = {"faults": int, "learners_asked": list, "processes": dict, "redis": str, "pid": int}
+        kinds = {"faults": int, "learners_asked": list, "processes": dict, "redis": str, "pid": int, "host": str}
         invalid = [name for name, kind in kinds.items() if not isinstance(rows.get(name, kind()), kind)]
         if not invalid and not all(isinstance(name, str) for name in rows.get("learners_asked", ())):
             invalid = ["learners_asked"]
@@ -265,6 +271,11 @@ class RunFolder:
     def is_up(self) -> bool:
         """Whether a `diloco up` is running here."""
         return _is_locked(self.path / "up.lock")
+
+    def remote_hub(self) -> str:
+        """The host of this run's `diloco up --host`, if that is a different machine that shares the folder; else ''."""
+        host: str = self.run_map().get("host", "") if self.address_file.exists() and self.is_up() else ""
+        return "" if host == socket.gethostname() else host
 
     def is_served(self) -> bool:
         """Whether a syncer is running here, started by `diloco up` or not."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -13,6 +14,7 @@ from contextlib import suppress
 
 from ...common.config import SyncerConfig, flag, variable
 from ...common.errors import PERMANENT_EXIT_CODES, DilocoError, Diverged, SaveFailed, SettingError, Unavailable
+from ...common.files import write_text
 from ...common.log import get_logger
 from ...common.net.sockets import Address
 from ...common.process.limits import usable_cores
@@ -24,7 +26,7 @@ from ...syncer.storage.lease import Leader, LeaseWatch
 from ...syncer.storage.log import RESCUE, Log
 from .child_processes import Child, ChildProcesses, last_line, spawn
 from .embedded_redis import EmbeddedRedis
-from .hub import FIRST_LEARNER, REMOTE, key_file, local_host
+from .hub import FIRST_LEARNER, REMOTE, key_file, local_host, public_address
 from .preflight import Prepared
 from .run_storage import ABSENT, may_have_begun
 
@@ -114,6 +116,7 @@ class Supervisor:
         if config.host is not None:
             for name in (REMOTE, "syncer", "evaluator", *self.learners):  # before the broker reads their grants
                 key_file(self.folder, name)
+            write_text(self.folder.address_file, public_address(config.host, config.broker_port) + "\n")
             public = ["--host", config.host, "--keys", str(self.folder.keys)]
         self._add("broker", ["--port", str(config.broker_port), *public])
         init = [] if config.init is None else ["--init", str(config.init)]
@@ -164,6 +167,7 @@ class Supervisor:
         pids = self.processes.running()
         rows = {
             "run": self.prepared.setup.settings.run,
+            "host": socket.gethostname(),
             "pid": os.getpid(),
             "broker": self.broker,
             "redis": redact_url(self.redis),

@@ -17,7 +17,8 @@ from decoupled_diloco.common.run.folder import RunFolder, Setup, find_run
 from decoupled_diloco.common.run.metrics import LearnerFigures, RunFigures
 from decoupled_diloco.compose.local.final_report import show_summary, show_unconfirmed
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
-from decoupled_diloco.monitor.read_status import RunSource, RunStatus, validation
+from decoupled_diloco.monitor.read_status import RunSource, RunStatus, find_source, validation
+from decoupled_diloco.monitor.stop_run import locate
 from decoupled_diloco.monitor.watch import dashboard, duration, line, open_display, size, table
 from rich.console import RenderableType
 
@@ -320,6 +321,17 @@ def test_a_run_whose_store_is_away_is_shown_as_it_was(folder: RunFolder) -> None
     assert now.figures.state == "starting"
     assert "127.0.0.1:1" in now.trouble
     assert now.to_json()["trouble"] == now.trouble
+
+
+def test_status_and_stop_find_a_hub_on_another_machine_through_the_shared_folder(folder: RunFolder) -> None:
+    folder.write_run_map({"host": "node7", "broker": "tcp://127.0.0.1:5550", "redis": "redis://127.0.0.1:1/0"})
+    folder.address_file.write_text("tcp://node7:5550\n")
+    with folder.lock() or pytest.fail("nobody holds it"):
+        now = find_source(str(folder.path), None).read()
+        broker, *_ = locate(str(folder.path), None, None)
+    assert now.figures.state == "running"
+    assert "the hub runs on node7" in now.trouble
+    assert broker == "tcp://node7:5550"
 
 
 def test_without_evaluations_the_live_learners_training_loss_is_shown() -> None:
