@@ -13,7 +13,7 @@ SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Each of the hundreds of processes that the tests start would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
+.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-slurm test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -72,6 +72,9 @@ test-compose: setup ## run the tests that need a Docker Engine (skipped without)
 
 test-compose-smoke: setup ## the same with only the README's compose section
 	$(BIN)/pytest -m compose tests/compose/test_readme_section.py tests/compose/test_overlays.py
+
+test-slurm: setup ## test the batch scripts on a private Slurm cluster (skipped without Slurm and munge)
+	$(BIN)/pytest -m slurm tests/slurm
 
 test-gpu: setup  ## run the tests that need a CUDA device
 	$(BIN)/pytest -m gpu

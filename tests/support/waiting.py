@@ -10,7 +10,7 @@ T = TypeVar("T")
 PAUSE_SECONDS = 0.01
 
 
-def wait_for(predicate: Callable[[], T], what: str, seconds: float = 30) -> T:
+def wait_for(predicate: Callable[[], T], what: str, seconds: float = 30, *, pause_seconds: float = PAUSE_SECONDS) -> T:
     """What `predicate` returns, as soon as that is true; AssertionError with the sentence `what` after so many seconds.
 
     An exception of the predicate is not caught: a state that cannot come should fail at once.
@@ -22,4 +22,4 @@ def wait_for(predicate: Callable[[], T], what: str, seconds: float = 30) -> T:
             return last
         if time.monotonic() >= deadline:
             raise AssertionError(f"{what}: not so within {seconds:g} s (last: {last!r})")
-        time.sleep(PAUSE_SECONDS)
+        time.sleep(pause_seconds)

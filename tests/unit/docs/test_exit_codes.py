@@ -17,3 +17,9 @@ def test_every_exit_code_is_documented_in_its_class() -> None:
     codes = STOP_EXIT_CODES | {error.exit_code for error in vars(errors).values() if hasattr(error, "exit_code")}
     expected = {code: "permanent error" if code in PERMANENT_EXIT_CODES else "interrupted" for code in codes}
     assert documented == {0: "finished"} | expected
+
+
+def test_the_slurm_scripts_know_the_permanent_exit_codes() -> None:
+    script = (Path(__file__).parents[3] / "deploy" / "slurm" / "common.sh").read_text("utf-8")
+    (codes,) = re.findall(r"([\d |]+)\) fail .* permanent error", script)
+    assert {int(code) for code in codes.split("|")} == PERMANENT_EXIT_CODES

@@ -36,6 +36,15 @@ OTHERS_OPTIONS = {
     "--no-deps",
     "--rm",
     "--env-file",  # docker compose
+    "--array",
+    "--dependency",
+    "--gpus-per-node",
+    "--jobid",
+    "--nodes",
+    "--pty",
+    "--signal",
+    "--time",  # Slurm
+    "--env",  # SkyPilot
     "--help",
     "--strict",
     "--scan",
