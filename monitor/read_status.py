@@ -291,7 +291,7 @@ def _from_shared_folder(folder: RunFolder) -> RunStatus:
     figures = RunFigures(
         run=settings.run,
         state="running",
-        step=folder.saved_step(),
+        step=folder.saved_step() or 0,
         steps_total=settings.steps,
         saved_at=saved_at(folder.path / "global"),
     )

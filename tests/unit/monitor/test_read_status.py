@@ -329,7 +329,7 @@ def test_status_and_stop_find_a_hub_on_another_machine_through_the_shared_folder
     with folder.lock() or pytest.fail("nobody holds it"):
         now = find_source(str(folder.path), None).read()
         broker, *_ = locate(str(folder.path), None, None)
-    assert now.figures.state == "running"
+    assert (now.figures.state, now.figures.step) == ("running", 0)
     assert "the hub runs on node7" in now.trouble
     assert broker == "tcp://node7:5550"
 
