@@ -17,12 +17,11 @@ from pathlib import Path
 
 from torch import nn
 
-from ..common.config import RunSettings
 from ..common.process.signals import die_with
 from ..compose.local.ports import broker_port
 from ..learner.session import join
-from ..simulator.settings import ClusterPlan, FailureModel, Machine, parse_machines
-from ..simulator.virtual_run import counting_run, in_cluster
+from ..simulator.plan import forecast
+from ..simulator.settings import Machine, PlanRequest, parse_machines
 from .processes import Processes, Reporter
 from .result import Result
 from .settings import WanBench
@@ -34,12 +33,14 @@ SLICE_SECONDS = 0.01
 
 
 def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
-    """Run the scenario with default settings, and simulate it for comparison.
+    """Run the scenario with default settings, and compare it with the prediction of `diloco plan`.
 
     Raises:
         DilocoError: A process failed.
     """
     machines = parse_machines(plan.machines, plan.learners)
+    report("planning the run")
+    planned = _planned_shares(plan)
     names = [f"learner-{number}" for number in range(1, plan.learners + 1)]
     with Processes() as run:
         _, port = run.start_broker()
@@ -67,24 +68,20 @@ def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
             report(f"step {plan.steps * quarter // 4} of {plan.steps}")
         run.wait(summary.exists)
         rows = {row["name"]: row for row in json.loads(summary.read_text("utf-8"))["learners"]}
-    report("simulating the same run")
     forms = {
         "name": "",
         "local_steps": "",
         "merged_share": ".2f",
-        "simulated_share": ".2f",
+        "planned_share": ".2f",
         "rtt_ms": ".0f",
         "uplink_mbit": ".1f",
     }
-    simulated = _simulated_shares(plan)
-    learners = [
-        {key: rows[name].get(key) for key in forms} | {"simulated_share": simulated.get(name)} for name in names
-    ]
+    learners = [{key: rows[name].get(key) for key in forms} | {"planned_share": planned.get(name)} for name in names]
     return Result(
         bench="wan",
         title=f"{plan.million:g} million parameters, {plan.step_seconds:g} s per step; {plan.machines or 'all near'}",
         figures={"machines": plan.machines, "learners": learners},
-        columns=("learner", "steps", "merged share", "simulated", "RTT ms", "uplink Mbit/s"),
+        columns=("learner", "steps", "merged share", "planned", "RTT ms", "uplink Mbit/s"),
         rows=[
             tuple("-" if row[key] is None else format(row[key], form) for key, form in forms.items())
             for row in learners
@@ -96,22 +93,9 @@ def _any_exists(*paths: Path) -> bool:
     return any(path.exists() for path in paths)
 
 
-def _simulated_shares(plan: WanBench) -> dict[str, float | None]:
-    cluster = ClusterPlan(
-        learners=plan.learners,
-        step_seconds=plan.step_seconds,
-        machines=plan.machines,
-        latency_seconds=0.001,
-        cost_only=True,
-        params=plan.million * 1e6,
-    )
-    run = counting_run(
-        RunSettings(steps=plan.steps, sync_every=plan.sync_every),
-        int(cluster.params),
-        TOKENS,
-        fragments=min(LAYERS, plan.sync_every),
-    )
-    return {row.name: row.merged_share for row in in_cluster(run, cluster, FailureModel()).run().learners}
+def _planned_shares(plan: WanBench) -> dict[str, float | None]:
+    predicted = forecast(PlanRequest.of(vars(plan)), round(plan.million * 1e6), LAYERS)
+    return {machine.name: machine.merged_share for machine in predicted.machines}
 
 
 class _Direction:

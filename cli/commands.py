@@ -41,6 +41,7 @@ from .bench import bench
 from .environment import EnvironmentGroup, effective_settings, from_environment, unknown_variables
 from .keys_command import keys
 from .options_from_settings import AS_JSON, PATH, explicit_options, options_of, reject_options
+from .plan import plan
 from .simulate import compare, replay, simulate
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ _FOLDER_ARGUMENT = click.argument("folder", metavar="[RUN]", default="", type=fi
     cls=EnvironmentGroup,
     invoke_without_command=True,
     context_settings={"max_content_width": 110},
-    commands=[keys, simulate, replay, compare, bench],
+    commands=[keys, plan, simulate, replay, compare, bench],
 )
 @click.version_option(package_name="decoupled-diloco")
 @click.option("--parent", type=int, hidden=True)

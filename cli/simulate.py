@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, fields
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -149,7 +150,7 @@ def run_cluster(*, data: Path | None, tape: Path | None, as_json: bool, **option
         data=data,
         local=local,
         tape=tape,
-        on_progress=_progress(settings.steps),
+        on_progress=partial(progress_printer("step"), total=settings.steps),
     )
     echo(json_line(result) if as_json else tables.run(result))
 
@@ -177,15 +178,17 @@ def replay(tape: Path, data: Path | None, model: str, *, decisions: bool, as_jso
     if decisions:
         verdict = again.replay_decisions(journal)
     else:
-        verdict = again.replay(journal, data, _progress(merges, "merge"), LocalOptions(model=model))
+        verdict = again.replay(
+            journal, data, partial(progress_printer("merge"), total=merges), LocalOptions(model=model)
+        )
     echo(json_line(vars(verdict)) if as_json else tables.verdict(verdict))
 
 
-def _progress(total: int, unit: str = "step") -> Callable[[int], None]:
-    """Prints progress on standard error, once per second at most."""
+def progress_printer(unit: str) -> Callable[..., None]:
+    """Return a function of `done` and `total` that prints them on standard error, once per second at most."""
     shown_at = time.monotonic()
 
-    def show(done: int) -> None:
+    def show(done: int, total: int) -> None:
         nonlocal shown_at
         if time.monotonic() - shown_at >= 1:
             shown_at = time.monotonic()

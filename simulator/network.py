@@ -108,6 +108,7 @@ class VirtualNetwork:
         *,
         core: Callable[..., VirtualCore] | None = None,
         beat_seconds: float = BEAT_SECONDS,
+        poll_seconds: float = POLL_SECONDS,
         merge_seconds: float = LEAST_MERGE_SECONDS,
         size_of: Callable[[Message], int] = payload_bytes,
         on_beat: Callable[[float, int], object] = lambda now, t: None,  # noqa: ARG005
@@ -115,9 +116,10 @@ class VirtualNetwork:
     ) -> None:
         """store: with version 0. core: of the learners. beat_seconds: longer for long steps. merge_seconds: of each
         merge. size_of: bytes that a message takes on a line. on_beat: called with the time and global step t.
-        storage: None = writes take no time and are discarded, so the syncer cannot be killed.
+        poll_seconds: longer for long joins. storage: None = writes take no time and are discarded, so the syncer
+        cannot be killed.
         """
-        self.now = 0.0
+        self.now, self.poll_seconds = 0.0, poll_seconds
         self.path, self._size_of, self._on_beat = path, size_of, on_beat
         self.core_type, self.beat_seconds, self.merge_seconds = core or VirtualCore, beat_seconds, merge_seconds
         self.syncer = SyncerCore(config, EPOCH, number=1, real=0.0, beat_seconds=beat_seconds)
@@ -379,9 +381,8 @@ class VirtualLink:
     def _poll_regularly(self) -> None:
         if self.ended_at == math.inf:
             self.wake()
-            self._network.at(
-                self.now() + (self._network.beat_seconds if self.has_joined else POLL_SECONDS), self._poll_regularly
-            )
+            interval = self._network.beat_seconds if self.has_joined else self._network.poll_seconds
+            self._network.at(self.now() + interval, self._poll_regularly)
 
 
 class VirtualCore(LearnerCore):

@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from ..common.config import CodecName, Settings, setting
+from ..common.config import MAX_STEPS, CodecName, Settings, setting
 from ..common.errors import SettingError
 from ..common.net.messages import MAX_COUNT
 
 MOST_LEARNERS, MOST_CHIPS, MOST_STEPS = 10_000, 10**9, 10**7
 MOST_SECONDS = 10**6
+MOST_PLANNED = 256
 RARE_SECONDS = 10 * 86_400.0
 YEAR_SECONDS = 365.25 * 86_400.0
 MERGE_NS = 7.5
@@ -143,6 +144,50 @@ class ClusterPlan(Settings):
     def step(self, chips_step_seconds: float) -> float:
         """Virtual seconds of the fastest learner's inner step; the argument is the failure model's step time."""
         return self.step_seconds or (chips_step_seconds if self.chips else 1.0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlanRequest(Settings):
+    """The model size, machines and run that `diloco plan` is asked about."""
+
+    params: float = setting(0.0, at_least=0, at_most=1e13)
+    """Number of trainable parameters, such as 1e9, in place of --model."""
+    step_seconds: float = setting(0.0, at_least=0, at_most=3600)
+    """Measured time of one optimizer step on a machine without a slowdown. Required."""
+    learners: int = setting(0, at_least=0, at_most=MOST_PLANNED)
+    """Number of machines. 0 = the highest number in --machines, but at least 2."""
+    machines: str = ""
+    """The machines that differ from the rest, by number, such as "3:rtt_ms=200,up_mbit=10,down_mbit=50 4:slowdown=3".
+    slowdown multiplies the step time. With life_steps=100, a machine is preempted every 100 steps and rejoins."""
+    megabit: float = setting(0.0, at_least=0, at_most=MOST_SECONDS)
+    """Mbit/s in each direction of a link that --machines does not describe. 0 = no limit."""
+    steps: int = setting(10_000, at_least=1, at_most=MAX_STEPS)
+    """Length of the run in global steps."""
+    sync_every: int = setting(0, at_least=0, at_most=1_000_000)
+    """Global steps between two merges of the same fragment. 0 = recommend a value."""
+    codec_up: CodecName = "int4"
+    """Encoding of the deltas that learners send."""
+    codec_down: CodecName = "int4"
+    """Encoding of the merged fragments that the syncer sends."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.step_seconds < 1e-3:
+            raise SettingError("give --step-seconds, at least 0.001: the measured time of one optimizer step")
+        if 0 < self.params < 1000:
+            raise SettingError(f"--params {self.params:g} is too small; give the whole number, such as 7e9 for 7B")
+        self.cluster()
+
+    def cluster(self) -> ClusterPlan:
+        """Return the virtual cluster, in which machines without a round-trip time are on the broker's network."""
+        return ClusterPlan(
+            learners=self.learners or max([2, *parse_machines(self.machines, MOST_PLANNED)]),
+            step_seconds=self.step_seconds,
+            machines=self.machines,
+            megabit=self.megabit,
+            latency_seconds=0.001,
+            cost_only=True,
+        )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -28,7 +28,7 @@ def outcomes(plan: GoodputPlan, found: Mapping[System, GoodputOutcome], hours: f
         for system, outcome in found.items()
     ]
     of_sites = "" if outages is None else f", {outages} outages of sites (if few, raise --simulated-steps)"
-    return f"{plan.chips:,} chips, {hours:,.1f} hours{of_sites}\n" + _table(["system", "goodput", "uptime"], rows)
+    return f"{plan.chips:,} chips, {hours:,.1f} hours{of_sites}\n" + table(["system", "goodput", "uptime"], rows)
 
 
 def table_1(cells: Sequence[Mapping[str, Any]], worst: float) -> str:
@@ -44,14 +44,14 @@ def table_1(cells: Sequence[Mapping[str, Any]], worst: float) -> str:
     ]
     head = ["learners", *(f"{chips // 1000}k chips" for chips in CHIPS)]
     return (
-        _table(head, lines)
+        table(head, lines)
         + f"\ngoodput/uptime in %, the paper's in brackets; largest difference {100 * worst:.1f} points"
     )
 
 
 def sensitivity(rows: Sequence[Mapping[str, Any]]) -> str:
     lines = [[row["parameter"], f"{row['value']:g}", f"{row['less']:.1%}", f"{row['more']:.1%}"] for row in rows]
-    return _table(["parameter", "value", "25 % lower", "25 % higher"], lines) + "\nmean goodput over Table 1's cells"
+    return table(["parameter", "value", "25 % lower", "25 % higher"], lines) + "\nmean goodput over Table 1's cells"
 
 
 def table_13(cells: Sequence[Mapping[str, Any]]) -> str:
@@ -66,16 +66,16 @@ def table_13(cells: Sequence[Mapping[str, Any]]) -> str:
         ]
         for c in cells
     ]
-    return _table(["setting", "method", "sent as", "computing", "Gbit/s", "paper"], lines)
+    return table(["setting", "method", "sent as", "computing", "Gbit/s", "paper"], lines)
 
 
 def link(model: LinkModel, published: Mapping[str, float], ours: Mapping[str, float]) -> str:
     setup = f"{model.params:.3g} parameters, {model.step_seconds:g} s per step, {model.sites} sites"
     sections = [
         f"{setup}; chips compute {model.utilization:.0%} of the time\n",
-        _table(["published form", "Gbit/s"], [[name, f"{gbit:.3g}"] for name, gbit in published.items()]),
+        table(["published form", "Gbit/s"], [[name, f"{gbit:.3g}"] for name, gbit in published.items()]),
         "",
-        _table(
+        table(
             [f"this system ({model.codec_up} up, {model.codec_down} down, H = {model.sync_every})", "Gbit/s"],
             [[name.replace("_", ", "), f"{gbit:.3g}"] for name, gbit in ours.items() if not name.startswith("bytes")],
         ),
@@ -89,7 +89,7 @@ def run(result: Mapping[str, Any]) -> str:
     figures = [[name.replace("_", " "), _format(value)] for name, value in result.items() if name != "learners"]
     learners = [[_format(value) for value in learner.values()] for learner in result["learners"]]
     head = ["learner", "local steps", "tokens reported", "tokens merged", "merged share"]
-    return _table(["figure", "value"], [row for row in figures if row[1]]) + "\n\n" + _table(head, learners)
+    return table(["figure", "value"], [row for row in figures if row[1]]) + "\n\n" + table(head, learners)
 
 
 def verdict(found: Verdict) -> str:
@@ -109,7 +109,7 @@ def _format(value: object) -> str:
     return f"{value:,}" if isinstance(value, int) else f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Text table with headers: the first column left-aligned, the others right-aligned."""
     widths = [max(len(row[n]) for row in [head, *rows]) for n in range(len(head))]
     return "\n".join(

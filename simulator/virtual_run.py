@@ -45,7 +45,16 @@ from ..syncer.rounds.journal import open_tape
 from .cost_only import CountingCore, CountingStore, CountingTrainee
 from .learner_lifetimes import VirtualMember, members_of
 from .learners import Population, TaskTrainee, Trainee
-from .network import EPOCH, LEAST_MERGE_SECONDS, NetworkPath, VirtualCore, VirtualNetwork, VirtualStorage, payload_bytes
+from .network import (
+    EPOCH,
+    LEAST_MERGE_SECONDS,
+    POLL_SECONDS,
+    NetworkPath,
+    VirtualCore,
+    VirtualNetwork,
+    VirtualStorage,
+    payload_bytes,
+)
 from .settings import ClusterPlan, FailureModel
 
 MAX_STRETCH = 40.0
@@ -91,6 +100,7 @@ class VirtualRun:
     on_progress: Callable[[int], None] = lambda _: None
     """Called with the global step at each beat."""
     beat_seconds: float = BEAT_SECONDS
+    poll_seconds: float = POLL_SECONDS
     merge_seconds: float = LEAST_MERGE_SECONDS
     """Duration of a merge."""
     core: Callable[..., VirtualCore] = VirtualCore
@@ -120,6 +130,7 @@ class VirtualRun:
             self.path,
             core=self.core,
             beat_seconds=self.beat_seconds,
+            poll_seconds=self.poll_seconds,
             merge_seconds=self.merge_seconds,
             size_of=self.size_of,
             on_beat=self._check,

@@ -181,6 +181,15 @@ def test_muon_gets_the_hidden_matrices(folder: Path, name: str, options: dict[st
 
 
 @pytest.mark.parametrize("lora", [0, 2])
+def test_a_plan_counts_the_trainable_parameters(folder: Path, lora: int, capsys: pytest.CaptureFixture[str]) -> None:
+    options = ["--model", str(folder / "gpt2"), "--lora", str(lora), "--step-seconds", "1", "--steps", "48", "--json"]
+    assert run_command(["plan", *options]) == 0
+    planned = json.loads(capsys.readouterr().out)
+    sizes = [p.numel() for p in task(folder, "gpt2", lora=lora).model(0).parameters() if p.requires_grad]
+    assert (planned["parameters"], planned["fragments"]) == (sum(sizes), min(24, len(sizes)))
+
+
+@pytest.mark.parametrize("lora", [0, 2])
 def test_accumulation_and_checkpointing_give_the_gradient_of_the_whole_batch(folder: Path, lora: int) -> None:
     whole = task(folder, data="chats.jsonl", lora=lora, batch_sequences=6)
     changes: dict[str, Any] = {"batch_sequences": 2, "gradient_accumulation": 3, "gradient_checkpointing": True}

@@ -72,7 +72,7 @@ def test_wan() -> None:
     near, far = measured("wan", *options.split())["learners"]
     assert far["rtt_ms"] >= 200
     assert near["merged_share"] > 0
-    assert near["simulated_share"] > far["simulated_share"] > 0.7
+    assert near["planned_share"] > far["planned_share"] > 0.7
 
 
 @pytest.mark.slow

@@ -1,0 +1,95 @@
+"""`diloco plan`. Heavy modules are imported inside the command."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ..common.config import LocalOptions, TaskSettings
+from ..common.errors import SettingError
+from ..common.printable import json_line
+from ..common.process.loading import loading
+from ..common.process.stdio import echo
+from ..simulator.settings import PlanRequest
+from .environment import EnvironmentCommand
+from .options_from_settings import AS_JSON, explicit_options, options_of
+from .simulate import progress_printer
+
+if TYPE_CHECKING:
+    from ..simulator.plan import Forecast
+
+
+@click.command(cls=EnvironmentCommand)
+@options_of(TaskSettings, "model", "revision", "lora", "lora_targets")
+@options_of(PlanRequest)
+@AS_JSON
+def plan(*, as_json: bool, **options: Any) -> None:
+    """Recommend settings for your machines, and predict the run.
+
+    Prints the sync interval, each machine's merged share, join time and traffic, the syncer's memory and disk, the
+    duration, and anything that will not work. It simulates the run without training, and downloads no weights.
+
+    Example: diloco plan --params 1e9 --step-seconds 2 --machines "3:rtt_ms=100,up_mbit=50,down_mbit=200 4:slowdown=2"
+    """
+    request, task = PlanRequest.of(options), TaskSettings.of(options)
+    if bool(request.params) == bool(task.model):
+        raise SettingError("give the model either as --model NAME or as its size, such as --params 1e9")
+    with loading():
+        from ..common.log import configure
+        from ..simulator.plan import ASSUMED_TENSORS, forecast
+
+    configure("plan", level="error")  # the warnings of simulated learners would repeat the plan's own
+    size = _trainable_size() if task.model else (round(request.params), ASSUMED_TENSORS)
+    result = forecast(request, *size, on_progress=progress_printer("simulating step"))
+    echo(json_line(asdict(result)) if as_json else _describe(result))
+
+
+def _trainable_size() -> tuple[int, int]:
+    """Return the numbers of trainable parameters and tensors of --model."""
+    from ..learner.task.hub import new_task_settings
+    from ..learner.task.huggingface_task import HuggingFaceTask
+
+    settings = new_task_settings(explicit_options(click.get_current_context()))
+    task = HuggingFaceTask(settings, local=LocalOptions(model=settings.model))
+    task.check()
+    sizes = [parameter.numel() for parameter in task.skeleton().parameters() if parameter.requires_grad]
+    return sum(sizes), len(sizes)
+
+
+def _describe(run: Forecast) -> str:
+    from ..monitor.watch import duration, size
+    from ..simulator.tables import table
+
+    rows = [
+        [
+            m.name,
+            f"{m.step_seconds:g} s",
+            "-" if m.merged_share is None else f"{m.merged_share:.0%}",
+            duration(m.join_seconds),
+            size(m.bytes_up),
+            size(m.bytes_down),
+        ]
+        for m in run.machines
+    ]
+    received, sent = sum(m.bytes_up or 0 for m in run.machines), sum(m.bytes_down or 0 for m in run.machines)
+    broker_mbit = math.ceil(len(run.machines) * max(run.needed_up_mbit, run.needed_down_mbit))
+    memory = f"{size(run.syncer_memory_bytes)} of memory ({size(run.syncer_min_memory_bytes)} if it spills to disk)"
+    is_extrapolated = run.simulated_steps < run.steps
+    return "\n".join(
+        [
+            f"model     {run.parameters:,} trainable parameters in {run.fragments} fragments",
+            f"settings  --steps {run.steps} --sync-every {run.sync_every} ({run.reason})",
+            f"duration  {duration(run.seconds)}, including {duration(run.startup_seconds)} to start"
+            + is_extrapolated * f" (extrapolated from {run.simulated_steps} steps)",
+            f"links     each machine needs {run.needed_up_mbit:g} Mbit/s up and {run.needed_down_mbit:g} Mbit/s down",
+            f"broker    needs {broker_mbit:,} Mbit/s plus joins; receives {size(received)} and sends {size(sent)}",
+            f"syncer    {memory}, {size(run.syncer_disk_bytes)} of storage",
+            "",
+            table(["machine", "step", "merged share", "join", "upload", "download"], rows),
+            "",
+            *([f"problem: {problem}" for problem in run.problems] or ["No problems found."]),
+        ]
+    )

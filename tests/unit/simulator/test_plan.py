@@ -1,0 +1,98 @@
+"""`diloco plan`. A real run is compared with its plan in tests/system/test_bench.py."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from dataclasses import replace
+from pathlib import Path
+from textwrap import indent
+from typing import Any
+
+import pytest
+from decoupled_diloco.cli.commands import run_command
+from decoupled_diloco.common.config import RunSettings
+from decoupled_diloco.simulator.plan import Forecast, forecast
+from decoupled_diloco.simulator.settings import FailureModel, PlanRequest
+from decoupled_diloco.simulator.virtual_run import counting_run, in_cluster
+
+PARAMETERS = 10**7
+
+
+def planned(**options: Any) -> Forecast:
+    return forecast(PlanRequest(**{"step_seconds": 0.2, "steps": 240} | options), PARAMETERS, 24)
+
+
+def test_the_example_of_the_page_is_what_the_command_prints(capsys: pytest.CaptureFixture[str]) -> None:
+    page = (Path(__file__).parents[3] / "docs" / "plan.md").read_text()
+    command = next(line for line in page.splitlines() if line.startswith("    diloco plan"))
+    assert run_command(shlex.split(command)[1:]) == 0
+    assert indent(capsys.readouterr().out, "    ") in page
+
+
+def test_link_rates_agree_with_simulate_bandwidth(capsys: pytest.CaptureFixture[str]) -> None:
+    options = "--params 1e9 --step-seconds 2 --sync-every 12 --codec-down bf16 --json"
+    assert run_command(f"simulate bandwidth {options} --utilization 0.99999".split()) == 0
+    assert run_command(f"plan {options} --steps 12".split()) == 0
+    bandwidth, plan = map(json.loads, capsys.readouterr().out.splitlines())
+    for direction in ("up", "down"):
+        expected = 1000 * bandwidth["this_system"][f"learner_{direction}"]
+        assert plan[f"needed_{direction}_mbit"] == pytest.approx(expected, rel=0.005)
+
+
+def test_an_extrapolated_plan_agrees_with_a_simulation_of_the_whole_run() -> None:
+    request = PlanRequest(step_seconds=0.2, steps=1500, machines="2:rtt_ms=100,down_mbit=50,life_steps=400")
+    plan = forecast(request, PARAMETERS)
+    assert (plan.sync_every, plan.reason, plan.problems) == (24, "the default", [])
+    assert plan.simulated_steps < 600
+    run = counting_run(RunSettings(steps=1500), PARAMETERS, 1000)
+    whole = in_cluster(run, replace(request.cluster(), params=PARAMETERS), FailureModel()).run()
+    assert plan.seconds == pytest.approx(whole.virtual_seconds, rel=0.03)
+    for machine, row in zip(plan.machines, whole.learners, strict=True):
+        assert machine.merged_share == pytest.approx(row.merged_share, abs=0.03)
+        assert machine.bytes_down == pytest.approx(row.bytes_down, rel=0.05)
+
+
+def test_the_recommended_interval_serves_a_thin_link_but_not_at_any_price() -> None:
+    plan = planned(steps=500, machines="2:down_mbit=9 3:down_mbit=0.5")
+    assert plan.reason == "for the link of learner-2; otherwise 24 would do"
+    assert plan.needed_down_mbit == pytest.approx(9 / 2, rel=0.05)
+    assert [machine.merged_share is not None for machine in plan.machines] == [True, True, False]
+    assert plan.problems[-1].startswith("learner-3 cannot join: its downlink delivers 0.5 Mbit/s")
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ({"steps": 48}, "--steps 48 allows fewer than 10 synchronizations"),
+        ({"machines": "2:down_mbit=9"}, "learner-2 takes 8"),
+        ({"machines": "2:slowdown=40"}, "of its work: each of its steps takes 40.0 global steps"),
+        ({"machines": "3:up_mbit=2"}, "of its work: its link needs --sync-every 129"),
+        ({"machines": "2:down_mbit=40,life_steps=30"}, "learner-2 spends most of its time rejoining"),
+        ({"machines": "1:up_mbit=4 2:up_mbit=4"}, "rounds wait for transfers"),
+    ],
+)
+def test_what_will_not_work_is_named(options: dict[str, Any], problem: str) -> None:
+    (found,) = planned(sync_every=24, **options).problems
+    assert problem in found
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ("--params 1e9", "give --step-seconds"),
+        ("--step-seconds 1", "either as --model NAME or as its size"),
+        ("--step-seconds 1 --params 1e9 --model gpt2", "either as --model NAME or as its size"),
+        ("--step-seconds 1 --params 7", "such as 7e9 for 7B"),
+        ("--step-seconds nan --params 1e9", "--step-seconds must be at least 0"),
+        ("--step-seconds 1 --params 1e9 --lora 8", "--lora needs --model"),
+        ("--step-seconds 1 --params 1e9 --machines 2:speed=3", "cannot read '2:speed=3' in --machines"),
+        ("--step-seconds 1 --params 1e9 --machines 3:rtt_ms=5 --learners 2", "--machines names learner 3"),
+        ("--step-seconds 0.1 --params 1e9 --megabit 1", "longer than the run's 10000 --steps"),
+        ("--step-seconds 1 --params 1e9 --megabit 10 --sync-every 24", "which no machine's downlink delivers"),
+    ],
+)
+def test_an_impossible_request_is_one_error(options: str, error: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command(["plan", *options.split()]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert error in line
