@@ -110,11 +110,10 @@ class Task(ABC):
                 f"--inner-optimizer muon requires PyTorch 2.9 or later, but this machine has {torch.__version__}; "
                 "upgrade PyTorch, or start a run with --inner-optimizer adamw"
             )
-        hidden, groups = set(self.hidden_matrices(model)), []
+        hidden, groups = set(self.hidden_matrices(model)), list[dict[str, Any]]()
         for group in optimizer.param_groups:
             if matrices := [p for p in group["params"] if p in hidden]:
-                groups.append({key: group[key] for key in ("weight_decay", "share") if key in group})
-                groups[-1]["params"] = matrices
+                groups.append({"params": matrices, **{k: group[k] for k in ("weight_decay", "share") if k in group}})
                 group["params"] = [p for p in group["params"] if p not in hidden]
         if not groups:
             raise SettingError(
