@@ -36,6 +36,9 @@ CONTROL_MESSAGES = 10_000
 """High-water mark of every socket of the control plane, in messages."""
 LINGER_SECONDS = 2.0
 """Longest time that closing waits for queued messages to reach a connected broker."""
+CONNECT_SECONDS = 10.0
+"""An unanswered connection attempt is replaced after this time. TCP alone would keep trying for two minutes, during
+which a load balancer keeps routing that attempt to a broker that is gone."""
 HEARTBEAT_SECONDS = 5.0
 SILENCE_SECONDS = 60.0
 """A connection without any traffic for this time, not even a heartbeat, is closed and its queue is freed."""
@@ -129,6 +132,7 @@ def configure(socket: Socket, *, hwm_messages: int, message_bytes: int = MESSAGE
     socket.setsockopt(zmq.LINGER, int(LINGER_SECONDS * 1000))
     socket.setsockopt(zmq.HEARTBEAT_IVL, int(HEARTBEAT_SECONDS * 1000))
     socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, int(SILENCE_SECONDS * 1000))
+    socket.setsockopt(zmq.CONNECT_TIMEOUT, int(CONNECT_SECONDS * 1000))
     socket.setsockopt(zmq.RECONNECT_IVL, 100)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, 2000)
     socket.setsockopt(zmq.IPV6, 1)
