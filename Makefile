@@ -5,6 +5,8 @@ BIN := $(VENV)/bin
 DONE := $(VENV)/.installed
 EXTRAS := $(VENV)/.extras-installed
 S3 := $(VENV)/.s3-installed
+HELM := $(VENV)/.helm-installed
+WITH_HELM := PATH="$$PATH:$(abspath $(VENV))/helm/bin"
 CONDA_TOOL ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 INSTALL := pip install --quiet --disable-pip-version-check --constraint constraints.txt
 UPGRADE ?= --upgrade
@@ -13,7 +15,7 @@ SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Each of the hundreds of processes that the tests start would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-slurm test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
+.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-helm test-kubernetes test-slurm test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -71,7 +73,21 @@ test-compose: setup ## run the tests that need a Docker Engine (skipped without)
 	$(BIN)/pytest -m compose tests/compose
 
 test-compose-smoke: setup ## the same with only the README's compose section
-	$(BIN)/pytest -m compose tests/compose/test_readme_section.py tests/compose/test_overlays.py
+	$(BIN)/pytest -m compose tests/compose/test_readme_section.py tests/compose/test_overlays.py tests/compose/test_images.py
+
+$(HELM): $(DONE)
+	$(BIN)/$(INSTALL) pyyaml
+	@command -v helm >/dev/null || test -x $(VENV)/helm/bin/helm || { \
+		test -n "$(CONDA_TOOL)" || { echo "put helm on the PATH, or install micromamba or conda" >&2; exit 1; }; \
+		"$(CONDA_TOOL)" create --quiet --yes --prefix "$(abspath $(VENV))/helm" --override-channels -c conda-forge kubernetes-helm; }
+	@touch $(HELM)
+
+test-helm: $(HELM) ## install Helm (from conda-forge), lint the chart, and check what it renders and rejects
+	$(WITH_HELM) helm lint --strict deploy/helm --set image=diloco:test
+	$(WITH_HELM) $(BIN)/pytest -m helm tests/kubernetes
+
+test-kubernetes: $(HELM) ## test the chart on a cluster: make test-kubernetes KUBE_CONTEXT=NAME IMAGE=NAME
+	$(WITH_HELM) $(BIN)/pytest -m kubernetes --durations=0 tests/kubernetes
 
 test-slurm: setup ## test the batch scripts on a private Slurm cluster (skipped without Slurm and munge)
 	$(BIN)/pytest -m slurm tests/slurm

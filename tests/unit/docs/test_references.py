@@ -24,7 +24,7 @@ SOURCES = [
 ]
 CODE = [path for path in SOURCES if "tests" not in path.relative_to(ROOT).parts]
 PROSE = re.compile(r'"""(?:.|\n)*?"""|#.*')
-FILES = {path.name for path in [*PAGES, *SOURCES, *(ROOT / "compose").iterdir()]}
+FILES = {path.name for path in [*PAGES, *SOURCES, *(ROOT / "compose").iterdir(), *(ROOT / "deploy").rglob("*")]}
 MADE_BY_A_USER = {"compose/.env", "train.py", "run_clm.py"}
 OTHERS_OPTIONS = {
     "--standalone",
@@ -45,6 +45,8 @@ OTHERS_OPTIONS = {
     "--signal",
     "--time",  # Slurm
     "--env",  # SkyPilot
+    "--build-arg",  # docker build
+    "--reuse-values",  # helm
     "--help",
     "--strict",
     "--scan",
@@ -64,7 +66,7 @@ def prose(path: Path) -> str:
 @cache
 def names() -> set[str]:
     """Every word of the code, docstrings and comments left out; and of what is neither Python nor a page."""
-    others = [*(ROOT / "compose").iterdir(), ROOT / "Makefile", ROOT / "pyproject.toml"]
+    others = [*(ROOT / "compose").iterdir(), ROOT / "Makefile", ROOT / "pyproject.toml", *(ROOT / "deploy").rglob("*")]
     texts = [PROSE.sub("", path.read_text(encoding="utf-8")) for path in SOURCES]
     texts += [path.read_text(encoding="utf-8") for path in others if path.is_file()]
     return set(re.findall(r"\w+", "\n".join(texts)))
@@ -126,7 +128,7 @@ def unknown_commands(path: Path) -> Iterator[str]:
 def unknown_options(path: Path) -> Iterator[str]:
     known = options() | OTHERS_OPTIONS
     for shown in code(prose(path)):
-        if "-->" in shown or shown.startswith(("python ", "redis-cli ")):  # a drawing, and what is no command of ours
+        if "-->" in shown or shown.startswith(("python ", "redis-cli ", "helm ", "kubectl ", "docker build ")):
             continue
         yield from set(re.findall(r"(?<![\w-])--[a-z][a-z-]*", shown)) - known
 

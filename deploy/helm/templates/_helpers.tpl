@@ -1,0 +1,99 @@
+{{- define "diloco.run" -}}
+{{ .Values.run | default .Release.Name }}
+{{- end }}
+
+{{- define "diloco.secret" -}}
+{{ .Values.keys.existingSecret | default (print .Release.Name "-keys") }}
+{{- end }}
+
+{{- define "diloco.claim" -}}
+{{ .Values.storage.existingClaim | default (print .Release.Name "-storage") }}
+{{- end }}
+
+{{- define "diloco.address" -}}
+{{ .Values.hub.address | default (printf "tcp://%s-broker:%d" .Release.Name (int .Values.broker.service.port)) }}
+{{- end }}
+
+{{/* Takes (list $ COMPONENT). */}}
+{{- define "diloco.labels" -}}
+app.kubernetes.io/name: decoupled-diloco
+app.kubernetes.io/instance: {{ (first .).Release.Name }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* Takes (list $ COMPONENT). */}}
+{{- define "diloco.metadata" -}}
+name: {{ (first .).Release.Name }}-{{ last . }}
+labels: {{- include "diloco.labels" . | nindent 2 }}
+{{- end }}
+
+{{/* The start of a pod template, up to the common fields of its spec. Takes (list $ COMPONENT). */}}
+{{- define "diloco.pod" -}}
+{{- $values := (first .).Values }}
+{{- $own := get $values (last .) -}}
+metadata:
+  labels: {{- include "diloco.labels" . | nindent 4 }}
+  annotations: {{ toJson $own.podAnnotations }}
+spec:
+  enableServiceLinks: false
+  automountServiceAccountToken: false
+  # Otherwise the main process has PID 1, which ignores SIGTERM until it has installed a handler.
+  shareProcessNamespace: true
+  securityContext: {{ toJson $values.podSecurityContext }}
+  imagePullSecrets: {{ toJson $values.imagePullSecrets }}
+  {{- range $field := list "serviceAccountName" "terminationGracePeriodSeconds" "nodeSelector" "tolerations" "affinity" }}
+  {{- with get $own $field }}
+  {{ $field }}: {{ toJson . }}
+  {{- end }}
+  {{- end }}
+{{- end }}
+
+{{/* The common fields of a container. Takes (list $ IMAGE). */}}
+{{- define "diloco.container" -}}
+image: {{ last . | quote }}
+imagePullPolicy: {{ (first .).Values.imagePullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+{{- end }}
+
+{{- define "diloco.command" -}}
+command: [diloco, --error-file, /dev/termination-log]
+{{- end }}
+
+{{/* A probe that sends a message through the broker and waits for a heartbeat of the run. */}}
+{{- define "diloco.runProbe" -}}
+exec: {command: [diloco, doctor, --quick, --require-run]}
+periodSeconds: 15
+timeoutSeconds: 15
+{{- end }}
+
+{{/* The volume with one role's key. Takes (list $ ROLE). */}}
+{{- define "diloco.keyVolume" -}}
+name: key
+secret:
+  secretName: {{ include "diloco.secret" (first .) }}
+  items: [{key: {{ last . }}.key, path: key}]
+{{- end }}
+
+{{/* A map of settings as options: {syncEvery: 50, holdOut: false} gives --sync-every=50 and --no-hold-out. */}}
+{{- define "diloco.options" -}}
+{{- range $name, $value := . }}
+{{- if not (kindIs "bool" $value) }}
+- {{ printf "--%s=%s" (kebabcase $name) (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
+{{- else if eq $name "holdOut" }}
+- --{{ ternary "" "no-" $value }}hold-out
+{{- else if $value }}
+- --{{ kebabcase $name }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "diloco.syncerOptions" -}}
+{{- $settings := deepCopy .Values.settings }}
+{{- if $settings.model }}
+{{- $settings = omit $settings "data" }}
+{{- else if and .Values.learner.command (not (hasKey $settings "ownModel")) }}
+{{- $settings = set $settings "ownModel" true }}
+{{- end }}
+{{- include "diloco.options" (set $settings "run" (include "diloco.run" .)) | trim }}
+{{- end }}

@@ -1,0 +1,83 @@
+{{- /*
+A hook that checks the settings of a new run, and creates its keys unless they exist. Helm cannot generate CURVE keys,
+and a Secret that Helm does not own survives upgrades and rollbacks.
+*/}}
+{{- if .Values.hub.enabled }}
+{{- $hasKeys := or .Values.keys.existingSecret (lookup "v1" "Secret" .Release.Namespace (include "diloco.secret" .)) }}
+{{- $createsKeys := and .Values.keys.enabled (not $hasKeys) }}
+{{- $name := print .Release.Name "-setup" }}
+{{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- if $createsKeys }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "diloco.metadata" (list . "setup") | nindent 2 }}
+  annotations: {{ toJson $hook }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- include "diloco.metadata" (list . "setup") | nindent 2 }}
+  annotations: {{ toJson $hook }}
+rules:
+  - {apiGroups: [""], resources: [secrets], verbs: [create]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- include "diloco.metadata" (list . "setup") | nindent 2 }}
+  annotations: {{ toJson $hook }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects: [{kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace | quote }}}]
+{{- end }}
+{{- if or $createsKeys .Release.IsInstall }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "diloco.metadata" (list . "setup") | nindent 2 }}
+  annotations: {{ merge (dict "helm.sh/hook-weight" "1" "helm.sh/hook-output-log-policy" "hook-failed") $hook | toJson }}
+spec:
+  backoffLimit: 2
+  podFailurePolicy:
+    rules:
+      - {action: FailJob, onExitCodes: {operator: In, values: [2]}}
+  template:
+    metadata:
+      labels: {{- include "diloco.labels" (list . "setup") | nindent 8 }}
+    spec:
+      restartPolicy: Never
+      enableServiceLinks: false
+      securityContext: {{ toJson .Values.podSecurityContext }}
+      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+      nodeSelector: {{ toJson .Values.syncer.nodeSelector }}
+      tolerations: {{ toJson .Values.syncer.tolerations }}
+      automountServiceAccountToken: {{ $createsKeys }}
+      {{- if $createsKeys }}
+      serviceAccountName: {{ $name }}
+      {{- end }}
+      containers:
+        {{- if $createsKeys }}
+        - name: keys
+          {{- include "diloco.container" (list . .Values.image) | nindent 10 }}
+          {{- include "diloco.command" . | nindent 10 }}
+          args: [keys, secret, {{ include "diloco.secret" . }}, --run, {{ include "diloco.run" . | quote }}, --create]
+          resources: {{ toJson .Values.broker.resources }}
+        {{- end }}
+        {{- /* During an upgrade, the running syncer may hold these volumes. */}}
+        {{- if .Release.IsInstall }}
+        - name: check
+          {{- include "diloco.container" (list . .Values.image) | nindent 10 }}
+          {{- include "diloco.command" . | nindent 10 }}
+          args:
+            - syncer
+            - --check
+            {{- include "diloco.syncerOptions" . | nindent 12 }}
+          env: {{ toJson .Values.syncer.env }}
+          envFrom: {{ toJson .Values.syncer.envFrom }}
+          volumeMounts: {{ toJson .Values.syncer.volumeMounts }}
+          resources: {{ toJson .Values.syncer.resources }}
+      volumes: {{ toJson .Values.syncer.volumes }}
+        {{- end }}
+{{- end }}
+{{- end }}

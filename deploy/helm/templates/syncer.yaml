@@ -1,0 +1,97 @@
+{{- if .Values.hub.enabled }}
+{{- $syncer := .Values.syncer }}
+{{- if not (or .Values.storage.url .Values.storage.existingClaim) }}
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  {{- include "diloco.metadata" (list . "storage") | nindent 2 }}
+  annotations: {helm.sh/resource-policy: keep}
+spec:
+  accessModes: [{{ .Values.storage.accessMode }}]
+  resources: {requests: {storage: {{ .Values.storage.size }}}}
+  {{- with .Values.storage.className }}
+  storageClassName: {{ . }}
+  {{- end }}
+---
+{{- end }}
+# Not part of the pod template, so that scaling the learners does not restart the syncer.
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "diloco.metadata" (list . "syncer") | nindent 2 }}
+data:
+  DILOCO_LEARNERS: {{ .Values.learner.replicas | quote }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{- include "diloco.metadata" (list . "syncer") | nindent 2 }}
+spec:
+  replicas: {{ ternary 2 1 $syncer.spare }}
+  strategy: {type: Recreate}
+  selector:
+    matchLabels: {{- include "diloco.labels" (list . "syncer") | nindent 6 }}
+  template:
+    {{- include "diloco.pod" (list . "syncer") | nindent 4 }}
+      {{- if not $syncer.affinity }}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {{- include "diloco.labels" (list . "syncer") | nindent 20 }}
+      {{- end }}
+      containers:
+        - name: syncer
+          {{- include "diloco.container" (list . .Values.image) | nindent 10 }}
+          {{- include "diloco.command" . | nindent 10 }}
+          args:
+            - syncer
+            - --keep-serving
+            - --dir=/tmp/run
+            {{- include "diloco.syncerOptions" . | nindent 12 }}
+          workingDir: /tmp
+          envFrom: {{ prepend $syncer.envFrom (dict "configMapRef" (dict "name" (print .Release.Name "-syncer"))) | toJson }}
+          # As variables, these also apply to `diloco status`, `export` and `stop` under `kubectl exec`.
+          env:
+            {{- range $syncer.env }}
+            - {{ toJson . }}
+            {{- end }}
+            {{- if .Values.keys.enabled }}
+            - {name: DILOCO_KEY, value: /keys/key}
+            - name: REDISCLI_AUTH
+              valueFrom: {secretKeyRef: {name: {{ include "diloco.secret" . }}, key: redis-password, optional: true}}
+            {{- end }}
+            - name: DILOCO_BROKER
+              value: {{ include "diloco.address" . }}
+            - name: DILOCO_STORAGE
+              value: {{ .Values.storage.url | default (print "/storage/" (include "diloco.run" .)) | quote }}
+            - name: DILOCO_REDIS
+              {{- $login := ternary ":$(REDISCLI_AUTH)@" "" .Values.keys.enabled }}
+              value: {{ .Values.redis.url | default (printf "redis://%s%s-redis:6379/0" $login .Release.Name) | quote }}
+          resources: {{ toJson $syncer.resources }}
+          # No liveness probe: a syncer is also silent while it recovers a large model, or while the broker is down.
+          readinessProbe: {{- include "diloco.runProbe" . | nindent 12 }}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+            {{- if .Values.keys.enabled }}
+            - {name: key, mountPath: /keys}
+            {{- end }}
+            {{- if not .Values.storage.url }}
+            - {name: storage, mountPath: /storage}
+            {{- end }}
+            {{- range $syncer.volumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        {{- if .Values.keys.enabled }}
+        - {{- include "diloco.keyVolume" (list . "syncer") | nindent 10 }}
+        {{- end }}
+        {{- if not .Values.storage.url }}
+        - {name: storage, persistentVolumeClaim: {claimName: {{ include "diloco.claim" . }}}}
+        {{- end }}
+        {{- range $syncer.volumes }}
+        - {{ toJson . }}
+        {{- end }}
+{{- end }}

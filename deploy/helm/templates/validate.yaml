@@ -1,0 +1,27 @@
+{{- /* Rules that span several values, with better messages than the schema could give. */}}
+{{- with .Values }}
+{{- if not .image | and (or .hub.enabled (not .learner.image)) }}
+{{- fail "set image to an image built with `docker build -f compose/Dockerfile --target learner .`" }}
+{{- end }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" $.Release.Name) }}
+{{- fail "the release's name must start with a letter, and have at most 40 lower-case letters, digits and dashes" }}
+{{- end }}
+{{- if eq .hub.enabled (not (empty .hub.address)) }}
+{{- fail "to join an existing run, set both hub.enabled=false and hub.address=tcp://HOST:PORT" }}
+{{- end }}
+{{- if and (not .hub.enabled) .keys.enabled (not .keys.existingSecret) }}
+{{- fail "without a hub, set keys.existingSecret to a Secret that holds the run's learner.key" }}
+{{- end }}
+{{- if and (not .hub.enabled) (omit .settings "data" "model") }}
+{{- fail "without a hub, the settings come from the run; only settings.data and settings.model can be set" }}
+{{- end }}
+{{- if and .storage.url .storage.existingClaim }}
+{{- fail "set either storage.url or storage.existingClaim" }}
+{{- end }}
+{{- if and .syncer.spare (not .storage.url) (ne .storage.accessMode "ReadWriteMany") }}
+{{- fail "a spare syncer shares the storage; set storage.url, or storage.accessMode=ReadWriteMany" }}
+{{- end }}
+{{- if and (gt (int .learner.gpus) 1) (not .learner.command) }}
+{{- fail "the built-in learner uses one GPU; set learner.gpus=1 and raise learner.replicas, or set learner.command" }}
+{{- end }}
+{{- end }}

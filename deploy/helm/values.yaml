@@ -1,0 +1,118 @@
+# The guide is docs/kubernetes.md.
+
+# Required. Build it with: docker build -f compose/Dockerfile --target learner .
+image: ""
+imagePullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# The run's name. Defaults to the release's name.
+run: ""
+
+# Options of `diloco syncer` in camel case, such as {steps: 1000, syncEvery: 50, model: gpt2, lora: 8}.
+# Once the run has started, only `steps` can change, and only upwards.
+settings: {}
+
+hub:
+  # Whether to install the broker, the syncer and Redis.
+  enabled: true
+  # Without a hub: the address of the run's broker, tcp://HOST:PORT.
+  address: ""
+
+keys:
+  # If false, any client that can reach the broker may join, read the model and change it.
+  enabled: true
+  # Without a hub: a Secret with the entry learner.key. With a hub: a Secret from `diloco keys secret`.
+  # By default, the chart creates RELEASE-keys, which upgrades and `helm uninstall` keep.
+  existingSecret: ""
+
+# Checkpoints, the write-ahead log and the model. By default, a new volume claim that `helm uninstall` keeps.
+storage:
+  # An object store instead: s3://BUCKET/PREFIX, gs:// or az://. Pass its credentials in syncer.envFrom.
+  url: ""
+  existingClaim: ""
+  className: ""
+  # About 40 bytes per trained parameter.
+  size: 10Gi
+  accessMode: ReadWriteOnce
+
+learner:
+  replicas: 2
+  # Your own image, with this package installed. Defaults to `image`.
+  image: ""
+  # Your own script, such as [torchrun, --standalone, --nproc-per-node, gpu, train.py]. Defaults to the built-in task.
+  command: []
+  # NVIDIA GPUs per learner.
+  gpus: 0
+  # At most the preemption notice of your nodes. The built-in learner uploads its unmerged work for 5 s less.
+  terminationGracePeriodSeconds: 30
+  # How often each learner is replaced after a failure. Evictions do not count.
+  backoffLimit: 10
+  # The built-in learner uses as many threads as it requests CPUs.
+  resources:
+    requests: {cpu: 1, memory: 1Gi}
+  env: []
+  envFrom: []
+  volumes: []
+  volumeMounts: []
+  serviceAccountName: ""
+  podAnnotations: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+
+syncer:
+  # Run a second syncer that takes over if the first one fails. Needs storage.url or ReadWriteMany.
+  spare: false
+  # Time to save a checkpoint. If it is cut short, the next syncer replays the write-ahead log.
+  terminationGracePeriodSeconds: 120
+  # With a memory limit, the syncer keeps the state that exceeds it on the node's disk.
+  resources:
+    requests: {cpu: 250m, memory: 1Gi}
+  env: []
+  envFrom: []
+  volumes: []
+  volumeMounts: []
+  serviceAccountName: ""
+  podAnnotations: {}
+  nodeSelector: {}
+  tolerations: []
+  # By default, the syncers prefer different nodes.
+  affinity: {}
+
+broker:
+  service:
+    # NodePort or LoadBalancer admits learners from outside the cluster.
+    type: ClusterIP
+    port: 5550
+    # 0 lets Kubernetes choose.
+    nodePort: 0
+    annotations: {}
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  podAnnotations: {}
+  nodeSelector: {}
+  # The run pauses without its broker, so it leaves a failed node after 10 s instead of 5 minutes.
+  tolerations:
+    - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
+    - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
+  affinity: {}
+
+redis:
+  # An external Redis instead, such as redis://:$(PASSWORD)@HOST:6379/0, with PASSWORD in syncer.env or syncer.envFrom.
+  url: ""
+  image: redis:7-alpine
+  resources:
+    requests: {cpu: 20m, memory: 64Mi}
+  podAnnotations: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+
+# With the containers' fixed settings, this meets the restricted Pod Security Standard.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}

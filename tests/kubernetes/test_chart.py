@@ -1,0 +1,109 @@
+"""What the chart renders and rejects. These tests need Helm, but no cluster."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+import click
+import pytest
+from decoupled_diloco.cli.commands import group
+from decoupled_diloco.common.config import DERIVED, RunSettings, TaskSettings
+from kubernetes_cluster import CHART, execute
+
+pytestmark = pytest.mark.helm
+
+TEMPLATE = ("helm", "template", "demo", str(CHART), "--kube-version=1.31.0", "--set=image=diloco:test")
+NO_HUB = ("hub.enabled=false", "hub.address=tcp://hub:5550", "keys.existingSecret=far")
+
+
+def render(*settings: str, values: str = "{}") -> dict[str, Any]:
+    """The rendered objects, by kind and component."""
+    import yaml
+
+    output = execute(*TEMPLATE, "--values=-", *(f"--set={each}" for each in settings), stdin=values).stdout
+    objects = filter(None, yaml.safe_load_all(output))
+    return {f"{each['kind']}/{each['metadata']['labels']['app.kubernetes.io/component']}": each for each in objects}
+
+
+def pod(workload: Any) -> Any:
+    return workload["spec"]["template"]["spec"]
+
+
+def options(workload: Any) -> dict[str, Any]:
+    """The options of a workload's last container, as the real command parses them."""
+    name, *arguments = pod(workload)["containers"][-1]["args"]
+    command: click.Command = group.commands[name]
+    return command.make_context(name, arguments).params
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ("learner.replica=3", "replica"),
+        ("learners.replicas=3", "learners"),
+        ("settings.setps=3", "setps"),
+        ("settings.steps=many", "steps"),
+        ("learner.resources.request.cpu=1", "request"),
+        ("broker.service.type=Nodeport", "type"),
+        ("image=", "set image to"),
+        ("hub.enabled=false", "hub.address"),
+        ("hub.address=tcp://hub:5550", "hub.enabled=false"),
+        (",".join(NO_HUB[:2]), "keys.existingSecret"),
+        (",".join((*NO_HUB, "settings.steps=5")), "the settings come from the run"),
+        ("syncer.spare=true", "ReadWriteMany"),
+        ("learner.gpus=2", "uses one GPU"),
+    ],
+)
+def test_a_misspelled_or_contradictory_value_is_rejected(setting: str, message: str) -> None:
+    done = execute(*TEMPLATE, f"--set={setting}", check=False)
+    assert done.returncode
+    assert message in done.stderr.decode()
+
+
+def test_every_setting_of_a_run_reaches_the_syncer() -> None:
+    schema = json.loads((CHART / "values.schema.json").read_text())["properties"]["settings"]["properties"]
+    names = {re.sub("[A-Z]", lambda match: f"_{match[0].lower()}", name): name for name in schema}
+    assert names.keys() >= {*RunSettings.types(), *TaskSettings.types()} - {"run", *DERIVED}
+    defaults = {option.name: option.default for option in group.commands["syncer"].params}
+    given = {name: default for name in names if isinstance(default := defaults[name], int | float | str)}
+    given |= {name: not value for name, value in given.items() if isinstance(value, bool)}
+    given |= {"steps": 10_000_000, "inner_lr": 2e-7}
+    rendered = render(values=json.dumps({"settings": {names[name]: value for name, value in given.items()}}))
+    for workload in ("Deployment/syncer", "Job/setup"):
+        assert options(rendered[workload]).items() >= given.items()
+    assert options(render("settings.innerLr=0.001")["Deployment/syncer"])["inner_lr"] == 0.001
+
+
+def test_the_job_is_replaced_only_if_its_immutable_part_or_the_length_changes() -> None:
+    def name(*settings: str) -> str:
+        return str(render(*settings)["Job/learner"]["metadata"]["name"])
+
+    assert name() == name("learner.replicas=5") == name("syncer.resources.limits.memory=8Gi")
+    assert len({name(), name("image=diloco:next"), name("learner.backoffLimit=1"), name("settings.steps=900")}) == 4
+
+
+def test_a_release_without_a_hub_has_only_learners_and_they_see_only_their_key() -> None:
+    rendered = render(*NO_HUB, "learner.gpus=1", "learner.terminationGracePeriodSeconds=120")
+    assert list(rendered) == ["Job/learner"]
+    job = rendered["Job/learner"]
+    secrets = [volume["secret"] for volume in pod(job)["volumes"] if "secret" in volume]
+    assert secrets == [{"secretName": "far", "items": [{"key": "learner.key", "path": "key"}]}]
+    assert pod(job)["containers"][0]["resources"]["limits"] == {"nvidia.com/gpu": 1}
+    assert (options(job)["device"], options(job)["notice_seconds"]) == ("cuda", 115)
+
+
+def test_an_object_store_and_an_external_redis_replace_the_claim_and_the_server() -> None:
+    rendered = render("storage.url=s3://bucket/demo", "redis.url=redis://cache:6379/1", "syncer.spare=true")
+    assert not [name for name in rendered if name.endswith(("/storage", "/redis"))]
+    syncer = rendered["Deployment/syncer"]
+    variables = {each["name"]: each.get("value") for each in pod(syncer)["containers"][0]["env"]}
+    assert (variables["DILOCO_STORAGE"], variables["DILOCO_REDIS"]) == ("s3://bucket/demo", "redis://cache:6379/1")
+    assert syncer["spec"]["replicas"] == 2
+
+
+def test_without_keys_nothing_refers_to_a_secret() -> None:
+    rendered = render("keys.enabled=false")
+    assert "secret" not in json.dumps(rendered).lower().replace("imagepullsecrets", "")
+    assert options(rendered["Deployment/broker"])["insecure"]
