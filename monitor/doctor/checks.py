@@ -145,7 +145,8 @@ def _capacity(link: Link, beat: Beat, settings: RunSettings) -> Check:
     if upload_steps > UTILIZATION * H:  # it is called for a subset of the fragments
         share *= UTILIZATION * H / upload_steps
     can_join = down > needed_down
-    if not can_join or transit_steps > settings.max_lead * H + 1:  # no lead time is long enough
+    is_too_late = transit_steps > settings.max_lead * H + 1  # no lead time is long enough
+    if not can_join or is_too_late:
         share = 0.0
     join = join_seconds(beat.model_bytes, down, needed_down) if can_join else None
     enough = max(sync_every_for_uplink(upload_steps, delay_steps + 1), sync_every_for_downlink(down, needed_down, H))
@@ -167,6 +168,9 @@ def _capacity(link: Link, beat: Beat, settings: RunSettings) -> Check:
         }
         message += "" if can_join else ", so this machine cannot join"
         message += f"; use {causes[max(causes)]}, or start the run with --sync-every {enough} (now {H})"
+    elif is_too_late:
+        status = "fail"
+        message += f"; --max-lead {settings.max_lead:g} is too short for this link, so start the run with the default"
     metrics = {
         "needed_up_mbit": mbit(needed_up),
         "needed_down_mbit": mbit(needed_down),

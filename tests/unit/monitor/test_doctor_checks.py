@@ -88,6 +88,13 @@ def test_a_link_is_judged_and_the_suggested_interval_works(measured: Link, statu
     assert check_capacity(measured, beat(sync_every=check.metrics["suggested_sync_every"])).status == "ok"
 
 
+def test_a_machine_that_no_lead_time_reaches_fails_although_the_interval_suits_it() -> None:
+    check = check_capacity(link(600, 100, 100), beat(sync_every=100, max_lead=0.01))
+    assert (check.status, check.metrics["merged_share"]) == ("fail", 0)
+    assert "--max-lead 0.01 is too short" in check.message
+    assert check_capacity(link(600, 100, 100), beat(sync_every=100)).status == "ok"
+
+
 def test_a_lower_bound_of_the_rate_fails_no_machine_by_itself() -> None:
     assert check_capacity(replace(link(20, 100, 5), down=Rate(5 * MBIT, True)), beat()).status == "warn"
     assert check_capacity(replace(link(20, 1, 5), down=Rate(500 * MBIT, True)), beat()).status == "fail"
