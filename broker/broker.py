@@ -9,6 +9,7 @@ receive only what its role needs.
 
 from __future__ import annotations
 
+import os
 import secrets
 import sys
 from collections.abc import Callable
@@ -37,7 +38,7 @@ BULK_IO_THREADS = min(8, usable_cores())
 """libzmq's threads that copy and encrypt bulk, for each subscriber anew; it gives a new connection to the least used
 one. The control plane has one of its own."""
 RESERVED_FILES, FILES_PER_CONNECTION = 64, 4
-"""A connection takes three files. The fourth is a margin, since libzmq closes its end later than the relay does."""
+"""A connection takes three files. The fourth is for closed connections whose end libzmq has not closed yet."""
 
 
 class Broker:
@@ -178,6 +179,7 @@ def _bind(socket: Socket) -> str:
     """Bind `socket` to a new Unix address, and return that address in the form that `socket.connect` takes."""
     if sys.platform == "linux":  # an abstract address needs no writable folder, and a kill leaves no file behind
         name = f"diloco-{secrets.token_hex(8)}"
+        socket.setsockopt(zmq.IPC_FILTER_PID, os.getpid())  # any local user could bypass the relay's limits
         socket.bind(f"ipc://@{name}")
         return f"\0{name}"
     socket.bind("ipc://*")

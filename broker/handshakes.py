@@ -7,6 +7,11 @@ from typing import Generic, Literal, TypeVar
 
 GREETING_BYTES = 64
 LONG_FRAME = 0x02
+HELLO_BYTES = 202
+FOREIGN_WELCOME = b"\x04\xa8\x07WELCOME" + bytes(160)
+"""A WELCOME command (RFC 26) that no client can decrypt, as if it came from a broker with a different key."""
+FLOOD_SHARE = 1 / 8
+"""A host with a larger share of the unauthenticated connections is treated as the source of a flood."""
 
 T = TypeVar("T", bound=Hashable)
 
@@ -28,21 +33,31 @@ def handshake_result(sent: bytes) -> Literal["accepted", "rejected", "pending"]:
     return "pending"
 
 
+def is_hello_unanswered(received: bytes, sent: bytes) -> bool:
+    """Return whether the client has sent a complete CURVE HELLO, and the broker only its greeting."""
+    is_hello = received.startswith(b"\x05HELLO", GREETING_BYTES + 2)
+    return is_hello and len(received) >= GREETING_BYTES + HELLO_BYTES and len(sent) == GREETING_BYTES
+
+
 class EvictionQueue(Generic[T]):
     """Unauthenticated connections, grouped by host so that a flood evicts its own connections first."""
 
     def __init__(self) -> None:
         self._by_host: dict[str, dict[T, None]] = {}
+        self._by_age: dict[T, None] = {}
 
     def add(self, host: str, connection: T) -> None:
-        self._by_host.setdefault(host, {})[connection] = None
+        self._by_host.setdefault(host, {})[connection] = self._by_age[connection] = None
 
     def discard(self, host: str, connection: T) -> None:
+        self._by_age.pop(connection, None)
         connections = self._by_host.get(host, {})
         connections.pop(connection, None)
         if not connections:
             self._by_host.pop(host, None)
 
     def victim(self) -> T | None:
-        """Return the oldest connection of the host that has the most, or None if the queue is empty."""
-        return next(iter(max(self._by_host.values(), key=len, default=())), None)
+        """Return the oldest connection of the flooding host or, without one, of all hosts; None if there is none."""
+        # If a flood uses a new address for each connection, the busiest host is a learner with its four.
+        busiest = max(self._by_host.values(), key=len, default=self._by_age)
+        return next(iter(busiest if len(busiest) > FLOOD_SHARE * len(self._by_age) else self._by_age), None)

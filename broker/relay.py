@@ -20,7 +20,7 @@ from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..common.net.channels import SIGNATURE_BYTES, Channel
 from ..common.net.sockets import LINGER_SECONDS, SILENCE_SECONDS, Waker
-from .handshakes import EvictionQueue, handshake_result
+from .handshakes import FOREIGN_WELCOME, EvictionQueue, handshake_result, is_hello_unanswered
 
 log = get_logger("broker")
 
@@ -31,6 +31,9 @@ HANDSHAKE_BYTES = 4096
 SLICE_BYTES = 2**18
 """Bytes moved for one connection before the others have their turn, so that bulk traffic cannot starve control."""
 ACCEPTS_PER_TURN = 16
+YOUNG_SECONDS, PAUSE_SECONDS = 2.0, 0.004
+"""After evicting a younger connection, the relay pauses accepting. A flood then waits in the kernel's backlog, and a
+distant client behind the same proxy has time for its handshake."""
 SWEEP_SECONDS = 0.25
 LOG_SECONDS = 10.0
 """Minimum interval between warnings about dropped connections."""
@@ -46,6 +49,8 @@ class _Side:
         self.unsent = memoryview(b"")
         """Bytes that this socket has not accepted yet. The other side is not read meanwhile."""
         self.at_eof = False
+        self.is_reset = False
+        """The peer has closed without reading everything."""
         self.events = 0
 
 
@@ -58,7 +63,8 @@ class _Connection:
         self.authenticated = False
         self.received = self.sent = b""
         """The handshake so far, from and to the client."""
-        self.deadline = time.monotonic() + HANDSHAKE_SECONDS
+        self.opened_at = time.monotonic()
+        self.deadline = self.opened_at + HANDSHAKE_SECONDS
 
     @property
     def sides(self) -> tuple[_Side, ...]:
@@ -95,6 +101,10 @@ class Relay(threading.Thread):
         self._listener = _listen(host, port)
         self._backends, self._max_connections, self._on_failure = backends, max_connections, on_failure
         self._unauthenticated = EvictionQueue[_Connection]()
+        self._closing: set[_Side] = set()
+        """Backends of closed connections, until libzmq has closed its end. It aborts if it runs out of files."""
+        self._paused_until: float | None = 0.0
+        """When the listener is polled again; None while it is."""
         self._buffer = memoryview(bytearray(SLICE_BYTES))
         self._waker = Waker()
         self._selector = selectors.DefaultSelector()
@@ -111,17 +121,18 @@ class Relay(threading.Thread):
             self.join()
         for connection in list(self.connections):
             self._close(connection)
+        for side in self._closing:
+            side.socket.close()
         self._selector.close()
         self._listener.close()
         self._waker.close()
 
     def run(self) -> None:
         try:
-            self._selector.register(self._listener, selectors.EVENT_READ)
             self._selector.register(self._waker, selectors.EVENT_READ)
             while not self._stopping:
                 self._turn()
-            self._selector.unregister(self._listener)
+            self._pause(math.inf)
             self._selector.unregister(self._waker)
             deadline = time.monotonic() + LINGER_SECONDS
             while any(each.authenticated for each in self.connections) and time.monotonic() < deadline:
@@ -132,10 +143,15 @@ class Relay(threading.Thread):
             self._on_failure()
 
     def _turn(self) -> None:
-        for key, events in self._selector.select(SWEEP_SECONDS):
+        if self._paused_until is not None and time.monotonic() >= self._paused_until:
+            self._paused_until = None
+            self._selector.register(self._listener, selectors.EVENT_READ)
+        for key, events in self._selector.select(SWEEP_SECONDS if self._paused_until is None else PAUSE_SECONDS):
             side = key.data
             if key.fileobj is self._listener:
                 self._accept()
+            elif side in self._closing:
+                self._finish_closing(side)
             elif side is not None and side.connection in self.connections:  # it may have been closed in this turn
                 if events & selectors.EVENT_WRITE:
                     self._write(side, side.unsent)
@@ -150,11 +166,14 @@ class Relay(threading.Thread):
 
     def _accept(self) -> None:
         for _ in range(ACCEPTS_PER_TURN):
+            if 2 * len(self._closing) > self._max_connections:  # each still takes two files
+                self._pause(PAUSE_SECONDS)
+                return
             try:
                 client, (host, port, *_) = self._listener.accept()
             except OSError as error:  # usually none is waiting, or the peer has already given up
                 if error.errno in (errno.EMFILE, errno.ENFILE):
-                    time.sleep(0.01)  # the listener stays readable
+                    self._pause(PAUSE_SECONDS)  # the listener stays readable
                 return
             connection = _Connection(client, host.removeprefix("::ffff:"), port)
             self.connections.add(connection)
@@ -162,15 +181,29 @@ class Relay(threading.Thread):
             self._update(connection)
             if len(self.connections) > self._max_connections and (victim := self._unauthenticated.victim()):
                 self._drop(victim, "broker_full" if victim is connection else "evicted")
+                if connection.opened_at - victim.opened_at < YOUNG_SECONDS:
+                    self._pause(PAUSE_SECONDS)
+                    return
+
+    def _pause(self, seconds: float) -> None:
+        if self._paused_until is None:
+            self._selector.unregister(self._listener)
+        self._paused_until = time.monotonic() + seconds
+
+    def _receive(self, side: _Side) -> memoryview | None:
+        """Return the next bytes; empty at the end of the stream, and None if none are waiting."""
+        try:
+            return self._buffer[: side.socket.recv_into(self._buffer)]
+        except BlockingIOError:
+            return None
+        except OSError:
+            side.is_reset = True
+            return self._buffer[:0]
 
     def _read(self, side: _Side) -> None:
         connection = side.connection
-        try:
-            data = self._buffer[: side.socket.recv_into(self._buffer)]
-        except BlockingIOError:
+        if (data := self._receive(side)) is None:
             return
-        except OSError:  # a reset ends the stream too
-            data = self._buffer[:0]
         if not data:
             self._end_of_stream(side)
         elif connection.backend is None:
@@ -184,9 +217,9 @@ class Relay(threading.Thread):
         except BlockingIOError:
             sent = 0
         except OSError:  # the peer has closed, but what it sent before that must still be read
-            sent = len(data)
+            sent, side.is_reset = len(data), True
         side.unsent = data[sent:] if data is side.unsent else memoryview(bytes(data[sent:]))
-        if side.connection.authenticated:
+        if side.connection.authenticated and not side.is_reset:  # a revoked client must not stay by sending
             # libzmq closes silent connections, but the relay cannot see that while it waits for the client.
             side.connection.deadline = time.monotonic() + SILENCE_SECONDS if side.connection.client.unsent else math.inf
 
@@ -226,6 +259,10 @@ class Relay(threading.Thread):
     def _end_of_stream(self, side: _Side) -> None:
         connection = side.connection
         if connection.backend is not None and not connection.authenticated:
+            is_closed_by_broker = side is connection.backend and not side.is_reset
+            if is_closed_by_broker and is_hello_unanswered(connection.received, connection.sent):
+                # libzmq hangs up on a HELLO for a different key. To the client, that would look like an eviction.
+                self._write(connection.client, memoryview(FOREIGN_WELCOME))
             rejected = handshake_result(connection.sent) == "rejected"
             self._drop(connection, "unknown_key" if rejected else "handshake_failed")
         elif connection.backend is not None and side is connection.client:
@@ -254,9 +291,19 @@ class Relay(threading.Thread):
     def _close(self, connection: _Connection) -> None:
         self.connections.remove(connection)
         self._unauthenticated.discard(connection.host, connection)
-        for side in connection.sides:
-            self._register(side, 0)
-            side.socket.close()
+        self._register(connection.client, 0)
+        connection.client.socket.close()
+        if (backend := connection.backend) is not None:
+            with suppress(OSError):
+                backend.socket.shutdown(socket.SHUT_WR)
+            self._closing.add(backend)
+            self._register(backend, selectors.EVENT_READ)
+
+    def _finish_closing(self, backend: _Side) -> None:
+        if (data := self._receive(backend)) is not None and not data:
+            self._closing.remove(backend)
+            self._register(backend, 0)
+            backend.socket.close()
 
     def _drop(self, connection: _Connection, reason: str) -> None:
         self._close(connection)

@@ -97,8 +97,6 @@ class ConnectionMonitor:
         self._reconnect_at: float | None = None
         self._probe: Future[str] | None = None
         """The peer's mechanism, once it is known."""
-        self._probed = ""
-        """The result of the previous probe, if every handshake since has been cut."""
         place = f"inproc://handshakes-{next(NUMBERS)}"
         socket.monitor(place, EVENTS)
         self._events = context.socket(zmq.PAIR)
@@ -141,7 +139,7 @@ class ConnectionMonitor:
             if self._broken_off >= BROKEN_OFF and self._probe is None and self.refusal is None:
                 self._start_probe()
             return
-        self._broken_off, self._probe, self._probed = 0, None, ""
+        self._broken_off, self._probe = 0, None
         if event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_CLOSED):  # CLOSED: no peer at the endpoint
             self.refusal = None
             return
@@ -161,14 +159,10 @@ class ConnectionMonitor:
         threading.Thread(target=lambda: probe.set_result(mechanism_of(self._endpoint)), daemon=True).start()
 
     def _answered(self, mechanism: str) -> None:
-        """Derive the reason from the mechanism of a peer that cuts handshakes; without an answer it is no broker."""
-        previous, self._broken_off, self._probe, self._probed = self._probed, 0, None, mechanism
-        if mechanism != previous:
-            # A load balancer or tunnel also cuts handshakes while the broker is down. So the broker must have been up
-            # before and after them.
-            return
-        if mechanism == "CURVE":
-            self.refusal = Refusal.OTHER_BROKER if self._keyed else Refusal.WANTS_KEY
+        """Report a mechanism that differs from ours. Cuts alone prove nothing: proxies and floods cause them too."""
+        self._broken_off, self._probe = 0, None
+        if mechanism == "CURVE" and not self._keyed:
+            self.refusal = Refusal.WANTS_KEY
         elif mechanism == "NULL" and self._keyed:
             self.refusal = Refusal.TAKES_NO_KEYS
 

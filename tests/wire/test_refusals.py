@@ -189,9 +189,10 @@ def test_a_broker_is_asked_what_it_wants_where_it_hangs_up_before_that_is_heard(
     assert mechanism_of(Address("127.0.0.1", free_port()).control_in) == ""
 
 
-def test_handshakes_that_a_load_balancer_cut_before_the_broker_was_up_are_no_refusal(place: Place) -> None:
+def test_handshakes_that_a_load_balancer_or_a_flood_cut_are_no_refusal(place: Place) -> None:
     with keyed(place) as address, lines(address, place.new()) as mine:
-        cut_off(mine, probes=1)
+        cut_off(mine)
+        cut_off(mine)
         assert {line.refusal for line in mine} == {None}
 
 
@@ -199,16 +200,15 @@ def endpoints(address: Address) -> list[Endpoint]:
     return [address.control_in, address.control_out, address.bulk_in, address.bulk_out]
 
 
-def cut_off(mine: list[BrokerConnection], probes: int = 2) -> None:
+def cut_off(mine: list[BrokerConnection]) -> None:
     """Let all of them be cut off again and again, as on a busy machine, and hear nothing else."""
     for line in mine:
         handshakes = line._monitor
-        for _ in range(probes):
-            for _ in range(BROKEN_OFF):
-                handshakes._take(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, 0)
-            question = handshakes._probe
-            assert question is not None
-            handshakes._answered(question.result(60))
+        for _ in range(BROKEN_OFF):
+            handshakes._take(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, 0)
+        question = handshakes._probe
+        assert question is not None
+        handshakes._answered(question.result(60))
 
 
 def test_discovery_and_syncer_say_why_they_wait(place: Place) -> None:

@@ -30,3 +30,12 @@ def test_the_oldest_connection_of_the_busiest_host_is_evicted() -> None:
         evicted.append(victim)
         queue.discard(victim[0], victim)
     assert evicted == ["b1", "b2", "a1", "b3"]
+
+
+def test_a_flood_from_many_hosts_does_not_make_a_learner_the_busiest_one() -> None:
+    queue = EvictionQueue[str]()
+    for number in range(100):
+        queue.add(f"host-{number}", f"flood-{number}")
+    for number in range(4):
+        queue.add("learner", f"channel-{number}")
+    assert queue.victim() == "flood-0"

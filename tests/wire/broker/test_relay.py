@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import random
 import socket as network
+import subprocess
+import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
@@ -115,6 +118,34 @@ def test_a_flood_evicts_only_its_own_connections(tmp_path: Path, monkeypatch: py
         assert peers.watch[up].seen() == peers.watch[down].seen() == 0
 
 
+def test_a_flood_through_the_same_proxy_leaves_a_client_time_for_its_handshake(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(relay, "PAUSE_SECONDS", 0.1)
+    with keyed_broker(tmp_path, max_connections=4) as (_, peers), ExitStack() as stack:
+        began = time.monotonic()
+        *_, far = (stack.enter_context(connect(peers.address)) for _ in range(5))
+        for _ in range(4):
+            stack.enter_context(connect(peers.address))
+        read_to_end(far)
+        assert time.monotonic() - began >= 4 * relay.PAUSE_SECONDS
+
+
+def test_a_key_of_a_different_broker_is_reported_by_the_first_handshake(tmp_path: Path) -> None:
+    with keyed_broker(tmp_path) as (_, peers):
+        key = new_key(tmp_path / "other", role="learner", run="run", name="a")
+        watch = peers.watch[peers.connect(zmq.XPUB, CONTROL, key)]
+        wait_for(lambda: watch.seen(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL), "the client cannot decrypt the answer")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, a private folder protects the sockets")
+def test_a_local_process_cannot_bypass_the_relay(tmp_path: Path) -> None:
+    program = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect('\\0' + sys.argv[1]); print(s.recv(1))"
+    with keyed_broker(tmp_path) as (broker, _):
+        name = broker._backends[Channel.BULK_IN][1:]
+        assert subprocess.check_output([sys.executable, "-S", "-c", program, name], text=True) == "b''\n"
+
+
 def test_a_full_broker_says_so_and_admits_a_client_once_another_leaves(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -200,9 +231,53 @@ def test_everything_sent_before_a_close_arrives_unchanged_at_a_slow_reader(*, is
 def test_a_client_that_stops_reading_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "SILENCE_SECONDS", 0.2)
     with plain_relay() as (running, _, backend):
-        with pytest.raises(ConnectionError):
-            backend.sendall(bytes(2**27))
+        backend.sendall(bytes(2**26))
+        assert backend.recv(1) == b""
         wait_for(lambda: running.dropped == {"stalled": 1}, "it is counted")
+
+
+def test_a_client_that_the_broker_has_cut_cannot_stay_by_sending(monkeypatch: pytest.MonkeyPatch) -> None:
+    with plain_relay() as (running, client, backend):
+        backend.settimeout(0.2)
+        (connection,) = running.connections
+
+        def is_blocked() -> bool:
+            with suppress(TimeoutError):
+                backend.sendall(bytes(2**24))
+                return False
+            return bool(connection.client.unsent)
+
+        monkeypatch.setattr(relay, "SILENCE_SECONDS", 1.0)
+        wait_for(lambda: running.dropped or is_blocked(), "the client's connection is full")
+        backend.close()
+
+        def is_dropped() -> bool:
+            with suppress(ConnectionError):
+                client.send(b"x")
+            return running.dropped == {"stalled": 1}
+
+        wait_for(is_dropped, "its slot is free")
+
+
+def test_no_client_is_accepted_while_a_slow_backend_holds_the_files_of_closed_connections() -> None:
+    address = Address("127.0.0.1", free_port())
+    with network.socket(network.AF_UNIX) as listener, ExitStack() as stack:
+        listener.bind("")
+        listener.listen()
+        running = relay.Relay(address.host, address.port, {Channel.BULK_IN: listener.getsockname()}, 4, lambda: None)
+        running.start()
+        stack.callback(running.stop)
+        for _ in range(3):
+            with connect(address, Channel.BULK_IN.signature):
+                backend = stack.enter_context(listener.accept()[0])
+            assert read_to_end(backend) == Channel.BULK_IN.signature
+        stack.enter_context(connect(address, Channel.BULK_IN.signature))
+        listener.settimeout(0.2)
+        with pytest.raises(TimeoutError):
+            listener.accept()
+        backend.close()
+        listener.settimeout(60)
+        listener.accept()[0].close()
 
 
 def test_a_blocked_bulk_connection_does_not_delay_control_messages() -> None:
