@@ -29,9 +29,10 @@ from ..common.net.messages import (
 
 SUBSCRIPTIONS = 10_000
 """Limit for one key on one plane since its sockets were last opened. libzmq keeps subscriptions for each connection and
-does not say which connection cancelled one, so those of closed connections count as well."""
+does not say which connection cancelled one, so those of closed connections count as well. The few prefixes
+in `Rule.readable` are exempt: the connection limit bounds them, and every health check subscribes to them again."""
 SUBSCRIPTIONS_SECONDS = 3600.0
-"""A key that used up the limit in a longer time may be honest: a health check reconnects for ever. All connections are
+"""A key that used up the limit in a longer time may be honest, such as one for many spot learners. All connections are
 then cut and the count starts again."""
 REFUSALS = 1000
 """Denied subscriptions after which a key is barred: libzmq keeps every requested one in memory."""
@@ -183,11 +184,12 @@ class Subscriptions:
 
     def admit(self, user: str, prefix: bytes, rule: Rule | None) -> bool:
         """Count a subscription; returns whether it is admitted."""
-        if rule is None or self.full(user) or not prefix.startswith(rule.readable):
+        is_counted = rule is None or prefix not in rule.readable
+        if rule is None or (is_counted and self.full(user)) or not prefix.startswith(rule.readable):
             self.refusals[user] += 1
             self._refused[prefix] += 1
             return False
-        self.admitted[user] += 1
+        self.admitted[user] += is_counted
         self.live[prefix] += 1
         return True
 

@@ -61,6 +61,8 @@ class Connection:
         """Set by another thread to end `contact` early."""
         name = f"{key.name if key else 'doctor'}-{secrets.token_hex(3)}"  # several machines may share the key
         self._name = key.name if key and not NAME_PATTERN.fullmatch(name) else name
+        # The broker counts each new topic against the key's subscriptions, and health checks repeat for days.
+        self._ping_name = key.name if key else name
         self._topic_run = run or "doctor"
         self._up = {
             plane: PublishSocket(context, endpoint, hwm_messages=CONTROL_MESSAGES, key=key)
@@ -76,7 +78,7 @@ class Connection:
         self._pings: dict[int, float] = {}
         self._nonce = NUMBERS.randrange(1, MAX_COUNT // 2)
         for downlink in self._down.values():
-            downlink.subscribe(prefix(self._topic_run, Ping.KIND, self._name))
+            downlink.subscribe(prefix(self._topic_run, Ping.KIND, self._ping_name))
 
     @property
     def is_reachable(self) -> bool:
@@ -156,7 +158,7 @@ class Connection:
     def _send_pings(self) -> bool:
         self._nonce += 1
         self._pings[self._nonce] = time.monotonic()
-        ping = Ping(run=self._topic_run, name=self._name, nonce=self._nonce)
+        ping = Ping(run=self._topic_run, name=self._ping_name, nonce=self._nonce)
         return sum(uplink.send(ping) for uplink in self._up.values()) > 0
 
     def _send_probe(self, padding: bytes | memoryview, reply_bytes: int) -> bool:

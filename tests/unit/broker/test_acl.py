@@ -204,7 +204,7 @@ def test_what_is_taken_back_gives_no_room_for_more_since_another_connection_may_
         table.cancel(b"run/call/%d/" % i)
     assert not table.live
     assert table.full("learner")
-    assert not table.admit("learner", b"run/call/", RULE)
+    assert not table.admit("learner", b"run/call/0/", RULE)
 
 
 def test_subscriptions_of_connections_that_closed_live_no_more() -> None:

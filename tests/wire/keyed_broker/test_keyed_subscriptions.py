@@ -12,6 +12,7 @@ from decoupled_diloco.broker.acl import REFUSALS
 from decoupled_diloco.broker.authenticator import Authenticator
 from decoupled_diloco.common.net.auth_keys import KeyRing, new_key
 from decoupled_diloco.common.net.messages import Ping
+from decoupled_diloco.monitor.doctor.connection import Connection
 from keyed_broker import BEAT, BULK, CALL, CONTROL, KeyedBroker, barred, hello, pass_on, read, welcome
 from transport import context, delta, update
 from waiting import wait_for
@@ -81,8 +82,19 @@ def test_beyond_so_many_subscriptions_a_key_gets_no_more_and_the_others_do(
     assert read(greedy), "what it has it keeps"
     greedy.close()
     wait_for(lambda: keyed.broker.counters()["bulk"]["subscriptions"] == 1, "those of connections that closed are gone")
-    keyed.receiver("bob", BULK, b"run/fragment/")
+    keyed.receiver("bob", BULK, b"run/fragment/0/")
     wait_for(lambda: keyed.dropped(BULK) == {"subscription": 21}, "and count all the same")
+
+
+def test_health_checks_do_not_use_up_a_key_s_subscriptions(keyed: KeyedBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(acl, "SUBSCRIPTIONS", 2)
+    for _ in range(4):
+        pass_on(keyed.sender("syncer"), keyed.receiver("bob", CONTROL, b"_/beat/run/"), BEAT)
+        with context() as made:
+            check = Connection(made, keyed.address, "run", keyed.keys["bob"], timeout_seconds=30)
+            check.contact(quick=True, require_run=False)
+            assert check.is_reachable
+    assert keyed.dropped(CONTROL) == keyed.dropped(BULK) == {}
 
 
 def test_a_key_that_got_all_its_subscriptions_in_a_long_time_gets_new_ones_when_all_connect_anew(
