@@ -83,7 +83,8 @@ wait_for_hub() {
 train() {
   local failures=0 started code
   export DILOCO_BROKER DILOCO_RUN=$run DILOCO_KEY=${DILOCO_KEY:-$folder/learner.key}
-  export DILOCO_NAME=${DILOCO_NAME:-remote}-${job/_/-} # must begin with the key's name
+  local array=${ARRAY_NAME:-${job%_*}} task=${SLURM_ARRAY_TASK_ID:+-$SLURM_ARRAY_TASK_ID}
+  export DILOCO_NAME=${DILOCO_NAME:-remote}-$array$task # must begin with the key's name
   while wait_for_hub; do
     say "starting $DILOCO_NAME on $SLURM_JOB_NODELIST; the hub is at $DILOCO_BROKER"
     started=$SECONDS

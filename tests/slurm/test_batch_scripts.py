@@ -140,14 +140,14 @@ def test_failing_jobs_end_instead_of_restarting_forever(slurm: Cluster, tmp_path
     slurm.submit(tmp_path, "hub.sbatch it")
     misspelled = slurm.submit(tmp_path, "hub.sbatch other --stpes 5")
     rejected = learner("it")  # the hub expects a script, not the built-in learner
-    crashing = learner("it", "--", "sh", "-c", "echo crash of {learner}; exit 1")
+    crashing = learner("it", "--", "sh", "-c", "echo crash of {learner}; exit 1", ARRAY_NAME="spot")
     without_hub = learner("other", HUB_WAIT_SECONDS="1")
 
     assert misspelled.wait() == ("FAILED", 2, 0)
     assert rejected.wait() == ("FAILED", 2, 0)
     assert rejected.output.count("the hub is at") == 1
     assert crashing.wait() == ("FAILED", 1, 0)
-    assert crashing.output.count("crash of remote-") == 3
+    assert crashing.output.count("crash of remote-spot-1\n") == 3
     assert without_hub.wait() == ("FAILED", 3, 0)
 
 
