@@ -8,6 +8,7 @@ import time
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 from ..common.errors import DilocoError, SettingError
@@ -38,7 +39,14 @@ NOTES = 3
 """Maximum number of notes shown about values that are left out."""
 RATE_SECONDS = 15.0
 """Window over which tokens per second and the time left are averaged."""
+STALE_SECONDS = 10.0
+"""Age at which the values in Redis are outdated; a syncer rewrites them each second."""
+RECENT_SHARE = 0.95
+"""Without live learners, a training loss counts if its step is at least this share of the newest one."""
 
+STALE = (
+    "these values are {:.0f} s old: the syncer is down, cannot reach this Redis, or was restarted without this --redis"
+)
 NO_REDIS = (
     "the step is that of the last checkpoint, because its syncer was not started by `diloco up`; "
     "to see more, pass the syncer's --redis URL to this command too (restart the syncer with one if it has none)"
@@ -58,7 +66,8 @@ class RunStatus:
     evaluations: Sequence[Mapping[str, Any]] = ()
     requested: Sequence[str] = ()
     """Names of the learners that `up` was asked to start; only their work counts for goodput."""
-    faults: int = 0
+    faults: int | None = None
+    """Processes of `diloco up` that died; None without access to its folder."""
     processes: Mapping[str, int] = field(default_factory=dict)
     """Name -> process id of the run's processes on this machine."""
     tokens_per_second: float | None = None
@@ -119,9 +128,11 @@ class RunStatus:
 
     @property
     def training_loss(self) -> float | None:
-        """Mean of the losses that the learners last reported, for a run without evaluations; otherwise None."""
+        """Mean loss of the live learners, or else of the last ones to report; None for a run with evaluations."""
         live = [row for row in self.learners if row.state in ("live", "stalled")]
-        losses = [row.loss for row in live or self.learners if row.loss is not None]
+        newest = max((row.loss_step or 0 for row in self.learners), default=0)
+        recent = [row for row in self.learners if (row.loss_step or 0) >= RECENT_SHARE * newest]
+        losses = [row.loss for row in live or recent if row.loss is not None]
         return sum(losses) / len(losses) if losses and not self.evaluations else None
 
     def results(self) -> dict[str, Any]:
@@ -199,6 +210,8 @@ class RunSource:
         self._last = RunStatus(figures=RunFigures(run=run, state="starting"))
         self._seen: deque[tuple[float, int, int]] = deque()
         """(seconds, global step, tokens reported) of recent readings."""
+        self._updated: tuple[float, float] | None = None
+        """The syncer's last write to Redis, in unix seconds by its clock and by this machine's."""
 
     def read(self) -> RunStatus:
         """The current status; the last one, with `trouble` set, if Redis does not answer."""
@@ -222,6 +235,10 @@ class RunSource:
             for name, row in sorted(stored["learners"].items())
         ]
         pids = {row.name: row.pid for row in learners if row.host == socket.gethostname()} | local.get("processes", {})
+        age = self._age(stored["run"].get("updated_at"))
+        if age > STALE_SECONDS and figures.state != "finished":
+            notes = [STALE.format(age), *notes]
+            figures = replace(figures, state="stopped" if figures.state == "stopped" else "unknown")
         tokens_per_second, seconds_left = self._pace(figures)
         return RunStatus(
             figures=figures,
@@ -231,6 +248,16 @@ class RunSource:
             trouble="; ".join([*notes[:NOTES], *([f"and {len(notes) - NOTES} more"] if len(notes) > NOTES else [])]),
             **{**local, "processes": {name: pid for name, pid in pids.items() if _exists(pid)}},
         )
+
+    def _age(self, updated_at: float | None) -> float:
+        """Seconds since the syncer's last write. Once a write has been observed, the two clocks need not agree."""
+        if updated_at is None:
+            return 0.0
+        if self._updated is None:
+            self._updated = updated_at, updated_at
+        elif updated_at != self._updated[0]:
+            self._updated = updated_at, time.time()
+        return time.time() - self._updated[1]
 
     def _pace(self, figures: RunFigures) -> tuple[float | None, float | None]:
         """(tokens per second, seconds left) at the pace of RATE_SECONDS, or of the whole run at the first reading."""
@@ -254,7 +281,10 @@ def read_summary(folder: RunFolder) -> RunStatus:
     summary, settings = folder.summary(), folder.setup().settings
     return RunStatus(
         figures=RunFigures.read({"state": "stopped", "steps_total": settings.steps, **summary, "run": settings.run}),
-        learners=[LearnerFigures.read({**row, "state": "left"}) for row in summary.get("learners", ())],
+        learners=[
+            LearnerFigures.read({**row, "state": "lost" if row.get("state") == "lost" else "left"})
+            for row in summary.get("learners", ())
+        ],
         **_read_files(folder),
     )
 
@@ -264,37 +294,33 @@ def _ended(folder: RunFolder) -> RunStatus:
     status, served = read_summary(folder), folder.is_served()
     if status.figures.step is not None and not served:
         return status
-    if storage := folder.setup().storage:  # the checkpoints are not on this machine, so the step is unknown
-        unknown = RunFigures(
-            run=status.figures.run, state="running" if served else "stopped", steps_total=status.figures.steps_total
-        )
-        trouble = f"its state is in {storage}; give --redis to see the step"
+    figures = _at_last_checkpoint(folder, "running" if served else "stopped")
+    if storage := folder.setup().storage:
+        trouble = f"its state is in {storage}; pass the syncer's --redis URL to see the current step"
         if not served:
             trouble += f". Unless another machine serves the run, continue it with {folder.how_to_continue}"
-        return replace(status, figures=unknown, learners=(), trouble=trouble)
-    saved_step = folder.saved_step()
-    figures = RunFigures(
-        run=status.figures.run,
-        state="running" if served else "stopped",
-        step=saved_step or 0,
-        steps_total=folder.setup().settings.steps,
-        saved_at=saved_at(folder.path / "global"),
-    )
-    ended = NOT_BEGUN if saved_step is None else NO_SUMMARY
-    trouble = NO_REDIS if served else ended.format(folder.how_to_continue)
+    elif served:
+        trouble = NO_REDIS
+    else:
+        trouble = (NOT_BEGUN if folder.saved_step() is None else NO_SUMMARY).format(folder.how_to_continue)
     return replace(status, figures=figures, learners=(), trouble=trouble)
+
+
+def _at_last_checkpoint(folder: RunFolder, state: str) -> RunFigures:
+    """The run as of its last checkpoint. The step is unknown if its --storage is not a folder on this machine."""
+    setup, storage = folder.setup(), Path(folder.storage_location)
+    return RunFigures(
+        run=setup.settings.run,
+        state=state,
+        step=(folder.saved_step() or 0) if not setup.storage or storage.is_dir() else None,
+        steps_total=setup.settings.steps,
+        saved_at=saved_at(storage),
+    )
 
 
 def _from_shared_folder(folder: RunFolder) -> RunStatus:
     """The status of a run whose Redis accepts only connections from the hub's machine."""
-    settings = folder.setup().settings
-    figures = RunFigures(
-        run=settings.run,
-        state="running",
-        step=folder.saved_step() or 0,
-        steps_total=settings.steps,
-        saved_at=saved_at(folder.path / "global"),
-    )
+    figures = _at_last_checkpoint(folder, "running")
     trouble = REMOTE_HUB.format(printable(folder.remote_hub()))
     return RunStatus(figures=figures, evaluations=folder.evaluations(), trouble=trouble)
 
@@ -305,7 +331,7 @@ def _read_files(folder: RunFolder) -> dict[str, Any]:
     return {
         "evaluations": folder.evaluations(),
         "requested": run_map.get("learners_asked", []),
-        "faults": run_map.get("faults", 0),
+        "faults": run_map.get("faults"),
         "processes": run_map.get("processes", {}) if folder.is_up() else {},
     }
 
@@ -323,7 +349,10 @@ def find_source(run: str, redis: str | None) -> RunSource:
         known = f"it has {', '.join(names[:10])}" if names else "it has none"
         raise SettingError(f"that Redis has no run {run!r}; {known}" if run else f"name one run of that Redis; {known}")
     up = [] if run else [folder for folder in all_runs() if folder.is_up()]
-    folder = up[-1] if up else find_run(run)
+    try:
+        folder = up[-1] if up else find_run(run)
+    except SettingError as error:
+        raise SettingError(f"{error}. For a run on another machine, run this there or pass --redis URL") from error
     url = str(folder.run_map().get("redis", ""))
     if folder.is_up() and "***" in url:
         raise SettingError(f"the Redis of {folder.name} needs a password, which is not stored there; give --redis URL")

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import time
 from contextlib import closing, suppress
+from dataclasses import dataclass
 
-from rich.console import Console, Group, RenderableType
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
@@ -93,7 +94,7 @@ def follow(source: RunSource) -> None:
 def _position(status: RunStatus) -> str:
     figures = status.figures
     passes = f" ({figures.passes_total:.3g} passes in total)" if figures.passes_total else ""
-    return f"step {figures.step}/{figures.steps_total}{passes}"
+    return f"step {_number(figures.step, '')}/{figures.steps_total}{passes}"
 
 
 def line(status: RunStatus) -> str:
@@ -101,12 +102,13 @@ def line(status: RunStatus) -> str:
     figures = status.figures
     if not figures.steps_total:
         return f"{figures.run} is starting"
-    loss = status.training_loss
+    loss, lost = status.training_loss, sum(row.state == "lost" for row in status.learners)
     parts = [
         f"{figures.run} {figures.state} {_position(status)}",
         f"loss {_number(status.val_loss, '.3f')}{_unit(status)}" if loss is None else f"training loss {loss:.4g}",
         f"{_number(status.tokens_per_second, ',.0f')} tokens/s",
         f"{sum(row.state in ('live', 'stalled') for row in status.learners)} live",
+        *([f"{lost} lost"] if lost else []),
         f"up {size(figures.bytes_up)} down {size(figures.bytes_down)}",
         *([] if figures.state in OVER else [f"{duration(status.seconds_left)} left"]),
     ]
@@ -136,10 +138,10 @@ def dashboard(status: RunStatus) -> RenderableType:
         "   merges ",
         (_number(figures.merges, ","), "bold"),
         "   faults ",
-        (str(status.faults), "bold"),
+        (_number(status.faults, ""), "bold"),
     )
     warnings = [styled(text, "yellow") for text in _warnings(status)]
-    return Group(bar, row, *warnings, *([_learners(status)] if status.learners else []))
+    return Group(bar, row, *warnings, *([_Learners(status)] if status.learners else []))
 
 
 def _unit(status: RunStatus) -> str:
@@ -158,7 +160,7 @@ def _warnings(status: RunStatus) -> list[str]:
 
 def table(status: RunStatus) -> RenderableType:
     """The run with all its figures, as shown by `diloco status`."""
-    figures = Table.grid(padding=(0, 2))
+    figures = Table.grid(Column(), Column(overflow="fold"), padding=(0, 2))
     for name, value in status.results().items():
         if name not in IN_DASHBOARD and value not in (None, ""):
             figures.add_row(styled(name, "dim"), styled(f"{value:,}" if isinstance(value, int) else str(value)))
@@ -170,10 +172,24 @@ def table(status: RunStatus) -> RenderableType:
     return Group(dashboard(status), figures, *([Text.assemble("processes: ", pids)] if status.processes else []))
 
 
-def _learners(status: RunStatus) -> Table:
-    names = ("steps", "ms/step", "loss", "merged", "RTT ms", "Mbit/s up", "up", "down")
+@dataclass(frozen=True)
+class _Learners:
+    """The table of learners. Names often differ only at the end, so a narrow terminal loses the traffic instead."""
+
+    status: RunStatus
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        full = _learners(self.status, traffic=True)
+        fits = console.measure(full, options=options.update_width(options.max_width + 1)).maximum <= options.max_width
+        yield full if fits else _learners(self.status, traffic=False)
+
+
+def _learners(status: RunStatus, *, traffic: bool) -> Table:
+    names = ("steps", "ms/step", "loss", "merged", "RTT ms", "Mbit/s up", *(("up", "down") if traffic else ()))
     numbers = [Column(name, justify="right") for name in names]
-    rows = Table("learner", "state", *numbers, box=None, padding=(0, 1, 0, 0), header_style="dim")
+    rows = Table(
+        Column("learner", overflow="fold"), "state", *numbers, box=None, padding=(0, 1, 0, 0), header_style="dim"
+    )
     for row in status.learners:
         state, step, loss = row.state or "", row.step_seconds, row.loss
         rows.add_row(
@@ -185,10 +201,9 @@ def _learners(status: RunStatus) -> Table:
             _number(row.merged_share, ".0%"),
             _number(row.rtt_ms, ".0f"),
             _number(row.uplink_mbit, "g"),
-            size(row.bytes_up),
-            size(row.bytes_down),
+            *((size(row.bytes_up), size(row.bytes_down)) if traffic else ()),
         )
-    if len(status.learners) > 1:
+    if traffic and len(status.learners) > 1:
         rows.add_row("all", *[""] * 7, size(status.figures.bytes_up), size(status.figures.bytes_down), style="dim")
     return rows
 

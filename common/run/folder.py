@@ -206,7 +206,7 @@ class RunFolder:
 
     def saved_step(self) -> int | None:
         """The global step of the newest checkpoint, for runs without a summary; None if there is none."""
-        for path in sorted((self.path / "global").glob(f"{CHECKPOINT}*/state.json"), reverse=True):
+        for path in sorted(Path(self.storage_location).glob(f"{CHECKPOINT}*/state.json"), reverse=True):
             try:
                 return int(json.loads(path.read_text("utf-8"))["bookkeeping"]["rounds"]["t"])
             except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
@@ -290,7 +290,7 @@ class RunFolder:
 
 
 def saved_at(directory: Path) -> float | None:
-    """Unix time at which the newest checkpoint in `directory`, a run's folder `global`, was written; None if none."""
+    """Unix time at which the newest checkpoint in `directory`, a run's storage, was written; None if none."""
     times = []
     with suppress(OSError):
         for state in directory.glob(f"{CHECKPOINT}*/state.json"):

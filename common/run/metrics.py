@@ -144,6 +144,8 @@ class LearnerFigures(_Figures):
     """Seconds of its inner step, as a moving average."""
     loss: float | None = None
     """Training loss, as the learner reports it."""
+    loss_step: int | None = None
+    """Global step at that report."""
     rejected_reason: str | None = field(default=None, metadata=WHILE_UP)
     """Which of its messages are repeatedly rejected, why, and how many in a row; empty if none."""
     lost_reason: str | None = field(default=None, metadata=WHILE_UP)

@@ -56,7 +56,7 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
         if last is not None:
             rows.add_row(label, f"{last:.3f}{suffix}" + ("" if first is None else f" (began at {first:.3f})"))
     if status.training_loss is not None:
-        rows.add_row("training loss", f"{status.training_loss:.4g} (mean of each learner's last report)")
+        rows.add_row("training loss", f"{status.training_loss:.4g} (mean of the last learners' reports)")
     for name in _SHOWN_FIGURES:
         if shown[name] is not None:
             rows.add_row(name.replace("_", " "), str(shown[name]))

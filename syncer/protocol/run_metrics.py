@@ -131,6 +131,7 @@ def learner_figures(rounds: Rounds, member: Member) -> LearnerFigures:
         pid=member.pid,
         step_seconds=round(member.step_seconds, 6),
         loss=member.alive.loss if member.alive else None,
+        loss_step=member.heard_step,
         merged_share=round(account.merged / settled, 4) if settled else None,
         rtt_ms=round(member.link.rtt_seconds * 1000, 1) or None,
         uplink_mbit=mbit(member.link.bytes_per_second) or None,

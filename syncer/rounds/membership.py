@@ -124,6 +124,8 @@ class Member:
     device: str = ""
     pid: int = 0
     alive: Alive | None = None
+    heard_step: int | None = None
+    """Global step at its last report."""
     rejected: int = 0
     rejected_in_a_row: int = 0
     reset_at: float = float("-inf")

@@ -182,6 +182,7 @@ class Rounds:
             self.ledger.report(member.who, alive.tokens)
             self._set_clock(now)
             self._count(member, alive.local_steps)
+            member.heard_step = self.t
             self._choose_pacer(now)
         return member
 

@@ -11,10 +11,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.run.folder import RunFolder, Setup, find_run
 from decoupled_diloco.common.run.metrics import LearnerFigures, RunFigures
+from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
 from decoupled_diloco.compose.local.final_report import show_summary, show_unconfirmed
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.read_status import RunSource, RunStatus, find_source, validation
@@ -202,9 +204,9 @@ def test_checkpoints_that_succeed_are_a_row_of_the_status_and_no_trouble() -> No
 
 def test_figures_that_are_not_known_are_left_out() -> None:
     console = PlainConsole(file=io.StringIO(), width=80)
-    show_summary(RunStatus(figures=RunFigures(run="it", state="stopped")), console)
+    show_summary(RunStatus(figures=RunFigures(run="it", state="stopped", step=3)), console)
     assert isinstance(console.file, io.StringIO)
-    assert [line.split() for line in console.file.getvalue().splitlines()] == [["run", "it"], ["faults", "0"]]
+    assert [line.split() for line in console.file.getvalue().splitlines()] == [["run", "it"], ["steps", "3"]]
 
 
 def test_the_results_name_the_learners_that_never_confirmed_the_final_model(tmp_path: Path) -> None:
@@ -340,3 +342,59 @@ def test_without_evaluations_the_live_learners_training_loss_is_shown() -> None:
     now = RunStatus(figures=RunFigures(run="it", state="running", step=1, steps_total=2), learners=learners)
     assert "training loss 1.5," in line(now)
     assert "training loss 1.5 " in " ".join(drawn(dashboard(now)))
+
+
+def test_a_finished_run_keeps_its_lost_learners_and_ignores_the_loss_of_early_leavers(folder: RunFolder) -> None:
+    reports = {"a": ("left", 1.0, 1000), "b": ("left", 2.0, 996), "killed": ("lost", 7.0, 400), "x": ("left", 30.0, 20)}
+    rows = [
+        learner(name, state=state, loss=loss, loss_step=step).lasting() for name, (state, loss, step) in reports.items()
+    ]
+    (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "step": 1000, "learners": rows}))
+    now = RunSource("it", "", folder).read()
+    assert [row.state for row in now.learners] == ["left", "left", "lost", "left"]
+    assert now.training_loss == 1.5
+    assert "0 live, 1 lost," in line(now)
+
+
+@pytest.mark.parametrize("prefix", ["remote-vm", "remote-gpu-node-017"])
+def test_names_that_differ_at_the_end_are_shown_in_full(prefix: str) -> None:
+    numbers = {"state": "live", "bytes_up": 433_700, "bytes_down": 168_800, "loss": 27.9}
+    shown = drawn(dashboard(status(learners=[learner(f"{prefix}-{end}", **numbers) for end in ("1c5c", "34fa")])))
+    assert [row.split()[:2] for row in shown[3:]] == [[f"{prefix}-1c5c", "live"], [f"{prefix}-34fa", "live"]]
+
+
+def test_values_that_no_syncer_refreshes_are_marked_as_outdated(tmp_path: Path) -> None:
+    store = EmbeddedRedis(tmp_path)
+    store.start()
+    try:
+        with redis.Redis.from_url(store.url) as client:
+            row = {"state": "running", "step": 5, "steps_total": 10, "seconds": 9, "updated_at": time.time() - 3600}
+            client.hset("dd:it:run", mapping={name: str(value) for name, value in row.items()})
+            source = find_source("it", store.url)
+            for now in (source.read(), source.read()):
+                assert (now.figures.state, now.figures.step, now.seconds_left, now.faults) == ("unknown", 5, None, None)
+                assert "s old: the syncer is down" in line(now)
+
+            client.hset("dd:it:run", "updated_at", str(time.time() - 3599))  # alive, but its clock is an hour slow
+            now = source.read()
+            assert (now.figures.state, now.trouble) == ("running", "")
+
+            client.hset("dd:it:run", "state", "finished")
+            now = find_source("it", store.url).read()
+            assert (now.figures.state, now.trouble) == ("finished", "")
+    finally:
+        store.stop()
+
+
+def test_the_step_of_a_run_with_storage_is_read_from_a_folder_and_otherwise_unknown(folder: RunFolder) -> None:
+    save_at_step(folder, 70)
+    shared = (folder.path / "global").rename(folder.path.parent / "shared")
+    for storage, position in {str(shared): "step 70/100", "s3://bucket/it": "step -/100"}.items():
+        folder.write_setup(Setup(settings=RunSettings(run="it", steps=100), task=None, storage=storage))
+        assert position in line(RunSource("it", "", folder).read())
+
+
+@pytest.mark.usefixtures("folder")
+def test_the_error_for_an_unknown_run_says_how_to_see_a_remote_one() -> None:
+    with pytest.raises(SettingError, match=r"no run 'far'.*run this there or pass --redis"):
+        find_source("far", None)

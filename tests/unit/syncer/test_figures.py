@@ -6,6 +6,7 @@ from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.net.messages import Alive
 from decoupled_diloco.syncer.protocol.run_metrics import learner_rows
 from decoupled_diloco.syncer.rounds.rounds import Rounds
+from rounds_driver import driven
 
 
 def test_a_learner_has_one_row_for_all_its_incarnations_also_when_it_is_no_longer_a_member() -> None:
@@ -32,3 +33,16 @@ def test_a_learner_has_one_row_for_all_its_incarnations_also_when_it_is_no_longe
     for row in (member, gone):
         assert (row.local_steps, row.inner_seconds, row.tokens_reported) == (8, 8.0, 800)
         assert "host" not in row.lasting(), "it matters only while the run is up"
+
+
+def test_a_loss_is_dated_by_the_global_step_at_which_it_was_reported() -> None:
+    driver = driven(2)
+    staying = driver.workers["w0"]
+    for _ in range(10):
+        driver.tick(1.0)
+        for fragment in list(driver.rounds.calls):
+            driver.answer(staying, fragment)
+        driver.adopt_all()
+        driver.step(staying)
+    assert driver.rounds.t > 0
+    assert [row.loss_step for row in learner_rows(driver.rounds)] == [driver.rounds.t, 0]
