@@ -306,7 +306,7 @@ def check_called(key: Key | None, name: str, file: Path | None) -> str:
     """`name` itself if the key permits it; SettingError otherwise."""
     if key is not None and not key.may_be_called(name):
         raise SettingError(
-            f"the key {file} permits only the names {key.name} and {key.name}-*, not --name {name}; "
-            "choose such a name, or omit --name"
+            f"the key {file} permits only the names {key.name} and {key.name}-*, not {name}; "
+            f"use {key.name}-{name}, or give no name"
         )
     return name

@@ -72,7 +72,7 @@ NUMBERS = itertools.count(1)
 class Refusal(Enum):
     """Why a reachable broker rejects a connection; the value is the predicate of a sentence about it."""
 
-    WANTS_KEY = "requires a key: give --key FILE (see diloco keys new)"
+    WANTS_KEY = "requires a key: give --key FILE or DILOCO_KEY (the hub's learner.key, or see diloco keys new)"
     TAKES_NO_KEYS = "does not use keys: omit --key {file}, or start the broker with --keys"
     UNKNOWN_KEY = "rejects the key {file} (unknown or revoked)"
     OTHER_BROKER = "is not the one that the key {file} was made for: make a key in its own key directory"

@@ -121,7 +121,8 @@ class SyncerContact:
         limit = self._config.orphan_timeout_seconds
         return (
             f"{silence}; {self._me.name} continues training, sends once beats arrive again, and saves its parameters "
-            f"and ends after {limit:g} s; restart the syncer or, if its storage is lost, run `diloco rescue` by then"
+            f"and ends after {limit:g} s; by then, restore the network, the broker or the syncer, or run "
+            "`diloco rescue` if the storage is lost"
         )
 
 

@@ -61,7 +61,7 @@ def describe_storage_outage(problem: str) -> str:
     advice = "" if "`diloco rescue`" in problem else "; if it is lost, stop this syncer and run `diloco rescue`"
     return (
         f"the log cannot be written ({problem}); learners continue training, and merging resumes once the storage is "
-        f"reachable and has space{advice}. Keep the learners and `diloco up` running"
+        f"reachable and has space{advice}. Keep the learners running, and any `diloco up` that started them"
     )
 
 

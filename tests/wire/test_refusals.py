@@ -101,7 +101,10 @@ def test_without_a_key_one_is_asked_for(place: Place) -> None:
     with keyed(place) as address, lines(address, None) as mine:
         wait_for_refusal(mine, Refusal.WANTS_KEY)
         said = refusal_of(mine, str(address), None)
-        assert said == f"the broker at {address} requires a key: give --key FILE (see diloco keys new)"
+        assert said == (
+            f"the broker at {address} requires a key: give --key FILE or DILOCO_KEY "
+            "(the hub's learner.key, or see diloco keys new)"
+        )
 
 
 def test_a_key_is_not_wanted_where_nobody_has_one(place: Place) -> None:

@@ -349,8 +349,8 @@ def test_the_silence_of_the_syncer_is_logged_soon_and_seldom_with_what_the_learn
         assert said[0]["level"] == "warning"
         assert said[0]["sentence"] == (
             "no beat of run r has arrived from tcp://127.0.0.1:5550 for 8 s; me continues training, sends once "
-            "beats arrive again, and saves its parameters and ends after 60 s; restart the syncer or, if its storage "
-            "is lost, run `diloco rescue` by then"
+            "beats arrive again, and saves its parameters and ends after 60 s; by then, restore the network, the "
+            "broker or the syncer, or run `diloco rescue` if the storage is lost"
         )
         joined.mailbox.note_refusal(
             "host name broker cannot be resolved (Name or service not known); is it spelled right?"
