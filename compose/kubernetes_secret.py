@@ -5,7 +5,8 @@
     ROLE.key               the key of each role; its holders may be called ROLE or ROLE-*
     redis-password
 
-It is one Secret, so that it is created atomically. Each pod mounts only the entries that it needs.
+It is one Secret, so that it is created atomically. Learners and the syncer mount only their own key. The broker
+mounts all entries, so that it sees the grants that are added or removed later.
 """
 
 from __future__ import annotations
