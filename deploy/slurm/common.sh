@@ -66,8 +66,10 @@ wait_for_hub() {
     exit_if_signalled
     DILOCO_BROKER=$(hub_address)
     problem="$folder/address does not exist yet"
-    if [[ -n $DILOCO_BROKER ]] && problem=$(diloco doctor --quick --require-run 2>&1); then
-      return
+    if [[ -n $DILOCO_BROKER ]]; then
+      problem=$(diloco doctor --quick --require-run 2>&1) && return
+      # A rejected key. At an outdated address from the run's folder, that may be a different run's hub.
+      [[ $? == 2 && -n $given_broker ]] && fail 2 "$problem"
     fi
     [[ $problem == "$reported" ]] || say "waiting for the hub: $problem"
     reported=$problem

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from decoupled_diloco.common.net.auth_keys import new_key
 from decoupled_diloco.common.run.folder import RunFolder
 from run import FOR_EVER, MODEL, SCHEDULE, TEXT
 from slurm_cluster import SCRIPTS, Cluster, Job, eventually
@@ -149,6 +150,12 @@ def test_failing_jobs_end_instead_of_restarting_forever(slurm: Cluster, tmp_path
     assert crashing.wait() == ("FAILED", 1, 0)
     assert crashing.output.count("crash of remote-spot-1\n") == 3
     assert without_hub.wait() == ("FAILED", 3, 0)
+
+    new_key(tmp_path / "keys", role="learner", run="it", name="remote").save(tmp_path / "wrong.key")
+    address = (tmp_path / "runs/it/address").read_text().strip()
+    wrong_key = learner("it", DILOCO_BROKER=address, DILOCO_KEY=str(tmp_path / "wrong.key"))
+    assert wrong_key.wait() == ("FAILED", 2, 0)
+    assert "is not the one that the key" in wrong_key.output
 
 
 def test_a_learner_frees_its_node_while_the_hub_is_queued(slurm: Cluster, tmp_path: Path) -> None:
