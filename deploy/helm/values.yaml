@@ -47,9 +47,9 @@ learner:
   terminationGracePeriodSeconds: 30
   # How often each learner is replaced after a failure. Evictions do not count.
   backoffLimit: 10
-  # The built-in learner uses as many threads as it requests CPUs.
+  # The built-in learner uses one thread per requested CPU, rounded up.
   resources:
-    requests: {cpu: 1, memory: 1Gi}
+    requests: {cpu: 500m, memory: 1Gi}
   env: []
   envFrom: []
   volumes: []

@@ -39,6 +39,7 @@ metadata:
   annotations: {{ merge (dict "helm.sh/hook-weight" "1" "helm.sh/hook-output-log-policy" "hook-failed") $hook | toJson }}
 spec:
   backoffLimit: 2
+  ttlSecondsAfterFinished: 3600 # `helm uninstall` does not remove a failed hook
   podFailurePolicy:
     rules:
       - {action: FailJob, onExitCodes: {operator: In, values: [2]}}
