@@ -89,6 +89,8 @@ broker:
     annotations: {}
   resources:
     requests: {cpu: 100m, memory: 256Mi}
+    # A client with a key can exhaust the broker's memory (SECURITY.md); the limit protects the node.
+    limits: {memory: 2Gi}
   podAnnotations: {}
   nodeSelector: {}
   # The run pauses without its broker, so it leaves a failed node after 10 s instead of 5 minutes.

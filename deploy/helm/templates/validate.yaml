@@ -1,6 +1,6 @@
 {{- /* Rules that span several values, with better messages than the schema could give. */}}
 {{- with .Values }}
-{{- if not .image | and (or .hub.enabled (not .learner.image)) }}
+{{- if and (not .image) (or .hub.enabled (not .learner.image)) }}
 {{- fail "set image to an image built with `docker build -f compose/Dockerfile --target learner .`" }}
 {{- end }}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" $.Release.Name) }}
