@@ -22,7 +22,7 @@ keys:
   # If false, any client that can reach the broker may join, read the model and change it.
   enabled: true
   # Without a hub: a Secret with the entry learner.key. With a hub: a Secret from `diloco keys secret`.
-  # By default, the chart creates RELEASE-keys, which upgrades and `helm uninstall` keep.
+  # By default, the chart creates RELEASE-keys (or RELEASE-RUN-keys), which upgrades and `helm uninstall` keep.
   existingSecret: ""
 
 # Checkpoints, the write-ahead log and the model. By default, a new volume claim that `helm uninstall` keeps.
@@ -75,7 +75,10 @@ syncer:
   serviceAccountName: ""
   podAnnotations: {}
   nodeSelector: {}
-  tolerations: []
+  # Leave a failed node after 10 s. The default of 5 minutes, plus 6 to detach a volume, exceeds the learners' patience.
+  tolerations:
+    - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
+    - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
   # By default, the syncers prefer different nodes.
   affinity: {}
 

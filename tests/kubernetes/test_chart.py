@@ -53,6 +53,7 @@ def options(workload: Any) -> dict[str, Any]:
         (",".join(NO_HUB[:2]), "keys.existingSecret"),
         (",".join((*NO_HUB, "settings.steps=5")), "the settings come from the run"),
         ("syncer.spare=true", "ReadWriteMany"),
+        ("keys.enabled=false,broker.service.type=LoadBalancer", "keys.enabled=true"),
         ("learner.gpus=2", "uses one GPU"),
     ],
 )
@@ -107,3 +108,13 @@ def test_without_keys_nothing_refers_to_a_secret() -> None:
     rendered = render("keys.enabled=false")
     assert "secret" not in json.dumps(rendered).lower().replace("imagepullsecrets", "")
     assert options(rendered["Deployment/broker"])["insecure"]
+
+
+def test_large_numbers_in_a_command_stay_integers() -> None:
+    job = render(values="learner: {command: [python, train.py, --steps, 1000000]}")["Job/learner"]
+    assert pod(job)["containers"][0]["args"][-2:] == ["--steps", "1000000"]
+
+
+def test_each_run_of_a_release_has_its_own_keys() -> None:
+    volumes = [pod(render(*settings)["Deployment/broker"])["volumes"][0] for settings in ((), ("run=second",))]
+    assert [volume["secret"]["secretName"] for volume in volumes] == ["demo-keys", "demo-second-keys"]

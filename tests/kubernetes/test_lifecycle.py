@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from decoupled_diloco.compose.kubernetes_secret import new_secret
-from kubernetes_cluster import ROOT, Namespace, until
+from kubernetes_cluster import CHART, ROOT, Namespace, until
 from safetensors.torch import load_file
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(1200)]
@@ -25,6 +25,11 @@ def test_one_install_trains_to_the_end_and_the_model_outlives_the_release(namesp
     run.follow_notes("diloco export", tmp_path)
     model = load_file(tmp_path / "model.safetensors")
     assert all(tensor.isfinite().all() for tensor in model.values())
+
+    run.upgrade("learner.replicas=2")
+    for setting, reason in (("settings.syncEvery=50", "syncEvery cannot change"), ("settings.steps=9", "be raised")):
+        done = namespace.helm("upgrade", "text", str(CHART), "--reuse-values", f"--set={setting}", check=False)
+        assert reason in done.stderr.decode()
 
     # A pod that starts long after the end gets the final model, and completes too.
     (syncer,) = run.pods("syncer")

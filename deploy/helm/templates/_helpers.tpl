@@ -2,8 +2,9 @@
 {{ .Values.run | default .Release.Name }}
 {{- end }}
 
+{{/* Keys are valid for one run only, so each run of a release has its own Secret. */}}
 {{- define "diloco.secret" -}}
-{{ .Values.keys.existingSecret | default (print .Release.Name "-keys") }}
+{{ .Values.keys.existingSecret | default (list .Release.Name (include "diloco.run" .) | uniq | join "-" | printf "%s-keys") }}
 {{- end }}
 
 {{- define "diloco.claim" -}}
@@ -75,11 +76,16 @@ secret:
   items: [{key: {{ last . }}.key, path: key}]
 {{- end }}
 
+{{/* A string or number as an argument. toString would turn 1000000 into 1e+06. */}}
+{{- define "diloco.word" -}}
+{{ kindIs "string" . | ternary . (toJson .) }}
+{{- end }}
+
 {{/* A map of settings as options: {syncEvery: 50, holdOut: false} gives --sync-every=50 and --no-hold-out. */}}
 {{- define "diloco.options" -}}
 {{- range $name, $value := . }}
 {{- if not (kindIs "bool" $value) }}
-- {{ printf "--%s=%s" (kebabcase $name) (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
+- {{ printf "--%s=%s" (kebabcase $name) (include "diloco.word" $value) | quote }}
 {{- else if eq $name "holdOut" }}
 - --{{ ternary "" "no-" $value }}hold-out
 {{- else if $value }}

@@ -6,6 +6,10 @@ metadata:
   annotations: {{ toJson .Values.broker.service.annotations }}
 spec:
   type: {{ .Values.broker.service.type }}
+  {{- if eq .Values.broker.service.type "LoadBalancer" }}
+  # Keeps the clients' addresses, which the broker logs and uses to tell a flood from other connections.
+  externalTrafficPolicy: Local
+  {{- end }}
   selector: {{- include "diloco.labels" (list . "broker") | nindent 4 }}
   ports:
     - name: tcp-broker

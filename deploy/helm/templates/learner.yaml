@@ -23,7 +23,12 @@ template:
         {{- include "diloco.container" (list . ($learner.image | default .Values.image)) | nindent 8 }}
         {{- include "diloco.command" . | nindent 8 }}
         {{- if $learner.command }}
-        args: {{ concat (list "learner" "--") (toStrings $learner.command) | toJson }}
+        args:
+          - learner
+          - --
+          {{- range $learner.command }}
+          - {{ include "diloco.word" . | toJson }}
+          {{- end }}
         {{- else }}
         args:
           - learner

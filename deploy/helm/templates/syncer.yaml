@@ -17,7 +17,12 @@ spec:
 # Not part of the pod template, so that scaling the learners does not restart the syncer.
 apiVersion: v1
 kind: ConfigMap
-metadata: {{- include "diloco.metadata" (list . "syncer") | nindent 2 }}
+metadata:
+  {{- include "diloco.metadata" (list . "syncer") | nindent 2 }}
+  # validate.yaml compares upgrades with these.
+  annotations:
+    decoupled-diloco/run: {{ include "diloco.run" . | quote }}
+    decoupled-diloco/settings: {{ toJson .Values.settings | quote }}
 data:
   DILOCO_LEARNERS: {{ .Values.learner.replicas | quote }}
 ---

@@ -15,6 +15,9 @@
 {{- if and (not .hub.enabled) (omit .settings "data" "model") }}
 {{- fail "without a hub, the settings come from the run; only settings.data and settings.model can be set" }}
 {{- end }}
+{{- if and .hub.enabled (not .keys.enabled) (eq .broker.service.type "LoadBalancer") }}
+{{- fail "without keys, anyone who reaches the load balancer could read and change the model; set keys.enabled=true" }}
+{{- end }}
 {{- if and .storage.url .storage.existingClaim }}
 {{- fail "set either storage.url or storage.existingClaim" }}
 {{- end }}
@@ -23,5 +26,19 @@
 {{- end }}
 {{- if and (gt (int .learner.gpus) 1) (not .learner.command) }}
 {{- fail "the built-in learner uses one GPU; set learner.gpus=1 and raise learner.replicas, or set learner.command" }}
+{{- end }}
+{{- end }}
+
+{{- /* An upgrade that the syncer would refuse must fail before it replaces the running one. */}}
+{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace (print .Release.Name "-syncer") | dig "metadata" "annotations" dict }}
+{{- if eq (get $installed "decoupled-diloco/run") (include "diloco.run" .) }}
+{{- $before := get $installed "decoupled-diloco/settings" | fromJson }}
+{{- range $name, $value := omit .Values.settings "steps" "data" "init" "leaseSeconds" "memoryGb" }}
+{{- if ne (toJson $value) (toJson (get $before $name)) }}
+{{- fail (printf "settings.%s cannot change in an existing run; to start a new run, add --set run=NAME" $name) }}
+{{- end }}
+{{- end }}
+{{- if and .Values.settings.steps (lt (int .Values.settings.steps) (int (get $before "steps"))) }}
+{{- fail "settings.steps can only be raised; to finish the run early, use `diloco stop`" }}
 {{- end }}
 {{- end }}
