@@ -326,7 +326,7 @@ def _wan(name: str) -> Suite:
             *(Contrast(cell=cell.name, against=base.name, within=0.003, equal="neither") for cell in added),
         ),
         seeds=16,
-        first_seed=100,
+        first_seed=200,
         figures=("virtual_seconds", "useful_share"),
     )
 
