@@ -103,3 +103,11 @@ secret:
 {{- end }}
 {{- include "diloco.options" (set $settings "run" (include "diloco.run" .)) | trim }}
 {{- end }}
+
+{{/* The installed run's settings as JSON, or nothing if this release starts another run. */}}
+{{- define "diloco.installedSettings" -}}
+{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace (print .Release.Name "-syncer") | dig "metadata" "annotations" dict }}
+{{- if eq (get $installed "decoupled-diloco/run") (include "diloco.run" .) }}
+{{- get $installed "decoupled-diloco/settings" }}
+{{- end }}
+{{- end }}

@@ -19,10 +19,10 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   {{- include "diloco.metadata" (list . "syncer") | nindent 2 }}
-  # validate.yaml compares upgrades with these.
+  # validate.yaml compares upgrades with these. A run keeps the settings that an upgrade omits.
   annotations:
     decoupled-diloco/run: {{ include "diloco.run" . | quote }}
-    decoupled-diloco/settings: {{ toJson .Values.settings | quote }}
+    decoupled-diloco/settings: {{ mergeOverwrite (include "diloco.installedSettings" . | default "{}" | fromJson) .Values.settings | toJson | quote }}
 data:
   DILOCO_LEARNERS: {{ .Values.learner.replicas | quote }}
 ---

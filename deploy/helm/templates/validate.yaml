@@ -30,9 +30,8 @@
 {{- end }}
 
 {{- /* An upgrade that the syncer would refuse must fail before it replaces the running one. */}}
-{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace (print .Release.Name "-syncer") | dig "metadata" "annotations" dict }}
-{{- if eq (get $installed "decoupled-diloco/run") (include "diloco.run" .) }}
-{{- $before := get $installed "decoupled-diloco/settings" | fromJson }}
+{{- if include "diloco.installedSettings" . }}
+{{- $before := include "diloco.installedSettings" . | fromJson }}
 {{- range $name, $value := omit .Values.settings "steps" "data" "init" "leaseSeconds" "memoryGb" }}
 {{- if ne (toJson $value) (toJson (get $before $name)) }}
 {{- fail (printf "settings.%s cannot change in an existing run; to start a new run, add --set run=NAME" $name) }}
