@@ -27,7 +27,8 @@ class ModelExchange:
         Returns the names of the static tensors that held other values before.
         """
         replaced = self.local_model.load_static(joined.static, keep)
-        buffers = [self.local_model.new_buffer(fragment.length) for fragment in self.plan.fragments[:2]]
+        count = 2 if self.local_model.on_cuda else 4  # on a CPU, incoming updates take two from the same pool
+        buffers = [self.local_model.new_buffer(fragment.length) for fragment in self.plan.fragments[:count]]
         for buffer in buffers:
             buffer.zero_()  # the captures use this memory again; its first use takes ten times as long as a copy
         self._take([Arrival(p, joined.epoch, public) for p, public in enumerate(joined.public)], "overwrite")
