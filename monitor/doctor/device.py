@@ -155,7 +155,7 @@ class _Learner:
         return "" if self._holds(fragment, adopted[self.settings.adopt]) else "adopted fragment"
 
     def _random(self, fragment: Fragment) -> Tensor:
-        vector = torch.randn(fragment.length, generator=self.generator)
+        vector = torch.randn(fragment.length, generator=self.generator, dtype=torch.float32, device="cpu")
         for hole in holes(fragment, vector):
             hole.zero_()
         return vector
@@ -166,7 +166,7 @@ class _Learner:
     def _step(self, fragment: Fragment, values: Tensor) -> None:
         """Queue an inner step that sets the fragment to `values`."""
         if self.device.type == "cuda":  # keep the device busy, so that a missing synchronization shows
-            torch.ones(2048, 2048, device=self.device).matrix_power(4)
+            torch.ones(2048, 2048, dtype=torch.float32, device=self.device).matrix_power(4)
         for parameter, view in zip(self._parameters(fragment), views(fragment, values), strict=True):
             parameter.copy_(view)
         self.counters.count(1)

@@ -112,7 +112,7 @@ def test_a_syncer_that_is_refused_reports_it_while_it_waits(site: Site) -> None:
 @pytest.mark.parametrize(
     ("name", "more", "said"),
     [
-        ("b", [], "not --name b"),
+        ("b", [], "permits only the names a and a-*, not b"),
         ("a", ["--run", "other"], "not for --run other"),
     ],
     ids=["name", "run"],

@@ -13,7 +13,7 @@ from decoupled_diloco.cli.commands import group
 from decoupled_diloco.common.registry.keys import RedisKeys
 
 ROOT = Path(__file__).parents[3]
-BESIDE = ("tests", "docs", "examples")
+BESIDE = ("tests", "deploy", "docs", "examples")
 """Folders that are no part of the package."""
 FOLDERS = sorted({*BESIDE, *(path.parent.name for path in ROOT.glob("*/__init__.py"))})
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), ROOT / "examples" / "README.md"])
@@ -27,6 +27,7 @@ PROSE = re.compile(r'"""(?:.|\n)*?"""|#.*')
 FILES = {path.name for path in [*PAGES, *SOURCES, *(ROOT / "compose").iterdir(), *(ROOT / "deploy").rglob("*")]}
 MADE_BY_A_USER = {"compose/.env", "train.py", "run_clm.py"}
 OTHERS_OPTIONS = {
+    "--set",
     "--standalone",
     "--nproc-per-node",
     "--max-restarts",  # torchrun
