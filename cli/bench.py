@@ -1,4 +1,4 @@
-"""`diloco bench`: measures the parts on this machine. Heavy modules are imported inside the commands."""
+"""`diloco bench`: performance benchmarks. Heavy modules are imported inside the commands."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 @click.group(cls=EnvironmentGroup)
 def bench() -> None:
-    """Measure how fast the parts are on this machine.
+    """Run performance benchmarks on this machine.
 
-    codec and merge take one thread and print ratios to a plain copy, so they are meaningful on a busy machine. The
-    others start real processes on free ports of this machine, which end with the command; for them it should be idle.
-    docs/performance.md has figures to compare with.
+    The codec and merge benchmarks use one thread and report times relative to a memory copy, so they are meaningful on
+    a busy machine. The others start real processes on free local ports and need an idle machine. See
+    docs/performance.md for reference results.
 
     Example: diloco bench all --json
     """
@@ -35,7 +35,7 @@ def bench() -> None:
 @options_of(CodecBench)
 @AS_JSON
 def codec(*, as_json: bool, **options: Any) -> None:
-    """Measure how fast deltas and updates are encoded and decoded.
+    """Measure the encoding and decoding speed of deltas and updates.
 
     Example: diloco bench codec --million 50
     """
@@ -51,7 +51,7 @@ def codec(*, as_json: bool, **options: Any) -> None:
 def merge(*, as_json: bool, **options: Any) -> None:
     """Measure how fast the syncer merges the deltas of 2 to 16 learners.
 
-    The nanoseconds a parameter are what `diloco simulate run --merge-ns` takes.
+    Pass the reported nanoseconds per parameter to `diloco simulate run --merge-ns`.
 
     Example: diloco bench merge --million 50
     """
@@ -65,7 +65,7 @@ def merge(*, as_json: bool, **options: Any) -> None:
 @options_of(BrokerBench)
 @AS_JSON
 def broker(*, as_json: bool, **options: Any) -> None:
-    """Measure how many messages the broker forwards, beside zmq.proxy.
+    """Measure the broker's throughput, compared with zmq.proxy.
 
     Example: diloco bench broker --seconds 2
     """
@@ -79,7 +79,7 @@ def broker(*, as_json: bool, **options: Any) -> None:
 @options_of(LiveBench, leave_out=("slow_ms",))
 @AS_JSON
 def sync(*, as_json: bool, **options: Any) -> None:
-    """Measure a synchronization of a whole model by learners that do nothing else.
+    """Measure the time to synchronize a full model, without training.
 
     Example: diloco bench sync --million 50 --learners 4
     """
@@ -107,7 +107,7 @@ def stall(*, as_json: bool, **options: Any) -> None:
 @options_of(LiveBench, leave_out=("slow_ms", "seconds"))
 @AS_JSON
 def join(*, as_json: bool, **options: Any) -> None:
-    """Measure how long another learner takes to join a run in progress.
+    """Measure how long a new learner takes to join a run in progress.
 
     Example: diloco bench join --million 50
     """
@@ -121,7 +121,7 @@ def join(*, as_json: bool, **options: Any) -> None:
 @options_of(WanBench)
 @AS_JSON
 def wan(*, as_json: bool, **options: Any) -> None:
-    """Measure how much of the work of far and slow learners is merged.
+    """Measure how much of remote and slow learners' work is merged.
 
     Example: diloco bench wan --learners 4 --machines "3:slowdown=3 4:rtt_ms=150,up_mbit=20"
     """
@@ -154,9 +154,9 @@ def chaos(*, as_json: bool, **options: Any) -> None:
 @options_of(ScaleBench)
 @AS_JSON
 def scale(*, as_json: bool, **options: Any) -> None:
-    """Measure how a synchronization grows with the numbers of parameters and learners.
+    """Measure how synchronization scales with model size and learner count.
 
-    Sizes that do not fit in the free memory and temporary disk space are skipped. All sizes take many minutes.
+    Sizes that do not fit in the free memory and temporary disk space are skipped. Running all sizes takes many minutes.
 
     Example: diloco bench scale --sizes 1,10,100 --learners 2,4 --plot scale.png
     """
@@ -171,7 +171,7 @@ def scale(*, as_json: bool, **options: Any) -> None:
 def run_all(*, as_json: bool) -> None:
     """Run every speed benchmark with small sizes, in a few minutes.
 
-    With --json: one JSON object a line for each benchmark.
+    With --json, prints one JSON line per benchmark.
     """
     with loading():
         from ..benchmarks import broker, codec, live_run, merge, scale, wan
@@ -193,7 +193,7 @@ def run_all(*, as_json: bool) -> None:
 
 
 def _report(what: str) -> None:
-    """Print what is being measured."""
+    """Print a progress message to standard error."""
     echo(what, err=True)
 
 

@@ -1,6 +1,7 @@
-"""The `diloco` command and its subcommands. Each builds its settings and calls one part, imported when needed.
+"""The `diloco` command and its subcommands.
 
-Errors are one sentence on standard error, with the exit code of their class (common/errors.py).
+Each subcommand builds its settings and calls one component, which it imports lazily. An error is printed as one line on
+standard error, and its class determines the exit code (common/errors.py).
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ _EVALUATOR_NICENESS = 10
 """On a busy machine a learner's thread gets about ten times as much CPU time as the evaluator."""
 _REDIS_TO_READ = click.option(
     "--redis",
-    help="URL of the Redis to read from, such as redis://HOST:6379/0. Without it: that of `diloco up` on this machine.",
+    help="Redis URL, such as redis://HOST:6379/0. Default: the Redis of the local `diloco up`.",
 )
 _RUN_ARGUMENT = click.argument("run", metavar="[RUN]", default="")
 _FOLDER_ARGUMENT = click.argument("folder", metavar="[RUN]", default="", type=find_run)
@@ -65,17 +66,17 @@ _FOLDER_ARGUMENT = click.argument("folder", metavar="[RUN]", default="", type=fi
 )
 @click.version_option(package_name="decoupled-diloco")
 @click.option("--parent", type=int, hidden=True)
-@click.option("--log-file", type=PATH, help="Append log events to this file, one line of JSON each.")
+@click.option("--log-file", type=PATH, help="Append log events to this file as JSON lines.")
 @click.option("--error-file", type=PATH, help="Also write a fatal error to this file, such as /dev/termination-log.")
 @click.option(
-    "--log-level", default="info", show_default=True, help="Lowest level of logged events: debug, info, warning, error."
+    "--log-level", default="info", show_default=True, help="Minimum log level: debug, info, warning or error."
 )
 @click.pass_context
 def group(context: click.Context, /, parent: int | None, **logging: Any) -> None:
-    """Train one model on compute that is far apart, unequal and unreliable, without ever stopping.
+    """Train one model across distant, heterogeneous and unreliable machines.
 
-    `diloco up` trains a small language model on this machine, and `diloco status` shows its state. For several machines
-    start a broker, a syncer and learners (see README.md). `diloco COMMAND --help` explains each command.
+    `diloco up` trains a small language model on this machine, and `diloco status` shows its progress. To use several
+    machines, start a broker, a syncer and learners (see README.md). Run `diloco COMMAND --help` for details.
     """
     if parent is not None:
         from ..common.process.signals import die_with
@@ -89,7 +90,7 @@ def group(context: click.Context, /, parent: int | None, **logging: Any) -> None
 
 
 def _open_log(context: click.Context, process: str, config: Any, **more: Any) -> None:
-    """Open the log of a process; its first event has all settings and those that came from variables."""
+    """Configure logging, then log the effective settings and which of them came from the environment."""
     from ..common.log import configure
 
     logging = context.obj
@@ -113,13 +114,14 @@ def _log_settings(context: click.Context, process: str, config: Any, **more: Any
 @options_of(UpConfig, leave_out=tuple(LocalOptions.types()))
 @click.pass_context
 def up(context: click.Context, /, **_options: Any) -> int:
-    """Train on this machine, with each part as a separate process.
+    """Train on this machine, with one process per component.
 
-    Starts Redis, broker, syncer, evaluator and learners, and restarts them until the last step. The first Ctrl-C
+    Starts Redis, the broker, the syncer, the evaluator and the learners, and restarts any that fail. The first Ctrl-C
     finishes the open round, saves and exits; the second kills everything. `--resume NAME` continues a stopped run.
 
-    With a COMMAND, the learners are copies of it, each with its own GPUs. The script calls join(model, optimizer) or
-    uses DilocoCallback(), which find the run through the environment. {learner} in COMMAND becomes the copy's name.
+    With a COMMAND, each learner runs that command on its own GPUs. The script calls join(model, optimizer) or uses
+    DilocoCallback(), which find the run through the environment. {learner} in COMMAND is replaced by the learner's
+    name.
 
     Example: diloco up --learners 2 -- python train.py
 
@@ -136,7 +138,7 @@ def up(context: click.Context, /, **_options: Any) -> int:
 @options_of(BrokerConfig)
 @click.pass_context
 def broker(context: click.Context, /, **options: Any) -> int:
-    """Run the message broker, to which all other processes connect.
+    """Run the message broker that all other processes connect to.
 
     It forwards messages between the syncer, the learners and observers, on four consecutive TCP ports.
 
@@ -156,17 +158,17 @@ def broker(context: click.Context, /, **options: Any) -> int:
 @click.option(
     "--own-model",
     is_flag=True,
-    help="For learners that bring their own model with join(). Without it: the built-in language model.",
+    help="Train a custom model that the learners supply through join(). Default: the built-in language model.",
 )
-@click.option("--check", is_flag=True, help="Only check the settings, model and data of a new run, and exit.")
+@click.option("--check", is_flag=True, help="Validate the settings, model and data of a new run, then exit.")
 @options_of(RunSettings)
 @options_of(TaskSettings)
 @click.pass_context
 def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
-    """Run the syncer: hold the global model and merge deltas into it.
+    """Run the syncer, which merges deltas into the global model.
 
-    It continues the run in its folder, if there is one, and exits when the run is finished.
-    If another syncer serves the run from the same storage, this one waits as a spare.
+    The syncer resumes an existing run from its folder, and exits when the run finishes. If another syncer serves the
+    run from the same storage, this one waits as a spare.
 
     Example: diloco syncer --broker tcp://HOST:5550 --run my-run --steps 1000
     """
@@ -186,24 +188,26 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
 
 
 @group.command()
-@click.option("--run", default="", help="Name of the run. Without it: that of the key, the storage or the folder.")
+@click.option("--run", default="", help="Name of the run. Default: taken from the key, the storage or the folder.")
 @options_of(SyncerConfig, "broker", "redis", "key", "threads", "memory_gb", "lease_seconds", "stop_redis")
 @options_of(UpConfig, "directory", "storage")
-@click.option("--exclude", multiple=True, metavar="NAME", help="Ignore this learner's copy. May be repeated.")
+@click.option(
+    "--exclude", multiple=True, metavar="NAME", help="Ignore this learner's copy of the model. Can be repeated."
+)
 @click.option(
     "--timeout",
     "timeout_seconds",
     type=click.FloatRange(1, 86_400),
     default=60.0,
     show_default=True,
-    help="Seconds to wait for the learners' digests, and for a stalled upload.",
+    help="Seconds to wait for the learners' digests, or for a stalled upload.",
 )
 @click.pass_context
 def rescue(context: click.Context, /, exclude: tuple[str, ...], timeout_seconds: float, **_options: Any) -> int:
-    """Continue a run from its learners after losing its storage.
+    """Recover a run from its learners after its storage is lost.
 
     Compares the digests of the live learners, downloads the model and the run's settings from them, writes a
-    checkpoint, and then runs as the syncer. Refuses if a syncer is alive or the storage is intact. Damaged files are
+    checkpoint, and then runs as the syncer. Fails if a syncer is alive or the storage is intact. Damaged files are
     kept.
 
     Example: diloco rescue --broker tcp://HOST:5550 --run my-run
@@ -215,7 +219,7 @@ def rescue(context: click.Context, /, exclude: tuple[str, ...], timeout_seconds:
     config = rescue_config(explicit_options(context))
     syncer_log = RunFolder(config.directory.parent).log("syncer")
     if context.obj["log_file"] is None and syncer_log.is_file():
-        context.obj["log_file"] = syncer_log  # `diloco up` reads it to learn who has joined, and when the run ends
+        context.obj["log_file"] = syncer_log  # `diloco up` reads this log to track joins and the end of the run
     _open_log(context, "syncer", None)
     config = rescue_run(config, exclude, timeout_seconds)
     _log_settings(context, "syncer", config)
@@ -224,34 +228,38 @@ def rescue(context: click.Context, /, exclude: tuple[str, ...], timeout_seconds:
 
 @group.command(context_settings={"allow_interspersed_args": False})
 @click.argument("command", metavar="[-- COMMAND]", nargs=-1)
-@click.option("--name", help="This learner's name, unique in the run. Without it: made from key and host name.")
+@click.option("--name", help="Learner name, unique within the run. Default: derived from the key and host name.")
 @options_of(LearnerConfig, leave_out=("name", "length"))
-@click.option("--task", default="", help="Name of the run's task, to join no other run. Without it: the run's own.")
+@click.option("--task", default="", help="Join only a run with this task. Default: accept the run's task.")
 @options_of(LocalOptions, "model")
 @options_of(UpConfig, "data", "device", "save_state")
-@click.option("--threads", type=click.IntRange(0), default=0, show_default=True, help="CPU threads. 0 = all cores.")
+@click.option(
+    "--threads", type=click.IntRange(0), default=0, show_default=True, help="Number of CPU threads. 0 = all cores."
+)
 @click.pass_context
 def learner(context: click.Context, /, command: tuple[str, ...], **options: Any) -> int:
     """Join a run and train its model.
 
-    All settings come from the run. With a Hugging Face model, each learner can have its own --data.
-    Ctrl-C leaves the run at any time; the other learners continue.
+    All settings come from the run. With a Hugging Face model, each learner can have its own --data. Press Ctrl-C to
+    leave the run at any time; the other learners continue.
 
-    With a COMMAND, that script is the learner. It exits as the built-in learner does, also under torchrun: with 0 only
-    if the run has finished, with 143 after SIGTERM, and otherwise with the code and message of its session's error.
+    With a COMMAND, that script is the learner. The exit codes match the built-in learner's, even under torchrun: 0 only
+    if the run finished, 143 after SIGTERM, and otherwise the code of the session's error, whose message is printed.
 
     Example: diloco learner --broker tcp://HOST:5550 --device cuda
 
     Example: diloco learner --broker tcp://HOST:5550 -- torchrun --nproc-per-node 4 train.py
     """
-    # OpenMP threads that spin while waiting take the cores from the other processes of this machine, and steps then
-    # take many times as long. torch reads this variable when it is loaded.
+    # Spin-waiting OpenMP threads starve the other processes on this machine and make steps many times slower. torch
+    # reads this variable at import time.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     if command:
         from ..compose.learner_command import run_learner_command
 
         target = ("broker", "run", "name", "key")
-        reject_options([name for name in options if name not in target], "is for the built-in learner, not a COMMAND")
+        reject_options(
+            [name for name in options if name not in target], "applies only to the built-in learner, not to a COMMAND"
+        )
         given = {variable(name): str(options[name]) for name in target if options[name]}
         return run_learner_command(command, given)
     from ..learner.net.discovery import resolve_name
@@ -273,7 +281,7 @@ def learner(context: click.Context, /, command: tuple[str, ...], **options: Any)
     "--dir",
     "directory",
     type=PATH,
-    help="Folder for evaluations.jsonl: the run's folder. Without it: the working directory.",
+    help="Output folder for evaluations.jsonl, usually the run's folder. Default: the working directory.",
 )
 @options_of(LocalOptions)
 @options_of(UpConfig, "data", "eval_every")
@@ -282,9 +290,9 @@ def learner(context: click.Context, /, command: tuple[str, ...], **options: Any)
 )
 @click.pass_context
 def evaluator(context: click.Context, /, **options: Any) -> int:
-    """Evaluate a run's global model on validation text.
+    """Evaluate a run's global model on validation data.
 
-    The evaluator only observes the run: it sends no deltas and does not count for the quorum.
+    The evaluator only observes the run: it sends no deltas and does not count toward the quorum.
 
     Example: diloco evaluator --broker tcp://HOST:5550 --eval-every 60
     """
@@ -294,7 +302,7 @@ def evaluator(context: click.Context, /, **options: Any) -> int:
     config = LearnerConfig.of(options | own)
     local = LocalOptions.of(options)
     _open_log(context, "evaluator", config, data=options["data"], eval_every=options["eval_every"], **vars(local))
-    os.nice(_EVALUATOR_NICENESS)  # before torch is loaded: that takes a second of CPU time, which the learners need
+    os.nice(_EVALUATOR_NICENESS)  # before importing torch, which would take a second of CPU time from the learners
     make_stdout_expendable()
     with loading():
         if options["report"]:
@@ -306,24 +314,22 @@ def evaluator(context: click.Context, /, **options: Any) -> int:
 
 @group.command()
 @options_of(LearnerConfig, "broker", "key")
-@click.option("--run", default="", help="Name of the run. Without it: the key's run, or any.")
+@click.option("--run", default="", help="Name of the run. Default: the key's run, or any run.")
 @click.option(
     "--device", default="", help="Also check capture, encoding and adoption on this device: cpu, cuda or cuda:N."
 )
-@click.option("--quick", is_flag=True, help="Check only one round trip, as a health check.")
-@click.option("--require-run", is_flag=True, help="Fail unless the run's syncer sends heartbeats.")
-@click.option(
-    "--timeout", "timeout_seconds", default=5.0, show_default=True, help="Seconds to wait for each of the answers."
-)
+@click.option("--quick", is_flag=True, help="Check a single round trip only; for use as a health check.")
+@click.option("--require-run", is_flag=True, help="Fail unless the run's syncer is sending heartbeats.")
+@click.option("--timeout", "timeout_seconds", default=5.0, show_default=True, help="Seconds to wait for each reply.")
 @AS_JSON
 def doctor(broker: str, device: str, *, as_json: bool, **options: Any) -> int:
-    """Check whether this machine can take part in a run.
+    """Check whether this machine can join a run.
 
     Checks the broker, the key, the versions and the link, and estimates how much of this machine's work would be
     merged. It takes a few seconds, transfers at most 64 MiB in each direction, and does not join the run. With a list
     of brokers, the one that a learner would use determines the exit code.
 
-    Exit codes: 0 no check failed; 2 a rejected key, a different protocol or an invalid option; 3 no answer; 8 the link
+    Exit codes: 0 no check failed; 2 a rejected key, a different protocol or an invalid option; 3 no reply; 8 the link
     is too slow, or the device is missing or computes wrong values.
 
     Example: diloco doctor --broker tcp://HOST:5550 --key my.key --device cuda
@@ -359,16 +365,16 @@ def _device_checks(device: str) -> Iterator[Check]:
 @click.argument("run")
 @click.option(
     "--broker",
-    help="Broker addresses, separated by commas. Without it: that of the run's `diloco up`, or the default one.",
+    help="Comma-separated broker addresses. Default: the broker of the run's `diloco up`, or the default address.",
 )
-@click.option("--key", type=PATH, help="The syncer's key file, or one that was created with --may-stop.")
+@click.option("--key", type=PATH, help="Key file: the syncer's, or one created with --may-stop.")
 @click.option(
-    "--timeout", "timeout_seconds", default=10.0, show_default=True, help="Seconds to wait for a silent syncer."
+    "--timeout", "timeout_seconds", default=10.0, show_default=True, help="Seconds to wait for an unresponsive syncer."
 )
 def stop(run: str, broker: str | None, key: Path | None, timeout_seconds: float) -> None:
     """Finish a run early.
 
-    RUN is its name or folder. The syncer merges the remaining work and saves the final model, and every learner
+    RUN is a run name or folder. The syncer merges the remaining work and saves the final model, and every learner
     receives that model. To pause a run instead, press Ctrl-C in its terminal.
 
     Example: diloco stop my-run
@@ -386,7 +392,7 @@ def stop(run: str, broker: str | None, key: Path | None, timeout_seconds: float)
 def status(run: str, redis: str | None, *, as_json: bool) -> None:
     """Show the state of a run.
 
-    RUN is its name or folder; without it, the run that is up on this machine, or else the newest.
+    RUN is a run name or folder. Default: the active run on this machine, or else the most recent one.
 
     Example: diloco status my-run --json
     """
@@ -406,9 +412,9 @@ def status(run: str, redis: str | None, *, as_json: bool) -> None:
 @_RUN_ARGUMENT
 @_REDIS_TO_READ
 def watch(run: str, redis: str | None) -> None:
-    """Show the state of a run live, until it ends or Ctrl-C.
+    """Show a run's live status until it ends or you press Ctrl-C.
 
-    RUN is its name or folder; without it, the run that is up on this machine.
+    RUN is a run name or folder. Default: the active run on this machine.
 
     Example: diloco watch my-run --redis redis://HOST:6379/0
     """
@@ -420,7 +426,7 @@ def watch(run: str, redis: str | None) -> None:
 
 @group.command()
 @_FOLDER_ARGUMENT
-@click.option("--prompt", default="def ", show_default=True, help="Text that the model continues.")
+@click.option("--prompt", default="def ", show_default=True, help="Prompt for the model to continue.")
 @click.option(
     "--bytes",
     "length",
@@ -429,12 +435,12 @@ def watch(run: str, redis: str | None) -> None:
     show_default=True,
     help="Number of bytes to generate; with --model, the maximum number of tokens.",
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="Random seed of the sampling.")
+@click.option("--seed", type=int, default=0, show_default=True, help="Random seed for sampling.")
 def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
     """Generate text with the global model of a run.
 
-    RUN is its name or folder; without it, the newest run under runs/. For a run that is not finished, the last
-    published model is used. Not for runs whose learners bring their own model.
+    RUN is a run name or folder. Default: the most recent run in runs/. An unfinished run uses its last published model.
+    Runs with a custom model (--own-model) are not supported.
 
     Example: diloco sample my-run --prompt "import " --bytes 500
     """
@@ -445,26 +451,28 @@ def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
 
 @group.command()
 @_RUN_ARGUMENT
-@click.option("--storage", default="", help="Read the run from this folder or object store, without its run folder.")
+@click.option(
+    "--storage", default="", help="Read the run from this storage folder or object store; no run folder is needed."
+)
 @click.option(
     "--format",
     "kind",
     type=click.Choice(["safetensors", "hf"]),
-    help="safetensors: one file with the tensors. hf: a folder that from_pretrained() of transformers or peft loads. "
-    "Without it: hf, unless --to ends in .safetensors; without --to, hf only for a run of --model.",
+    help="safetensors: a single tensor file. hf: a folder for from_pretrained() in transformers or peft. Default: "
+    "hf, unless --to ends in .safetensors; without --to, hf only if the run used --model.",
 )
 @click.option(
     "--to",
     type=PATH,
-    help="File or folder to write, or - for safetensors on standard output. Without it: one in the run's folder.",
+    help="Output file or folder, or - for safetensors on standard output. Default: inside the run's folder.",
 )
-@click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base, and write the full model.")
-@click.option("--model", default="", help="Hub name or folder of the original model. Without it: the run's.")
+@click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base model and write the full model.")
+@click.option("--model", default="", help="Hub name or folder of the original model. Default: the run's model.")
 def export(run: str, storage: str, kind: str | None, to: Path | None, model: str, *, merge: bool) -> None:
-    """Write a run's global model to a file or a Hugging Face folder.
+    """Export a run's global model to a file or a Hugging Face folder.
 
-    RUN is its name or folder; without it, the newest run under runs/. For a run that is not finished, the last
-    published model is written. A LoRA run is written as an adapter for PeftModel.from_pretrained().
+    RUN is a run name or folder. Default: the most recent run in runs/. An unfinished run exports its last published
+    model. A LoRA run is exported as an adapter for PeftModel.from_pretrained().
 
     Example: diloco export my-run --to my-model
 
@@ -477,7 +485,7 @@ def export(run: str, storage: str, kind: str | None, to: Path | None, model: str
         spill.configure(folder.path, stopped=lambda: True)  # a full disk is an error here, not a reason to wait
         if to == Path("-"):
             if kind == "hf":
-                raise SettingError("--format hf writes a folder, which --to - cannot hold; give --to FOLDER")
+                raise SettingError("--format hf writes a folder and cannot be used with --to -; pass --to FOLDER")
             reject_options(("model", "merge"), "is only used with --format hf")
             _export_to_stdout(folder)
         else:
@@ -530,21 +538,21 @@ def report(folder: RunFolder) -> None:
 
 
 def main(arguments: list[str] | None = None) -> NoReturn:
-    """Run the command and end the process with its exit code."""
+    """Run the command and exit the process with its exit code."""
     output = protect()
     code = run_command(arguments)
-    # All files are written and closed, and all threads joined. A normal exit would take a second of CPU time to unload
-    # torch: too much where all processes of a run exit at the same time.
+    # All files are closed and all threads joined by now. A normal exit would spend a second of CPU time unloading
+    # torch, which adds up when all processes of a run exit at once.
     atexit._run_exitfuncs()  # noqa: SLF001 the only public way is the slow one
     sys.stdout.flush()
     if output.failure is not None and not (code or output.expendable or output.failure.errno == errno.EPIPE):
-        code = _fail(f"standard output could not be written: {output.failure.strerror}", 1)
+        code = _fail(f"cannot write to standard output: {output.failure.strerror}", 1)
     sys.stderr.flush()
     os._exit(code)
 
 
 def run_command(arguments: list[str] | None = None) -> int:
-    """Run one command and return its exit code; an error is printed to standard error as one sentence."""
+    """Run one command and return its exit code. Errors are printed to standard error as one line."""
     logging: dict[str, Any] = {}
     try:
         return int(group.main(arguments, prog_name="diloco", standalone_mode=False, obj=logging) or 0)
@@ -561,7 +569,8 @@ def run_command(arguments: list[str] | None = None) -> int:
         message, code = f"{type(error).__name__}: {error}: {reason}", 1
     if file := logging.get("error_file"):
         try:
-            file.write_text(f"{message}\n", "utf-8", "backslashreplace")  # in place: Kubernetes mounts this very file
+            # write in place: Kubernetes bind-mounts this file
+            file.write_text(f"{message}\n", "utf-8", "backslashreplace")
         except OSError as error:
             message += f" (cannot write --error-file: {error.strerror})"
     return _fail(message, code)

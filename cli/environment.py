@@ -1,7 +1,7 @@
-"""Options from environment variables: every option of every command can be set by DILOCO_ and its field's name.
+"""Read options from environment variables, named DILOCO_ plus the option's field name.
 
-The command line takes precedence over the variable, and that over the default. Empty variables, which Compose passes
-on, are ignored.
+The command line overrides the variable, which overrides the default. Empty variables, which Compose passes through, are
+ignored.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from ..common.printable import printable
 _SERVICES = ("BROKER", "SYNCER", "LEARNER", "EVALUATOR", "REDIS")
 _LIMITS = [f"{service}_{limit}" for service in _SERVICES for limit in ("CPUS", "MEMORY")]
 COMPOSE_ONLY = {ENV_PREFIX + name for name in ("RESULTS", "TEXT", "KEY_FILE", "GPUS", "TORCH_INDEX", *_LIMITS)}
-"""Variables of the compose files that are not options of a command."""
+"""Variables that only the Compose files use."""
 
 
 class EnvironmentCommand(click.Command):
-    """A command with options from the environment. Its errors name the variable if an invalid value came from one."""
+    """A command that reads options from the environment. Errors name the variable that supplied an invalid value."""
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
         for option in _options(self):
-            option.envvar = variable(str(option.name))  # click ignores an empty one
+            option.envvar = variable(str(option.name))  # click ignores empty variables
         self.epilog = self.epilog or _epilog(_options(self))
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -54,20 +54,20 @@ class EnvironmentCommand(click.Command):
 
 
 class EnvironmentGroup(EnvironmentCommand, click.Group):
-    """A group of such commands and groups."""
+    """A group whose commands and subgroups read options from the environment."""
 
     command_class = EnvironmentCommand
     group_class = type
 
 
 def _options(command: click.Command) -> list[click.Option]:
-    """The options for users, without hidden ones and --version."""
+    """Return the user-facing options, excluding hidden ones and --version."""
     options = [option for option in command.params if isinstance(option, click.Option)]
     return [option for option in options if option.expose_value and not option.hidden]
 
 
 def _epilog(options: list[click.Option]) -> str | None:
-    """The last paragraph of the help: an example of a variable, and the options whose variable has another name."""
+    """Return the help epilog: one example variable, plus the options whose variable has an irregular name."""
     names = {option.opts[-1]: str(option.envvar) for option in options}
     regular = [flag for flag, name in names.items() if name == variable(flag.removeprefix("--").replace("-", "_"))]
     shown = ", ".join(f"{flag} as {name}" for flag, name in names.items() if flag not in regular[1:])
@@ -75,13 +75,14 @@ def _epilog(options: list[click.Option]) -> str | None:
 
 
 def from_environment(ctx: click.Context) -> list[str]:
-    """The fields of this command that were set by variables."""
+    """Return the names of the parameters that were set by environment variables."""
     return [name for name in ctx.params if ctx.get_parameter_source(name) is ParameterSource.ENVIRONMENT]
 
 
 def _name_variables(ctx: click.Context, sentence: str) -> str:
-    """Replace each option that came from a variable by the variable's name. If the sentence has only its value, append
-    the variable.
+    """Rewrite an error message to name the variables that supplied its options.
+
+    If the message contains only an option's value, the variable's name is appended.
     """
     for option in _options(ctx.command):
         name = str(option.name)
@@ -93,7 +94,7 @@ def _name_variables(ctx: click.Context, sentence: str) -> str:
         if (
             not replaced
             and isinstance(value, str | Path)
-            and name != "run"  # a run's name may be a word of the sentence by chance
+            and name != "run"  # a run's name may occur in the message by chance
             and re.search(rf"(?<!\w){re.escape(printable(str(value)))}(?!\w)", sentence)
         ):
             sentence = f"{sentence.removesuffix('.')} (from {variable(name)})"
@@ -101,7 +102,7 @@ def _name_variables(ctx: click.Context, sentence: str) -> str:
 
 
 def unknown_variables(group: click.Group, environment: Mapping[str, str]) -> str:
-    """A sentence about variables that no command reads, with suggestions; '' if there are none."""
+    """Return a warning about unknown DILOCO_ variables, with suggestions, or '' if there are none."""
     known = COMPOSE_ONLY | {COPY_VARIABLE, variable("may_stop")} | _variables(group)
     unknown = []
     for name in sorted(environment):
@@ -112,13 +113,13 @@ def unknown_variables(group: click.Group, environment: Mapping[str, str]) -> str
 
 
 def _variables(command: click.Command) -> set[str]:
-    """The variables of a command's options, and of its subcommands'."""
+    """Return the variables of a command and its subcommands."""
     inner = command.commands.values() if isinstance(command, click.Group) else ()
     return {str(option.envvar) for option in _options(command)}.union(*map(_variables, inner))
 
 
 def effective_settings(config: Any, **more: Any) -> dict[str, Any]:
-    """All settings of `config`, nested ones included, as one flat map for a log event. Passwords are removed."""
+    """Flatten `config` and its nested settings into one dict for logging, with passwords redacted."""
     rows: dict[str, Any] = {}
     for name, value in vars(config).items():
         rows |= effective_settings(value) if is_dataclass(value) else {name: value}

@@ -1,4 +1,4 @@
-"""`diloco keys`: creates, lists and revokes the keys of a broker's clients."""
+"""`diloco keys`: create, list and revoke client keys."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from .options_from_settings import PATH
 _STDOUT = Path("-")
 _DIRECTORY = click.option(
     "--dir",
-    "keys",  # so that its environment variable is the one of `diloco broker --keys`
+    "keys",  # shares its environment variable with `diloco broker --keys`
     type=PATH,
     default=Path("keys"),
     show_default=True,
-    help="The broker's key folder, its --keys.",
+    help="The broker's key folder (`diloco broker --keys`).",
 )
 _ROLE = click.option(
     "--role",
@@ -28,9 +28,9 @@ _ROLE = click.option(
     required=True,
     help="Role of the client. An observer, such as the evaluator, reads the model but sends no deltas.",
 )
-_RUN = click.option("--run", required=True, help="The only run for which the key is valid.")
+_RUN = click.option("--run", required=True, help="Run that the key is valid for.")
 _NAME = click.option(
-    "--name", required=True, help="Allowed client name: NAME, or NAME-* for several clients with one key."
+    "--name", required=True, help="Allowed client name. The key also covers NAME-*, so several clients can share it."
 )
 
 
@@ -53,19 +53,19 @@ def keys(context: click.Context) -> None:
 @click.option(
     "--out",
     type=PATH,
-    help="Key file to write, or - for standard output. Without it: RUN.ROLE.NAME.key in the working directory.",
+    help="Output key file, or - for standard output. Default: RUN.ROLE.NAME.key in the working directory.",
 )
 @click.option(
     "--may-stop",
-    "grant_stop",  # a learner's DILOCO_MAY_STOP must not add the right to new keys
+    "grant_stop",  # a learner's DILOCO_MAY_STOP must not grant this permission to new keys
     is_flag=True,
-    help="Allow the holder to end the run, by early stopping or `diloco stop`. A syncer's key always may.",
+    help="Allow the key's holder to stop the run, by early stopping or `diloco stop`. Syncer keys always can.",
 )
 def new(keys: Path, out: Path | None, *, grant_stop: bool, **grant: Any) -> None:
     """Create a key for a client.
 
-    Any client that has the key file is authenticated by it: transfer it over a secure channel. A running broker accepts
-    it within about two seconds.
+    Anyone who has the key file can authenticate with it, so transfer it over a secure channel. A running broker accepts
+    the key within about two seconds.
 
     Example: diloco keys new --role learner --run my-run --name alice
     """
@@ -73,7 +73,7 @@ def new(keys: Path, out: Path | None, *, grant_stop: bool, **grant: Any) -> None
 
     path = out or Path("{run}.{role}.{name}.key".format(**grant))
     if path != _STDOUT and path.exists():
-        raise SettingError(f"{path} already exists and is not changed; choose another --out, or remove the file")
+        raise SettingError(f"{path} already exists; choose a different --out, or remove the file")
     key = new_key(keys, may_stop=grant_stop, **grant)
     try:
         if path == _STDOUT:
@@ -82,12 +82,12 @@ def new(keys: Path, out: Path | None, *, grant_stop: bool, **grant: Any) -> None
             key.save(path)
     except BaseException as cause:
         revoke(keys, **grant)
-        if isinstance(cause, OSError):  # of `deliver`
-            why = f"the key could not be written to standard output: {cause.strerror}; no key was created"
+        if isinstance(cause, OSError):  # raised by `deliver`
+            why = f"cannot write the key to standard output: {cause.strerror}; no key was created"
             raise SettingError(why) from cause
         raise
     if path != _STDOUT:
-        echo(f"{path}: key of run {key.run} for the role {key.role} and the names {key.name} and {key.name}-*")
+        echo(f"{path}: {key.role} key for run {key.run}, valid for the names {key.name} and {key.name}-*")
 
 
 @keys.command("list")
@@ -108,24 +108,29 @@ def list_keys(keys: Path) -> None:
 def revoke(keys: Path, **grant: Any) -> None:
     """Revoke a key.
 
-    A running broker disconnects its clients within about two seconds. The key file itself is not needed.
+    A running broker disconnects the key's clients within about two seconds. The key file itself is not needed.
 
     Example: diloco keys revoke --role learner --run my-run --name alice
     """
     from ..common.net.auth_keys import revoke as revoke_key
 
-    echo(f"the key of {revoke_key(keys, **grant)} is revoked")
+    echo(f"revoked the key of {revoke_key(keys, **grant)}")
 
 
 @keys.command()
 @_RUN
 @click.option(
-    "--dir", "folders", type=PATH, default=Path("keys"), show_default=True, help="Parent folder of the created folders."
+    "--dir",
+    "folders",
+    type=PATH,
+    default=Path("keys"),
+    show_default=True,
+    help="Parent folder for the per-role folders.",
 )
 def init(folders: Path, run: str) -> None:
     """Create all keys and passwords that compose.yaml needs.
 
-    Each role gets a folder, which is a separate volume. Existing keys and passwords are kept.
+    Each role gets a folder, mounted as a separate volume. Existing keys and passwords are kept.
     """
     from ..compose.container_credentials import init as create_missing
 
@@ -136,7 +141,9 @@ def init(folders: Path, run: str) -> None:
 @keys.command()
 @click.argument("name")
 @_RUN
-@click.option("--create", is_flag=True, help="In a pod: create the Secret in its namespace, unless it exists already.")
+@click.option(
+    "--create", is_flag=True, help="Create the Secret in the current pod's namespace, unless it already exists."
+)
 def secret(name: str, run: str, *, create: bool) -> None:
     """Print a Kubernetes Secret with new keys for the Helm chart.
 

@@ -1,4 +1,4 @@
-"""Command-line options derived from settings dataclasses: each field's name, type, default and docstring."""
+"""Generate command-line options from the names, types, defaults and docstrings of settings fields."""
 
 from __future__ import annotations
 
@@ -25,9 +25,13 @@ AS_JSON = click.option("--json", "as_json", is_flag=True, help="Print one JSON o
 def options_of(
     settings: type[Settings], *names: str, leave_out: tuple[str, ...] = (), defaults: Mapping[str, str] | None = None
 ) -> Callable[[Command], Command]:
-    """Decorator that adds one option to a click command for each field of `settings`, or for those in `names`.
+    """Return a decorator that adds one click option per field of a settings class.
 
-    `defaults`: how the help describes defaults that are computed later.
+    Args:
+        settings: The settings dataclass.
+        *names: Fields to include. Default: all.
+        leave_out: Fields to exclude.
+        defaults: Help text for defaults that are computed later, by field name.
     """
     left_out = (*leave_out, *DERIVED)
     chosen = [f for f in fields(settings) if f.name not in left_out and (not names or f.name in names)]
@@ -41,14 +45,15 @@ def options_of(
 
 
 def explicit_options(context: click.Context) -> dict[str, Any]:
-    """The options that were given on the command line or in the environment, and not left at their defaults."""
+    """Return the options that were set on the command line or in the environment."""
     default = (click.core.ParameterSource.DEFAULT, click.core.ParameterSource.DEFAULT_MAP)
     return {name: value for name, value in context.params.items() if context.get_parameter_source(name) not in default}
 
 
 def reject_options(names: Iterable[str], reason: str) -> None:
-    """SettingError if the command line has one of these options, which would have no effect. Variables are accepted:
-    they may be meant for another command.
+    """Raise SettingError if any of these options, which would have no effect, is on the command line.
+
+    Environment variables are tolerated, since they may be meant for a different command.
     """
     context = click.get_current_context()
     for name in names:
@@ -87,7 +92,7 @@ def _help(settings: type[Any], name: str) -> str:
 
 @cache
 def _field_docs(file: str) -> dict[str, dict[str, str]]:
-    """Class -> field -> docstring below the field, read from the source, since Python does not keep it."""
+    """Parse field docstrings from the source, because Python discards them. Returns class -> field -> docstring."""
     docs: dict[str, dict[str, str]] = {}
     for cls in (node for node in ast.parse(Path(file).read_text("utf-8")).body if isinstance(node, ast.ClassDef)):
         for pair in pairwise(cls.body):

@@ -28,7 +28,7 @@ _DATA = options_of(UpConfig, "data")
 
 @click.group(cls=EnvironmentGroup)
 def simulate() -> None:
-    """Simulate a cluster or a network before paying for it.
+    """Simulate a cluster or a network without running it.
 
     All times are virtual seconds. Example: diloco simulate goodput --chips 2400000 --learners 16
     """
@@ -36,18 +36,16 @@ def simulate() -> None:
 
 @simulate.command()
 @options_of(GoodputPlan)
-@click.option(
-    "--table", is_flag=True, help="Print Table 1 of arXiv 2604.21428 beside this simulator's results, and nothing else."
-)
+@click.option("--table", is_flag=True, help="Print only Table 1 of arXiv 2604.21428, next to this simulator's results.")
 @click.option(
     "--sensitivity",
     is_flag=True,
-    help="Print how the results of --table change if a parameter is 25 % lower or higher, and nothing else.",
+    help="Print only how the results of --table change when each parameter is 25% lower or higher.",
 )
 @AS_JSON
 @options_of(FailureModel)
 def goodput(*, table: bool, sensitivity: bool, as_json: bool, **options: Any) -> None:
-    """Estimate goodput and uptime of a cluster whose chips fail.
+    """Estimate a cluster's goodput and uptime under chip failures.
 
     Goodput is the share of allocated chip time spent on useful steps; uptime is the share of time in which at least one
     learner steps. Three systems are compared: data-parallel without elasticity, elastic data-parallel, and decoupled
@@ -60,10 +58,10 @@ def goodput(*, table: bool, sensitivity: bool, as_json: bool, **options: Any) ->
 
     if table or sensitivity:
         reject_options(
-            ("chips", "learners"), "is for one cluster: --table and --sensitivity use those of the published table"
+            ("chips", "learners"), "cannot be combined with --table or --sensitivity, which use the paper's clusters"
         )
         if table and sensitivity:
-            raise SettingError("--table and --sensitivity exclude each other: give only one of them")
+            raise SettingError("--table and --sensitivity are mutually exclusive")
     plan, model = GoodputPlan.of(options), FailureModel.of(options)
     steps, seed = plan.steps(model), plan.seed
     if sensitivity:
@@ -87,14 +85,15 @@ def goodput(*, table: bool, sensitivity: bool, as_json: bool, **options: Any) ->
 @simulate.command()
 @options_of(LinkModel)
 @click.option(
-    "--table", is_flag=True, help="Print Table 13 of arXiv 2604.21428 beside the closed forms, and nothing else."
+    "--table", is_flag=True, help="Print only Table 13 of arXiv 2604.21428, next to the closed-form estimates."
 )
 @AS_JSON
 def bandwidth(*, table: bool, as_json: bool, **options: Any) -> None:
-    """Compute the bandwidth that a given compute utilization needs, in Gbit/s.
+    """Compute the bandwidth needed for a target compute utilization, in Gbit/s.
 
-    The published figures are closed forms that reproduce Table 13 of arXiv 2604.21428. Those of this system follow from
-    the size of its messages, broadcasts included: per direction of a learner's link, at the syncer and at the broker.
+    The published values come from closed forms that reproduce Table 13 of arXiv 2604.21428. The values for this system
+    are derived from its message sizes, including broadcasts. They are reported for each direction of a learner's link,
+    for the syncer and for the broker.
 
     Example: diloco simulate bandwidth --sites 8 --codec-up int4
     """
@@ -102,7 +101,9 @@ def bandwidth(*, table: bool, as_json: bool, **options: Any) -> None:
     from ..simulator import tables
 
     if table:
-        reject_options((f.name for f in fields(LinkModel)), "is for one link: --table uses the published settings")
+        reject_options(
+            (f.name for f in fields(LinkModel)), "cannot be combined with --table, which uses the paper's settings"
+        )
         cells = network.table_13()
         echo(json_line({"cells": cells}) if as_json else tables.table_13(cells))
         return
@@ -123,10 +124,10 @@ def bandwidth(*, table: bool, as_json: bool, **options: Any) -> None:
 @options_of(LocalOptions, "eval_data")
 @options_of(FailureModel, leave_out=("step_seconds",))
 def run_cluster(*, data: Path | None, tape: Path | None, as_json: bool, **options: Any) -> None:
-    """Simulate a whole run in virtual time, in one process.
+    """Simulate a full run in virtual time, in one process.
 
-    Learners of unequal speed, with failures and slow links, train a real model (or none, with --cost-only). Rounds,
-    merges and adoption are those of `diloco up`. The same seed gives bit-identical results.
+    Learners with different speeds, failures and slow links train a real model (or none, with --cost-only). Rounds,
+    merges and adoption use the same code as `diloco up`. The same seed gives bit-identical results.
 
     Example: diloco simulate run --learners 8 --slowest 2 --steps 240
     """
@@ -162,10 +163,10 @@ def run_cluster(*, data: Path | None, tape: Path | None, as_json: bool, **option
 @click.option("--decisions", is_flag=True, help="Replay only the syncer's decisions, without training.")
 @AS_JSON
 def replay(tape: Path, data: Path | None, model: str, *, decisions: bool, as_json: bool) -> None:
-    """Replay a recorded run, and compare it with the tape bit by bit.
+    """Replay a recorded run and verify that it is bit-identical.
 
-    TAPE is the folder of a run that was started with --tape, or the tape itself. The run is trained again as recorded,
-    and each version is compared with the tape. Exit code 2 at the first difference.
+    TAPE is the folder of a run that was started with --tape, or the tape itself. The run is retrained as recorded, and
+    each version is compared with the tape. Exits with code 2 at the first difference.
 
     Example: diloco replay runs/my-run
     """
@@ -185,7 +186,7 @@ def replay(tape: Path, data: Path | None, model: str, *, decisions: bool, as_jso
 
 
 def progress_printer(unit: str) -> Callable[..., None]:
-    """Return a function of `done` and `total` that prints them on standard error, once per second at most."""
+    """Return a `(done, total)` callback that prints progress to standard error at most once per second."""
     shown_at = time.monotonic()
 
     def show(done: int, total: int) -> None:

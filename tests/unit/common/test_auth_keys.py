@@ -347,7 +347,7 @@ def test_a_key_that_standard_output_does_not_take_is_not_granted_either(tmp_path
     with Path("/dev/full").open("w") as full:
         done = subprocess.run([*diloco, "--out", "-"], stdout=full, stderr=subprocess.PIPE, text=True, check=False)
     assert done.returncode != 0
-    assert "the key could not be written to standard output" in done.stderr
+    assert "cannot write the key to standard output" in done.stderr
     assert KeyRing(tmp_path).grants == []
 
 

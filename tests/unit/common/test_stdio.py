@@ -135,12 +135,12 @@ def test_a_result_that_cannot_be_written_is_an_error_except_where_its_reader_had
         full = run(tmp_path, RESULT, out=nowhere)
     assert (full.returncode, full.stderr) == (
         1,
-        b"diloco: standard output could not be written: No space left on device\n",
+        b"diloco: cannot write to standard output: No space left on device\n",
     )
     closed = run(tmp_path, RESULT, around=">&-")
     assert (closed.returncode, closed.stderr) == (
         1,
-        b"diloco: standard output could not be written: Bad file descriptor\n",
+        b"diloco: cannot write to standard output: Bad file descriptor\n",
     )
     with descriptor("pipe") as nowhere:
         left = run(tmp_path, RESULT, out=nowhere)

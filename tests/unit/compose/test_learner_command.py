@@ -56,4 +56,4 @@ def test_a_script_that_exits_with_0_on_sigterm_counts_as_interrupted() -> None:
 
 def test_options_of_the_built_in_learner_are_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command(["learner", "--device", "cuda", "--", "true"]) == 2
-    assert "--device is for the built-in learner" in capsys.readouterr().err
+    assert "--device applies only to the built-in learner" in capsys.readouterr().err

@@ -166,9 +166,9 @@ def test_slices_larger_than_a_learner_are_refused() -> None:
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["goodput", "--table", "--chips", "5"], "--chips is for one cluster"),
-        (["goodput", "--table", "--sensitivity"], "exclude each other: give only one of them"),
-        (["bandwidth", "--table", "--sites", "3"], "--sites is for one link"),
+        (["goodput", "--table", "--chips", "5"], "--chips cannot be combined with --table or"),
+        (["goodput", "--table", "--sensitivity"], "--table and --sensitivity are mutually exclusive"),
+        (["bandwidth", "--table", "--sites", "3"], "--sites cannot be combined with --table"),
         (["run", "--cost-only", "--width", "64"], "--width has no effect with --cost-only"),
         (["run", "--cost-only", "--data", "nowhere"], "--data has no effect with --cost-only"),
     ],
