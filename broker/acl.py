@@ -52,12 +52,12 @@ DIAGNOSTIC = re.compile(f"{NAME}/(?:ping|probe)/".encode())
 
 SAYS: Mapping[Role, frozenset[str]] = {
     "syncer": ADDRESSED_KINDS | {"beat", "call", "fragment", "survey"},
-    "learner": frozenset({"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "inventory"}),
+    "learner": frozenset({"hello", "alive", "metrics", "goodbye", "fetch", "delta", "seed", "buffers", "inventory"}),
     "observer": frozenset({"hello", "fetch"}),
 }
 """Kinds that each role publishes, of its own run, in addition to the diagnostic ones."""
 HEARS: Mapping[Role, tuple[str, ...]] = {
-    "syncer": ("hello", "alive", "goodbye", "stop", "fetch", "delta", "seed", "buffers", "inventory"),
+    "syncer": ("hello", "alive", "metrics", "goodbye", "stop", "fetch", "delta", "seed", "buffers", "inventory"),
     "learner": ("call", "fragment", "survey"),
     "observer": ("call", "fragment"),
 }

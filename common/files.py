@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -39,6 +39,14 @@ def write_text(path: Path, text: str, mode: int = 0o666) -> None:
 
 def write_json(path: Path, rows: Mapping[str, Any]) -> None:
     write_text(path, json.dumps(rows, indent=2) + "\n")
+
+
+def append_lines(path: Path, lines: Iterable[str]) -> None:
+    """Append lines to a file, on a new line if a crash or a full disk has left the last one incomplete."""
+    with path.open("a+b") as file:
+        size = file.tell()
+        is_mid_line = size > 0 and os.pread(file.fileno(), 1, size - 1) != b"\n"
+        file.write(b"\n" * is_mid_line + "".join(f"{line}\n" for line in lines).encode())
 
 
 def sync(path: Path) -> None:

@@ -356,6 +356,38 @@ class Session:
             self._await_end(has_data=True)
         return not (self.finished or self.preempted)
 
+    def log(self, metrics: Mapping[str, float | Tensor] | None = None, /, **values: float | Tensor) -> None:
+        """Report metrics, such as an evaluation loss, to the run's dashboard, Prometheus and TensorBoard.
+
+        Values are recorded at the current global step and sent in the background: the newest value of each name, at
+        most once per second. This method never waits for the network, and it ignores an invalid name or value with a
+        warning. Any thread may call it. In a mesh, only the values of the learner's first rank are sent.
+
+        Once a learner has called log(), even without values, the syncer of a finished run waits for it to close its
+        session (for 30 s at most), so that an evaluation of the final model is recorded too.
+
+        Args:
+            metrics: Values by name, for names that are not identifiers, such as "val/loss".
+            **values: Numbers or one-element tensors; reading a tensor synchronizes its device. NaN and infinity are
+                recorded as missing. A name has up to 64 characters; any other than letters, digits and `_./@-` are
+                replaced by `_`. A run can have 64 names.
+
+        Example::
+
+            with session.global_weights():
+                session.log(eval_loss=evaluate(model))
+        """
+        if not self._owner.here:  # a lock may have been held at the fork
+            return
+        pending = self._mailbox.metrics
+        if not isinstance(metrics, Mapping | None):
+            pending.warn(type(metrics).__name__, "values need names, as in session.log(eval_loss=0.5)")
+        elif not self._closed:
+            pending.put({**(metrics or {}), **values}, self._mailbox.progress(self._link.now()).step)
+        else:
+            for name in (*(metrics or ()), *values):
+                pending.warn(str(name), "the session is closed; call log() before close()")
+
     @outcome.records_errors
     @outside_inference_mode
     def finish(self) -> bool:

@@ -280,6 +280,8 @@ class Syncer:
                     (telemetry.warn if is_warning else telemetry.event)(kind, **fields)
                 case actions.Rejected(learner, reason, fields):
                     telemetry.reject(learner, reason, **fields)
+                case actions.RecordMetrics(learner, values):
+                    telemetry.record_logged(self.config.directory.parent, learner, values)
                 case actions.PublishStatus(forgotten):
                     for name in forgotten:
                         telemetry.registry.forget_learner(name)

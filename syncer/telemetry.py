@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections import Counter, defaultdict
+from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ..common.files import append_lines
 from ..common.log import Repeats
 from ..common.registry.registry import Registry
+from ..common.run.folder import RunFolder
+from ..common.run.metrics import LoggedValue, logged_fields
 from .protocol.rejections import MEANINGS
 from .protocol.run_metrics import learner_figures, run_figures
 from .rounds.membership import Member
@@ -34,6 +40,7 @@ class Telemetry:
         self.registry, self.log, self._run = registry, log, run
         self.rejected: Counter[tuple[str, str]] = Counter()
         self._reports: defaultdict[tuple[str, str], Repeats] = defaultdict(lambda: Repeats(REJECT_LOG_SECONDS))
+        self._write_failures = Repeats(60.0)
         self._began_at = round(time.time(), 3)
 
     def event(self, kind: str, /, **fields: Any) -> None:
@@ -85,6 +92,16 @@ class Telemetry:
             merged_at=round(time.time(), 3),
             parameters=fragment.parameters,
         )
+
+    def record_logged(self, folder: Path, learner: str, values: Mapping[str, LoggedValue]) -> None:
+        """Append a learner's values to the history in the run's folder. A full disk only loses them."""
+        about = {"at": round(time.time(), 3), "learner": learner}
+        lines = [json.dumps(about | {"name": name, **value._asdict()}) for name, value in values.items()]
+        try:
+            append_lines(RunFolder(folder).logged_file, lines)
+        except OSError as error:
+            if self._write_failures.due(time.monotonic()):
+                self.warn("metrics_not_saved", sentence=f"logged metrics are lost until they can be written: {error}")
 
     def publish_fragments(self, model: GlobalModel, t: int) -> None:
         """All fragments, after a start or a resume."""
@@ -141,6 +158,7 @@ class Telemetry:
                 member,
                 coordinator.rounds,
                 now,
+                **logged_fields(core.logged_metrics.of(member.name)),
                 rejected_reason=reason,
                 lost_reason=core.lost_work.warnings.get(member.name) or core.duplicates.warnings.get(member.who, ""),
             )
@@ -149,11 +167,12 @@ class Telemetry:
         """Number of rejected messages, by `learner:reason`."""
         return {f"{name}:{reason}": times for (name, reason), times in sorted(self.rejected.items())}
 
-    def publish_learner(self, member: Member, rounds: Rounds, now: float, **reasons: str) -> None:
+    def publish_learner(self, member: Member, rounds: Rounds, now: float, **more: object) -> None:
         """One learner's hash and its entry in the sorted set of learners."""
         clock_began_at = time.time() - now
         joined_at = round(clock_began_at + member.joined_at, 3)
-        row = vars(learner_figures(rounds, member)) | {"joined_at": joined_at, **reasons}
+        row = vars(learner_figures(rounds, member)) | {"joined_at": joined_at, **more}
         row |= {name: round(row[name], digits) for name, digits in SHORTENED.items()}
+        del row["logged"]  # `more` has it as flat fields
         seen = clock_began_at + member.heard_at
         self.registry.publish_learner(last_seen_unix=seen, local_step=row.pop("local_steps"), **row)

@@ -23,6 +23,7 @@ from ..common.net.messages import (
     Hello,
     Inventory,
     Message,
+    Metrics,
     Plane,
     Seed,
     Stop,
@@ -59,8 +60,9 @@ class Transport:
         self._context: zmq.Context[Any] = zmq.Context()
         self._up: dict[Plane, sockets.PublishSocket] = {}
         self._down: dict[Plane, sockets.SubscribeSocket] = {}
+        control_kinds = (Hello, Alive, Metrics, Goodbye, Fetch, Stop, Inventory)
         for plane, up, down, kinds in (
-            (Plane.CONTROL, address.control_in, address.control_out, (Hello, Alive, Goodbye, Fetch, Stop, Inventory)),
+            (Plane.CONTROL, address.control_in, address.control_out, control_kinds),
             (Plane.BULK, address.bulk_in, address.bulk_out, (Delta, Seed, Buffers)),
         ):
             limit = QUEUE_MESSAGES[plane]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
 from enum import Enum
@@ -12,7 +13,7 @@ from ..config import CODEC_NAMES, MAX_FRAGMENTS, MAX_STEPS, MAX_TENSORS, NAME_PA
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 10
+PROTOCOL = 11
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -32,6 +33,16 @@ MAX_RESCUED_FRAGMENTS = 4096
 """Maximum number of fragments that an Inventory can describe."""
 PROBE_BYTES = 2**18
 """Maximum padding that one Probe can request."""
+METRIC_CHARACTERS = "A-Za-z0-9_./@-"
+METRIC_NAME = re.compile(f"[{METRIC_CHARACTERS}]{{1,64}}")
+MAX_METRIC_NAMES = 64
+"""Maximum number of names that the learners of one run can pass to session.log()."""
+MAX_METRIC_VALUE = 1e38
+"""Larger values count as infinite, as they would in f32."""
+METRICS_SECONDS = 1.0
+"""Minimum interval between two Metrics messages of a learner, except for its last one."""
+MetricRow = tuple[str, int, float | None]
+"""(name, global step, value); the value is None if it is not finite."""
 LAST_DELTA = 0
 """The `attempt` of a Delta that a leaving learner sends without a call. Its `slot` is the fragment's index."""
 Who = tuple[str, int]
@@ -95,6 +106,12 @@ def _one_of(allowed: Sequence[str]) -> Check:
 def _name(value: Any) -> str:
     if type(value) is not str or not NAME_PATTERN.fullmatch(value):
         raise ValueError(f"must match {NAME_PATTERN.pattern}")
+    return value
+
+
+def _metric_name(value: Any) -> str:
+    if type(value) is not str or not METRIC_NAME.fullmatch(value):
+        raise ValueError(f"must match {METRIC_NAME.pattern}")
     return value
 
 
@@ -394,6 +411,16 @@ class Alive(Identified, kind="alive"):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Metrics(Identified, kind="metrics"):
+    """Learner -> syncer: the values of session.log() since the last such message."""
+
+    values: tuple[MetricRow, ...] = _f(
+        _list(_tuple(_metric_name, _count, _or_none(_real(-MAX_METRIC_VALUE, MAX_METRIC_VALUE))), MAX_METRIC_NAMES)
+    )
+    """May be empty after the end of the run, to ask the syncer to wait for a final evaluation."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Stop(Message, kind="stop"):
     """Learner or `diloco stop` -> syncer: finish the run now. A broker with keys checks the sender's right."""
 
@@ -589,6 +616,7 @@ MESSAGES: dict[str, type[Message]] = {
         Hello,
         Welcome,
         Alive,
+        Metrics,
         Goodbye,
         Stop,
         Fetch,
@@ -615,6 +643,7 @@ ADDRESSED_KINDS = frozenset({"welcome", "resend", "repair", "keyframe"})
 NAMED_KINDS = ADDRESSED_KINDS | {
     "hello",
     "alive",
+    "metrics",
     "goodbye",
     "stop",
     "fetch",

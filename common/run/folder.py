@@ -9,6 +9,7 @@ up.lock              locked by that `diloco up` while it runs
 global/              the syncer's directory; without --storage, it holds version 0, checkpoints and the log
 logs/NAME.jsonl      one JSON line per event; logs/NAME.err: the process's stderr
 evaluations.jsonl    written by the evaluator: one line per evaluation
+logged.jsonl         written by the syncer: one line per value that a learner has passed to session.log()
 summary.json         the syncer's figures when it finished or stopped
 model.safetensors, metrics.csv, loss.png     the results
 """
@@ -36,6 +37,7 @@ TUNING_PART: Part = "A"
 REPORTED_PART: Part = "B"
 """Held-out parts of the data: for choosing settings, and for all summaries."""
 _EVALUATION = {"t": int, "part": str, "size": str, "val_loss": int | float, "seconds": int | float}
+_LOGGED = {"at": int | float, "learner": str, "name": str, "step": int, "value": int | float | None}
 CHECKPOINT = "checkpoint-"
 """Prefix of a checkpoint folder's name, before its numbers."""
 VERSION_ZERO = "version-0"
@@ -103,6 +105,10 @@ class RunFolder:
     @property
     def model(self) -> Path:
         return self.path / "model.safetensors"
+
+    @property
+    def logged_file(self) -> Path:
+        return self.path / "logged.jsonl"
 
     @property
     def keys(self) -> Path:
@@ -194,6 +200,7 @@ class RunFolder:
             self._check("summary.json", ["learners"])
         figures = [RunFigures.read(rows), *map(LearnerFigures.read, learners)]
         known = [(name, value) for each in figures for name, value in vars(each).items() if value is not None]
+        known = [(name, value) for name, value in known if name != "logged"]  # checked by `read`
         invalid = [name for name, value in known if not isinstance(value, str if name in TEXTS else int | float)]
         invalid += [name for name, kind in (("t", int), ("state", str)) if not isinstance(rows.get(name, kind()), kind)]
         self._check("summary.json", invalid)
@@ -236,6 +243,14 @@ class RunFolder:
             if isinstance(row, dict) and all(isinstance(row.get(name), kind) for name, kind in _EVALUATION.items()):
                 rows.append(row)
         return rows
+
+    def logged(self) -> list[dict[str, Any]]:
+        """Return all values of session.log(), oldest first, as `parse_logged` returns them."""
+        try:
+            with self.logged_file.open("rb") as file:
+                return [row for row in map(parse_logged, file) if row is not None]
+        except FileNotFoundError:
+            return []
 
     def _read(self, name: str, missing: dict[str, Any] | None = None) -> dict[str, Any]:
         try:
@@ -287,6 +302,19 @@ class RunFolder:
         except (OSError, ValueError):
             return False
         return _is_locked(lock)
+
+
+def parse_logged(line: str | bytes) -> dict[str, Any] | None:
+    """Parse a line of logged.jsonl; return None if it is invalid or incomplete.
+
+    The keys are `at` (Unix seconds), `learner`, `name`, `step` and `value` (None if it was NaN or infinite).
+    """
+    try:
+        row = json.loads(line, parse_constant=lambda _: None)
+    except (ValueError, RecursionError):
+        return None
+    is_valid = isinstance(row, dict) and all(isinstance(row.get(key, ...), kind) for key, kind in _LOGGED.items())
+    return row if is_valid else None
 
 
 def saved_at(directory: Path) -> float | None:

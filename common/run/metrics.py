@@ -5,10 +5,25 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 WHILE_UP = {"while_up": True}
 """Marks a figure that matters only while the run is up: Redis has it, summary.json does not."""
+
+
+class LoggedValue(NamedTuple):
+    """One value that a learner has passed to session.log()."""
+
+    step: int
+    """Global step at the call."""
+    value: float | None
+    """None if it was NaN or infinite."""
+
+
+def logged_fields(logged: Mapping[str, LoggedValue]) -> dict[str, float | None]:
+    """Return the fields of a learner's hash in Redis that hold its logged values."""
+    steps = {f"logged_step:{name}": each.step for name, each in logged.items()}
+    return {f"logged:{name}": each.value for name, each in logged.items()} | steps
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -150,6 +165,17 @@ class LearnerFigures(_Figures):
     """Which of its messages are repeatedly rejected, why, and how many in a row; empty if none."""
     lost_reason: str | None = field(default=None, metadata=WHILE_UP)
     """Cause and remedy while less than half of its work is merged, or if it duplicates work; otherwise empty."""
+    logged: Mapping[str, LoggedValue] = field(default_factory=dict, metadata=WHILE_UP)
+    """The newest value of each metric that it has passed to session.log()."""
+
+    @classmethod
+    def read(cls, rows: Mapping[str, Any]) -> Self:
+        logged = {}
+        for key, value in rows.items():
+            kind, _, name = key.partition(":")
+            if kind == "logged" and isinstance(step := rows.get(f"logged_step:{name}"), int):
+                logged[name] = LoggedValue(step, value if isinstance(value, int | float) else None)
+        return super().read({**rows, "logged": logged})
 
     def link(self) -> dict[str, float | None]:
         """Merged share and link measurements, for `--json`."""

@@ -17,10 +17,12 @@ from ...common.net.messages import (
     MAX_COUNT,
     MAX_LOSS,
     MAX_SECONDS,
+    METRICS_SECONDS,
     Alive,
     Beat,
     Buffers,
     Goodbye,
+    Metrics,
     Stop,
 )
 from ...common.tensors.digests import digest
@@ -47,6 +49,10 @@ ABSENT_SECONDS = 1.0
 """The same when no broker listens."""
 BUFFERS_SECONDS = 30.0
 """How long a learner that leaves after the end waits until the final model has the buffers of one learner."""
+_TOO_LATE = (
+    "the last values of session.log() were not recorded, because the run had ended or its syncer was unreachable; the "
+    "syncer waits for a final evaluation only if log() was called before the end, and for 30 s at most"
+)
 
 
 @dataclass(frozen=True)
@@ -67,6 +73,7 @@ class Heartbeats:
         """See `Alive.downlink`."""
         self._is_member, self._due = False, 0.0
         self._has_reported_speed = self._has_reported_leaving = self._has_reported_end = False
+        self._metrics_due = 0.0
         self._remaining: tuple[int, ...] | None = None
 
     def begin(self, *, is_member: bool) -> None:
@@ -95,6 +102,21 @@ class Heartbeats:
             yield self._alive(model, traffic, now)
             if self._mailbox.wants_stop:
                 yield Stop(run=self._me.run, name=self._me.name)
+
+    def metrics(self, now: float, *, is_finished: bool, is_last: bool = False) -> Iterator[Metrics]:
+        """Yield the logged values, if any are due. They are kept while the syncer is silent."""
+        pending, beat = self._mailbox.metrics, self._contact.beat
+        has_exited = is_finished and beat is not None and beat.state == "stopping"
+        is_heard = self._is_member and self._contact.is_live(now) and not has_exited
+        if not (pending.is_used and (is_last or (is_heard and now >= self._metrics_due))):
+            return
+        values = pending.take()
+        if not is_heard:
+            if values:
+                log.warning("metrics_not_sent", learner=self._me.name, first=values[0][0], sentence=_TOO_LATE)
+        elif values or (is_finished and not self._mailbox.leaving):
+            self._metrics_due = now + METRICS_SECONDS
+            yield Metrics(**self._me.sender, values=values)
 
     def current(self, model: PublicModel, traffic: ByteCounts, now: float) -> Alive | None:
         """Return a member's report, whether or not one is due. Changes no state."""

@@ -19,6 +19,7 @@ from ...common.net.messages import Beat, Call, Who
 from ...common.tensors.fragments import Plan
 from ..model.static_tensor_changes import StaticChanges
 from .counters import Counts
+from .logged_metrics import PendingMetrics
 from .timing import Progress, RunClock, StepTimes
 
 
@@ -151,6 +152,7 @@ class Mailbox:
         self._joined: Joined | None = None
         self._clock = RunClock()
         self._captures: list[Capture] = []
+        self.metrics = PendingMetrics()
         # written by the network thread
         self.public: tuple[PublicFragment, ...] = ()
         """The newest public model, by fragment."""

@@ -10,6 +10,7 @@ from typing import Any
 
 from ...common.errors import DilocoError, Malformed
 from ...common.net.messages import Message, Plane, Who
+from ...common.run.metrics import LoggedValue
 from ...common.tensors.fragments import Plan
 from ..model.global_model import GlobalModel, Snapshot
 from ..rounds.types import ClosedRound
@@ -121,6 +122,14 @@ class Rejected:
 
 
 @dataclass(frozen=True)
+class RecordMetrics:
+    """Append a learner's logged values to the run's history."""
+
+    learner: str
+    values: Mapping[str, LoggedValue]
+
+
+@dataclass(frozen=True)
 class PublishStatus:
     """Write the run's status to the registry."""
 
@@ -147,6 +156,7 @@ Action = (
     | StoreBuffers
     | Event
     | Rejected
+    | RecordMetrics
     | PublishStatus
     | End
 )

@@ -19,6 +19,7 @@ from ...common.config import BEAT_SECONDS, SyncerConfig
 from ...common.errors import DilocoError, Diverged, Malformed, MergeFailed, Superseded
 from ...common.net.messages import (
     LAST_DELTA,
+    MAX_METRIC_NAMES,
     Alive,
     Beat,
     Buffers,
@@ -29,6 +30,7 @@ from ...common.net.messages import (
     Identified,
     Inventory,
     Message,
+    Metrics,
     Plane,
     Seed,
     Stop,
@@ -45,6 +47,7 @@ from .actions import (
     End,
     PublishStatus,
     ReadLog,
+    RecordMetrics,
     Rejected,
     Save,
     StartMerge,
@@ -56,6 +59,7 @@ from .coordinator import Coordinator
 from .duplicate_work import DuplicateWork
 from .end_of_run import EndOfRun
 from .fragment_store import FragmentStore
+from .logged_metrics import LoggedMetrics
 from .lost_work import LostWorkMonitor
 from .rejections import SETTLING_ROUND_TRIPS, Rejections, describe_rejection, sender_from_topic
 from .stall_diagnosis import StallMonitor, StallReason, broker_stall, seed_stall, stall_reason, storage_stall
@@ -96,6 +100,7 @@ class SyncerCore:
         self.rejections = Rejections()
         self.lost_work = LostWorkMonitor()
         self.duplicates = DuplicateWork()
+        self.logged_metrics = LoggedMetrics()
         self.stall_monitor = StallMonitor()
         self.broker_problem = "it has not answered yet"
         """Why the broker does not forward messages, as a sentence; '' while it does. Set by the caller."""
@@ -197,6 +202,8 @@ class SyncerCore:
             case Alive():
                 if coordinator is not None:
                     self._alive(message, coordinator, now)
+            case Metrics():
+                self._metrics(message, now)
             case Goodbye():
                 self._goodbye(message, now)
             case Stop():
@@ -310,6 +317,17 @@ class SyncerCore:
             self.admission.welcome(member.who, Reply("duplicate", warning))
         if alive.epoch == self.epoch and self.store.differs(alive):
             self._reset(member, "its copy of the public model differs from the run's", now)
+
+    def _metrics(self, message: Metrics, now: float) -> None:
+        if self.coordinator is None or self.coordinator.members.get(message.who) is None:
+            raise Malformed("stranger", "not a member")
+        values = self.logged_metrics.accept(message, self.steps or self.settings.steps, now)
+        if values:
+            self.actions.append(RecordMetrics(message.name, values))
+        if self.phase is Phase.FINISHED:  # its session is still open, and it may be evaluating the final model
+            self.end_of_run.requested_at = now
+        if dropped := [name for name, *_ in message.values if name not in values]:
+            raise Malformed("names", f"the run already has {MAX_METRIC_NAMES} metric names, so {dropped[0]} is ignored")
 
     def _goodbye(self, goodbye: Goodbye, now: float) -> None:
         coordinator = self.coordinator
@@ -591,4 +609,6 @@ class SyncerCore:
                 self.actions.warn("work_lost", learner=who[0], sentence=warning)
                 self.admission.welcome(who, Reply("advice", warning))
         forgotten = self.coordinator.handle(Forget()) if self.coordinator else ()
+        for member in forgotten:
+            self.logged_metrics.forget(member.name)
         self.actions.append(PublishStatus(tuple(member.name for member in forgotten)))

@@ -38,7 +38,7 @@ class EndOfRun:
         """The run was finished before this syncer started."""
         self.serves_until_stopped = False
         self.requested_at = -math.inf
-        """Time of the last Hello or Fetch of any process, on the steady clock: without a broker there are none."""
+        """Time of the last Hello, Fetch or Metrics of any process, on the steady clock, which needs a broker."""
         self._finished_at = 0.0
 
     @property

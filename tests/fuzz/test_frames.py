@@ -35,6 +35,7 @@ from decoupled_diloco.common.net.messages import (
     Hello,
     Keyframe,
     Message,
+    Metrics,
     Ping,
     Probe,
     Repair,
@@ -180,6 +181,7 @@ def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str
         Hello(**who, role="learner", fingerprint="cd" * 32, bulk_proven=True, payload=b"\x90"),
         Welcome(**who, epoch=epoch, verdict="reset"),
         Alive(**who, epoch=epoch, local_steps=10, tokens=1280, **alive),
+        Metrics(**who, values=(("eval_loss", 10, 1.5), ("accuracy", 10, None))),
         Goodbye(**who, reason="left", local_steps=10, tokens=1280),
         Fetch(**who, epoch=epoch, what="keyframe", fragment=call.fragment, version=call.version, chunks=(0,)),
         Delta(

@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.net.messages import LAST_DELTA
+from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.compose.local.rescue import rescue_config, rescue_run
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.syncer.storage.backend import open_storage
@@ -38,6 +39,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.distributed.tensor import DTensor, Partial
 from torch.nn.parallel import DistributedDataParallel
+from waiting import wait_for
 
 RANK = int(os.environ.get("RANK", "0"))
 DEVICE = os.environ.get("MESH_DEVICE", "cpu")
@@ -167,6 +169,19 @@ def rescue(folder: Path) -> bool:
                 is_exact = (restored.state.model_hash(), restored.state.static) == (before.model_hash(), before.static)
             dist.barrier()
     return is_exact
+
+
+def logged_metrics(folder: Path) -> list[tuple[str, float]]:
+    """What the syncer records if every rank logs its own number, and one rank logs a second time."""
+    with nullcontext() if RANK else syncer_run(folder / "metrics") as real:
+        address = [real.address if real else ""]
+        dist.broadcast_object_list(address)
+        with decoupled_diloco.join(address[0], sharded(Model(), "fsdp"), None, name="me") as session:
+            session.log(rank=RANK)
+            if RANK:
+                session.log(rank=RANK)
+        rows = wait_for(RunFolder(folder / "metrics").logged, "the syncer has recorded the value")
+    return [(row["name"], row["value"]) for row in rows]
 
 
 def train_odd(how: str) -> dict[str, Any]:
@@ -468,6 +483,7 @@ SCENARIOS: dict[str, Callable[[], Any]] = {
     "restored-state": lambda: restored_state(sys.argv[1]),
     "preempted": preempted,
     "rescue": lambda: rescue(Path(sys.argv[1])),
+    "logged-metrics": lambda: logged_metrics(Path(sys.argv[1])),
     "finished-run": finished_run,
     "orphaned": lambda: orphaned_and_saved(sys.argv[1]),
     "orphaned-without-disk": lambda: orphaned("/dev/null")[0],

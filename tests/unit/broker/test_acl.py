@@ -16,13 +16,14 @@ from hypothesis import strategies as st
 
 GRANTS: dict[str, Grant] = {role: Grant(run="run", role=role, name="bob", public=role) for role in ROLES}
 ADDRESSED = ("welcome", "resend", "repair", "keyframe")
+FROM_LEARNERS = ("hello", "alive", "metrics", "goodbye", "fetch", "delta", "seed", "buffers", "inventory")
 SAID: dict[str, set[str]] = {
     "syncer": {"beat", "call", "fragment", "ping", "probe", "stop", "survey", *ADDRESSED},
-    "learner": {"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "inventory", "ping", "probe"},
+    "learner": {*FROM_LEARNERS, "ping", "probe"},
     "observer": {"hello", "fetch", "ping", "probe"},
 }
 HEARD: dict[str, set[str]] = {
-    "syncer": {"hello", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "beat", "stop", "inventory"},
+    "syncer": {*FROM_LEARNERS, "beat", "stop"},
     "learner": {"beat", "call", "fragment", "survey"},
     "observer": {"beat", "call", "fragment"},
 }
@@ -38,7 +39,7 @@ OBSERVER = hello("observer")
 
 def topic(kind: str, name: str, run: str = "run") -> bytes:
     parts = [run, kind]
-    named = (*ADDRESSED, "hello", "stop", "alive", "goodbye", "fetch", "delta", "seed", "buffers", "inventory", "ping")
+    named = (*ADDRESSED, *FROM_LEARNERS, "stop", "ping")
     parts += ["3"] if kind in ("call", "delta", "fragment", "seed", "buffers") else []
     parts += [name] if kind in (*named, "probe") else []
     return beat_topic(run) if kind == "beat" else ("/".join(parts) + "/").encode()

@@ -18,7 +18,7 @@ LEARNER = {f.name for f in fields(LearnerFigures)}
     ("key", "names"),
     [
         ("dd:RUN:run", RUN | {"updated_at"}),  # the registry's own
-        ("dd:RUN:learner:NAME", LEARNER - {"name", "local_steps"} | {"local_step"}),
+        ("dd:RUN:learner:NAME", LEARNER - {"name", "local_steps", "logged"} | {"local_step"}),
     ],
 )
 def test_the_page_lists_each_figure_and_no_other(key: str, names: set[str]) -> None:

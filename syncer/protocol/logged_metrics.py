@@ -1,0 +1,43 @@
+"""Metrics that learners report with session.log(): their limits, and the newest values. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ...common.errors import Malformed
+from ...common.net.messages import MAX_METRIC_NAMES, METRICS_SECONDS, Metrics
+from ...common.run.metrics import LoggedValue
+
+INTERVAL_SECONDS, BURST_SECONDS = METRICS_SECONDS / 2, 15.0
+"""A learner may send one message per interval on average. After a stall, several arrive in a burst."""
+
+
+class LoggedMetrics:
+    """Memory is O(members * MAX_METRIC_NAMES)."""
+
+    def __init__(self) -> None:
+        self._names: set[str] = set()
+        self._newest: dict[str, dict[str, LoggedValue]] = {}
+        self._allowed_at: dict[str, float] = {}
+
+    def of(self, learner: str) -> Mapping[str, LoggedValue]:
+        """The newest value of each metric of this learner."""
+        return dict(self._newest.get(learner, {}))
+
+    def accept(self, message: Metrics, last_step: int, now: float) -> dict[str, LoggedValue]:
+        """Store and return a member's values, except those with one name too many. Malformed if it sends too often."""
+        allowed_at = max(self._allowed_at.get(message.name, now - BURST_SECONDS), now - BURST_SECONDS)
+        if allowed_at > now:
+            raise Malformed("rate", f"more than {1 / INTERVAL_SECONDS:g} messages per second")
+        self._allowed_at[message.name] = allowed_at + INTERVAL_SECONDS
+        accepted = {}
+        for name, step, value in message.values:
+            if name in self._names or len(self._names) < MAX_METRIC_NAMES:
+                self._names.add(name)
+                accepted[name] = LoggedValue(min(step, last_step), value)
+        self._newest.setdefault(message.name, {}).update(accepted)
+        return accepted
+
+    def forget(self, learner: str) -> None:
+        self._newest.pop(learner, None)
+        self._allowed_at.pop(learner, None)

@@ -1,0 +1,102 @@
+"""session.log(), from a real session through a real broker to the syncer's files and Redis."""
+
+from __future__ import annotations
+
+import math
+import time
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from decoupled_diloco import join
+from decoupled_diloco.common.net.messages import MAX_METRIC_NAMES, Metrics
+from decoupled_diloco.common.run.folder import RunFolder
+from decoupled_diloco.common.run.metrics import LoggedValue
+from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.monitor.read_status import RunSource
+from decoupled_diloco.syncer.protocol.end_of_run import LINGER_SECONDS
+from logged import logged
+from syncer_run import syncer_run
+from torch import nn
+from waiting import wait_for
+
+
+def newest(folder: Path) -> dict[str, float | None]:
+    return {row["name"]: row["value"] for row in RunFolder(folder).logged()}
+
+
+def test_values_reach_the_folder_and_redis_and_invalid_ones_are_only_warnings(tmp_path: Path) -> None:
+    redis = EmbeddedRedis(tmp_path / "redis")
+    redis.start()
+    invalid: dict[str, Any] = {"text": "1.0", "vector": torch.ones(2, device="cpu"), "nothing": None, "n" * 65: 1}
+    try:
+        with logged(tmp_path) as events, syncer_run(tmp_path, redis.url, fragments=2, overlap=1) as run:
+            RunFolder(tmp_path).logged_file.write_text('{"at": 1.0, "learner": "a", "na')
+            with join(run.address, nn.Linear(4, 4), None, run="run", name="a") as session:
+                began = time.monotonic()
+                for count in range(1000):
+                    session.log(count=count, **invalid)
+                session.log({"<b>val loss": np.float32(0.5)}, nan=math.nan, huge=10**400)  # type: ignore[dict-item]
+                session.log(0.5)  # type: ignore[arg-type]
+                source = RunSource("run", redis.url)
+                wait_for(lambda: any(len(each.logged) == 4 for each in source.read().learners), "Redis has them")
+                session.log(last=torch.tensor([2.0], requires_grad=True, device="cpu"))
+            seconds = time.monotonic() - began
+            session.log(late=1)
+            wait_for(lambda: "last" in newest(tmp_path), "close() has sent the last value")
+            assert newest(tmp_path) == {"count": 999, "_b_val_loss": 0.5, "nan": None, "huge": None, "last": 2}
+            assert sum(row["name"] == "count" for row in RunFolder(tmp_path).logged()) <= seconds + 1
+            (learner,) = source.read().learners
+            assert (learner.logged["count"], learner.logged["nan"]) == (LoggedValue(0, 999), LoggedValue(0, None))
+            ignored = [event["sentence"].split("'")[1] for event in events("metric_ignored")]
+            assert ignored == ["text", "vector", "nothing", "n" * 64, "float", "late"]
+    finally:
+        redis.stop()
+
+
+def test_the_syncer_waits_for_an_evaluation_of_the_final_model(tmp_path: Path) -> None:
+    model = nn.Linear(4, 4)
+    with (
+        syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run,
+        join(run.address, model, None, run="run", steps=6) as session,
+    ):
+        session.log()
+        while session.step(1):
+            model.weight.data += 1
+        finished_at = run.syncer.clock.now()
+        wait_for(lambda: run.core.end_of_run.requested_at > finished_at + LINGER_SECONDS, "it would have exited")
+        session.log(eval_loss=1.5)
+        session.close()
+        wait_for(lambda: newest(tmp_path), "the value has arrived")
+    assert [(row["step"], row["value"]) for row in RunFolder(tmp_path).logged()] == [(6, 1.5)]
+
+
+def test_the_syncer_limits_senders_names_steps_and_rate_and_survives_a_full_disk(tmp_path: Path) -> None:
+    with logged(tmp_path) as events, syncer_run(tmp_path) as run:
+        learner = run.learner("a")
+        learner.join()
+
+        def send(*names: str, step: int = 1, value: float = 1.0, incarnation: int = 1) -> None:
+            values = tuple((name, step, value) for name in names)
+            learner.control.send(Metrics(run="run", name="a", incarnation=incarnation, values=values))
+
+        send("stranger", incarnation=2)
+        send("<script>")
+        send("nan", value=math.nan)
+        send(*(f"many{number}" for number in range(MAX_METRIC_NAMES + 1)))
+        names = [f"m{number}" for number in range(MAX_METRIC_NAMES)]
+        send(*names, step=2**53)
+        send("another", "m0", value=2.0)
+        wait_for(lambda: run.rejected["names"], "the last message is handled")
+        assert (run.rejected["stranger"], run.rejected["field"]) == (1, 3)
+        assert newest(tmp_path) == dict.fromkeys(names, 1.0) | {"m0": 2.0}
+        assert max(row["step"] for row in RunFolder(tmp_path).logged()) == run.settings.steps
+
+        RunFolder(tmp_path).logged_file.unlink()
+        RunFolder(tmp_path).logged_file.symlink_to("/dev/full")
+        for _ in range(200):
+            send("m0")
+        wait_for(lambda: run.rejected["rate"] > 100, "the flood is rejected")
+        assert len(events("metrics_not_saved")) == 1
+        learner.answer(learner.call())
