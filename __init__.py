@@ -1,7 +1,7 @@
-"""Decoupled DiLoCo: train one model on compute that is far apart, unequal and unreliable.
+"""Decoupled DiLoCo: train one model on distant, heterogeneous and unreliable machines.
 
-Start with `join` for your own training loop, or with the callbacks in `adapters` for Hugging Face and Lightning.
-Names that need torch are imported on first use, so that the broker never loads it.
+Start with `join` for your own training loop, or with the callbacks in `adapters` for Hugging Face and Lightning. Names
+that need torch are imported on first use, so that the broker never loads it.
 """
 
 from __future__ import annotations

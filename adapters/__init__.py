@@ -1,1 +1,1 @@
-"""Adapters: callbacks that make trainers of other libraries learners. Each needs its library (docs/adapters.md)."""
+"""Callbacks that turn other libraries' trainers into learners. Each needs its library (docs/adapters.md)."""

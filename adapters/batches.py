@@ -1,4 +1,4 @@
-"""A trainer's batches: their order, their main input and their token count."""
+"""Helpers for a trainer's batches: reseeding their order, finding their main input, and counting their tokens."""
 
 from __future__ import annotations
 

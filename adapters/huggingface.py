@@ -1,7 +1,7 @@
-"""Callback that makes a Hugging Face Trainer a learner.
+"""Callback that turns a Hugging Face Trainer into a learner.
 
-The Trainer's hooks cannot see a batch or an error, or add an epoch. So the callback also wraps a few methods of its
-own Trainer instance until training ends.
+The Trainer's hooks cannot see a batch or an error, or add an epoch. So the callback also wraps a few methods of its own
+Trainer instance until training ends.
 """
 
 from __future__ import annotations
@@ -35,16 +35,18 @@ from transformers.trainer_utils import get_last_checkpoint, has_length
 
 
 class DilocoCallback(TrainerCallback):  # type: ignore[misc]
-    """Trains in a run: joins when training begins, and returns from train() with the final global model.
+    """Turns a Hugging Face Trainer into a learner.
 
-    The script keeps its `max_steps` or `num_train_epochs`, warm-up and scheduler (see docs/adapters.md).
+    The callback joins the run when training begins, and train() returns with the final global weights in the model. The
+    script keeps its `max_steps` or `num_train_epochs`, its warm-up and its scheduler (see docs/adapters.md).
+
     Trainer.train() raises the same errors as join() and Session.step(). On SIGTERM, the learner uploads its unmerged
     work after the current step, and train() raises SystemExit(143).
 
     Args:
         address: The broker's address, tcp://HOST:PORT, or a list of addresses. Defaults to DILOCO_BROKER.
-        stop_run: Whether a callback that stops the Trainer ends the run for all learners, if this learner has that
-            right. If False, the learner only leaves, as it should at a job's time limit.
+        stop_run: What to do when another callback stops the Trainer. If True, end the run for all learners, provided
+            that this learner has the permission. If False, only leave the run, which suits a job's time limit.
         **options: Keyword arguments for join(), such as `key`, or `shared_data=False` if each learner has its own data.
 
     Example::
@@ -53,7 +55,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     """
 
     session: Session
-    """The session of the current or last training."""
+    """The session of the current or most recent call to train()."""
     _training: Training
     _trainer: Any
 
@@ -62,7 +64,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._batches: list[Any] = []
         """Micro-batches of the current step."""
         self._loss: float | None = None
-        """Logged since the last step."""
+        """The loss logged since the last step, if any."""
         self._epoch_began_at = 0
         if copy_number() > 1:  # train() looks for the checkpoint before it calls any hook
             vars(sys.modules[Trainer.__module__])["get_last_checkpoint"] = _last_own_checkpoint
@@ -83,10 +85,10 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         if missing := [name for name in wrappers if not hasattr(trainer, name)]:
             raise SettingError(
                 f"the Trainer of transformers {transformers.__version__} has no {missing[0]}(), which DilocoCallback "
-                "needs; install a release of transformers 5, from 5.3 on"
+                "needs; install transformers>=5.3,<6"
             )
         if sum(isinstance(each, DilocoCallback) for each in handler.callbacks) > 1:
-            raise SettingError("this Trainer has two DilocoCallbacks; a learner needs one")
+            raise SettingError("this Trainer has two DilocoCallbacks; remove one of them")
         if state.max_steps <= 0:
             raise SettingError("this Trainer has no steps to take; raise max_steps or num_train_epochs")
         if hasattr(self, "session"):  # still open if the last train() failed outside its epochs
@@ -111,7 +113,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         reseed_loader(train_dataloader, seed)
         if is_stream(train_dataloader):
             training.wrap(train_dataloader, "set_epoch", lambda set_epoch, epoch: set_epoch(epoch + seed))
-        # Also without checkpoints, because save_model() writes there.
+        # Claim the directory even if checkpoints are disabled, because save_model() writes there.
         claimed = self._claim_directory(args.output_dir)
         if claimed != args.output_dir and Path(state.best_model_checkpoint or "").parent != Path(claimed):
             # A resumed state names the best checkpoint of a different learner, which may delete it at any time.

@@ -1,4 +1,4 @@
-"""Learning rate of a trainer with a schedule of its own: it follows the run instead of the trainer's steps."""
+"""Makes a trainer's learning-rate schedule follow the run's progress instead of the trainer's own steps."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ log = get_logger("learner")
 def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) -> Callable[..., None]:
     """Set the learning rate to what the script would use at the run's progress.
 
-    The rate also warms up after a join in mid-run (see Session.ramp). A schedule that depends on more than its step is
+    The rate also warms up after a mid-run join (see Session.ramp). A schedule that depends on more than its step is
     left as it is, with a warning.
 
     Args:
@@ -68,15 +68,16 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
 
 
 def _options(scheduler: Any) -> Callable[[int], Sequence[dict[str, Any]]] | None:
-    """Function from a step, called with rising steps only, to what the schedule sets in each group of the optimizer;
-    None if that depends on more than the step.
+    """Return a function that maps a step to the scheduled options of each parameter group.
+
+    The function must be called with non-decreasing steps. Returns None if the schedule depends on more than the step.
     """
     if isinstance(scheduler, LambdaLR):
         functions = list(zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True))
         return lambda step: [{"lr": rate * factor(step)} for rate, factor in functions]
     if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
         return None
-    if not hasattr(scheduler, "last_epoch"):  # as a ChainedScheduler
+    if not hasattr(scheduler, "last_epoch"):  # for example, a ChainedScheduler
         return None
     ahead = deepcopy(scheduler, {id(scheduler.optimizer): _without_weights(scheduler.optimizer)})
     if ahead.last_epoch > 0:  # restored from a checkpoint, whose step is local but whose rate is the run's
@@ -106,9 +107,9 @@ def _rewind(scheduler: Any) -> None:
 
 
 def _without_weights(optimizer: Optimizer) -> Optimizer:
-    """An optimizer with the same options, for a copy of its schedule."""
+    """Return a dummy optimizer with the same options, to drive a copy of the schedule."""
     copy = SGD([{"params": [torch.zeros(())]} for _ in optimizer.param_groups])
-    LambdaLR(copy, lambda _: 1.0)  # schedules warn of an optimizer that had none, or has not stepped
+    LambdaLR(copy, lambda _: 1.0)  # schedulers warn if the optimizer never had one, or has not stepped
     copy.step()
     for group, original in zip(copy.param_groups, optimizer.param_groups, strict=True):
         group.update({name: deepcopy(value) for name, value in original.items() if name != "params"})
@@ -116,8 +117,8 @@ def _without_weights(optimizer: Optimizer) -> Optimizer:
 
 
 _SCHEDULED = ("lr", "betas", "momentum")
-"""Options that schedules of torch change."""
+"""The optimizer options that torch's schedulers change."""
 _LOCAL = (
-    "the learning rate follows this learner's own steps and not the run, so learners that joined at other times train "
-    "at other rates; use a schedule that depends only on the step, and let the trainer step it"
+    "the learning rate follows this learner's own steps instead of the run, so learners that joined at different "
+    "times use different rates; use a schedule that depends only on the step, and let the trainer step it"
 )

@@ -1,4 +1,4 @@
-"""Callback that makes a Lightning Trainer a learner."""
+"""Callback that turns a Lightning Trainer into a learner."""
 
 from __future__ import annotations
 
@@ -23,23 +23,25 @@ if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
 
 LIBRARIES = [name for name in ("lightning", "pytorch_lightning") if find_spec(name)]
-"""Two packages of one library. Each has a class Callback of its own, and its Trainer may ask for that one."""
+"""Lightning ships as two packages. Each has its own Callback class, which its Trainer may require."""
 if not LIBRARIES:
     raise MissingLibrary.of(__name__, "lightning>=2.4", extra="lightning")
 IMPORTED = [name for name in LIBRARIES if name in sys.modules]
 
 
 class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBRARIES)):  # type: ignore[misc]
-    """Trains in a run: joins when training begins, and returns from fit() with the final global model.
+    """Turns a Lightning Trainer into a learner.
 
-    The script keeps its `max_steps` or `max_epochs` and its schedulers (see docs/adapters.md).
-    Trainer.fit() raises the same errors as join() and Session.step(). On SIGTERM, the learner uploads its unmerged
-    work after the current batch, and fit() raises SystemExit(143).
+    The callback joins the run when training begins, and fit() returns with the final global weights in the model. The
+    script keeps its `max_steps` or `max_epochs` and its schedulers (see docs/adapters.md).
+
+    Trainer.fit() raises the same errors as join() and Session.step(). On SIGTERM, the learner uploads its unmerged work
+    after the current batch, and fit() raises SystemExit(143).
 
     Args:
         address: The broker's address, tcp://HOST:PORT, or a list of addresses. Defaults to DILOCO_BROKER.
-        stop_run: Whether a callback that stops the Trainer ends the run for all learners, if this learner has that
-            right. If False, the learner only leaves, as it should at a job's time limit.
+        stop_run: What to do when another callback stops the Trainer. If True, end the run for all learners, provided
+            that this learner has the permission. If False, only leave the run, which suits a job's time limit.
         **options: Keyword arguments for join(), such as `key`, or `shared_data=False` if each learner has its own data.
 
     Example::
@@ -53,7 +55,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     def __init__(self, address: str | Sequence[str] | None = None, *, stop_run: bool = True, **options: Any) -> None:
         self.session: Session | None = None
-        """None unless fit() trains."""
+        """The current session, or None outside fit()."""
         self.finished = False
         """Whether the last fit() trained until the end of the run."""
         self._options = options | {"address": address, "stop_run": stop_run}
@@ -76,7 +78,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._resuming.close()
         if sum(isinstance(each, DilocoCallback) for each in trainer.callbacks) > 1:
-            raise SettingError("this Trainer has two DilocoCallbacks; a learner needs one")
+            raise SettingError("this Trainer has two DilocoCallbacks; remove one of them")
         if _callbacks(trainer, "StochasticWeightAveraging"):
             raise SettingError(
                 "StochasticWeightAveraging would replace the run's schedule and weights with this learner's own; "
@@ -184,7 +186,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             self._training.conclude(stopped_early=stopped_early)
 
     def _end(self, trainer: Trainer, on_run_end: Callable[[], None]) -> None:
-        """Surround all on_train_end hooks, whatever their order."""
+        """Wrap all on_train_end hooks, regardless of their order."""
         remaining = [timer.time_remaining() for timer in _callbacks(trainer, "Timer")]
         timed_out = trainer.strategy.broadcast(any(seconds is not None and seconds <= 0 for seconds in remaining))
         if timed_out and self._training.active:  # max_time limits this job, as a preemption does
@@ -300,5 +302,5 @@ def _save_last_step(trainer: Trainer) -> None:
 
 
 def _callbacks(trainer: Trainer, kind: str) -> list[Any]:
-    """The callbacks of a class, by name: each of Lightning's two packages defines its own."""
+    """Return the callbacks of the class named `kind`. Each of Lightning's two packages defines its own classes."""
     return [each for each in trainer.callbacks if any(base.__name__ == kind for base in type(each).__mro__)]

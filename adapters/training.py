@@ -1,4 +1,4 @@
-"""What both callbacks do between the start and the end of one call to train() or fit()."""
+"""Logic that both callbacks share during one call to train() or fit()."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ class Training:
         setattr(owner, method, partial(wrapper, original))
 
     def follow(self, scheduler: Any, period: float = 1) -> None:
-        """Read `scheduler`, which the script steps every `period` optimizer steps, at the run's progress."""
+        """Make `scheduler`, which the script steps every `period` optimizer steps, follow the run's progress."""
         self._schedules.append(follow_run(scheduler, self.session, self._script_steps, period))
 
     def set_rates(self, *, advance: bool = True) -> None:
@@ -155,7 +155,9 @@ class Training:
             except BlockingIOError:
                 continue
             except OSError as error:
-                self.warn("output_not_locked", f"cannot lock {directory} ({error}); give each learner its own")
+                self.warn(
+                    "output_not_locked", f"cannot lock {directory} ({error}); give each learner its own directory"
+                )
             break
         if number == 1:
             return wanted

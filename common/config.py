@@ -1,7 +1,8 @@
 """Settings: frozen, keyword-only dataclasses. Field names carry their unit, and `setting` declares their bounds.
 
-`RunSettings` and `TaskSettings` belong to the run: the syncer sends them in every Beat, so that a learner needs only
-the broker's address and cannot disagree with the syncer. Each `...Config` class belongs to one process on one machine.
+`RunSettings` and `TaskSettings` belong to the run: the syncer sends them in every heartbeat, so that a learner needs
+only the broker's address and cannot disagree with the syncer. Each `...Config` class belongs to one process on one
+machine.
 """
 
 from __future__ import annotations
@@ -21,24 +22,24 @@ NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
 DEFAULT_PORT = 5550
 DEFAULT_BROKER = f"tcp://127.0.0.1:{DEFAULT_PORT}"
 CHUNK_BYTES = 2**20
-"""Maximum payload bytes of one bulk message."""
+"""Maximum payload size of one bulk message, in bytes."""
 MESSAGE_BYTES = CHUNK_BYTES + 2**16
-"""Maximum bytes of any message: a chunk and its header."""
+"""Maximum size of any message, in bytes: a chunk and its header."""
 MAX_FRAGMENTS = 16_384
-"""Maximum number of fragments of a plan: an Alive, which is one message, holds 35 bytes for each."""
+"""Maximum number of fragments in a plan. An Alive must fit in one message, and takes 35 bytes per fragment."""
 MAX_STEPS = 2**40
 MAX_TENSORS = 100_000
-"""Maximum number of tensors of a model."""
+"""Maximum number of tensors in a model."""
 BEAT_SECONDS = 1.0
-"""Time between two Beats of the syncer."""
+"""Interval between the syncer's heartbeats."""
 MOMENTUM_ROUNDS = 200
-"""Rounds per fragment in the longest runs that compare outer momentum with none. Up to here momentum was not shown to
-end better; longer runs were not measured (docs/results.md)."""
+"""Rounds per fragment in the longest runs that compared outer momentum with no momentum. Momentum did not improve the
+final loss in those runs; longer runs were not measured (docs/results.md)."""
 MAX_LAG = 2
-"""Maximum number of versions that a delta's anchor may lag behind. A stale delta does little harm; to discard it wastes
-its work."""
+"""Maximum number of versions by which a delta's anchor may lag. A stale delta does little harm, while discarding it
+wastes work."""
 SILENT_BEATS = 3
-"""A peer that is silent for this many beats is lost."""
+"""A peer is considered lost after this many heartbeat intervals of silence."""
 DERIVED = ("model_commit", "model_signature")
 """Settings without an option: they are derived from --model when a run is created."""
 MODEL_SETTINGS = (
@@ -67,7 +68,8 @@ FLAGS = {
 """Settings whose option is not just their name with dashes."""
 
 CODEC_NAMES = ["f32", "bf16", "int8", "int4"]
-"""Names of the codecs in common/tensors/codec.py, where `register` adds others. This module needs no torch."""
+"""Names of the codecs in common/tensors/codec.py, listed here so that this module needs no torch. `register` adds to
+the list."""
 CodecName = Annotated[str, CODEC_NAMES]
 AdoptName = Literal["overwrite", "rebase", "mix"]
 InnerOptimizerName = Literal["adamw", "muon"]
@@ -87,33 +89,32 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
         "codec_down": "f32",
     },
 }
-"""Changes to the defaults. paper is the published schedule (arXiv 2604.21428) with Nesterov momentum; that paper gives
-no values, so they are DiLoCo's (arXiv 2311.08105). Streaming DiLoCo sends fragments and waits for all learners, and
-DiLoCo also sends the whole model at once. These two keep the default outer step and adoption (docs/results.md).
-"""
+"""Overrides of the defaults. "paper" is the published schedule (arXiv 2604.21428) with Nesterov momentum; that paper
+gives no values, so they are DiLoCo's (arXiv 2311.08105). Streaming DiLoCo sends fragments and waits for all learners,
+and DiLoCo also sends the whole model at once. These two keep the default outer step and adoption (docs/results.md)."""
 ENV_PREFIX = "DILOCO_"
 COPY_VARIABLE = "DILOCO_COPY"
-"""The number, from 1, of a copy that `diloco up -- COMMAND` has started."""
+"""The variable that holds the 1-based index of a copy started by `diloco up -- COMMAND`."""
 
 
 def check_name(what: str, name: str) -> str:
-    """Return `name` if it is valid for a run or a learner; SettingError otherwise."""
+    """Return `name` if it is a valid run or learner name. Raise SettingError otherwise."""
     if not NAME_PATTERN.fullmatch(name):
         raise SettingError(f"{what} {name!r} must match [a-z0-9][a-z0-9-]{{0,39}}: lower-case letters, digits, dashes")
     return name
 
 
 def flag(name: str) -> str:
-    """The command-line option of a setting: `sync_every` -> `--sync-every`."""
+    """Return the command-line option of a setting: `sync_every` -> `--sync-every`."""
     return FLAGS.get(name, "--" + name.replace("_", "-"))
 
 
 def preset(name: PresetName, learners: int | None) -> dict[str, Any]:
-    """Fields of RunSettings that this preset changes, for a run of `learners` learners (None: not known)."""
+    """Return the RunSettings fields that a preset overrides. `learners` is the run's size, or None if unknown."""
     changes = dict(PRESETS[name])
     if changes.get("quorum") == ALL_LEARNERS:
         if learners is None:
-            raise SettingError(f"--preset {name} waits for all learners: give their number as --quorum")
+            raise SettingError(f"--preset {name} waits for all learners; pass their number as --quorum")
         changes["quorum"] = learners
     return changes
 
@@ -123,19 +124,19 @@ Number = TypeVar("Number", int, float)
 
 
 def setting(default: Number, **bounds: float) -> Number:
-    """A numeric field of `Settings`, with its default and bounds: `at_least` or `above`, `at_most` or `below`."""
+    """Declare a numeric `Settings` field with its default and bounds: `at_least` or `above`, `at_most` or `below`."""
     return field(default=default, metadata=bounds)
 
 
 def check_bounds(name: str, value: float, **bounds: float) -> None:
-    """SettingError, naming the option of the setting `name`, if `value` is not within `bounds` or not a number."""
+    """Raise a SettingError that names the setting's option if `value` is outside `bounds` or is NaN."""
     if not all(_COMPARISONS[kind](value, bound) for kind, bound in bounds.items()):
         allowed = " and ".join(f"{kind.replace('_', ' ')} {bound}" for kind, bound in bounds.items())
         raise SettingError(f"{flag(name)} must be {allowed}, not {value}")
 
 
 def choices(kind: Any) -> Sequence[str]:
-    """The names that a type permits; empty if it permits any value."""
+    """Return the values that a type allows, or an empty sequence if it allows any value."""
     if get_origin(kind) is Literal:
         return get_args(kind)
     return get_args(kind)[1] if get_origin(kind) is Annotated else ()
@@ -143,12 +144,12 @@ def choices(kind: Any) -> Sequence[str]:
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """Base of all settings: checks the declared bounds of each number, and each name against those in its type."""
+    """Base class of all settings. Validates numbers against their bounds, and names against their type's choices."""
 
     @classmethod
     @cache
     def types(cls) -> dict[str, Any]:
-        """Type of each field."""
+        """Return the type of each field."""
         return get_type_hints(cls, include_extras=True)
 
     def __post_init__(self) -> None:
@@ -162,16 +163,16 @@ class Settings:
 
     @classmethod
     def of(cls, options: Mapping[str, Any]) -> Self:
-        """Settings with those of `options` that have the name of a field; SettingError if a value is invalid."""
+        """Build settings from the entries of `options` that name a field. Raise SettingError for an invalid value."""
         return cls(**{name: options[name] for name in cls.types() if name in options})
 
     def to_map(self) -> dict[str, Any]:
-        """Plain map, as it is sent and stored."""
+        """Return the settings as a plain dictionary, for sending and storing."""
         return asdict(self)
 
     @classmethod
     def from_map(cls, rows: Mapping[str, Any]) -> Self:
-        """Malformed if a key is missing or unknown, or a value has the wrong type or is out of bounds."""
+        """Parse the result of to_map(). Raise Malformed for a missing or unknown key, or an invalid value."""
         types = cls.types()
         if rows.keys() != types.keys():
             raise Malformed("settings", f"expected exactly {', '.join(types)}")
@@ -191,29 +192,30 @@ class RunSettings(Settings):
     """Settings of the algorithm (arXiv 2604.21428). The syncer sends the same ones to all learners of a run."""
 
     run: str = "run"
-    """Name of the run, used in message topics, Redis keys and the run's folder: lower-case letters, digits, dashes."""
+    """Name of the run: lower-case letters, digits and dashes. Used in message topics, Redis keys and folder names."""
     seed: int = setting(0, at_least=0, at_most=2**53 - 1)
-    """Random seed of the initial model, of each learner's batches, and of the validation windows."""
+    """Random seed for the initial model, each learner's batches and the validation windows."""
     steps: int = setting(432, at_least=1, at_most=MAX_STEPS)
-    """T: length of the run in global steps. A global step lasts as long as a typical learner's inner step. Without
-    it, a run of your own scripts takes the length that its first learner declares."""
+    """Length of the run in global steps (T). A global step takes as long as a typical learner's inner step. If omitted,
+    a run of your own scripts uses the length that its first learner declares."""
     quorum: int = setting(1, at_least=1, at_most=10_000)
-    """K: number of learners whose answers a merge needs at least. It is never lowered automatically."""
+    """Minimum number of learners that must contribute to a merge (K). It is never lowered automatically."""
     grace_seconds: float = setting(10.0, at_least=0, at_most=86_400)
-    """Upper limit, in seconds, of the adaptive wait for further answers after the quorum. With lead times, a round
-    also waits for answers that are not due yet. 0 = merge at the quorum."""
+    """Maximum seconds to wait for more deltas after the quorum is reached; the actual wait is adaptive. With lead
+    times, a round also waits for deltas that are not due yet. 0 = merge at the quorum."""
     gamma: float = setting(0.8, above=0, below=1)
-    """Share of the slack that the grace window may use (arXiv 2604.21428, equation 3): above 0, below 1."""
+    """Fraction of the slack that the grace window may use (arXiv 2604.21428, equation 3): above 0, below 1."""
     sync_every: int = setting(24, at_least=1, at_most=1_000_000)
-    """H: global steps between two merges of the same fragment."""
+    """Global steps between two merges of the same fragment (H)."""
     fragments: int = setting(0, at_least=0, at_most=MAX_FRAGMENTS)
-    """P: number of fragments that the model is divided into. 0 = H, but no more than the model has tensors."""
+    """Number of fragments to split the model into (P). 0 = --sync-every, but at most one per tensor."""
     overlap: int = setting(2, at_least=1)
-    """tau: number of rounds that may be open at the same time, in addition to those that the measured latency and lead
-    times require. Less than P, or 1 if P is 1."""
+    """Number of rounds that may be open at once (tau), in addition to those that the measured latency and lead times
+    require. Must be less than --fragments, or 1 with a single fragment."""
     max_lead: float = setting(0.5, at_least=0, at_most=0.9)
-    """Longest time by which a far or slow learner is called before the others, as a share of --sync-every. 0 = the
-    published method: all learners are called together, --overlap is fixed, and merges are not rescaled."""
+    """Maximum head start for a distant or slow learner, which is called before the others, as a fraction of
+    --sync-every. 0 = the published method: all learners are called together, --overlap is fixed, and merges are not
+    rescaled."""
     codec_up: CodecName = "int4"
     """Encoding of the deltas that learners send. Bytes per parameter: f32 4, bf16 2, int8 1, int4 0.5."""
     codec_down: CodecName = "int4"
@@ -221,16 +223,17 @@ class RunSettings(Settings):
     outer_optimizer: str = "nesterov"
     """Outer optimizer: nesterov, or one that was added to syncer/model/outer_optimizer.py."""
     outer_lr: float = setting(1.0, above=0, at_most=100)
-    """Learning rate of the outer optimizer. 1 = the global model moves all the way to the merged one."""
+    """Learning rate of the outer optimizer. 1 = apply the merged update in full."""
     outer_momentum: float = setting(0.0, at_least=0, at_most=0.999)
-    """Nesterov momentum of the outer optimizer. 0 = none; no other value was shown to be better in up to 200 rounds."""
+    """Nesterov momentum of the outer optimizer. 0 = none; no other value improved the final loss in runs of up to 200
+    rounds."""
     adopt: AdoptName = "overwrite"
     """How a learner adopts a merged fragment. overwrite: replace its parameters. rebase: replace them, but a
     contributor keeps its steps since the merged delta. mix: blend both by --mix-alpha, as in Streaming DiLoCo."""
     mix_alpha: float = setting(0.5, at_least=0, at_most=1)
-    """Share, from 0 to 1, of its own parameters that a learner keeps with --adopt mix."""
+    """With --adopt mix: fraction of its own parameters that a learner keeps, from 0 to 1."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
-    """Global steps between two checkpoints of the syncer. 0 = only one at the end."""
+    """Global steps between the syncer's checkpoints. 0 = checkpoint only at the end."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -239,19 +242,19 @@ class RunSettings(Settings):
             check_schedule(self.sync_every, self.fragments, self.overlap)
 
     def advice(self) -> list[str]:
-        """Sentences about settings that are valid but rarely a good choice."""
+        """Return warnings about settings that are valid but rarely a good choice."""
         rounds = self.steps // self.sync_every
         if self.outer_optimizer == "nesterov" and self.outer_momentum > 0 and rounds <= MOMENTUM_ROUNDS:
             sentence = (
                 f"--outer-momentum {self.outer_momentum} with {rounds} rounds per fragment is unlikely to help: in "
-                f"comparisons of up to {MOMENTUM_ROUNDS} rounds no momentum ended better than none, and 0.9 ended "
-                "worse at the same --inner-lr; leave it at 0, or compare both"
+                f"comparisons of up to {MOMENTUM_ROUNDS} rounds, momentum never improved the final loss, and 0.9 made "
+                "it worse at the same --inner-lr; leave it at 0, or compare both"
             )
             return [sentence]
         return []
 
     def resolved_overlap(self, fragments: int) -> int:
-        """tau for a plan of `fragments` fragments: 1 if there is only one."""
+        """Return tau for a plan of `fragments` fragments: 1 if there is only one."""
         return 1 if fragments == 1 else min(self.overlap, fragments - 1)
 
 
@@ -261,12 +264,12 @@ class ScriptLength(NamedTuple):
     steps: int = 0
     epochs_per_step: float = 0.0
     in_epochs: bool = False
-    """The script gives its length in epochs."""
+    """Whether the script specifies its length in epochs."""
     shared_data: bool = True
 
     @property
     def is_divided(self) -> bool:
-        """Whether more learners need fewer global steps."""
+        """Whether the learners split the epochs, so that more learners need fewer global steps."""
         return self.in_epochs and self.shared_data
 
     def global_steps(self, learners: int) -> int:
@@ -288,7 +291,7 @@ class ScriptLength(NamedTuple):
 
 
 def check_schedule(sync_every: int, fragments: int, overlap: int) -> None:
-    """SettingError unless every fragment can be called equally often: tau < P <= H, or P = 1 with tau = 1."""
+    """Raise SettingError unless every fragment can be called equally often: tau < P <= H, or P = 1 with tau = 1."""
     if fragments > sync_every:
         raise SettingError(
             f"--fragments {fragments} is more than --sync-every {sync_every}: "
@@ -305,35 +308,35 @@ class TaskSettings(Settings):
     """What the built-in learner trains: a byte-level transformer, or a Hugging Face model."""
 
     task: str = "text"
-    """Name of the task. text = language modeling, with --model or else a small byte-level transformer. Installed
-    packages may add other tasks."""
+    """Task to train. text = language modeling, with --model or else a small byte-level transformer. Installed packages
+    may add other tasks."""
     layers: int = setting(4, at_least=1, at_most=256)
     """Number of transformer blocks (without --model)."""
     width: int = setting(128, at_least=32, at_most=65_536)
-    """Channels of the residual stream (without --model): a multiple of 32, the size of an attention head."""
+    """Hidden size of the transformer (without --model). Must be a multiple of 32, the attention head size."""
     sequence_length: int = setting(128, at_least=1, at_most=65_536)
     """Length of a training sequence in tokens. Without --model a token is a byte; with it the default is 512."""
     batch_sequences: int = setting(16, at_least=1, at_most=65_536)
-    """Batch size of one learner's inner step, in sequences. With --model the default is 4."""
+    """Sequences per batch on each learner. With --model the default is 4."""
     inner_optimizer: InnerOptimizerName = "adamw"
-    """Optimizer of the inner steps. muon: Muon for the hidden weight matrices and AdamW for all other parameters, with
-    the same --inner-lr; it requires PyTorch 2.9 or later."""
+    """Inner optimizer. muon: Muon for the hidden weight matrices and AdamW for all other parameters, with the same
+    --inner-lr; it requires PyTorch 2.9 or later."""
     inner_lr: float = setting(1.5e-3, above=0)
-    """Peak learning rate of the inner optimizer (5 times this for the embeddings, head and gains of the
-    byte-level model). It rises over a learner's first 20 steps and decays to zero at the run's last global step. With
-    --model the default is 2e-5, or 2e-4 with --lora, or 3e-4 with --from-scratch."""
+    """Peak learning rate of the inner optimizer (5 times this for the embeddings, head and gains of the byte-level
+    model). It warms up over a learner's first 20 steps and decays to zero at the run's last global step. With --model
+    the default is 2e-5, or 2e-4 with --lora, or 3e-4 with --from-scratch."""
     model: str = ""
     """Causal language model to fine-tune: a name on the Hugging Face Hub, or a folder."""
     revision: str = ""
-    """Branch, tag or commit of --model on the hub. The run pins the commit. Without it: the default branch."""
+    """Branch, tag or commit of --model on the Hub. The run pins the commit. Defaults to the model's default branch."""
     from_scratch: bool = False
     """Use only the configuration and tokenizer of --model, and start from random weights."""
     lora: int = setting(0, at_least=0, at_most=4096)
     """Rank of a LoRA adapter to train while --model stays frozen. 0 = train all weights."""
     lora_alpha: int = setting(0, at_least=0, at_most=65_536)
-    """The adapter's output is scaled by alpha / rank. 0 = twice the rank."""
+    """LoRA scaling: the adapter's output is multiplied by alpha / rank. 0 = twice the rank."""
     lora_targets: str = ""
-    """Comma-separated modules to adapt, or all-linear. Without it: peft's default, such as q_proj,v_proj."""
+    """Comma-separated modules to adapt, or all-linear. Defaults to peft's choice, such as q_proj,v_proj."""
     gradient_accumulation: int = setting(1, at_least=1, at_most=65_536)
     """With --model: number of micro-batches of --batch-sequences in each inner step."""
     gradient_checkpointing: bool = False
@@ -342,13 +345,13 @@ class TaskSettings(Settings):
     """With --model: the columns of --data that hold text, messages, prompt or completion, if they have different
     names. Example: prompt=question,completion=answer."""
     hold_out: bool = True
-    """With --model: keep 5% of the rows of --data out of training, for evaluation. Off with --eval-data."""
+    """With --model: hold out 5% of the rows of --data for evaluation. Disabled by --eval-data."""
     eval_sequences: int = setting(32, at_least=1, at_most=1_000_000)
     """With --model: maximum number of sequences in each evaluation."""
     model_commit: str = ""
     """The pinned commit of a hub model."""
     model_signature: str = ""
-    """Comma-separated name=value: the numbers in the model's configuration, and hashes of its tokenizer."""
+    """Comma-separated name=value pairs: the numbers in the model's configuration, and hashes of its tokenizer."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -383,19 +386,19 @@ class TaskSettings(Settings):
 
     @property
     def tokens_per_step(self) -> int:
-        """With --model, an upper bound."""
+        """The number of tokens per inner step; an upper bound with --model."""
         return self.batch_sequences * self.gradient_accumulation * self.sequence_length
 
 
 @dataclass(frozen=True, kw_only=True)
 class LocalOptions(Settings):
-    """Options of a task that this machine's user gave. Unlike TaskSettings, they never come from the network."""
+    """Task options set on this machine. Unlike TaskSettings, they never come from the network."""
 
     model: str = ""
-    """Your own copy of the run's model: a folder, or a hub name, for which your hub token is then used. Needed if the
-    run's model is a folder, gated or private."""
+    """Your own copy of the run's model: a folder, or a Hub name to download with your Hub token. Required if the run's
+    model is a folder, gated or private."""
     eval_data: Path | None = None
-    """With --model: evaluation data, in any form that --data accepts. Without it: the held-out rows of --data."""
+    """With --model: evaluation data, in any form that --data accepts. Defaults to the held-out rows of --data."""
     eval_device: str = "cpu"
     """Device on which the global model is evaluated: cpu, cuda or cuda:N."""
 
@@ -404,7 +407,7 @@ NO_OPTIONS = LocalOptions()
 
 
 def is_hub_dataset(data: Path) -> bool:
-    """Whether --data is OWNER/NAME[:SUBSET[:SPLIT]] on the Hugging Face Hub, rather than a (mistyped) path."""
+    """Return whether --data is OWNER/NAME[:SUBSET[:SPLIT]] on the Hugging Face Hub, rather than a (mistyped) path."""
     is_name = re.fullmatch(r"\w[\w.-]*/\w[\w.-]*(:[\w.-]*){0,2}", str(data)) is not None
     is_file_name = data.suffix in (".txt", ".json", ".jsonl", ".parquet", ".csv", ".tsv")
     return is_name and not is_file_name and not os.path.exists(data)  # noqa: PTH110 never raises
@@ -415,26 +418,26 @@ class BrokerConfig(Settings):
     """Configuration of a broker process, which listens on one TCP port."""
 
     host: str = "127.0.0.1"
-    """Address of the interface to listen on. One that other machines can reach needs --keys or --insecure."""
+    """Address to listen on. An address that other machines can reach requires --keys or --insecure."""
     port: int = setting(DEFAULT_PORT, at_least=1, at_most=65_535)
     """TCP port to listen on. It is the only port that learners and syncers need to reach."""
     max_connections: int = setting(4096, at_least=4)
     """Maximum number of connections; a learner uses four. Unauthenticated connections are evicted first."""
     queue_mib: int = setting(256, at_least=1)
-    """Maximum MiB of messages queued for one slow receiver; further ones are dropped."""
+    """Maximum MiB of messages to queue for one slow receiver. Further messages are dropped."""
     keys: Path | None = None
-    """The broker's key folder, created by `diloco keys new`. Without it: clients are not authenticated."""
+    """The broker's key folder, created by `diloco keys new`. If omitted, clients are not authenticated."""
     insecure: bool = False
-    """Accept clients from other machines without authentication: only on a network that you trust."""
+    """Accept clients from other machines without authentication. Use only on a trusted network."""
     exit_when_idle_seconds: float = setting(0.0, at_least=0, at_most=10**9)
-    """Exit when, after the first client, no client has been subscribed for this many seconds. 0 = never."""
+    """Exit after this many seconds without a subscribed client, once the first client has connected. 0 = never."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.keys is None and not self.insecure and self.host not in ("127.0.0.1", "::1", "localhost"):
             raise SettingError(
-                f"--host {self.host} is reachable from other machines, but clients would not be authenticated; give "
-                "--keys (see diloco keys new), listen on 127.0.0.1, or give --insecure on a network that you trust"
+                f"--host {self.host} is reachable from other machines, but clients would not be authenticated; pass "
+                "--keys (see diloco keys new), listen on 127.0.0.1, or pass --insecure on a trusted network"
             )
 
 
@@ -444,56 +447,57 @@ class SyncerConfig(Settings):
 
     settings: RunSettings
     task: TaskSettings | None
-    """None where learners bring their own model (the API)."""
+    """None if the learners bring their own model through join()."""
     broker: str = DEFAULT_BROKER
     """Address of the broker: tcp://HOST:PORT."""
     directory: Path
-    """The folder `global` of the run's folder: local files, and the default storage. model.safetensors and summary.json
-    are written into the run's folder itself."""
+    """The `global` subfolder of the run's folder: holds local files and is the default storage. model.safetensors and
+    summary.json are written to the run's folder itself."""
     storage: str = ""
     """Shared folder or object store (s3://BUCKET/PREFIX, gs://, az://) for the run's checkpoints and log, from which
-    any machine can continue it. Without it: the run's folder."""
+    any machine can resume the run. Defaults to the run's folder."""
     redis: str | None = None
-    """URL of the Redis or Valkey in which the run is published, such as redis://HOST:6379/0. Without it: none."""
+    """URL of the Redis or Valkey server to publish the run's state to, such as redis://HOST:6379/0. If omitted, nothing
+    is published."""
     init: Path | None = None
-    """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. Without it:
-    that of the first learner."""
+    """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. Defaults to the first
+    learner's weights."""
     data_hash: str = ""
-    """SHA-256 of the run's text; each learner's must be equal."""
+    """SHA-256 of the run's dataset. Every learner's hash must match."""
     open_length: bool = False
-    """The first learner may replace `settings.steps`, which is only the default."""
+    """Whether `settings.steps` is only a default, which the first learner may override."""
     learners: int = setting(0, at_least=0, at_most=10_000)
-    """Number of learners to wait for (60 s at most) before scripts that declare a length start training. Epochs over
-    shared data are divided among those that are present. 0 = unknown."""
+    """Number of learners to wait for (up to 60 s) before scripts that declare a length start training. Epochs over
+    shared data are divided among the learners that have joined by then. 0 = unknown."""
     lease_seconds: float = setting(5.0, at_least=0.5, at_most=3600)
     """Seconds after which a spare syncer on the same storage takes over if this one stops responding."""
     listen_seconds: float = 3.0
-    """Seconds for which it listens for signs that the run already exists, before it begins a new one."""
+    """Seconds to listen for an existing run of the same name before starting a new one."""
     stop_seconds: float = 4.0
-    """Seconds for which a stop waits for open rounds."""
+    """Seconds to wait for open rounds when stopping."""
     drain_seconds: float = 30.0
-    """Seconds for which a finished run waits for the learners that are present at its end, counted from the end or from
-    their last Hello or Fetch. Those that do not confirm the final model are named; the exit code is still 0."""
+    """Seconds to wait at the end of the run for the remaining learners to confirm the final model, measured from the
+    end or from their last Hello or Fetch. Learners that do not confirm are logged; the exit code is still 0."""
     drain_most_seconds: float = 600.0
-    """Maximum of that wait in total, in seconds. A learner gives up after the same time without a beat."""
+    """Upper limit on that wait, in seconds. A learner gives up after the same time without a heartbeat."""
     key: Path | None = None
-    """Key file of role syncer, for a broker with keys. It also names the run."""
+    """Key file with the syncer role, if the broker requires keys. The key also determines the run's name."""
     threads: int = setting(0, at_least=0)
-    """Maximum number of threads for merges. 0 = one for each core."""
+    """Maximum number of threads for merges. 0 = one per core."""
     memory_gb: float = setting(0.0, at_least=0, at_most=10**6)
-    """Memory budget of the syncer in GB. State beyond it is kept in temporary files in the run's folder. 0 = three
-    quarters of the memory of the machine or container."""
+    """Memory budget of the syncer in GB. State that does not fit spills to temporary files in the run's folder. 0 =
+    three quarters of the machine's or container's memory."""
     tape: Path | None = None
-    """Folder for an event tape, for `diloco replay`. Without it: no tape."""
+    """Folder in which to record an event tape for `diloco replay`. By default, no tape is recorded."""
     stop_redis: bool = False
-    """Have Redis save and shut down once the run is finished and saved."""
+    """Tell Redis to save and shut down once the run has finished and is saved."""
     keep_serving: bool = False
-    """Do not exit once the run is finished and saved: send its final model to late learners until stopped."""
+    """Keep running after the run has finished and is saved, and send the final model to late learners until stopped."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.stop_redis and self.redis is None:
-            raise SettingError("--stop-redis needs --redis URL: without it there is no Redis to stop")
+            raise SettingError("--stop-redis needs --redis URL; add it, or omit --stop-redis")
         if self.stop_redis and self.keep_serving:
             raise SettingError("--keep-serving keeps using the Redis that --stop-redis shuts down; omit one of them")
 
@@ -511,19 +515,20 @@ class LearnerConfig(Settings):
     separated by commas."""
     name: str
     run: str = ""
-    """Name of the run to join. Without it: the only run on the broker."""
+    """Name of the run to join. Defaults to the only run on the broker."""
     join_timeout_seconds: float = setting(60.0, above=0)
-    """Timeout for joining, in seconds; then the command fails (exit code 3). The log shows what is missing."""
+    """Seconds to wait without progress while joining before failing with exit code 3. The log shows what is missing."""
     orphan_timeout_seconds: float = setting(600.0, above=0)
-    """Seconds without a beat of the syncer after which the learner saves its parameters and stops (exit code 5)."""
+    """Seconds without a syncer heartbeat after which the learner saves its parameters and exits with code 5."""
     notice_seconds: float = setting(25.0, at_least=0, at_most=86_400)
     """Seconds that a learner may spend uploading its unmerged work when it leaves mid-run, for example on SIGTERM."""
     directory: Path | None = None
-    """Folder for the learner's state, and for its parameters if it loses its run. Without it: the working directory."""
+    """Folder for the learner's state, and for its parameters if it loses contact with the run. Defaults to the working
+    directory."""
     key: Path | None = None
-    """Key file, created by `diloco keys new`, for a broker with keys. It also names the run."""
+    """Key file from `diloco keys new`, if the broker requires keys. The key also determines the run's name."""
     tape: Path | None = None
-    """Folder for an event tape of this learner, for `diloco replay`. Without it: no tape."""
+    """Folder in which to record this learner's event tape for `diloco replay`. By default, no tape is recorded."""
     length: ScriptLength | None = None
     """The length that the script has passed to join()."""
 
@@ -535,17 +540,17 @@ class LearnerConfig(Settings):
 
 
 def variable(field: str) -> str:
-    """The variable of a field: `sync_every` -> DILOCO_SYNC_EVERY."""
+    """Return the environment variable of a field: `sync_every` -> DILOCO_SYNC_EVERY."""
     return ENV_PREFIX + field.upper()
 
 
 def without_options(environment: Mapping[str, str]) -> dict[str, str]:
-    """`environment` without the options, for a child process that gets all of them as arguments."""
+    """Return `environment` without DILOCO_ variables, for a child process that gets its options as arguments."""
     return {name: value for name, value in environment.items() if not name.startswith(ENV_PREFIX)}
 
 
 def storage_location(given: str) -> str:
-    """Normalize --storage to an absolute path or a bucket's URL. Errors never repeat it, since it may hold a secret."""
+    """Normalize --storage to an absolute path or a bucket URL. Errors omit the value, which may contain a secret."""
     scheme, is_url, rest = given.partition("://")
     if not (is_url or re.match(r"\w+:/", given)) or (scheme == "file" and rest.startswith("/")):
         return str(Path(rest if is_url else given).absolute())

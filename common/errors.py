@@ -1,4 +1,4 @@
-"""Errors of this package. Each message is one sentence: what happened, to which part, and what to do."""
+"""The package's exceptions. Each message is one sentence that says what happened, where, and what to do."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class DilocoError(Exception):
     exit_code = 1
 
     def __init__(self, *words: object) -> None:
-        """The message becomes one printable line, whatever names, paths and causes are part of it."""
+        """Reduce the message to one printable line, because it may contain untrusted names, paths and causes."""
         super().__init__(*(printable(" ".join(w.splitlines())) if isinstance(w, str) else w for w in words))
 
 
@@ -28,14 +28,14 @@ class SettingError(DilocoError):
 
 
 class MissingLibrary(SettingError, ImportError):
-    """A library that only an extra of this package installs is not there."""
+    """An optional dependency is not installed."""
 
     @classmethod
     def of(cls, user: str, requirement: str, *, extra: str) -> Self:
-        """`user` needs the library; `requirement` is what pip installs it by."""
+        """Create the error for the feature `user`, which needs the pip requirement `requirement`."""
         return cls(
-            f"{user} needs a library that is not installed here; install this package with its extra {extra}, or run: "
-            f"pip install '{requirement}'"
+            f"{user} needs a library that is not installed; install this package with the {extra} extra, or run: pip "
+            f"install '{requirement}'"
         )
 
 
@@ -50,25 +50,25 @@ class LogDamaged(SettingError):
 
 
 class TapeError(DilocoError):
-    """A tape is damaged, or its replay gives something else."""
+    """An event tape is corrupt, or replaying it gives a different result."""
 
     exit_code = 2
 
 
 class Refused(DilocoError):
-    """The syncer rejects this learner, or the broker rejects its key; the message gives the first reason."""
+    """The syncer rejected this learner, or the broker rejected its key. The message gives the reason."""
 
     exit_code = 2
 
 
 class Occupied(Refused):
-    """A live learner has this learner's name, or the run is full. Other learners are not affected."""
+    """The learner's name is in use, or the run is full. Other learners are not affected."""
 
     exit_code = 8
 
 
 class PeerLost(DilocoError):
-    """No answer from the broker, the syncer, Redis or another rank. A restart may help."""
+    """The broker, the syncer, Redis or another rank did not respond. A restart may help."""
 
     exit_code = 3
 
@@ -95,24 +95,29 @@ class Diverged(DilocoError):
     """Training produced non-finite values and could not recover.
 
     Either a learner's loss or parameters are non-finite again after a reset to the global model, or merges repeatedly
-    give non-finite results.
+    produce non-finite results.
     """
 
     exit_code = 7
 
 
 class LimitReached(DilocoError):
-    """The operating system allows no more open files, threads or processes; the message names the limit."""
+    """The process has reached a limit on open files, threads or processes. The message names the limit."""
 
 
 class MergeFailed(DilocoError):
-    """The outer gradients of a fragment gave no usable new version; the global model is unchanged, and the call is
-    repeated. Never fatal.
+    """Merging a fragment's outer gradients did not produce a usable version.
+
+    This error is never fatal: the global model is unchanged, and the syncer calls the fragment again.
     """
 
 
 class Malformed(DilocoError):
-    """Invalid message or file: counted and dropped, never fatal. `reason` is a short word for counters and logs."""
+    """A message or file is invalid. Invalid messages are counted and dropped, and are never fatal.
+
+    Attributes:
+        reason: A short label for counters and logs.
+    """
 
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}: {detail}" if detail else reason)
@@ -120,7 +125,7 @@ class Malformed(DilocoError):
 
 
 class ProtocolMismatch(Malformed):
-    """A message of a different protocol version.
+    """A message uses a different protocol version.
 
     Attributes:
         protocol: The sender's protocol version; 0 if unknown.
@@ -137,4 +142,4 @@ class ProtocolMismatch(Malformed):
 PERMANENT_EXIT_CODES = frozenset(
     error.exit_code for error in (SettingError, TapeError, Refused, Superseded, SaveFailed, Diverged)
 )
-"""Exit codes after which a restart does not help. Any other non-zero code asks for one (docs/running.md)."""
+"""Exit codes for which a restart does not help. Restart after any other non-zero code (docs/running.md)."""

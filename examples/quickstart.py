@@ -25,6 +25,6 @@ with decoupled_diloco.join(model, optimizer) as session:
         if not session.step(tokens=len(x), loss=loss.item()):
             break
 
-torch.manual_seed(0)  # the same test for all: they hold the same final weights
+torch.manual_seed(0)  # the same test batch on every learner, since all hold the same final weights
 x, y = next(batches())
 print(f"{session.name}: loss {nn.functional.mse_loss(model(x), y).item():.2f}")

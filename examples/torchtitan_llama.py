@@ -38,6 +38,6 @@ with decoupled_diloco.join(model, optimizer) as session:
         if not session.step(tokens=8 * 32, loss=loss):
             break
 
-torch.manual_seed(0)  # the same test for all
+torch.manual_seed(0)  # the same test batch on every learner
 print(f"{session.name}: loss {loss_of_batch().item():.2f}")
 dist.destroy_process_group()

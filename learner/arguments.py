@@ -1,4 +1,4 @@
-"""Arguments of join() that say which run to join: the optional leading address, and defaults from the environment."""
+"""Resolves the arguments of join() that select the run: the optional leading address, and environment defaults."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Target(NamedTuple):
 
 
 def resolve_target(address: str | Sequence[str] | None, run: str, name: str | None, key: Path | str | None) -> Target:
-    """Fill in missing arguments from the variables that `diloco learner` reads. SettingError if there is no address."""
+    """Fill in missing arguments from the environment. Raise SettingError if there is no address."""
     address = _variable("broker") if address is None else address
     if address is None:
         raise SettingError(

@@ -1,4 +1,4 @@
-"""What a script tells its run about its length and its data, and whether it may end the run."""
+"""A script's declared length, its batch fingerprints, and its permission to end the run."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def announce_length(learner: str, length: ScriptLength, beat: Beat) -> None:
 
 
 def may_stop(key: Key | None) -> bool:
-    """Whether this learner may end the run. Without keys nothing can be enforced, so a variable decides."""
+    """Return whether this learner may end the run. Without keys nothing can be enforced, so a variable decides."""
     return key.may_stop if key else os.environ.get(variable("may_stop"), "").lower() in ("1", "true", "yes")
 
 

@@ -1,4 +1,4 @@
-"""Observer of a live run: receives the public model without taking part in training."""
+"""Observer of a live run: receives the global model without training."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ class Observer:
         key: Path to a key file with the observer or learner role, if the broker requires one.
         buffers: The value that the run's learners pass to `join`.
         send_frozen: The value that the run's learners pass to `join`.
-        join_timeout_seconds: How long to wait without progress before raising PeerLost.
+        join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
 
     Raises:
         SettingError: An argument or the model is invalid.
         Refused: The syncer or the broker rejected this observer.
         PeerLost: The broker or the syncer did not respond within `join_timeout_seconds`.
-        LimitReached: The operating system has no more sockets or threads.
+        LimitReached: The process has reached its limit on sockets or threads.
 
     Example::
 
@@ -86,23 +86,23 @@ class Observer:
         """The syncer's latest heartbeat."""
         self.check()
         if self._mailbox.beat is None:
-            raise DilocoError("no beat has been received")
+            raise DilocoError("no heartbeat has been received from the syncer yet")
         return self._mailbox.beat
 
     @property
     def progress(self) -> Progress:
-        """Progress of the run: `.step` of `.steps` global steps, `.fraction` from 0 to 1."""
+        """The run's progress: `.step` of `.steps` global steps, and `.fraction` from 0 to 1."""
         self._owner.check("progress")
         return self._mailbox.progress(time.monotonic())
 
     @property
     def finished(self) -> bool:
-        """Whether the run has finished, so that `load` writes its final model."""
+        """Whether the run has finished, in which case `load` loads the final model."""
         return self._mailbox.final is not None
 
     @property
     def versions(self) -> tuple[int, ...]:
-        """The newest version of each fragment that has arrived."""
+        """The latest received version of each fragment."""
         return tuple(public.version for public in self._mailbox.public)
 
     def load(self) -> tuple[int, ...]:
@@ -131,7 +131,7 @@ class Observer:
             raise failure
 
     def close(self) -> None:
-        """Disconnect; takes 3 s at most. Closing twice has no effect."""
+        """Disconnect from the run within 3 s. Closing twice has no effect."""
         if self._owner.here:
             self._link.leave("left", CLOSE_SECONDS)
 

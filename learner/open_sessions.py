@@ -1,4 +1,4 @@
-"""The open sessions of this process, and the closing of those that their program has abandoned.
+"""Tracks this process's open sessions and closes the abandoned ones.
 
 A session outlives an interrupted notebook cell, because its network thread keeps running. It would keep its name and
 its model's memory, and delay the end of the run. A session counts as abandoned when
@@ -36,7 +36,7 @@ class _Entry:
 
 
 class OpenSessions:
-    """Only the thread that joined closes a session: another thread cannot know whether it is still in use."""
+    """The open sessions. Only the thread that joined may close one: no other thread knows if it is still in use."""
 
     def __init__(self) -> None:
         self._entries: dict[object, _Entry] = {}
@@ -47,8 +47,8 @@ class OpenSessions:
     def make_room(self, model: nn.Module, target: Target, *, is_named: bool) -> Target:
         """Close the sessions that a new one replaces, and return the new one's target.
 
-        Unless the caller chose the name (`is_named`), it is numbered if an open session has it: DILOCO_NAME is the
-        same for all sessions of a process.
+        Unless the caller chose the name (`is_named`), a number is appended if an open session already uses it, because
+        DILOCO_NAME is the same for all sessions of a process.
         """
         for entry in self._of_this_thread():
             if entry.cell == self._cell:
@@ -64,7 +64,7 @@ class OpenSessions:
         return next(candidate for candidate in numbered if candidate not in taken)
 
     def add(self, session: object, abandon: Callable[[str], None], model: nn.Module, target: Target) -> None:
-        """Track a new session. `abandon` closes it, and takes the reason."""
+        """Track a new session. `abandon(reason)` closes it."""
         self._entries[session] = _Entry(abandon=abandon, model=model, target=target, thread=threading.current_thread())
         shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
         if shell is not None and shell is not self._shell:

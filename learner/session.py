@@ -1,7 +1,7 @@
 """Public API of a training script: join(), and the Session whose step() is called after each optimizer step.
 
-At each step boundary the training thread counts, adopts the fragments that have arrived, and copies those called for.
-It waits for the network only after its last step.
+At each step boundary, the training thread counts the step, adopts the fragments that have arrived, and captures the
+fragments that the syncer has called for. It waits for the network only after its last step.
 """
 
 from __future__ import annotations
@@ -53,13 +53,13 @@ log = get_logger("learner")
 RAMP_STEPS = 20
 """Inner steps over which a learner that joined without optimizer moments warms up its learning rate."""
 FORGIVEN_AFTER_STEPS = 100
-"""A learner that is not finite again within this many steps after a reset has diverged."""
+"""A learner has diverged if it produces non-finite values again within this many steps of a reset."""
 STALE_STEPS, STALE_SHARE = 1000, 0.1
-"""A saved state is stale once its age, beyond one checkpoint interval, exceeds both these steps and this share of the
-run."""
+"""A saved state is stale once its age, minus one checkpoint interval, exceeds both this many steps and this fraction of
+the run."""
 _REPLACED = (
-    "these frozen parameters and buffers held other values and now hold the run's; load values that only this learner "
-    "is to have, such as an EMA teacher, after join()"
+    "these frozen parameters and buffers differed from the run's and were overwritten; load learner-specific values, "
+    "such as an EMA teacher, after join()"
 )
 _DISCARDED = (
     "this model appears to have held loaded or trained weights, and join() replaced them with the run's. That is "
@@ -74,13 +74,13 @@ _EARLY = (
     "session.step() returns False, or call session.finish() when the data runs out"
 )
 _NO_RIGHT = (
-    "this learner may not end the run, which continues; end it with `diloco stop {run}`, or grant the right with "
-    "`diloco keys new --may-stop` (on a broker without keys, set DILOCO_MAY_STOP=1 for this learner)"
+    "this learner may not end the run, so the run continues; end it with `diloco stop {run}`, or grant the permission "
+    "with `diloco keys new --may-stop` (on a broker without keys, set DILOCO_MAY_STOP=1 for this learner)"
 )
 IDLE_SECONDS = 0.02
-"""Interval at which a learner that waits for the final model answers calls."""
+"""Interval at which a learner answers calls while it waits for the final model."""
 GRACE_SECONDS = 3.0
-"""Time that closing may take beyond the wait for answers: the sockets' linger time."""
+"""Extra time that close() may take after its upload deadline, to let the sockets linger."""
 
 
 @with_leading_address
@@ -115,9 +115,10 @@ def join(
 ) -> Session:
     """Join a run and load its global weights into `model`.
 
-    Call it once, before the training loop, in the process that trains. It blocks until the weights have arrived.
-    The processes of an initialized torch.distributed group form one learner (see docs/mesh.md): each process calls
-    join() and then step(), with its own token count.
+    Call this function once, in the training process, before the training loop. It blocks until the weights have
+    arrived. The process then acts as a learner (arXiv 2604.21428, section 3): it trains independently and exchanges
+    fragments of the model with the syncer in the background. The processes of an initialized torch.distributed group
+    form one learner (see docs/mesh.md): each process calls join() and then step(), with its own token count.
 
     An open session of this thread with the same model or name is closed first. In a notebook, a session is also closed
     if the cell that joined fails, is interrupted, or joins again (see docs/running.md).
@@ -128,17 +129,18 @@ def join(
             parameters. An optimizer that is created later for the same parameters is detected. If None, every call
             to step() counts as a step.
         address: The broker's address, tcp://HOST:PORT. Defaults to DILOCO_BROKER, which `diloco up -- COMMAND` sets.
-            Given several (a list, or separated by commas), the learner uses the broker of the leading syncer.
-            It may also be passed first: `join(address, model, optimizer)`.
+            With several addresses (a list or a comma-separated string), the learner uses the leading syncer's broker.
+            The address may also be passed first: `join(address, model, optimizer)`.
         name: The learner's name, [a-z0-9-]. Defaults to DILOCO_NAME, or else to the key's name, the host name and
             four random characters.
         run: The run's name. Defaults to DILOCO_RUN, the key's run, or else the only run on the broker.
         masters: Maps the name of a bf16 or f16 parameter to the f32 tensor that the optimizer updates in its place.
-        merge: Maps a parameter name to "rda" or "mean". Defaults to "mean" for embeddings and "rda" otherwise.
+        merge: Maps a parameter name to its merge method: "rda" (radial-directional averaging) or "mean" (weighted
+            mean). Defaults to "mean" for embeddings and "rda" otherwise.
         buffers: With "local", each learner keeps its own buffers. With "mean", all learners adopt the weighted mean
             of each persistent f32, bf16 or f16 buffer, such as BatchNorm statistics. Must be the same on all learners.
         send_frozen: By default, each learner loads the large frozen parameters (the base model) itself, and the run
-            only compares their hashes. If True, the first learner sends them to the run, which passes them on and
+            only compares their hashes. If True, the first learner sends them to the run, which forwards them and
             includes them in its model file. Must be the same on all learners.
         base: The base model's hub name or path, recorded in the model file. Defaults to the model's `name_or_path`.
         steps: The number of optimizer steps that the script would take alone. A run without --steps takes its length
@@ -149,13 +151,14 @@ def join(
         shared_data: Whether all learners draw from one dataset. If True, `epochs` counts their passes together.
         data_hash: SHA-256 of the dataset, if the run checks it.
         key: Path to a key file, if the broker requires one (see `diloco keys new`). Defaults to DILOCO_KEY.
-        join_timeout_seconds: How long to wait without progress before raising PeerLost.
-        orphan_timeout_seconds: How long to train without a syncer heartbeat before step() raises Orphaned.
+        join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
+        orphan_timeout_seconds: Seconds to train without a syncer heartbeat before step() raises Orphaned.
         leave_on_sigterm: If True, SIGTERM makes the next step() return False, so that the loop ends and close()
             uploads the unmerged work. A handler that is already installed is still called. A second SIGTERM exits
-            at once, unless it comes within 2 s of the first. Requires the main thread.
-        notice_seconds: How long close() may upload unmerged work. With `leave_on_sigterm`, counted from the signal.
-        directory: Where step() saves the parameters before it raises Orphaned. Defaults to the working directory.
+            immediately, unless it arrives within 2 s of the first. Requires the main thread.
+        notice_seconds: Seconds that close() may spend uploading unmerged work. With `leave_on_sigterm`, the time is
+            measured from the signal.
+        directory: Where step() saves the parameters before raising Orphaned. Defaults to the working directory.
         tape: Directory for this learner's event tape (see docs/tapes.md). By default, no tape is written.
         public_device: Where to keep the copy of the global model: "cpu", or the model's CUDA device. On the device it
             takes 4 bytes per parameter, and only encoded differences cross the bus.
@@ -168,7 +171,7 @@ def join(
         SettingError: An argument or the model is invalid.
         Refused: The syncer or the broker rejected this learner.
         PeerLost: The broker or the syncer did not respond within `join_timeout_seconds`.
-        LimitReached: The operating system has no more sockets or threads.
+        LimitReached: The process has reached its limit on sockets or threads.
 
     Example::
 
@@ -221,7 +224,7 @@ def join(
             raise common from error.__cause__
         raise
     open_sessions.add(session, session._abandon, model, target)  # noqa: SLF001
-    # A late joiner that has loaded the checkpoint from which the run began loses nothing.
+    # No warning for a late joiner that loaded the run's initial checkpoint: it loses nothing.
     is_superseded = any(session.versions) and loaded.id == joined.weights_id
     if (mesh is None or mesh.rank == 0) and not is_superseded and (first := loaded.first_replaced()):
         log.warning("weights_replaced", learner=session.name, first=first, sentence=_DISCARDED)
@@ -247,9 +250,9 @@ class Session:
         settings: The run's settings, as sent by the syncer.
         data_seed: A seed from 0 to 2^32 - 1 for the order of this learner's training data. Random at each join,
             and the same on all ranks of the learner.
-        data_rank: Which of the learner's batches this process trains on. Tensor-parallel ranks have the same value.
-        data_world_size: The number of different batches that the learner's ranks train on in one step.
-        may_stop: Whether this learner has the right to end the run (see stop_run()).
+        data_rank: This process's data-parallel rank within the learner. Tensor-parallel ranks share one value.
+        data_world_size: The number of distinct batches that the learner's ranks train on in each step.
+        may_stop: Whether this learner is permitted to end the run (see stop_run()).
         preempted: Whether step() returned False because of SIGTERM (see `leave_on_sigterm`).
         finished: Whether the run has finished and the model holds the final global weights.
     """
@@ -282,7 +285,7 @@ class Session:
         if own:
             log.info("statistics_kept", learner=self.name, buffers=len(own), first=own[0])
         if replaced := self._exchange.begin(joined, own):
-            # Beside a matching base, other frozen parameters were loaded too. Without one, they may be random.
+            # With a pretrained base, the other frozen parameters were loaded too. Without one, they may be random.
             frozen = {spec.name for spec in self.plan.layout.static if spec.kind == "frozen"}
             is_pretrained = self.plan.layout.base or link.me.layout.provenance.base
             report = log.warning if is_pretrained and replaced[0] in frozen else log.info
@@ -307,15 +310,16 @@ class Session:
     def step(self, tokens: int, loss: float | Tensor | None = None, *, batch: Tensor | None = None) -> bool:
         """Record an optimizer step and exchange fragments with the run. Call it after each optimizer step.
 
-        A call without an optimizer step since the last one (a micro-batch, or a step that a gradient scaler skipped)
-        does not count as a step; the tokens of micro-batches are counted with the step that learns from them.
+        If the optimizer has not stepped since the previous call (after a micro-batch, or when a gradient scaler skipped
+        the step), the call does not count as a step. The tokens of micro-batches count toward the step that applies
+        their gradients.
 
         Args:
             tokens: The number of tokens (or samples) trained on since the last call, 0 or more.
             loss: The step's loss, as a float or a one-element tensor. It is reported to the run and used to detect
                 divergence early. A tensor on an accelerator is read asynchronously.
-            batch: A tensor that identifies the batch, such as the input ids. Checksums of the first 32 batches go to
-                the syncer, which reports learners and restarts that repeat each other.
+            batch: A tensor that identifies the batch, such as the input ids. Checksums of the first 32 batches are sent
+                to the syncer, which warns if two learners, or a learner and its restart, train on the same batches.
 
         Returns:
             True while the run continues. False once it has finished; the model then holds the final global weights.
@@ -332,7 +336,7 @@ class Session:
                 thread.
         """
         self._check_open("step()")
-        if self.finished:  # at the join, or the loop went on: undo what it has trained since
+        if self.finished:  # the run finished before join() or before this call: undo any training since then
             self._exchange.conclude(self._exchange.public)
             self._checks.called_after_end()
             return False
@@ -391,13 +395,17 @@ class Session:
     @outcome.records_errors
     @outside_inference_mode
     def finish(self) -> bool:
-        """Report that this learner is out of data, wait for the end of the run, and load the final global weights.
+        """Report that this learner is out of data, wait for the run to finish, and load the final global weights.
 
-        The remaining work is merged meanwhile. The run ends early once all of its learners are out of data. Returns at
-        once if step() has returned False, so it is safe to call after any training loop. Raises the errors of step().
+        The learner's remaining work is merged while it waits. The run finishes early once all of its learners are out
+        of data. If step() has already returned False, this method returns immediately, so it is safe to call after any
+        training loop.
 
         Returns:
             True if the model holds the final weights; False if the learner was preempted first.
+
+        Raises:
+            DilocoError: Any of the errors that step() raises.
         """
         self._check_open("finish()")
         self._owner.check_thread("finish()")
@@ -418,12 +426,15 @@ class Session:
     def stop_run(self) -> bool:
         """End the run for all learners, for example to stop early, and load the final global weights.
 
-        This needs a key that was created with --may-stop or, on a broker without keys, DILOCO_MAY_STOP=1. `diloco up`
-        grants the right to its first learner. Raises the errors of step().
+        Requires a key that was created with `--may-stop` or, on a broker without keys, DILOCO_MAY_STOP=1. `diloco up`
+        grants this permission to its first learner.
 
         Returns:
-            True if the model holds the final weights. False if this learner lacks the right or was preempted; call
+            True if the model holds the final weights. False if this learner lacks the permission or was preempted; call
             close() to leave the run.
+
+        Raises:
+            DilocoError: Any of the errors that step() raises.
         """
         self._check_open("stop_run()")
         self._owner.check_thread("stop_run()")
@@ -437,9 +448,10 @@ class Session:
 
     @property
     def progress(self) -> Progress:
-        """Progress of the run: `.step` of `.steps` global steps, `.fraction` from 0 to 1. Advances between heartbeats.
+        """The run's progress: `.step` of `.steps` global steps, and `.fraction` from 0 to 1.
 
-        Compute the learning rate from it, so that all learners follow one schedule.
+        The value is extrapolated between the syncer's heartbeats. Compute the learning rate from it, so that all
+        learners follow the same schedule.
         """
         self._owner.check("progress")
         self._checks.progress_read()
@@ -447,24 +459,25 @@ class Session:
 
     @property
     def ramp(self) -> float:
-        """Factor from 0 to 1 for the learning rate. Below 1 only in the first 20 steps of a learner that joined in
-        mid-run without optimizer moments.
+        """Warm-up factor for the learning rate, from 0 to 1.
+
+        It is below 1 only during the first 20 steps of a learner that joined mid-run without optimizer state.
         """
         return min(1.0, (self.total_steps + 1) / RAMP_STEPS) if self._without_moments else 1.0
 
     @property
     def local_steps(self) -> int:
-        """Inner steps since join()."""
+        """The number of inner steps since join()."""
         return self._counters.now.steps
 
     @property
     def total_steps(self) -> int:
-        """Inner steps since join(), plus those of the state that load_state_dict() restored."""
+        """The number of inner steps since join(), plus the steps that load_state_dict() restored."""
         return self._restored_steps + self.local_steps
 
     @property
     def tokens(self) -> int:
-        """Tokens trained on since join()."""
+        """The number of tokens trained on since join()."""
         return self._counters.now.tokens
 
     @property
@@ -473,9 +486,10 @@ class Session:
         return tuple(public.version for public in self._exchange.public)
 
     def should_checkpoint(self) -> bool:
-        """Return True once each time the run passes a multiple of --checkpoint-every, where the syncer checkpoints.
+        """Return True once each time the run passes a multiple of `--checkpoint-every`.
 
-        Call it after step(). All ranks of a learner get the same result.
+        The syncer writes its checkpoints at the same global steps. Call this method after step(). All ranks of a
+        learner get the same result.
         """
         every, step = self.settings.checkpoint_every, self._mailbox.progress(self._link.now()).step
         if not every or self._has_idle_ranks or step // every <= self._checkpoint_step // every:
@@ -485,11 +499,11 @@ class Session:
 
     @outside_inference_mode
     def state_dict(self) -> dict[str, Any]:
-        """Return what the run does not save for this learner: optimizer state, random generators and step count.
+        """Return the learner's local state: optimizer state, random number generators and step count.
 
-        The result works with torch.save() and torch.distributed.checkpoint, which also accepts the session itself. It
-        refers to the optimizer's tensors without copying them. It contains neither weights nor a data position.
-        This method also works after close().
+        The run's checkpoints do not include this state. The result works with torch.save() and
+        torch.distributed.checkpoint, which also accepts the session itself. It references the optimizer's tensors
+        without copying them. It contains neither weights nor a data position. This method also works after close().
 
         Raises:
             SettingError: An optimizer wraps another one, as ZeroRedundancyOptimizer does.
@@ -512,12 +526,15 @@ class Session:
 
         The weights, the learning rate and `data_seed` do not change. A completed warm-up (see `ramp`) is not repeated.
 
+        Args:
+            state_dict: A state returned by state_dict().
+
         Returns:
             True if the state was restored. False, with a warning, if it is stale or belongs to a different run, model
             or optimizer.
 
         Raises:
-            SettingError: The argument is not the state of a session.
+            SettingError: `state_dict` is not a session state.
         """
         if missing := {"run", "model", "step", "merges", "total_steps", "ramps", "optimizers", "rng"} - {*state_dict}:
             raise SettingError(f"this state has no {min(missing)!r}; pass the result of session.state_dict()")
@@ -577,10 +594,10 @@ class Session:
     def close(self, reason: str = "left") -> None:
         """Leave the run. Call it at the end, or use the session as a context manager.
 
-        Mid-run, it uploads the unmerged work for up to `notice_seconds`, so call it before you load other weights into
-        the model. It gives up within a few seconds if the broker or the syncer is gone. If the run has finished and
-        training changed any buffers, it waits up to 30 s for the syncer to receive the buffers of one learner. Has no
-        effect on a closed session or in a forked process.
+        If the run has not finished, this method uploads the unmerged work for up to `notice_seconds`, so call it before
+        you load other weights into the model. It returns within a few seconds if the broker or the syncer is
+        unreachable. If the run has finished and training changed any buffers, it waits up to 30 s for the syncer to
+        receive the buffers of one learner. It has no effect on a closed session or in a forked process.
 
         Args:
             reason: "left", "stopped", "diverged" or "failed". Only "left" uploads the unmerged work.
@@ -657,14 +674,16 @@ class Session:
     def _check_open(self, call: str) -> None:
         self._owner.check(call)
         if self._abandoned_because:
-            raise DilocoError(f"session of {self.name} was closed, since {self._abandoned_because}; call join() again")
+            raise DilocoError(
+                f"session of {self.name} was closed, because {self._abandoned_because}; call join() again"
+            )
         if self._closed:
             raise DilocoError(f"session of {self.name}: {call} after close(); call join() again to continue")
         if self._swapped:
             raise DilocoError(f"session of {self.name}: {call} inside global_weights(); leave that block first")
 
     def _take(self, pending: Boundary, *, is_idle: bool = False) -> None:
-        """Count the step, adopt what has arrived, and answer the calls."""
+        """Count the step, adopt the fragments that have arrived, and answer the syncer's calls."""
         was_resetting, self._has_idle_ranks = self._resetting, bool(pending.exhausted)
         if pending.tokens is not None:
             self._counters.count(pending.tokens)
@@ -695,7 +714,7 @@ class Session:
             self._timer.leave_out(self._link.now() - began)
 
     def _conclude(self, pending: Boundary) -> bool:
-        """Take the final model, if it has arrived; whether it has."""
+        """Load the final model if it has arrived, and return whether the run has finished."""
         if pending.final is not None:
             self._exchange.conclude(pending.final)
             self.finished = True
@@ -750,12 +769,12 @@ class Session:
         self.close("stopped")
 
     def _on_nonfinite(self) -> None:
-        """Request a reset from the global model; raise Diverged if the last one was only a short time ago."""
+        """Request a reset to the global model. Raise Diverged if the previous reset was recent."""
         now = self._counters.now.steps
         if self._reset_at is not None and now - self._reset_at <= FORGIVEN_AFTER_STEPS:
             raise Diverged(
                 f"{self.name} has diverged: loss or parameters are not finite at its step {now}, "
-                f"{now - self._reset_at} steps after a reset from the global model; lower the inner learning rate"
+                f"{now - self._reset_at} steps after a reset to the global model; lower the inner learning rate"
             )
         log.warning("not_finite", learner=self.name, local_steps=now, loss=self._losses.value)
         self._resetting = True
@@ -769,7 +788,7 @@ class Session:
             try:
                 self._local_model.save(path, self._group)
             except OSError as wrong:
-                raise Orphaned(f"{failure}; saving to {path} failed as well: {wrong}") from wrong
+                raise Orphaned(f"{failure}; saving to {path} also failed: {wrong}") from wrong
             raise Orphaned(f"{failure}; its parameters are in {path}")
         raise failure
 

@@ -1,22 +1,21 @@
-"""Codecs f32, bf16, int8 and int4: flat f32 vectors to bytes and back, bit-identical on all devices and torch builds.
+"""The f32, bf16, int8 and int4 codecs for flat f32 vectors. Results are bit-identical across devices and builds.
 
-Each is one object in the table `CODECS`; docs/adding-a-codec.md adds another. A payload begins with one bf16 scale
-(little endian) for each block of 128 elements, followed by the codes:
+Each codec is an entry in `CODECS`; see docs/adding-a-codec.md to add one. A payload begins with one bf16 scale (little
+endian) for each block of 128 elements, followed by the codes:
 
     f32    no scales; the values themselves, 4 bytes each
     bf16   no scales; each value rounded to the nearest bf16, 2 bytes each
     int8   codes -127..127, one byte each
-    int4   codes -7..7, two to a byte: the low nibbles carry the first half of the blocks (the larger half, if their
+    int4   codes -7..7, two per byte: the low nibbles carry the first half of the blocks (the larger half, if their
            number is odd), the high nibbles the second half; both in two's complement
 
 Scales are rounded up to bf16, so that `code * scale` is exact in f32: eager, compiled and fused kernels on any device
-then agree to the bit. For the same reason no element is divided, and inexact values are computed once for each block,
-in f64. A block whose scale would be below 2^-100 is zero. The error of an element is at most half its block's scale
-(times 1 + 2^-15, since the product before rounding is in f32), and a scale is at most 1.008 * max|block| / 7 (int8:
-/ 127).
+then agree exactly. For the same reason no element is divided, and inexact values are computed once for each block, in
+f64. A block whose scale would be below 2^-100 is zero. The error of an element is at most half its block's scale (times
+1 + 2^-15, since the product before rounding is in f32), and a scale is at most 1.008 * max|block| / 7 (int8: / 127).
 
-The papers (arXiv 2604.21428, appendix D.3; Streaming DiLoCo, arXiv 2501.18512) give neither block size, nor scale
-format, nor rounding.
+The papers (arXiv 2604.21428, appendix D.3; Streaming DiLoCo, arXiv 2501.18512) do not specify the block size, scale
+format or rounding.
 """
 
 from __future__ import annotations
@@ -35,19 +34,19 @@ from .flat_vectors import new_vector
 from .fragments import ALIGN
 
 Buffer = bytes | bytearray | memoryview | Tensor
-"""Types of a payload: any contiguous bytes, or a 1-D uint8 tensor."""
+"""A payload: any contiguous bytes, or a 1-D uint8 tensor."""
 
 SMALLEST_SCALE = 2.0**-100
-"""Below it a block is zero: products with it would approach the subnormal numbers, which some devices flush to zero."""
+"""A block with a smaller scale is encoded as zero, to avoid subnormal products, which some devices flush to zero."""
 SCALE_LIMIT = 2.0**120
-"""Scales are below it, so that no code times scale can overflow; a block beyond it counts as not finite."""
+"""Exclusive upper bound on scales, so that code * scale cannot overflow. A block beyond it counts as non-finite."""
 SLAB = 255 * ALIGN
-"""Elements of one operation on a CPU. They fit the second-level cache, and torch does not spread fewer than 2^15 over
-its threads (the network thread must not compete with the training thread for all cores)."""
+"""Elements per operation on a CPU. A slab fits in the L2 cache, and torch does not parallelize operations on fewer than
+2^15 elements (the network thread must not compete with the training thread for all cores)."""
 BAND = 16 * SLAB
-"""Elements whose scales are computed together on a CPU, so that operations on scales cost less than the rest."""
+"""Elements whose scales are computed together on a CPU, to amortize the cost of operations on scales."""
 DEVICE_SLAB = 2**26
-"""Replaces both on an accelerator, where only the size of temporaries matters."""
+"""Replaces SLAB and BAND on an accelerator, where only the size of temporaries matters."""
 
 _SMALLEST_BITS, _LIMIT_BITS = 0x0D80, 0x7B80
 """SMALLEST_SCALE and SCALE_LIMIT as bf16; the bit patterns of positive numbers are ordered like the numbers."""
@@ -57,48 +56,82 @@ _ROUNDER = 1.5 * 2.0**23
 
 
 class Codec(ABC):
-    """Encoding of fragments on their way between learners and syncer. Several threads use one object at once.
+    """Base class for the encodings of fragments sent between learners and the syncer.
 
-    Vectors are 1-D f32, a multiple of ALIGN elements, and never modified. A subclass has a name, `most_bytes`, `encode`
-    and `decode`; the last two write into memory that they are given.
+    A subclass sets `name` and implements `most_bytes`, `encode` and `decode`. It must be thread-safe. All vectors are
+    1-D f32 tensors whose length is a multiple of ALIGN (128), and input vectors must not be modified.
     """
 
     name: str
     needs_anchor = False
-    """Whether `decode_delta` reads the anchor's values, so that the syncer must keep those of the last versions."""
+    """Whether `decode_delta` reads the anchor's values, in which case the syncer keeps the recent versions."""
 
     @abstractmethod
     def most_bytes(self, length: int) -> int:
-        """Upper bound of a payload's bytes for `length` elements. Receivers reject larger payloads unread."""
+        """Return the maximum payload size in bytes for `length` elements. Receivers reject larger payloads unread."""
 
     @abstractmethod
     def encode(self, start: Tensor, end: Tensor, payload: Tensor) -> int:
-        """Write end - start to `payload` (1-D uint8, `most_bytes` long); returns the number of bytes written.
+        """Encode `end - start` into `payload`.
 
-        Malformed ("nonfinite") if a value is NaN, infinite, or too large for the codec.
+        Args:
+            start: The vector to subtract, f32 of shape (n,).
+            end: The vector to subtract from, f32 of shape (n,).
+            payload: The output buffer, uint8 of shape (most_bytes(n),).
+
+        Returns:
+            The number of bytes written.
+
+        Raises:
+            Malformed: A value is NaN, infinite or too large for the codec (reason "nonfinite").
         """
 
     @abstractmethod
     def decode(self, payload: Tensor, start: Tensor | None, out: Tensor) -> None:
-        """Write start + difference to `out`; without `start`, the difference. No element depends on another of `start`,
-        since some may not have arrived yet.
+        """Decode a difference from `payload` and write `start + difference` to `out`.
 
-        Malformed for whatever `encode` cannot write, before more than `most_bytes` are allocated for it, and
-        ("nonfinite") if a sum overflows.
+        Each output element may depend only on the same element of `start`, because other elements may not have arrived
+        yet. Payloads are untrusted: reject an invalid one before allocating more than `most_bytes` for it.
+
+        Args:
+            payload: The encoded difference, 1-D uint8.
+            start: The vector to add the difference to, f32 of shape (n,). If None, `out` receives the difference.
+            out: The output buffer, f32 of shape (n,).
+
+        Raises:
+            Malformed: `encode` could not have produced the payload, or a sum overflows (reason "nonfinite").
         """
 
     @torch.no_grad()
     def encode_delta(self, anchor: Tensor, theta: Tensor) -> Tensor:
-        """The payload (1-D uint8, on the inputs' device) of one fragment's outer gradient anchor - theta (arXiv
-        2604.21428, section 3). Malformed as in `encode`.
+        """Encode a fragment's outer gradient, `anchor - theta` (arXiv 2604.21428, section 3).
+
+        Args:
+            anchor: The fragment that the learner's steps started from, f32 of shape (n,).
+            theta: The learner's current fragment, f32 of shape (n,).
+
+        Returns:
+            The payload, 1-D uint8 on the inputs' device.
+
+        Raises:
+            Malformed: See `encode`.
         """
         return self._encoded(theta, anchor)
 
     @torch.no_grad()
     def decode_delta(self, anchor: Tensor, payload: Buffer) -> Tensor:
-        """The outer gradient in a payload, 1-D f32 or f64. Malformed as in `decode`.
+        """Decode an outer gradient.
 
-        Unless the codec `needs_anchor`, only the anchor's length and device matter.
+        Args:
+            anchor: The delta's anchor, f32 of shape (n,). Unless `needs_anchor` is set, only its length and device are
+                used.
+            payload: The result of `encode_delta`.
+
+        Returns:
+            The outer gradient, f32 or f64 of shape (n,).
+
+        Raises:
+            Malformed: See `decode`.
         """
         delta = torch.empty_like(anchor)
         self.decode(payload_tensor(payload, anchor.device), None, delta)
@@ -106,17 +139,29 @@ class Codec(ABC):
 
     @torch.no_grad()
     def encode_step(self, public: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
-        """The payload of the step from the public fragment towards `target`, and the resulting public fragment.
+        """Encode the step from the public fragment toward `target`.
 
-        `apply_step` on the same `public` gives the same bits; target - new_public is the residual for error feedback.
-        Malformed as in `encode`, and if the new public fragment would not be finite.
+        Args:
+            public: The fragment that the learners hold, f32 of shape (n,).
+            target: The syncer's exact fragment, f32 of shape (n,).
+
+        Returns:
+            The payload and the new public fragment, which is bit-identical to `apply_step(public, payload)`. Its
+            difference from `target` is the residual for error feedback.
+
+        Raises:
+            Malformed: Encoding fails (see `encode`), or the new public fragment would be non-finite.
         """
         payload = self._encoded(public, target)
         return payload, self.apply_step(public, payload)
 
     @torch.no_grad()
     def apply_step(self, public: Tensor, payload: Buffer) -> Tensor:
-        """The public fragment after a step, as a new tensor. Malformed as in `decode`."""
+        """Apply a payload from `encode_step` to `public`, and return the result as a new f32 tensor of the same shape.
+
+        Raises:
+            Malformed: See `decode`.
+        """
         new = new_vector(len(public)) if public.device.type == "cpu" else torch.empty_like(public)
         self.decode(payload_tensor(payload, public.device), public, new)
         return new
@@ -132,7 +177,7 @@ class Codec(ABC):
 
 
 class F32(Codec):
-    """Values in place of differences: the target down, and theta up, so that the syncer forms the difference in f64."""
+    """Sends values instead of differences (the target down, theta up), so that the syncer subtracts in f64."""
 
     name, needs_anchor = "f32", True
 
@@ -162,7 +207,7 @@ class F32(Codec):
 
 
 class BF16(Codec):
-    """Differences, each value rounded to the nearest bf16."""
+    """Sends differences, each rounded to the nearest bf16."""
 
     name = "bf16"
 
@@ -185,12 +230,12 @@ class BF16(Codec):
 
 
 class BlockQuantized(Codec):
-    """Differences as codes from -levels to levels, with one scale for each block of ALIGN elements."""
+    """Sends differences as codes from -levels to levels, with one scale per block of ALIGN elements."""
 
     def __init__(self, name: str, levels: int) -> None:
         self.name, self.levels = name, levels
         self._packed = levels < 8
-        """Two codes to a byte."""
+        """Whether each byte holds two codes."""
 
     def most_bytes(self, length: int) -> int:
         if length < 0 or length % ALIGN:
@@ -229,10 +274,10 @@ class BlockQuantized(Codec):
                 check_finite(out[part].add_(start[part]))
 
     def _stretches(self, payload: Tensor, length: int, size: int) -> Iterator[tuple[slice, Tensor, Tensor, bool]]:
-        """Divide a payload into blocks whose codes are contiguous, at most `size` elements at a time.
+        """Split a payload into runs of blocks with contiguous codes, at most `size` elements each.
 
-        Yields their elements of the flat vector, their scales (a bf16 view), their codes (an int8 view), and whether
-        these are high nibbles, whose low ones belong to other blocks. The low nibbles come first.
+        Yields each run's slice of the flat vector, its scales (a bf16 view), its codes (an int8 view), and whether the
+        codes are high nibbles. Runs of low nibbles come first.
         """
         blocks = length // ALIGN
         middle = (blocks + 1) // 2 * ALIGN if self._packed else length
@@ -244,7 +289,7 @@ class BlockQuantized(Codec):
                 yield part, own, codes[part.start - first : part.stop - first], first > 0
 
     def _subtract(self, start: Tensor, end: Tensor, out: Tensor) -> Tensor:
-        """Write end - start to `out`; returns the scales of its blocks. Malformed ("nonfinite")."""
+        """Write end - start to `out` and return the block scales. Raise Malformed if a value is non-finite."""
         tops = end.new_empty(len(end) // ALIGN)
         sizes = torch.empty_like(end[: _size(end, SLAB)])
         for part in slabs(out):
@@ -253,12 +298,12 @@ class BlockQuantized(Codec):
             torch.amax(magnitudes, 1, out=tops[part.start // ALIGN : part.stop // ALIGN])
         scales = block_scales(tops, self.levels)
         if not float(scales.amax()) < torch.inf:
-            raise Malformed("nonfinite", "a value is NaN, infinite, or too large to be carried")
+            raise Malformed("nonfinite", "a value is NaN, infinite, or too large to encode")
         return scales
 
 
 class Int4(BlockQuantized):
-    """BlockQuantized with 7 levels; on a CPU by the fused kernels, once they are loaded."""
+    """BlockQuantized with 7 levels. On a CPU, it uses the fused kernels once they are loaded."""
 
     def __init__(self) -> None:
         super().__init__("int4", 7)
@@ -284,32 +329,32 @@ class Int4(BlockQuantized):
         int4.check(int4.decode(payload.numpy(), start.numpy(), out.numpy()))
 
     def _check_lengths(self, payload: Tensor, start: Tensor, end: Tensor) -> None:
-        """ValueError unless they fit together: the kernels check no bounds."""
+        """Raise ValueError unless the lengths match, because the kernels do not check bounds."""
         if len(start) != len(end) or len(payload) != self.most_bytes(len(end)):
             raise ValueError(f"{len(payload)} bytes for vectors of {len(start)} and {len(end)} elements")
 
 
 CODECS: dict[str, Codec] = {codec.name: codec for codec in (F32(), BF16(), BlockQuantized("int8", 127), Int4())}
-"""All codecs. Their names are also in `CODEC_NAMES`."""
+"""All codecs by name. The names are also listed in `CODEC_NAMES`."""
 
 
 def register(codec: Codec) -> None:
-    """Add a codec to the table, and its name to those that settings, messages and options of this process accept."""
+    """Register a codec, so that this process accepts its name in settings, messages and options."""
     CODECS[codec.name] = codec
     if codec.name not in CODEC_NAMES:
         CODEC_NAMES.append(codec.name)
 
 
 def slabs(vector: Tensor) -> Iterator[slice]:
-    """Slices that cover a flat vector; an operation on one stays in the cache and in the calling thread."""
+    """Yield slices that cover a flat vector. An operation on one slice stays in the cache and the calling thread."""
     return _slices(0, len(vector), _size(vector, SLAB))
 
 
 # --- quantizing ------------------------------------------------------------------------------------------------------
 def block_scales(tops: Tensor, levels: int) -> Tensor:
-    """The scales of blocks with largest magnitudes `tops` (f32, any shape), as f32 rounded up to bf16 precision.
+    """Return the scales of blocks whose largest magnitudes are `tops` (f32, any shape), rounded up to bf16 values.
 
-    0 for a block encoded as zero, infinity for one that is not finite or reaches SCALE_LIMIT.
+    The result is f32: 0 for a block encoded as zero, and infinity for one that is non-finite or reaches SCALE_LIMIT.
     """
     exact = (tops.double() * (1 / levels)).float()  # f64, so that a block made of codes * scale has that scale again
     raised = ((exact.view(torch.int32) + 0xFFFF) & -0x10000).view(torch.float32)
@@ -318,9 +363,9 @@ def block_scales(tops: Tensor, levels: int) -> Tensor:
 
 
 def block_codes(blocks: Tensor, inverse: Tensor) -> Tensor:
-    """The int8 codes of an f32 matrix of blocks, one a row; it is overwritten. inverse: 1 / scale in one column.
+    """Quantize an f32 matrix with one block per row to int8 codes, rounding ties to even.
 
-    Rounded to the nearest, ties to even.
+    `inverse` is a column of 1 / scale. `blocks` is overwritten.
     """
     blocks.mul_(inverse)
     if blocks.device.type == "cpu":
@@ -331,7 +376,7 @@ def block_codes(blocks: Tensor, inverse: Tensor) -> Tensor:
 
 
 def inverse_scales(scales: Tensor) -> Tensor:
-    """1 / scale as f32, computed in f64; 0 for a scale of 0."""
+    """Return 1 / scale as f32, computed in f64; 0 for a scale of 0."""
     return torch.where(scales > 0, scales.double().reciprocal().float(), 0.0)
 
 
@@ -346,7 +391,7 @@ def _slices(first: int, last: int, size: int) -> Iterator[slice]:
 
 # --- checks ----------------------------------------------------------------------------------------------------------
 def payload_tensor(payload: Buffer, device: torch.device) -> Tensor:
-    """A payload as a 1-D uint8 tensor on `device`; copied if its memory is read-only, which torch does not accept."""
+    """Return a payload as a 1-D uint8 tensor on `device`. Read-only memory is copied, because torch rejects it."""
     if not isinstance(payload, Tensor):
         view = memoryview(payload).cast("B")
         if not view:
@@ -361,7 +406,7 @@ def _check_size(payload: Tensor, expected: int) -> None:
 
 
 def _check_scales(bits: Tensor) -> None:
-    """Malformed unless each scale is zero, or positive and from SMALLEST_SCALE to below SCALE_LIMIT."""
+    """Raise Malformed unless each scale is zero or in [SMALLEST_SCALE, SCALE_LIMIT)."""
     for part in slabs(bits):
         some = bits[part]
         least, most = torch.aminmax(some)
@@ -373,10 +418,10 @@ def _check_scales(bits: Tensor) -> None:
 
 
 def check_finite(values: Tensor) -> None:
-    """Malformed ("nonfinite") if a value is NaN or infinite."""
-    # A value that is not finite makes the sum not finite; checking each value takes twenty times as long.
+    """Raise Malformed ("nonfinite") if a value is NaN or infinite."""
+    # Any non-finite value makes the sum non-finite; checking each value takes twenty times as long.
     if not math.isfinite(float(values.sum())) and not values.isfinite().all():
-        raise Malformed("nonfinite", "a value is NaN, infinite, or too large to be carried")
+        raise Malformed("nonfinite", "a value is NaN, infinite, or too large to encode")
 
 
 def _copy_finite(source: Tensor, target: Tensor) -> None:

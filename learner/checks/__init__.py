@@ -1,1 +1,1 @@
-"""Checks that a session makes in each step: was a step made, is the loss finite, is the model still that of the run?"""
+"""Checks that run in each step: whether the optimizer stepped, the loss is finite, and the model is unchanged."""

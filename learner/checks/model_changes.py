@@ -41,7 +41,7 @@ class ModelCheck:
         self._remember()
 
     def look(self) -> None:
-        """Raises SettingError that names what has changed."""
+        """Raise a SettingError that names the change, if the model's structure has changed."""
         if self._state() != self._remembered:
             self.compare()
 
@@ -58,8 +58,9 @@ class ModelCheck:
         self._remembered = self._state()
 
     def _state(self) -> list[Any]:
-        """Names, shapes and dtypes; ids of parameters and modules, which are unique as long as this object refers to
-        them; whether frozen parameters are trained, and whether tied ones share their memory.
+        """Return what the fast check compares: names, shapes, dtypes, object ids, requires_grad of frozen parameters,
+        and whether tied parameters share memory. The ids stay unique because this object keeps their tensors and
+        modules alive.
         """
         return [
             *(key for place in (*self._owners, *self._buffers) if place for key in place),
@@ -72,7 +73,7 @@ class ModelCheck:
 
     # --- by name -----------------------------------------------------------------------------------------------------
     def compare(self) -> None:
-        """Compare everything. Raises SettingError if a tensor of the run has changed; else remembers the state."""
+        """Compare all tensors by name. Raise SettingError if one has changed; otherwise remember the new state."""
         found = next(self._changes(), None)
         if found is not None:
             raise SettingError(f"{found} after join(), but the run uses the model as it was at join(); {_REMEDY}")
@@ -103,7 +104,7 @@ _REMEDY = "make the change before join(), or close the session and join a separa
 
 
 def _by_name(model: nn.Module) -> dict[str, tuple[Tensor, bool]]:
-    """Each tensor of the model, and whether it is a buffer."""
+    """Return each of the model's tensors by name, with whether it is a buffer."""
     return {named.name: (named.tensor, named.kind == "buffer") for named in named_tensors(model)}
 
 

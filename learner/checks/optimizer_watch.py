@@ -1,7 +1,7 @@
-"""Optimizer watch: which optimizers step a run's tensors, whether one has stepped, and what their groups hold.
+"""Tracks which optimizers update the run's tensors, whether they have stepped, and what their groups contain.
 
-A global hook of torch runs after each optimizer step of the process. So it also sees an optimizer that is made in
-mid-run, and one inside a wrapper.
+A global torch hook runs after every optimizer step in the process, so the watch also sees optimizers that are created
+mid-run or hidden inside a wrapper.
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ from ..model.optimizer_groups import Optimizers, TrainedTensors, as_list
 
 
 class OptimizerWatch:
-    """The optimizers of one session. With optimizer=None at join nothing is watched, and each call counts as a step."""
+    """Watches a session's optimizers. With optimizer=None, nothing is watched and every call counts as a step."""
 
     def __init__(self, trained: TrainedTensors, optimizer: Optimizers) -> None:
         self.watches = optimizer is not None
         self.stepped = False
-        """One of them has stepped; the reader resets it."""
+        """Whether any of the optimizers has stepped. The reader resets this flag."""
         self.after_step: Callable[[torch.optim.Optimizer], None] | None = None
         """Called right after the next step, while the gradients exist."""
         self._trained = trained
         self._ours = {id(each): weakref.ref(each) for each in as_list(optimizer)}
         self._strangers: dict[int, weakref.ref[torch.optim.Optimizer]] = {}
-        """Optimizers of other models, by id, since the last look."""
+        """Optimizers of other models that were seen since the last check, by id."""
         self.problem: str | None = None
-        """A sentence, once a group holds a tensor that the run does not train."""
+        """An error message, set once a group contains a tensor that the run does not train."""
         self._known = self._held()
         if self.watches:
             _watches.add(self)
 
     @property
     def all(self) -> list[torch.optim.Optimizer]:
-        """Optimizers still in use: those given to join(), and those made since for the same tensors."""
+        """The live optimizers: those passed to join(), and those created later for the same tensors."""
         return [optimizer for ref in self._ours.values() if (optimizer := ref()) is not None]
 
     def close(self) -> None:
@@ -46,7 +46,7 @@ class OptimizerWatch:
         _watches.discard(self)
 
     def saw_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Called after each optimizer step of the process, in the thread that makes it."""
+        """Handle an optimizer step. Called for every optimizer in the process, on the thread that stepped it."""
         key = id(optimizer)
         if (ours := self._ours.get(key)) is not None and ours() is optimizer:
             self._note(optimizer)
@@ -60,7 +60,7 @@ class OptimizerWatch:
             self._examine(self.all)
 
     def _classify(self, optimizer: torch.optim.Optimizer) -> None:
-        """Watch a new optimizer if it steps the run's tensors; report one that steps others as well."""
+        """Watch a new optimizer if it updates the run's tensors, and report it if it also updates other tensors."""
         if not self._trained.any_in(optimizer):
             self._strangers[id(optimizer)] = weakref.ref(optimizer)
             return
@@ -90,8 +90,8 @@ class OptimizerWatch:
         self._known = self._held()
 
     def _held(self) -> list[int]:
-        """Ids of the tensors in all groups. They stay unique: the run's own tensors live as long as the session, and no
-        others are permitted here.
+        """Return the ids of the tensors in all groups. They stay unique, because the groups may contain only the run's
+        tensors, which live as long as the session.
         """
         return [id(tensor) for optimizer in self.all for group in optimizer.param_groups for tensor in group["params"]]
 
@@ -116,7 +116,7 @@ class _Watches:
                 self._hooked = True
 
     def discard(self, gone: OptimizerWatch | weakref.ref[OptimizerWatch]) -> None:
-        """Remove a watch, or a reference to one that no longer exists."""
+        """Remove a watch, or a dead reference to one."""
         with self._lock:
             self._refs = tuple(ref for ref in self._refs if ref is not gone and ref() is not gone)
 

@@ -1,4 +1,4 @@
-"""Owner of a session: the process and the thread that joined, and the errors of calls from any other."""
+"""Restricts a session to the process and thread that joined."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from ...common.errors import DilocoError
 
 
 class Owner:
-    """The process and the thread that joined. os.fork(), as for a DataLoader's workers, copies a session into another
-    process. There its network thread does not run, and the copy must not act: sockets, journal and log are shared with
-    the original.
+    """The process and thread that joined.
+
+    os.fork(), which DataLoader workers use, copies a session into a different process. The copy has no network thread
+    and must not be used, because it shares its sockets, journal and log with the original.
     """
 
     def __init__(self, what: str) -> None:
-        """what: the member that joined, for the error."""
+        """`what` names the session or observer in error messages."""
         self._what, self._pid, self._thread = what, os.getpid(), threading.current_thread()
 
     @property
@@ -23,15 +24,15 @@ class Owner:
         return os.getpid() == self._pid
 
     def check(self, call: str) -> None:
-        """Raise DilocoError if `call` is made in another process."""
+        """Raise DilocoError if `call` comes from a different process."""
         if not self.here:
             raise DilocoError(
-                f"{self._what}: {call} in process {os.getpid()}, a fork of process {self._pid}, which joined; only "
-                "that process takes part. Call it there, or join again after the fork"
+                f"{self._what}: {call} in process {os.getpid()}, a fork of process {self._pid}, which joined; a "
+                "session works only in the process that joined, so call it there, or join again after the fork"
             )
 
     def check_thread(self, call: str) -> None:
-        """Raise DilocoError if `call` is made in another thread."""
+        """Raise DilocoError if `call` comes from a different thread."""
         if threading.current_thread() is not self._thread:
             raise DilocoError(
                 f"{self._what}: {call} in thread {threading.current_thread().name}, but thread {self._thread.name} "

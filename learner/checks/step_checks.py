@@ -1,6 +1,6 @@
-"""Checks that one session makes in each step: of the model, its optimizers, and whether a step was made at all.
+"""The checks that a session runs on the model and its optimizers in each step.
 
-A change that this learner would train alone raises an error; what is probably a mistake is logged once.
+A change that only this learner would train raises an error. A probable mistake is logged once.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from .training_checks import AdoptionCheck, LearningRateCheck, LowPrecisionCheck
 log = get_logger("learner")
 
 LOOK_SECONDS = 1.0
-"""Shortest interval between two looks at the structure of the model and at the groups of its optimizers."""
+"""Minimum interval between checks of the model's structure and the optimizers' groups."""
 
 COPY_CHECK_STEP = 8
 """The step at which optimizer state is searched for copies of the weights. Lookahead creates one at step 5 or 6."""
 
 CALLS_AFTER_END = 2
-"""So many calls after the end of the run are reported: the loop is not about to end."""
+"""This many step() calls after the end of the run trigger a warning, because the loop is evidently not exiting."""
 
 
 class StepChecks:
@@ -43,8 +43,10 @@ class StepChecks:
         in_mid_run: bool,
         adoption: AdoptionCheck | None = None,
     ) -> None:
-        """in_mid_run: other learners were already training when this one joined.
-        adoption: made before the first adoption.
+        """Set up the checks.
+
+        `in_mid_run` says that other learners were already training when this one joined. `adoption` must have been
+        created before the first adoption.
         """
         entries = local_model.all_entries
         trained = [entry for entry in entries if entry.kind == "trainable"]
@@ -77,22 +79,22 @@ class StepChecks:
         self._calls_after_end = 0
 
     def begin_call(self, tokens: int, now: float) -> int | None:
-        """Call when session.step() begins. Returns the tokens of the inner step that has ended; None if none was made.
+        """Run the checks at the start of session.step(). Return the completed step's tokens, or None without a step.
 
-        Raises SettingError if something was changed after join() that this learner would train alone.
+        Raises SettingError if a change after join() would be trained by this learner only.
         """
         if now - self._looked_at >= LOOK_SECONDS:
             self._looked_at = now
             if in_mesh() is not self._in_mesh:
                 raise SettingError(
-                    f"{self._learner}: the process group of torch.distributed was "
-                    + ("destroyed while this learner trains" if self._in_mesh else "initialized after join()")
-                    + "; its processes are one learner, so initialize it before join(), and destroy it after close()"
+                    f"{self._learner}: the torch.distributed process group was "
+                    + ("destroyed during training" if self._in_mesh else "initialized after join()")
+                    + "; its processes form one learner, so initialize it before join(), and destroy it after close()"
                 )
             self._model.look()
             self.optimizers.look()
         if self.optimizers.problem is not None:
-            self._model.compare()  # an unknown tensor may be a new one of the model; then this names it
+            self._model.compare()  # if the unknown tensor was added to the model, this error names it
             raise SettingError(self.optimizers.problem)
         stepped, self.optimizers.stepped = self.optimizers.stepped or not self.optimizers.watches, False
         counted = self.steps.begin_call(tokens, stepped=stepped)
@@ -131,7 +133,8 @@ class StepChecks:
                 + (
                     f"the optimizer no longer steps {dropped[0]}"
                     if optimizers and dropped
-                    else "one step later the old values were back, so the optimizer steps tensors of its own"
+                    else "one step later the old values were back, so the optimizer updates its own copies of the "
+                    "weights"
                 )
                 + "; pass those f32 tensors by name to join(masters=...)"
             )
@@ -139,17 +142,17 @@ class StepChecks:
             self._adoption = None
 
     def progress_read(self) -> None:
-        """The script reads the run's progress, so that its learning rate presumably follows the run."""
+        """Note that the script reads the run's progress, so its learning rate presumably follows the run."""
         self._rates = None
 
     def called_after_end(self) -> None:
-        """A call of session.step() after the end of the run. One may come from a loop that is about to end."""
+        """Note a call to session.step() after the run has finished. A single call is normal in a loop's last pass."""
         self._calls_after_end += 1
         if self._calls_after_end >= CALLS_AFTER_END:
             self._warn("steps_after_the_end", _OVER)
 
     def _check_rate(self, rate: float | None) -> None:
-        """rate: the learning rate of this step, if it is known without waiting."""
+        """`rate` is this step's learning rate, or None if reading it would synchronize with the device."""
         if self.low_precision.stepped(rate):
             self.optimizers.after_step = self._check_low_precision
         if self._rates is not None and self._rates.stepped(rate):
@@ -173,12 +176,12 @@ _BASE_CHANGED = (
     "the frozen tensor {} changed after join(), but the run's model file will lack the new values; save them in your "
     "script or, unless the tensor is sharded, start a new run with join(send_frozen=True)"
 )
-_OVER = "the run is over, and each further step is undone; end the loop when session.step() returns False"
+_OVER = "the run has finished, so each further step is undone; exit the loop when session.step() returns False"
 _COPY = (
     "the optimizer keeps a copy of the weights in its state {!r}, which merges do not update, so it may pull this "
     "learner back to its own weights; use an optimizer without such a copy, such as AdamW"
 )
 _LOCAL_RATE = (
-    "the learning rate falls, and session.progress was never read: a schedule that counts this learner's own steps "
-    "ends at another rate than that of the learners that joined earlier; compute it from session.progress.fraction"
+    "the learning rate is decaying, but session.progress was never read: a schedule that counts this learner's own "
+    "steps will not match the learners that joined earlier; compute the rate from session.progress.fraction"
 )

@@ -1,4 +1,4 @@
-"""Step counter: a session call counts as an inner step only if an optimizer step was made before it."""
+"""Counts inner steps: a call to session.step() counts only if the optimizer has stepped since the previous call."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from ..model.tensors import own_part
 from .training_checks import sample_of
 
 TRUSTED_CALLS = 64
-"""After this many calls without an optimizer step reported by torch (or before the first), values are compared."""
+"""Values are compared until torch reports the first optimizer step, and after this many calls without one."""
 WINDOW_CALLS = 32
-"""Calls in a window."""
+"""Number of calls in the window that warnings consider."""
 UNSTEPPED_CALLS = 8
 """Calls without an optimizer step, in one window, that cause a warning."""
 EMPTY_STEPS = 8
-"""Steps in a row on no tokens that cause a warning."""
+"""Consecutive steps with zero tokens that cause a warning."""
 SAMPLED_TENSORS, SAMPLED_ELEMENTS = 8, 16
 _version = attrgetter("_version")
 
@@ -65,10 +65,10 @@ class PendingTokens:
 
 
 class StepCounter:
-    """Counts tokens with the optimizer step that learns from them."""
+    """Attributes tokens to the optimizer step that applies their gradients."""
 
     def __init__(self, sources: Sequence[Tensor], parameters: Sequence[Tensor]) -> None:
-        """sources: tensors that optimizers step. parameters: tensors that may have gradients; with masters, both."""
+        """`sources` are the tensors that optimizers update; `parameters` may have gradients, and include masters."""
         self.pending = PendingTokens(parameters)
         full = [source for source in sources if source.numel()]
         self._sampled = full[:: -(-len(full) // SAMPLED_TENSORS)]
@@ -79,15 +79,15 @@ class StepCounter:
         self._first_writes = self._count_writes(1)
         """The same for the first tensor only, which is cheap enough to read after every step."""
         self._written = False
-        """A manual step was made before other weights were written into the model."""
+        """Whether a manual step happened before other weights were swapped into the model."""
         self._since_seen = TRUSTED_CALLS
         """Calls since an optimizer step was seen; initially none has been."""
         self._moving = 0
-        """Calls in a row after which the values had changed although no optimizer step was seen."""
+        """Consecutive calls in which the values changed although no optimizer step was seen."""
         self._calls = self._unstepped = self._without_gradients = self._empty = 0
 
     def begin_call(self, tokens: int, *, stepped: bool) -> int | None:
-        """A session call on `tokens` tokens. Returns the tokens of the inner step that has ended; None if none has."""
+        """Record a call with `tokens` tokens. Return the completed step's tokens, or None if there was no step."""
         written, self._written = self._was_written(), False
         self._writes = None if stepped else 0
         self._since_seen = 0 if stepped or written else self._since_seen + 1
@@ -107,23 +107,23 @@ class StepCounter:
         return None
 
     def end_call(self) -> None:
-        """The call ends; adoptions are written."""
+        """Finish a call, after adopted fragments have been written to the model."""
         self.disregard_writes()
         is_compared = self._since_seen >= TRUSTED_CALLS and self._moving < WINDOW_CALLS
         self._sample = self._take_sample() if is_compared else None
 
     def before_swap(self) -> None:
-        """Other weights are about to be written into the model for a while."""
+        """Prepare for other weights to be swapped into the model temporarily."""
         self._written = self._was_written()
 
     def disregard_writes(self) -> None:
-        """What was written until now was no step: adoptions, or the learner's own weights again after a swap."""
+        """Ignore the writes so far, which came from adoptions or from restoring the local weights after a swap."""
         self._first_writes = self._count_writes(1)
         if self._writes is not None:
             self._writes = self._count_writes()
 
     def warnings(self) -> Iterator[tuple[str, str]]:
-        """(event, sentence) of each probable mistake in the last calls."""
+        """Yield (event, message) for each probable mistake in the recent calls."""
         if self._unstepped >= UNSTEPPED_CALLS:
             skipped = 2 * self._without_gradients >= self._unstepped
             event, sentence = ("steps_skipped", _SKIPPED) if skipped else ("calls_without_step", _MICRO)
@@ -133,8 +133,7 @@ class StepCounter:
 
     # --- steps that no hook reports ----------------------------------------------------------------------------------
     def _was_written(self) -> bool:
-        """Whether tensors were written in place since the last call. Torch counts writes, so this does not wait for the
-        device.
+        """Return whether tensors were written in place since the last call, using torch's version counters.
 
         It detects a step whose hooks were removed (torch.compile does so in some versions of torch) and a manual step,
         however few values it changed.
@@ -174,16 +173,16 @@ def _gradients_live(parameters: Iterable[Tensor]) -> bool:
 
 
 _SKIPPED = (
-    "{0} of the last {1} calls of session.step() had no optimizer step before them and no usable gradients (a gradient "
-    "scaler skipped the step, or it was not made): they are not counted and their tokens are not merged; lower the "
+    "{0} of the last {1} calls to session.step() had no optimizer step before them and no usable gradients (a "
+    "gradient scaler or the script skipped the step): they are not counted and their tokens are not merged; lower the "
     "loss scale, or train in bf16"
 )
 _MICRO = (
-    "{0} of the last {1} calls of session.step() had no optimizer step before them: they are not counted as steps, and "
-    "their tokens are counted with the next step; call session.step() once for each optimizer step, with the tokens of "
-    "all its micro-batches"
+    "{0} of the last {1} calls to session.step() had no optimizer step before them: they are not counted as steps, "
+    "and their tokens count toward the next step; call session.step() once per optimizer step, with the tokens of all "
+    "its micro-batches"
 )
 _EMPTY = (
-    "the last {0} steps were on tokens=0, so nothing of this learner is merged; pass session.step(tokens=...) the "
-    "number of tokens (or samples) that the step was trained on"
+    "the last {0} steps had tokens=0, so none of this learner's work is merged; pass the number of tokens (or "
+    "samples) in each step to session.step(tokens=...)"
 )

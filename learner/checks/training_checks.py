@@ -1,6 +1,4 @@
-"""Training checks: is the loss finite, does the optimizer keep adopted values, do 16-bit parameters move at all, does
-the learning rate follow the run?
-"""
+"""Checks for non-finite losses, undone adoptions, stuck 16-bit parameters, and schedules that ignore the run."""
 
 from __future__ import annotations
 
@@ -22,20 +20,20 @@ from ..model.optimizer_groups import Optimizers, as_list
 from ..model.tensors import own_part
 
 SAMPLE = 1024
-"""Elements of a tensor that the checks compare."""
+"""Number of elements per tensor that the checks compare."""
 PENDING_LOSSES = 4
 
 
 class LossWatch:
-    """The newest known loss. A loss on an accelerator is read once its copy has arrived, without waiting."""
+    """Tracks the latest loss. A loss on an accelerator is copied and read asynchronously."""
 
     def __init__(self) -> None:
         self.value: float | None = None
-        """The newest finite loss; None before there was one."""
+        """The latest finite loss, or None if there has been none."""
         self._pending: deque[tuple[torch.cuda.Event, Tensor]] = deque()
 
     def take(self, loss: float | Tensor | None) -> bool:
-        """Take a loss. Returns False if it, or an earlier one that has arrived meanwhile, is not finite."""
+        """Record a loss. Return False if it, or an earlier loss whose copy has just completed, is non-finite."""
         finite = self._arrived()
         if isinstance(loss, Tensor):
             if loss.numel() != 1 or loss.is_complex():
@@ -66,7 +64,7 @@ class LossWatch:
 
 
 def _number(loss: float | Tensor) -> float:
-    """A loss of any numeric type as a float; infinity beyond the range of floats."""
+    """Convert a loss of any numeric type to a float, or to infinity if it overflows."""
     try:
         return float(loss)
     except OverflowError:
@@ -76,7 +74,7 @@ def _number(loss: float | Tensor) -> float:
 
 
 class AdoptionCheck:
-    """Does the model still hold the adopted values one step later, or has something restored the old ones?
+    """Checks that the model still holds the adopted values one step later.
 
     An optimizer with hidden masters, or a wrapper that gathers parameters from elsewhere, silently undoes every
     adoption. If an adoption moved the model by far more than an inner step does, then one step later the values are
@@ -87,7 +85,7 @@ class AdoptionCheck:
     """The adoption must have moved the sample by this many inner steps."""
 
     def __init__(self, tensor: Tensor) -> None:
-        """tensor: holds training state of a fragment that is not adopted yet."""
+        """`tensor` holds the training state of a fragment that has not been adopted yet."""
         self._tensor = tensor
         self._before = self._sample()
         self._after: Tensor | None = None
@@ -97,8 +95,11 @@ class AdoptionCheck:
         self._after = self._sample()
 
     def stepped(self) -> bool | None:
-        """After each inner step. True: the adoption held, or the check is inconclusive. False: it was undone. None:
-        call again after the next step.
+        """Call after each inner step.
+
+        Returns:
+            True if the adoption held or the check is inconclusive, False if the adoption was undone, and None if the
+            check needs one more step.
         """
         if self._after is None:
             return True
@@ -130,10 +131,10 @@ class _Suspect:
 
 
 class LowPrecisionCheck:
-    """Do 16-bit parameters move, if no tensor of more bits accumulates their steps?
+    """Detects 16-bit parameters that never change because no higher-precision tensor accumulates their updates.
 
-    A step smaller than half the distance between two numbers of the dtype changes nothing, however often it is made.
-    Writes of adoptions do not count, nor do steps while the learning rate rises, since they may still grow.
+    An update smaller than half the spacing of the dtype's values is rounded away, however often it is applied.
+    Adoptions do not count as changes, and steps during warm-up are ignored, because the updates may still grow.
     """
 
     STEPS = 32
@@ -141,7 +142,7 @@ class LowPrecisionCheck:
     """Maximum number of optimizer steps at which gradients are examined; a parameter without any is not reported."""
 
     def __init__(self, tensors: Sequence[tuple[str, Tensor, AbstractSet[int]]]) -> None:
-        """tensors: (name, parameter, its fragments) of the parameters that are stepped in 16 bits."""
+        """`tensors` has (name, parameter, fragments) for each parameter that is updated in 16 bits."""
         self._suspects = [_Suspect(name, tensor, held_in, sample_of(tensor)) for name, tensor, held_in in tensors]
         self._of = len(self._suspects)
         self._steps = self._looks = 0
@@ -149,7 +150,7 @@ class LowPrecisionCheck:
 
     @contextmanager
     def adoption(self, fragments: AbstractSet[int]) -> Iterator[None]:
-        """Context manager, in whose block these fragments are written."""
+        """Wrap the adoption of `fragments`, so that its writes do not count as changes."""
         self._suspects = [s for s in self._suspects if s.fragments.isdisjoint(fragments) or s.unmoved]
         yield
         for suspect in self._suspects:
@@ -158,18 +159,18 @@ class LowPrecisionCheck:
 
     @property
     def over(self) -> bool:
-        """The check is complete."""
+        """Whether the check is complete."""
         return not self._suspects
 
     @property
     def wants_rate(self) -> bool:
-        """Steps are still being counted."""
+        """Whether steps are still being counted."""
         return bool(self._suspects) and self._steps < self.STEPS
 
     def stepped(self, rate: float | None) -> bool:
-        """After each inner step. Returns True once, when the gradients of the unmoved parameters are to be examined.
+        """Call after each inner step. Returns True once, when the unchanged parameters' gradients should be examined.
 
-        rate: the learning rate of this step, if it is known without waiting.
+        `rate` is this step's learning rate, or None if reading it would synchronize with the device.
         """
         if not self.wants_rate:
             return False
@@ -198,21 +199,21 @@ class LowPrecisionCheck:
             return ""
         first, dtype = still[0], str(still[0].tensor.dtype).removeprefix("torch.")
         return (
-            f"{len(still)} of {self._of} parameters in 16 bits, first {first.name} ({dtype}), have not moved in "
-            f"{self.STEPS} steps though their gradients are not zero: the steps are below the resolution of "
-            f"{dtype}; load the model in float32 and train it under autocast (bf16=True of a Trainer), or let the "
-            "optimizer step float32 copies and pass them to join(masters=...)"
+            f"{len(still)} of {self._of} 16-bit parameters, starting with {first.name} ({dtype}), have not changed in "
+            f"{self.STEPS} steps despite non-zero gradients: the updates are below the resolution of {dtype}; load "
+            "the model in float32 and train it under autocast (bf16=True in a Trainer), or let the optimizer update "
+            "float32 copies and pass them to join(masters=...)"
         )
 
 
 def sample_of(tensor: Tensor, elements: int = SAMPLE) -> Tensor:
-    """A copy of at least so many elements, evenly spread, or of all if there are fewer."""
+    """Return a copy of at least `elements` evenly spaced elements, or of all elements if there are fewer."""
     flat = own_part(tensor).reshape(-1)
     return flat[:: max(1, flat.numel() // elements)].clone()
 
 
 class LearningRateCheck:
-    """Does the learning rate of a learner that joined mid-run follow its own steps instead of the run's?"""
+    """Detects a mid-run joiner whose learning rate follows its own steps instead of the run's progress."""
 
     FALLS = 8
 
@@ -221,7 +222,7 @@ class LearningRateCheck:
         self._falls = 0
 
     def stepped(self, rate: float | None) -> bool:
-        """After each inner step, as long as the run's progress was never read. Returns True when a warning is due."""
+        """Call after each inner step until the run's progress is read. Returns True when a warning is due."""
         if rate is not None and self._last is not None and rate < self._last:
             self._falls += 1
         self._last = rate
@@ -229,7 +230,7 @@ class LearningRateCheck:
 
 
 def rate_of(optimizers: Sequence[torch.optim.Optimizer]) -> float | None:
-    """Sum of the learning rates of all groups; None if one is on a device, so that reading it would wait."""
+    """Return the sum of all groups' learning rates, or None if reading one would synchronize with a device."""
     total = 0.0
     for optimizer in optimizers:
         for group in optimizer.param_groups:
@@ -241,7 +242,7 @@ def rate_of(optimizers: Sequence[torch.optim.Optimizer]) -> float | None:
 
 
 def moments_of(optimizer: torch.optim.Optimizer) -> Mapping[Any, Any]:
-    """Tensor -> its optimizer state; empty before the first step, and for optimizers without `state`."""
+    """Return the optimizer's state by tensor: empty before the first step, or if the optimizer has no `state`."""
     return getattr(optimizer, "state", {})
 
 
@@ -260,7 +261,7 @@ def state_copying(tensor: Tensor, optimizer: torch.optim.Optimizer) -> str | Non
 
 @torch.no_grad()
 def heal_moments(optimizer: Optimizers) -> int:
-    """Zero every optimizer state tensor that is not finite, since it would undo a reset. Returns how many."""
+    """Zero every non-finite optimizer state tensor, which would otherwise undo a reset. Return their number."""
     healed = 0
     for each in as_list(optimizer):
         for state in moments_of(each).values():

@@ -1,1 +1,1 @@
-"""One learner that is a mesh: several processes that train one model together, by DDP, FSDP2 or HSDP."""
+"""A learner that spans several processes, which train one model together with DDP, FSDP2 or HSDP."""

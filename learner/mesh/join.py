@@ -1,4 +1,4 @@
-"""Joining with a mesh: the processes of torch.distributed compare what they train, and rank 0 joins for all."""
+"""Joins a run as a mesh: the ranks compare their models and arguments, and rank 0 joins on behalf of all."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Mesh:
         self._training, self._background = rendezvous(group, timeout_seconds)
 
     def refuse(self, error: DilocoError) -> DilocoError:
-        """This process cannot join. Returns the error that all of them raise."""
+        """Report that this rank cannot join, and return the error that all ranks raise."""
         try:
             self._compare({"error": packed(error)})
         except DilocoError as common:
@@ -63,15 +63,14 @@ class Mesh:
         provenance: Provenance,
         **more: Any,
     ) -> tuple[SessionLink, Joined]:
-        """Join with the shards in `entries`; arguments and errors as of `connect` for one process. The plan in the
-        result is that of this process's shards.
+        """Join with the shards in `entries`, and return a plan of this process's shards.
+
+        The arguments and errors are those of the single-process `connect`.
         """
         try:
             if str(public_device) != "cpu":
-                raise SettingError(
-                    "a learner of several processes holds its public model in host memory; leave out public_device"
-                )
-            # Made here, so that all hear of a wrong option before rank 0 joins.
+                raise SettingError("a multi-process learner keeps its public model in host memory; omit public_device")
+            # Validate the options here, so that all ranks learn of an invalid one before rank 0 joins.
             config = LearnerConfig(broker=address, run=run, name=name or "learner", **(more | {"tape": None}))
             layout, shards = layout_to_send(entries), shards_of(entries, self._leader)
         except DilocoError as error:
@@ -97,7 +96,7 @@ class Mesh:
             stream.close()
 
     def _compare(self, report: dict[str, Any]) -> list[dict[str, Any]]:
-        """Exchange what each process would join with. Returns it, in rank 0; all raise the same error."""
+        """Gather every rank's report on rank 0 and return them there. On a mismatch, all ranks raise the same error."""
         if self.rank:
             self._training[0].send(report)
             answer = self._training[0].receive()
@@ -130,7 +129,7 @@ class Mesh:
             make_link = partial(RankZeroLink, self._training, others)
             link, joined = connect(entries, address, initial_model=initial, make_link=make_link, **options)
         except BaseException as error:
-            sentence = "rank 0 of this learner was interrupted while it joined"
+            sentence = "rank 0 of this learner was interrupted while joining"
             self._tell({"error": packed(error if isinstance(error, DilocoError) else DilocoError(sentence))})
             raise
         self._tell(
@@ -171,20 +170,20 @@ class Mesh:
 
 
 def _difference(reports: Sequence[Mapping[str, Any]]) -> SettingError | None:
-    """The first thing in which the processes differ, or that their shards do not make up a whole model."""
+    """Return an error for the first mismatch between ranks, or if their shards do not cover the model."""
     first, layout = reports[0], unpack_layout(reports[0]["layout"])
     for rank, report in enumerate(reports):
         for argument, value in report["same"].items():
             if value != first["same"][argument]:
                 return SettingError(
                     f"rank {rank} of this learner calls join() with {argument}={value!r} and rank 0 with "
-                    f"{first['same'][argument]!r}; all processes of one learner must give the same"
+                    f"{first['same'][argument]!r}; all processes of one learner must pass the same value"
                 )
         other = unpack_layout(report["layout"])
         if difference := layout.difference(other, "rank 0", f"rank {rank}"):
             return SettingError(
-                f"rank {rank} of this learner has another model than rank 0 ({difference}); all must build the same "
-                "one, with its parameters in the same order"
+                f"rank {rank} of this learner has a different model than rank 0 ({difference}); all ranks must build "
+                "the same model, with its parameters in the same order"
             )
         dtypes = (a.name for a, b in zip(layout.tensors, other.tensors, strict=True) if a.dtype != b.dtype)
         if name := next(dtypes, "") or layout.base_difference(other):

@@ -1,6 +1,4 @@
-"""Model layout: what a model must satisfy to join a run, and the role of each of its tensors in the run (trained,
-averaged or static, and how it is merged).
-"""
+"""Validates a model and assigns each tensor its role in the run: trained, averaged or static, and its merge method."""
 
 from __future__ import annotations
 
@@ -33,13 +31,18 @@ def inventory(
     merge: Merge = None,
     buffers: BufferChoice = "local",
 ) -> list[Entry]:
-    """Every parameter and persistent buffer of `model`, each once, in the model's order, parameters first.
+    """List each parameter and persistent buffer of `model` once, in the model's order, parameters first.
 
-    optimizer: if given, each trainable parameter (or its master) must be in its groups.
-    masters: name -> f32 tensor that the optimizer steps instead of a bf16 or f16 parameter.
-    merge: name -> "rda" or "mean", to override the default (mean for embeddings and tensors tied to one, else rda).
-    buffers: "mean" = those in floating point (not float64) are averaged; "local" = none is.
-    Raises SettingError that names the first invalid tensor.
+    Args:
+        model: The module to inspect.
+        optimizer: If given, its groups must contain each trainable parameter, or the parameter's master.
+        masters: Maps the name of a bf16 or f16 parameter to the f32 tensor that the optimizer updates in its place.
+        merge: Maps a name to "rda" or "mean". Defaults to "mean" for embeddings and tensors tied to one, and to "rda"
+            otherwise.
+        buffers: "mean" averages floating-point buffers, except float64 ones. "local" averages none.
+
+    Raises:
+        SettingError: An argument or a tensor is invalid. The message names the first invalid tensor.
     """
     if buffers not in ("local", "mean"):
         raise SettingError(f"buffers must be 'local' or 'mean', not {buffers!r}")
@@ -60,7 +63,9 @@ def inventory(
     if optimizer is not None:
         check_groups(entries, as_list(optimizer))
     if not any(e.kind == "trainable" and e.tensor.numel() for e in entries):
-        raise SettingError("the model has no trainable parameter: each has requires_grad=False, or no elements")
+        raise SettingError(
+            "the model has no trainable parameter; set requires_grad=True on at least one non-empty parameter"
+        )
     return entries
 
 
@@ -71,7 +76,7 @@ def layout_of(
     merge: Merge = None,
     buffers: BufferChoice = "local",
 ) -> Layout:
-    """The layout of the model; arguments and errors as of `inventory`."""
+    """Return the model's layout. See `inventory` for the arguments and errors."""
     entries = with_base(model, inventory(model, optimizer, masters, merge, buffers))
     hash_base(entries)
     return Layout(tuple(entry.spec() for entry in entries))
@@ -83,17 +88,17 @@ def live_buffers(entries: Iterable[Entry]) -> list[str]:
 
 
 def _check_sharding(model: nn.Module) -> None:
-    """The flat shards of FSDP1 do not say which part of which tensor they hold."""
+    """Reject FSDP1, whose flat shards do not record which part of which tensor they hold."""
     fsdp: Any = sys.modules.get("torch.distributed.fsdp")  # if nothing has imported it, the model uses none of it
     if in_mesh() and fsdp and any(isinstance(module, fsdp.FullyShardedDataParallel) for module in model.modules()):
         raise SettingError(
-            "the model is sharded by FullyShardedDataParallel (FSDP1), which is not supported; shard it by fully_shard "
-            "(FSDP2; with accelerate, fsdp_version=2)"
+            "the model is sharded by FullyShardedDataParallel (FSDP1), which is not supported; shard it with "
+            "fully_shard (FSDP2; with accelerate, fsdp_version=2)"
         )
 
 
 def _check_tensors(entries: Iterable[Entry]) -> None:
-    """Each tensor must have values, a supported dtype, and names of its own."""
+    """Check that each tensor has values, a supported dtype and unique names."""
     seen: set[str] = set()
     for entry in entries:
         tensor, dtype = entry.tensor, str(entry.tensor.dtype).removeprefix("torch.")
@@ -103,7 +108,9 @@ def _check_tensors(entries: Iterable[Entry]) -> None:
             raise SettingError(f"{entry.name} is a {tensor.layout} tensor; only dense tensors are supported")
         allowed = TRAINABLE_DTYPES if entry.kind == "trainable" else tuple(DTYPES)
         if dtype not in allowed and (entry.kind == "trainable" or not is_opaque(tensor)):
-            raise SettingError(f"{entry.name} is {entry.kind} and {dtype}; supported are {', '.join(allowed)}")
+            raise SettingError(
+                f"{entry.name} is {entry.kind} and {dtype}; the supported dtypes are {', '.join(allowed)}"
+            )
         for name in entry.names:
             if name in seen:
                 raise SettingError(f"two tensors of the model are both named {name} without wrapper prefixes")
@@ -123,8 +130,8 @@ def _set_averaged(entries: Iterable[Entry]) -> None:
         if entry.kind == "buffer" and str(entry.tensor.dtype).removeprefix("torch.") in TRAINABLE_DTYPES:
             if not entry.tensor.isfinite().all():
                 raise SettingError(
-                    f"buffer {entry.name} has values that are not finite, so it cannot be averaged; if it is constant, "
-                    "such as an attention mask, register it with persistent=False"
+                    f"buffer {entry.name} has non-finite values, so it cannot be averaged; if it is constant, such as "
+                    "an attention mask, register it with persistent=False"
                 )
             entry.kind, entry.merge = "averaged", "mean"
 
@@ -141,26 +148,27 @@ def _set_master(entry: Entry, tensor: Tensor) -> None:
 
 
 def _check_memory(entries: Sequence[Entry]) -> None:
-    """Each tensor must be writable in place, and each trained one without changing another."""
+    """Check that each tensor is writable in place, and that no trained tensor overlaps another tensor."""
     rows = [(e.name, own_part(e.tensor), e.kind in MERGED_KINDS) for e in entries]
     rows += [(f"the master of {e.name}", own_part(e.master), True) for e in entries if e.master is not None]
     rows = [row for row in rows if not is_wrapper(row[1])]  # these have no memory of their own
     for name, tensor, _ in rows:
         if overlaps_itself(tensor):
             raise SettingError(
-                f"{name} has elements that are the same memory (stride {list(tensor.stride())}, as after expand()), so "
-                "it cannot be written; make it a tensor of its own by .clone() before join()"
+                f"{name} has elements that share memory (stride {list(tensor.stride())}, as after expand()), so it "
+                "cannot be written in place; replace it with a .clone() before join()"
             )
     if (pair := first_overlap(rows)) is not None:
         raise SettingError(
-            f"{pair[0]} and {pair[1]} share memory without being the same view of it, so the run would hold two values "
-            "for one; use one parameter in both places, or give each its own memory by .clone() before join()"
+            f"{pair[0]} and {pair[1]} share memory without being the same view of it, so the run would hold two "
+            "values for the same element; use one parameter in both places, or give each its own memory with .clone() "
+            "before join()"
         )
 
 
 @dataclass
 class _Place:
-    """A tensor's bytes: all are in [start, stop), possibly with others in between."""
+    """The address range [start, stop) of a tensor. A strided tensor may leave gaps in it."""
 
     name: str
     tensor: Tensor
@@ -170,7 +178,7 @@ class _Place:
 
 
 def overlaps_itself(tensor: Tensor) -> bool:
-    """Whether two elements are the same memory, as after expand(); such a tensor cannot be written in place."""
+    """Return whether two elements share memory, as after expand(). Such a tensor cannot be written in place."""
     reach = 0
     for stride, size in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
         if size > 1:
@@ -186,10 +194,10 @@ def overlaps_itself(tensor: Tensor) -> bool:
 
 
 def first_overlap(rows: Iterable[tuple[str, Tensor, bool]]) -> tuple[str, str] | None:
-    """The names of two tensors that have memory in common; None if there are none.
+    """Return the names of two tensors that share memory, or None.
 
-    rows: (name, tensor, whether it changes); two that never change may share memory. None of the tensors may overlap
-    itself. Views in each other's gaps, such as the columns of a matrix, do not overlap.
+    Each row is (name, tensor, whether it changes). Tensors that never change may share memory with each other. No
+    tensor may overlap itself. Interleaved views, such as the columns of a matrix, do not overlap.
     """
     devices: defaultdict[torch.device, list[_Place]] = defaultdict(list)
     for name, tensor, changes in rows:
@@ -209,7 +217,7 @@ def _place(name: str, tensor: Tensor, *, changes: bool) -> _Place:
 
 
 def _clusters(places: Iterable[_Place]) -> list[list[_Place]]:
-    """Groups whose ranges overlap; `places` are in order of their starts."""
+    """Group places whose ranges overlap. `places` must be sorted by start address."""
     clusters: list[list[_Place]] = []
     stop = 0
     for place in places:
@@ -234,7 +242,7 @@ def _collision(cluster: list[_Place]) -> tuple[str, str] | None:
 
 
 def _bytes_of(memory: Tensor, place: _Place, start: int) -> Tensor:
-    """The tensor's bytes in `memory`, which has one element for each byte from address `start` on."""
+    """Return a view of the tensor's bytes in `memory`, which has one element per byte, starting at address `start`."""
     size = place.tensor.itemsize
     return memory.as_strided(
         (*place.tensor.shape, size), (*(s * size for s in place.tensor.stride()), 1), place.start - start

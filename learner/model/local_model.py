@@ -1,4 +1,4 @@
-"""Local model of a learner: its own tensors, addressed by fragment, captured and written in place."""
+"""A learner's local model, whose tensors are captured and written in place, one fragment at a time."""
 
 from __future__ import annotations
 
@@ -30,8 +30,9 @@ STAGING_BUFFERS = 2
 
 
 def outside_inference_mode(function: Callable[P, R]) -> Callable[P, R]:
-    """Decorator: `function` makes and writes ordinary tensors, even if the training script calls it inside
-    torch.inference_mode(). Tensors made there cannot be written anywhere else, not even by the network thread.
+    """Run the decorated function outside torch.inference_mode(), even if the training script calls it inside.
+
+    Tensors created in inference mode cannot be written outside it, for example by the network thread.
     """
 
     @wraps(function)
@@ -45,7 +46,7 @@ def outside_inference_mode(function: Callable[P, R]) -> Callable[P, R]:
 
 
 def cuda_event(device: torch.device) -> torch.cuda.Event:
-    """An event after everything that this thread has queued on `device` so far."""
+    """Record an event after all the work that this thread has queued on `device`."""
     event = torch.cuda.Event()  # type: ignore[no-untyped-call]
     event.record(torch.cuda.current_stream(device))
     return event
@@ -62,8 +63,8 @@ def _same_values(own: Tensor, other: Tensor) -> bool:
 class LocalModel:
     """The tensors of one model, addressed by the fragments of `plan`.
 
-    Only the training thread may call methods that read or write the model. With masters (bf16 parameters that follow
-    f32 tensors of the optimizer), fragments consist of the masters; the parameters are updated
+    Only the training thread may call methods that read or write the model. With master weights (f32 tensors that the
+    optimizer updates in place of bf16 parameters), fragments consist of the masters; the parameters are updated
     when a fragment is adopted.
     """
 
@@ -74,7 +75,7 @@ class LocalModel:
         masters: Mapping[str, Tensor] | None = None,
         public_device: torch.device = torch.device("cpu"),  # noqa: B008 it is immutable
     ) -> None:
-        """public_device: holds the public model and the captures."""
+        """`public_device` holds the public model and the captures."""
         self.model, self.plan, self.public_device = model, plan, public_device
         self.all_entries = inventory(model, masters=masters)
         """Trained and static tensors, in the model's order."""
@@ -88,7 +89,7 @@ class LocalModel:
             for name, parameter in place.items()
             if hasattr(parameter, "device_mesh")
         ]
-        """Where modules have their sharded parameters: FSDP2 puts gathered ones there for a forward pass."""
+        """The modules' slots for sharded parameters. FSDP2 swaps in gathered parameters for a forward pass."""
         self._staging: deque[tuple[Tensor, tuple[torch.cuda.Event, ...]]] = deque()
         """Staging buffers, least recently used first, each with the events after which it can be reused."""
 
@@ -102,7 +103,7 @@ class LocalModel:
         return [rows_of(s, own_part(e.source)) for s, e in zip(fragment.spans, self.entries(fragment), strict=True)]
 
     def _find_buffers(self) -> None:
-        """A model may assign other tensors to its buffers instead of writing them in place."""
+        """Look up the buffers again, because a model may replace a buffer instead of writing it in place."""
         buffers = dict(self.model.named_buffers(remove_duplicate=False))
         for entry in self.all_entries:
             if entry.kind in ("buffer", "averaged"):
@@ -114,7 +115,7 @@ class LocalModel:
 
     # --- out of the model --------------------------------------------------------------------------------------------
     def new_buffer(self, length: int) -> Tensor:
-        """Memory for a flat vector: pinned, if only the model is on a CUDA device. Contents arbitrary."""
+        """Allocate an uninitialized flat vector. It is pinned if it is on the host and the model is on CUDA."""
         if not self.on_cuda:
             return new_vector(length)
         pinned = self.public_device.type == "cpu"
@@ -136,7 +137,7 @@ class LocalModel:
             event.synchronize()
 
     def vector(self, fragment: Fragment) -> Tensor:
-        """The fragment's current values as a new flat f32 host vector, holes zero. Waits for the device."""
+        """Return the fragment's values as a new flat f32 host vector with zeroed holes. Waits for the device."""
         out = torch.zeros(fragment.length, dtype=torch.float32, device="cpu")
         copy_all(views(fragment, out), self.sources(fragment))
         return out
@@ -148,7 +149,7 @@ class LocalModel:
             self._write(fragment, tensors)
 
     def rebase(self, fragment: Fragment, public: Tensor, captured: Tensor) -> None:
-        """theta <- Theta + (theta - theta at the capture): a contributor keeps its progress since."""
+        """theta <- Theta + (theta - captured theta): a contributor keeps its progress since the capture."""
         values = []
         with self._incoming(fragment, public) as tensors:
             for new, old, now in zip(tensors, views(fragment, captured), self.sources(fragment), strict=True):
@@ -167,7 +168,7 @@ class LocalModel:
 
     @contextmanager
     def _incoming(self, fragment: Fragment, public: Tensor) -> Iterator[list[Tensor]]:
-        """The tensors in a public vector, valid for copies to the model's device that are queued inside the block."""
+        """Yield views of a public vector that are valid for device copies queued inside the block."""
         if public.is_cuda:  # allocated on the network thread's stream, which must not reuse it before it is read
             public.record_stream(torch.cuda.current_stream(public.device))
         if public.is_cuda or not self.on_cuda:
@@ -197,7 +198,7 @@ class LocalModel:
                 copy_all([rows_of(span, own_part(entry.tensor)) for span, entry in followers], sources)
 
     def _writable(self) -> AbstractContextManager[object]:
-        """Tensors that were made in torch.inference_mode() can only be written there."""
+        """Return a context in which the model is writable. Inference tensors can be written only in inference mode."""
         if any(place.get(name) is not parameter for place, name, parameter in self._sharded):
             shards_again(self.model.modules())
         return torch.inference_mode() if self._made_in_inference else nullcontext()
@@ -214,8 +215,9 @@ class LocalModel:
 
     @torch.no_grad()
     def load_static(self, content: bytes | memoryview, keep: Collection[str] = ()) -> list[str]:
-        """Write the static part into the model, except for the names in `keep`. Returns the names of the tensors that
-        held other values before. Raises Malformed, and writes nothing, if the content has the wrong size.
+        """Write the static tensors into the model, except those named in `keep`, and return the names that changed.
+
+        Raises Malformed, before writing anything, if `content` has the wrong size.
         """
         if len(content) != self.plan.layout.static_bytes:
             raise Malformed("size", f"{len(content)} bytes of static values, not {self.plan.layout.static_bytes}")
@@ -259,7 +261,7 @@ class LocalModel:
                         rows_of(span, own_part(entry.tensor)).copy_(view)
 
     def save(self, path: Path, group: torch.distributed.ProcessGroup | None = None) -> None:
-        """Save all but the base tensors as safetensors; a tied tensor has its first name, the metadata the others.
+        """Save all tensors except the base model as safetensors. Aliases of tied tensors go into the metadata.
 
         With a `group`, all its ranks must call this. Together they write a folder for torch.distributed.checkpoint.
         """

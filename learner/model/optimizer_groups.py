@@ -1,4 +1,4 @@
-"""Optimizer groups: whether they hold exactly the tensors that the run trains."""
+"""Checks that the optimizers' parameter groups contain exactly the tensors that the run trains."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None
 
 
 def as_list(optimizer: Optimizers) -> list[torch.optim.Optimizer]:
-    """Each optimizer, of torch or with groups like those of torch. Raises SettingError for anything else."""
+    """Return the optimizers as a list. Raise SettingError for an object without `param_groups`."""
     if optimizer is None:
         return []
     several = isinstance(optimizer, Iterable) and not hasattr(optimizer, "param_groups")
@@ -22,14 +22,14 @@ def as_list(optimizer: Optimizers) -> list[torch.optim.Optimizer]:
     for each in found:
         if not hasattr(each, "param_groups"):
             raise SettingError(
-                f"optimizer must be a torch optimizer, several of them, or None, and a {type(each).__name__} has no "
-                "param_groups"
+                f"optimizer must be a torch optimizer, a sequence of optimizers, or None, but a {type(each).__name__} "
+                "has no param_groups"
             )
     return found
 
 
 def unstepped(entries: Iterable[Entry], optimizers: Iterable[torch.optim.Optimizer]) -> Iterator[Entry]:
-    """The trainable entries that none of these optimizers steps."""
+    """Yield the trainable entries that none of these optimizers updates."""
     held = {id(tensor) for each in optimizers for group in each.param_groups for tensor in group["params"]}
     for entry in entries:
         if entry.kind == "trainable" and entry.tensor.numel() and all(id(s) not in held for s in entry.sources):
@@ -37,13 +37,13 @@ def unstepped(entries: Iterable[Entry], optimizers: Iterable[torch.optim.Optimiz
 
 
 def check_groups(entries: Sequence[Entry], optimizers: Sequence[torch.optim.Optimizer]) -> None:
-    """SettingError unless these optimizers step each trainable entry, and nothing else."""
+    """Raise SettingError unless these optimizers update every trainable entry and nothing else."""
     for entry in unstepped(entries, optimizers):
         what = "its master" if entry.master is not None else "it"
         raise SettingError(
-            f"{entry.name} is trainable, but no optimizer group holds {what}: what the run sends would be undone "
-            "or never trained. If the optimizer was made before this layer was added or converted, make it afterwards; "
-            "else pass all optimizers, freeze it, or pass the f32 tensor that is stepped in masters"
+            f"{entry.name} is trainable, but no optimizer group holds {what}, so merged updates would be undone or "
+            "never trained. If the optimizer was created before this layer was added or converted, create it "
+            "afterwards; otherwise pass all optimizers, freeze the parameter, or pass its f32 copy in masters"
         )
     trained = TrainedTensors(entries)
     for each in optimizers:
@@ -52,11 +52,11 @@ def check_groups(entries: Sequence[Entry], optimizers: Sequence[torch.optim.Opti
 
 
 class TrainedTensors:
-    """The tensors of a model that the run trains: an optimizer that steps one of them may step no others."""
+    """The tensors that the run trains. An optimizer that updates one of them must not update other tensors."""
 
     def __init__(self, entries: Iterable[Entry]) -> None:
         self._entry_of: dict[int, Entry] = {}
-        """By the id of each parameter and buffer. It keeps them alive, so that ids stay unique."""
+        """Entries by the id of each parameter and buffer. They keep the tensors alive, so the ids stay unique."""
         self._trained: set[int] = set()
         """Ids of the tensors that an optimizer steps: parameters, or their masters."""
         for entry in entries:
@@ -65,11 +65,11 @@ class TrainedTensors:
                 self._trained.update(id(source) for source in entry.sources)
 
     def any_in(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Whether the optimizer steps at least one of them."""
+        """Return whether the optimizer updates at least one trained tensor."""
         return any(id(tensor) in self._trained for group in optimizer.param_groups for tensor in group["params"])
 
     def problem_in(self, optimizer: torch.optim.Optimizer) -> str | None:
-        """What is wrong with the optimizer's groups, as a sentence; None if they hold nothing else."""
+        """Return an error message if the optimizer would update a tensor that the run does not train, or None."""
         for number, group in enumerate(optimizer.param_groups):
             for place, tensor in enumerate(group["params"]):
                 if id(tensor) in self._trained or not tensor.numel():
@@ -80,12 +80,12 @@ class TrainedTensors:
                     names = group.get("param_names") or ()
                     what = names[place] if place < len(names) else f"a tensor of shape {list(tensor.shape)}"
                     return (
-                        f"{where} holds {what}, which is not part of the model that joined: its training would be in "
-                        "no file and reach no other learner. Join with a module that contains it as well (such as an "
-                        "nn.ModuleList of both), or give it an optimizer of its own, and it stays local to this learner"
+                        f"{where} holds {what}, which is not part of the model that joined, so it would be neither "
+                        "merged nor saved. Join with a module that also contains it (such as an nn.ModuleList of "
+                        "both), or give it a separate optimizer to keep it local to this learner"
                     )
                 if entry.master is not None:
-                    return f"{where} holds {entry.name} itself, but its master is to be stepped; pass only the master"
+                    return f"{where} holds {entry.name} itself, but the parameter has a master; pass only the master"
                 if tensor.requires_grad:
                     return f"{where} would train {entry.name}, which is {_UNTRAINED[entry.kind]}"
         return None
@@ -94,6 +94,6 @@ class TrainedTensors:
 _UNTRAINED = {
     "buffer": "a buffer, and buffers are not merged; make it a parameter before join()",
     "averaged": "a buffer, and the run averages buffers but does not train them; make it a parameter before join()",
-    "frozen": "frozen in this run, so its training would be in no file and reach no other learner; to unfreeze it "
-    "later, join with requires_grad=True and freeze it after join()",
+    "frozen": "frozen in this run, so its updates would be neither merged nor saved; to unfreeze it later, join with "
+    "requires_grad=True and freeze it after join()",
 }

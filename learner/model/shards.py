@@ -1,6 +1,6 @@
-"""Shards: which part of each tensor one process of a mesh holds, and a fragment as far as that process holds it. Pure.
+"""Computes which part of each tensor, and of each fragment, one process of a mesh holds.
 
-Sharded tensors are torch's DTensors. Each process holds all other tensors whole.
+Sharded tensors are DTensors. Every process holds a full copy of all other tensors.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ class Shard(NamedTuple):
     """The part of one tensor that a process holds."""
 
     ranges: tuple[Ranges, ...]
-    """By dimension. Only interleaved shards, such as those of a fused projection, have several ranges in one."""
+    """The ranges in each dimension. Only interleaved shards, as in a fused projection, have several."""
     is_source: bool
-    """Other processes may hold the same part; a capture reads that of this one."""
+    """Whether captures read this process's copy. Other processes may hold replicas of the same part."""
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -47,7 +47,7 @@ class Shard(NamedTuple):
 
 
 Shards: TypeAlias = Mapping[str, Shard]
-"""By tensor name. Tensors that are missing are held whole."""
+"""Shards by tensor name. A tensor without an entry is not sharded."""
 
 
 def in_mesh() -> bool:
@@ -86,8 +86,8 @@ def _shard_of(tensor: Any, name: str = "a tensor", leader: int = 0) -> Shard:
     shard = Shard(tuple(map(held_ranges, tensor.shape, cuts)), is_source)
     if not is_supported or shard.shape != tuple(own_part(tensor).shape):
         raise SettingError(
-            f"{name} is cut in a way that is not supported ({', '.join(map(str, tensor.placements))}); use "
-            "placements of Shard and Replicate only, as fully_shard and parallelize_module do"
+            f"{name} has unsupported placements ({', '.join(map(str, tensor.placements))}); use only Shard and "
+            "Replicate placements, as fully_shard and parallelize_module do"
         )
     return shard
 
@@ -169,7 +169,7 @@ def without_strides(tensor: Tensor) -> Tensor:
 
 
 def local_plan(plan: Plan, shards: Shards) -> Plan:
-    """The plan of what a process with these `shards` holds: for its own model, never for a message."""
+    """Return the plan for a process's shards. It describes the local model, and must never be used in a message."""
     tensors = tuple(_local(tensor, shards) for tensor in plan.layout.tensors)
     return Plan(Layout(tensors), tuple(local_fragment(fragment, shards) for fragment in plan.fragments))
 
@@ -179,8 +179,9 @@ def _local(tensor: TensorSpec, shards: Shards) -> TensorSpec:
 
 
 def local_fragment(fragment: Fragment, shards: Shards) -> Fragment:
-    """The fragment as far as a process with these `shards` holds it; its flat vector has no holes then. The fragment
-    itself if the process holds all of it.
+    """Return the part of a fragment that a process with these `shards` holds, packed without holes.
+
+    Returns `fragment` itself if none of its tensors is sharded.
     """
     if not any(span.tensor.name in shards for span in fragment.spans):
         return fragment
@@ -207,7 +208,7 @@ def _pieces(fragment: Fragment, shards: Shards, vector: Tensor, part: Tensor) ->
 
 
 def static_fragments(layout: Layout) -> list[Fragment]:
-    """Each static tensor as a fragment of its own."""
+    """Return one fragment per static tensor."""
     return [Fragment(i, (TensorSpan(tensor=spec, offset=0),), spec.numel) for i, spec in enumerate(layout.static)]
 
 
@@ -230,7 +231,7 @@ def write_shard(fragment: Fragment, shards: Shards, part: Tensor, vector: Tensor
 
 
 def is_needed(fragment: Fragment, shards: Shards, *, is_rank_zero: bool) -> bool:
-    """Whether a capture needs the part of a process with these `shards`, or another one has the same values."""
+    """Return whether a capture needs this process's part, which it does not if the part is only a replica."""
     return any(
         is_rank_zero if (shard := shards.get(span.tensor.name)) is None else shard.is_source and 0 not in shard.shape
         for span in fragment.spans

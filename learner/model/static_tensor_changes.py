@@ -1,5 +1,6 @@
-"""Static tensors (frozen parameters and persistent buffers) whose values are a learner's own: those that training has
-changed, and the running statistics that it keeps when it joins.
+"""Tracks learner-specific values in static tensors (frozen parameters and persistent buffers).
+
+These are the tensors that training has changed, and the running statistics that a learner keeps when it joins.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class StaticChanges:
 
 
 class StaticTensorWatch:
-    """Finds out which static tensors of a model have changed since this was made."""
+    """Detects which of a model's static tensors have changed since this object was created."""
 
     def __init__(self, local_model: LocalModel) -> None:
         self._local_model = local_model
@@ -64,9 +65,10 @@ def _checksum(tensor: Tensor) -> int:
 
 
 def own_statistics(local_model: LocalModel) -> list[str]:
-    """Names of the running statistics that a joiner keeps: those of normalization layers that have counted batches and
-    are in training mode, since the run has no newer ones. A layer that has counted nothing, or is frozen in eval(),
-    takes the run's.
+    """Return the names of the running statistics that a joining learner keeps.
+
+    It keeps those of normalization layers that are in training mode and have seen batches, because the run has no newer
+    ones. All other layers load the run's statistics.
     """
     name_of = {id(entry.tensor): entry.name for entry in local_model.all_entries if entry.kind == "buffer"}
     names = []

@@ -1,4 +1,4 @@
-"""Tensors of a model: each parameter and persistent buffer once, with its names and what this process holds of it.
+"""Enumerates a model's parameters and persistent buffers, with their names and this process's part of each.
 
 Names are those of the model's own state_dict, without the parts that wrappers such as torch.compile and DDP insert. A
 tensor with several names is one tensor: it is sent once and written once, in place, and so stays tied.
@@ -44,7 +44,7 @@ class Entry:
     objects: list[Tensor] = field(default_factory=list)
     """Every parameter or buffer object with these names: several if two objects are views of the same memory."""
     is_base: bool = False
-    """The run compares it by `digest` instead of sending it (see base.py)."""
+    """Whether the run compares the tensor by `digest` instead of sending it (see base.py)."""
     digest: BaseDigest | None = None
 
     @property
@@ -76,7 +76,7 @@ class Entry:
 def entries_of(model: nn.Module) -> list[Entry]:
     """Every parameter and persistent buffer of `model`, each once, in the model's order, parameters first.
 
-    Names of the same memory become one entry, whether of one object or of two views.
+    Names that refer to the same memory, through one object or through identical views, share one entry.
     """
     entries: dict[Any, Entry] = {}
     for name, given_name, tensor, kind, embedding in named_tensors(model):
@@ -125,7 +125,7 @@ def named_tensors(model: nn.Module) -> Iterator[_Named]:
 
 
 def own_paths(modules: Mapping[str, nn.Module]) -> dict[str, str]:
-    """Path -> the same path in the model without its wrappers. Parents precede their children."""
+    """Map each module's path to its path without wrappers. In `modules`, parents must precede their children."""
     wrappers = [
         (getattr(sys.modules[place], name), attribute)
         for place, name, attribute in WRAPPERS
@@ -145,9 +145,9 @@ def _join(path: str, name: str) -> str:
 
 
 def own_part(tensor: Tensor) -> Tensor:
-    """What this process holds of a tensor, without its gradient: its shard of a DTensor, or all of any other one.
+    """Return this process's part of a tensor, detached: the local shard of a DTensor, or else the whole tensor.
 
-    Ask again for each use: FSDP2 may replace a shard's memory in the first forward pass.
+    Do not cache the result: FSDP2 may replace a shard's memory in the first forward pass.
     """
     if not hasattr(tensor, "to_local"):
         return tensor.detach()
@@ -168,9 +168,7 @@ def is_opaque(tensor: Tensor) -> bool:
 
 
 def shards_again(modules: Iterable[Any]) -> None:
-    """Have modules of FSDP2 hold their shards again, where a forward pass has left its gathered parameters in place of
-    them. Others are ignored.
-    """
+    """Reshard the FSDP2 modules among `modules`, in case a forward pass has left their parameters gathered."""
     for module in modules:
         if hasattr(module, "reshard"):
             module.reshard()

@@ -1,6 +1,6 @@
-"""Connecting to a run: find it, identify this process, start its network thread, and wait for the public model.
+"""Connects to a run: discovers it, identifies this process, starts the network thread, and waits for the model.
 
-It is the only time that a training thread blocks on the network.
+The calling thread blocks until the public model has arrived.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ def connect(
     make_link: Callable[[LearnerConfig, Identity, InitialModelOf | None], Link] = Link,
     **more: Any,
 ) -> tuple[Link, Joined]:
-    """Join with the model in `entries`, as an observer if there is no `initial_model`. more: fields of LearnerConfig.
+    """Join a run with the model in `entries`, as an observer if there is no `initial_model`.
 
-    Without `run` or `name` it uses the key's; without a key, the only run at `address` and a name made from the host
-    name. Raises SettingError, Refused, PeerLost, LimitReached.
+    `run` and `name` default to the key's. Without a key, they default to the only run at `address` and a name derived
+    from the host name. `more` holds LearnerConfig fields. Raises SettingError, Refused, PeerLost or LimitReached.
     """
     hash_base(entries)
     layout = replace(layout_to_send(entries), provenance=provenance or Provenance())

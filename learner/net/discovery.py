@@ -1,6 +1,4 @@
-"""Run discovery: which run sends beats at a broker's address; and run and name of a process that joins one, as given or
-as in its key. Does not load torch.
-"""
+"""Discovers the run at a broker's address, and resolves a process's run and name. Does not import torch."""
 
 from __future__ import annotations
 
@@ -23,18 +21,21 @@ from ..protocol.syncer_contact import other_version
 log = get_logger("learner")
 
 SINCE_FIRST_SECONDS = 0.15
-"""How long to listen after the first beat if the run is not named. A new subscriber gets the newest beat of each run
-at once."""
+"""How long to keep listening after the first heartbeat if no run is named. A new subscriber immediately receives each
+run's latest heartbeat."""
 SAY_SECONDS = 5.0
 NAME_CHARACTERS = 40
 
 
 def discover(address: str, run: str = "", timeout_seconds: float = 60.0, key: Path | None = None) -> Beat:
-    """A beat of run `run`, or of the key's run, or of the only run with beats at the brokers in `address`.
+    """Return a heartbeat of `run`, or else of the key's run, or else of the only run on the brokers in `address`.
 
-    Raises SettingError if there are several runs (it lists them) or the key is of another run, PeerLost without a beat
-    within `timeout_seconds`, or Refused if the broker still rejects the key by then.
-    Logs every few seconds what it waits for.
+    Logs what it is waiting for every few seconds.
+
+    Raises:
+        SettingError: There are several runs, or the key belongs to a different run.
+        PeerLost: No heartbeat arrived within `timeout_seconds`.
+        Refused: The broker still rejects the key after `timeout_seconds`.
     """
     if run:
         check_name("--run", run)
@@ -45,7 +46,8 @@ def discover(address: str, run: str = "", timeout_seconds: float = 60.0, key: Pa
         beats = _listen(brokers, address, run, timeout_seconds, key)
     if len(beats) > 1:
         raise SettingError(
-            f"several runs are at {address}: {', '.join(sorted(beats))}; choose one by --run, or in a script by run="
+            f"several runs are at {address}: {', '.join(sorted(beats))}; choose one with --run, or with run= in a "
+            "script"
         )
     return next(iter(beats.values()))
 
@@ -89,9 +91,9 @@ def _listen(brokers: BrokerList, address: str, run: str, timeout_seconds: float,
 
 
 def default_name(key: Key | None = None) -> str:
-    """The host name, made valid, and four random characters, so that replicas of one image get different names.
+    """Return the sanitized host name plus four random characters, so that replicas of an image get unique names.
 
-    With a key, they follow the key's name as far as the length of a name permits.
+    With a key, they are appended to the key's name and truncated to the maximum name length.
     """
     host = re.sub(r"[^a-z0-9]+", "-", socket.gethostname().lower()).strip("-")[:32].rstrip("-") or "learner"
     mark = secrets.token_hex(2)
@@ -105,9 +107,9 @@ def default_name(key: Key | None = None) -> str:
 
 
 def resolve_name(run: str, name: str | None, key: Path | None, *roles: Role, otherwise: str = "") -> dict[str, str]:
-    """`run` and `name` of a membership: as given, if the key in the file `key` permits them, else as in the key.
+    """Return the `run` and `name` to join with: the given values if the key permits them, or the key's by default.
 
-    otherwise: the name if neither a name nor a key is given. Raises SettingError, before anything connects.
+    `otherwise` is the name to use without a name or a key. Raises SettingError before any connection is made.
     """
     held = held_key(key, *roles)
     made = default_name(held) if held is not None or not otherwise else otherwise

@@ -1,7 +1,7 @@
 """Network thread of a learner or observer: owns its four sockets, passes messages between them and the protocol core,
-and supplies the time. Given several brokers, it listens to all of them and connects those sockets to the leader's.
+and supplies the time. With several brokers, it listens to all of them and connects those sockets to the leader's.
 
-It is a daemon thread, so it never keeps a program alive. The session's next call raises any failure of it.
+It is a daemon thread, so it never keeps a program alive. If it fails, the session's next call raises the error.
 
 Encoding, decoding, hashing or gathering a large fragment can take longer than the syncer waits for a heartbeat, so a
 second thread sends the heartbeats that are overdue.
@@ -53,12 +53,12 @@ log = get_logger("learner")
 UP_MESSAGES = 32
 """Maximum number of chunks queued in the bulk uplink's socket; further ones are queued in the core."""
 DOWN_MESSAGES = 256
-"""Maximum number of chunks queued in the bulk downlink while this thread decodes: a quarter are fetched, the rest are
-of updates."""
+"""Maximum number of chunks queued in the bulk downlink while this thread decodes: a quarter for fetches, and the rest
+for updates."""
 POLL_MS = 100
 """The loop's longest sleep, and the resolution of its timers."""
 BUSY_MS = 5
-"""The same while bulk messages wait for room in the socket, which raises no event."""
+"""The loop's sleep while bulk messages wait for room in the socket, because no event signals that room is available."""
 BATCH = 64
 """Maximum number of messages read from one plane before the other is read."""
 SEND_BATCH = 16
@@ -77,13 +77,13 @@ class SessionLink(Protocol):
     mailbox: Mailbox
 
     def now(self) -> float:
-        """Seconds of the clock by which messages arrive."""
+        """Return the time in seconds, on the clock that timestamps incoming messages."""
 
     def wake(self) -> None:
-        """The training thread has put something into the mailbox."""
+        """Signal that the training thread has put something into the mailbox."""
 
     def leave(self, reason: str, patience_seconds: float) -> None:
-        """Say goodbye and end, without a goodbye once nothing has progressed for that long. The first reason counts."""
+        """Send a Goodbye and stop, giving up after `patience_seconds` without progress. The first reason wins."""
 
 
 class Link:
@@ -99,7 +99,7 @@ class Link:
         self.address = self._addresses[0]
         """The broker in use."""
         self._earlier_traffic = ByteCounts()
-        """Through the brokers that were used before."""
+        """Traffic through previously used brokers."""
         self._problems: list[str] = []
         self.mailbox, self.core = self.new_core(initial_model)
         self.mailbox.allow_stop(allowed=may_stop(self._key))
@@ -111,7 +111,7 @@ class Link:
         self._thread = threading.Thread(target=self._run, name=f"diloco-link-{me.name}", daemon=True)
 
     def new_core(self, initial_model: InitialModelOf | None) -> tuple[Mailbox, LearnerCore]:
-        """The protocol core, and the mailbox that it fills."""
+        """Create the protocol core and the mailbox that it fills."""
         mailbox = Mailbox()
         return mailbox, LearnerCore(self.config, self.me, mailbox, initial_model)
 
@@ -140,7 +140,7 @@ class Link:
 
     # --- the thread --------------------------------------------------------------------------------------------------
     def _run(self) -> None:
-        """Serve until the end. However this thread ends, the mailbox reports it to the training thread."""
+        """Serve until the session ends. However this thread exits, the mailbox reports it to the training thread."""
         try:
             one_thread_for_torch()
             give_way_to_training()
@@ -155,7 +155,7 @@ class Link:
             self._report(failure)
         finally:
             if not (self.core.over or self._abandoned):  # the first failure counts
-                sentence = f"the network thread of {self.me.name}, connected to {self.address}, has ended"
+                sentence = f"the network thread of {self.me.name}, connected to {self.address}, has exited unexpectedly"
                 self.mailbox.fail(DilocoError(sentence))
             self._waker.close()
 

@@ -1,4 +1,4 @@
-"""What a thread beside the training thread sets for itself, so that training keeps its cores and its CUDA stream."""
+"""Settings for background threads that keep them from taking the training thread's cores and CUDA stream."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ def one_thread_for_torch() -> None:
 
 
 def give_way_to_training() -> None:
-    """Where all cores are busy, do not interrupt a training thread when a message wakes this one up. It gets as much
-    time as before, a little later. Linux only.
+    """Keep this thread from preempting a training thread when a message wakes it up (Linux only).
+
+    The thread gets the same CPU time, only slightly later.
     """
     if hasattr(os, "SCHED_BATCH"):
         with contextlib.suppress(OSError):  # a sandbox may forbid it
@@ -32,8 +33,9 @@ def give_way_to_training() -> None:
 
 
 def own_stream(device: torch.device) -> contextlib.AbstractContextManager[object]:
-    """A CUDA stream for the calling thread, so that its work on `device` does not queue behind training. It begins when
-    everything that was queued before is done.
+    """Give the calling thread its own CUDA stream, so that its work on `device` does not queue behind training.
+
+    Waits for all previously queued work first.
     """
     if device.type == "cpu":
         return contextlib.nullcontext()

@@ -1,1 +1,1 @@
-"""The built-in training task: a byte-level transformer on text, written like a user's own script around a session."""
+"""The built-in learner, its tasks and the evaluator. The learner uses a session as a user's script would."""

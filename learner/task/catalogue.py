@@ -1,4 +1,4 @@
-"""The tasks that a run can train, by the name in its settings: the built-in ones, and those of installed packages."""
+"""Looks up a task by name, among the built-in tasks and those of installed packages."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from .text_task import TextTask
 
 TASKS: dict[str, type[Task]] = {"text": TextTask}
 ENTRY_POINTS = "decoupled_diloco.tasks"
-"""Group of entry points in which packages name their own tasks."""
+"""The entry point group in which packages register tasks."""
 
 
 def make_task(settings: TaskSettings, data: Path | None = None, local: LocalOptions = NO_OPTIONS) -> Task:
-    """The task that `settings` name, on the file or folder `data`; SettingError if it is not installed, or cannot work
-    with its settings and files.
+    """Create the task that `settings` names, with the file or folder `data`.
+
+    Raises SettingError if the task is not installed, or cannot run with its settings and files.
     """
     kind = HuggingFaceTask if settings.model else _task_class(settings.task)
     task = kind(settings, data, local)
@@ -34,8 +35,8 @@ def _task_class(name: str) -> type[Task]:
         return TASKS[name]
     if name not in installed:
         raise SettingError(
-            f"there is no task {name} here, only {', '.join([*TASKS, *sorted(installed)])}; choose one of them, or "
-            "install the package that has it"
+            f"task {name} is not installed; choose one of {', '.join([*TASKS, *sorted(installed)])}, or install the "
+            "package that provides it"
         )
     try:
         found: type[Task] = installed[name].load()
@@ -48,17 +49,19 @@ def _task_class(name: str) -> type[Task]:
 
 
 def task_of(beat: Beat, data: Path | None, local: LocalOptions = NO_OPTIONS, name: str = "") -> Task:
-    """The run's task, on `data`; errors as of `make_task`, and SettingError if the task is not the one called `name`
-    ("" = any), or if learners bring their own model.
+    """Create the task of the run that sent `beat`.
+
+    Raises SettingError if `make_task` does, if `name` is set and differs from the run's task, or if the run's learners
+    bring their own model.
     """
     if not beat.task:
         raise SettingError(
-            f"run {beat.run} trains a model of its learners' own; join it from your own script with "
-            "decoupled_diloco.join()"
+            f"run {beat.run} has no built-in task, because its learners bring their own model; join it from your own "
+            "script with decoupled_diloco.join()"
         )
     settings = TaskSettings.from_map(beat.task)
     if name not in ("", settings.task):
         raise SettingError(
-            f"run {beat.run} trains task {settings.task}, not {name}; omit --task, or choose another --run"
+            f"run {beat.run} trains task {settings.task}, not {name}; omit --task, or choose a different --run"
         )
     return make_task(settings, data, local)

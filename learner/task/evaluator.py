@@ -1,7 +1,7 @@
 """Evaluator process: follows the public model as an observer and evaluates it on held-out data.
 
-It uses one thread, at the learners' leftover CPU time. It writes two files into the run's folder: text.json (facts
-about the data, and the losses of models that need no training) and evaluations.jsonl (one line per evaluation).
+It uses one thread, and the CPU time that the learners leave idle. It writes two files into the run's folder: text.json
+(the data's metadata and the baseline losses) and evaluations.jsonl (one line per evaluation).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from .task import DataSet, Size, Task, check_exists
 log = get_logger("evaluator")
 
 POLL_SECONDS = 0.2
-"""Interval of the checks whether the run is over."""
+"""Interval between checks for the end of the run."""
 
 
 def main(
@@ -47,10 +47,10 @@ def main(
     local: LocalOptions = NO_OPTIONS,
     on_finished: Callable[[], None] = lambda: None,
 ) -> int:
-    """Evaluate the run at `config.broker` until it is over or a stop signal arrives; returns the exit code.
-    `on_finished` is called after the last evaluation of a finished run.
+    """Evaluate the run at `config.broker` until it finishes or a stop signal arrives, and return the exit code.
 
-    Raises a DilocoError with its own code if there is no run, it trains another text, or the text cannot be read.
+    `on_finished` is called after the last evaluation of a finished run. Raises a DilocoError if there is no run, the
+    run trains on a different dataset, or the dataset cannot be read.
     """
     check_bounds("eval_every", eval_every_seconds, above=0)
     check_exists(data)
@@ -60,7 +60,9 @@ def main(
         beat = discover(config.broker, config.run, config.join_timeout_seconds, config.key)
         task, seed = task_of(beat, data, local), RunSettings.from_map(beat.settings).seed
         if beat.data_hash and beat.data_hash != task.data.sha256:
-            raise SettingError(f"run {beat.run} trains another text than {task.data.source}; give the same --data")
+            raise SettingError(
+                f"run {beat.run} trains on a different dataset than {task.data.source}; pass the run's --data"
+            )
         model = task.model_on(seed, check_device(local.eval_device))
         evaluator = Evaluator(config.directory or Path(), task, model, seed)
         evaluator.write_data_facts()
@@ -86,7 +88,7 @@ def main(
 def follow(observer: Observer, evaluator: Evaluator, every_seconds: float) -> None:
     """Evaluate version 0 in full, then the newest model periodically, and the final model in full.
 
-    If merging has begun, version 0 is read from the run's folder; on another machine it is left out.
+    If merging has begun, version 0 is read from the run's folder; on a different machine it is skipped.
     """
     if not evaluator.has_version_zero and (not any(observer.load()) or evaluator.load_version_zero()):
         evaluator.evaluate(REPORTED_PART, "full", 0)
@@ -105,7 +107,7 @@ def follow(observer: Observer, evaluator: Evaluator, every_seconds: float) -> No
 
 
 class Evaluator:
-    """Evaluates one model, and records it in the run's folder; continues the record of an earlier evaluator."""
+    """Evaluates a model and appends the results to the run's folder, after those of any earlier evaluator."""
 
     def __init__(
         self, folder: Path, task: Task, model: nn.Module, seed: int, clock: Callable[[], float] = time.monotonic
@@ -127,7 +129,7 @@ class Evaluator:
         log.info("text_ready", source=data["source"], size=data["tokens"], sha256=data["sha256"][:16])
 
     def load_version_zero(self) -> bool:
-        """Write version 0, as the syncer has saved it, into the model; False if it is not on this machine."""
+        """Load version 0 from the syncer's checkpoint into the model. Return False if it is not on this machine."""
         saved = RunFolder(self._folder).version_zero
         try:
             state, tensors = json.loads(saved(STATE).read_text()), load_file(saved(TENSORS))
@@ -138,7 +140,7 @@ class Evaluator:
         return True
 
     def evaluate(self, part: Part, size: Size, t: int) -> None:
-        """Append the loss of the model, which is that of global step `t`, on held-out part `part`."""
+        """Evaluate the model of global step `t` on the held-out `part`, and append the result."""
         before = time.process_time()
         loss = self._task.evaluate(self._model, part, size, self._seed)
         row: dict[str, object] = {
@@ -153,5 +155,5 @@ class Evaluator:
             row["perplexity"] = perplexity(loss)
         with self._path.open("ab", buffering=0) as file:
             file.write(json.dumps(row).encode() + b"\n")
-        del row["part"]  # the log uses this word for the part of the process that writes
+        del row["part"]  # the log uses this key for the component that writes
         log.info("evaluated", held_out=part, **row)

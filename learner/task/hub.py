@@ -54,7 +54,7 @@ def explained(subject: str) -> Iterator[None]:
 
 
 def _error_type(error: BaseException | None) -> type[SettingError]:
-    """Tell a failure of the network, the hub or the disk from a mistake in the settings."""
+    """Distinguish a network, hub or disk failure from a mistake in the settings."""
     while error is not None:
         status = getattr(getattr(error, "response", None), "status_code", None) or 0
         is_network = isinstance(error, ConnectionError | TimeoutError | socket.gaierror)
@@ -103,8 +103,8 @@ def model_folder(settings: TaskSettings, own: str, *, weights: bool) -> Path:
         key, _, expected = entry.partition("=")
         if facts.get(key, expected) != expected:
             raise SettingError(
-                f"--model {name} differs from the run's model in its {key} ({facts[key]}, not {expected}); "
-                f"give --model a copy of {settings.model} as it was when the run started"
+                f"--model {name} differs from the run's model in its {key} ({facts[key]}, not {expected}); set "
+                f"--model to a copy of {settings.model} as it was when the run started"
             )
     return folder
 
@@ -125,11 +125,11 @@ def fetch(name: str, revision: str, *, trusted: bool, weights: bool) -> Path:
     elif trusted:
         raise SettingError(f"--model {name} is neither a folder nor a name on the Hugging Face Hub; check the path")
     else:
-        raise SettingError(f"the run's model is the folder {name}; give the path of your own copy as --model")
+        raise SettingError(f"the run's model is the folder {name}; pass the path of your own copy as --model")
     if (folder / "adapter_config.json").exists():  # transformers would follow it to a different model
-        raise SettingError(f"model {name} is an adapter; give --model its base model, or a merged model")
+        raise SettingError(f"model {name} is an adapter; set --model to its base model, or a merged model")
     if not (folder / "config.json").is_file():
-        raise SettingError(f"model {name} has no config.json; give --model a model written by save_pretrained()")
+        raise SettingError(f"model {name} has no config.json; set --model to a model written by save_pretrained()")
     _check_references(name, folder, trusted=trusted)
     if weights:
         _check_weights(name, folder)
@@ -173,7 +173,7 @@ def _diagnosis(error: BaseException, name: str, *, trusted: bool) -> str:
         return f"the Hugging Face Hub has no public model of that name; check the name, or if it is private, {log_in}"
     if isinstance(error, OSError) and error.strerror:
         return f"{error.strerror}; check the disk of the Hugging Face cache, or set HF_HOME"
-    copy = "give --model a local folder" if trusted else f"pass --model {name} to use a cached copy"
+    copy = "set --model to a local folder" if trusted else f"pass --model {name} to use a cached copy"
     cause = f"HTTP {status}" if status else shorten(f"{type(error).__name__}: {error}", 120)
     return f"the Hugging Face Hub cannot be reached ({cause}); check the network, or {copy}"
 
@@ -182,7 +182,9 @@ def _check_references(name: str, folder: Path, *, trusted: bool) -> None:
     """Refuse entries that make transformers read files other than those that are checked here."""
     with explained(f"cannot read model {name}"):
         if "configuration_files" in _read_json(folder / "config.json"):
-            raise SettingError(f"model {name} sets configuration_files; give --model a copy with a single config.json")
+            raise SettingError(
+                f"model {name} sets configuration_files; set --model to a copy with a single config.json"
+            )
         for file in () if trusted else ("tokenizer_config.json", "special_tokens_map.json"):
             for key, value in _read_json(folder / file).items():
                 # Many published tokenizers contain stale paths from their author's machine, which are harmless.

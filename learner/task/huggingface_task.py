@@ -1,4 +1,4 @@
-"""The task of --model: a causal language model of Hugging Face transformers, trained in full or with LoRA."""
+"""The task behind --model: a Hugging Face causal language model, trained in full or with LoRA."""
 
 from __future__ import annotations
 
@@ -86,8 +86,8 @@ class HuggingFaceTask(Task):
             model.name_or_path = settings.model  # join() records it, and it would be a path in the cache
             if _sees_ahead(model):
                 raise SettingError(
-                    f"model {self._name} ({model.config.model_type}) sees the tokens that it should predict; give "
-                    "--model a causal language model, such as GPT-2 or Llama"
+                    f"model {self._name} ({model.config.model_type}) sees the tokens that it should predict; set "
+                    "--model to a causal language model, such as GPT-2 or Llama"
                 )
             if settings.gradient_checkpointing:
                 # The method was renamed during transformers 5.
@@ -177,7 +177,7 @@ class HuggingFaceTask(Task):
             return self._evaluation_rows.head
         if not self._rows.held_out:
             reason = f"{self.path} is too small to hold" if self.settings.hold_out else "this run does not hold"
-            raise SettingError(f"{reason} out any rows for evaluation; give --eval-data")
+            raise SettingError(f"{reason} out any rows for evaluation; pass --eval-data")
         return self._rows.held_out
 
     def _describe(self, source: str, rows: Rows, used: Sequence[Row]) -> DataSet:
@@ -214,7 +214,7 @@ class HuggingFaceTask(Task):
             trained, evaluated = {row.content for row in rows.training}, self._held_out_rows
             if rows.includes(eval_data) or sum(row.content in trained for row in evaluated) > len(evaluated) / 2:
                 raise SettingError(
-                    f"the rows of --eval-data {eval_data} are also in --data {self.path}; give separate files or a "
+                    f"the rows of --eval-data {eval_data} are also in --data {self.path}; use separate files or a "
                     "different split, such as OWNER/NAME::test, or omit --eval-data to hold out rows"
                 )
 
@@ -379,7 +379,7 @@ def load_config(folder: Path, name: str) -> Any:
     if type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         raise SettingError(f"model {name} ({config.model_type}) is not a causal language model; {remedy}")
     if any(getattr(each, "quantization_config", None) for each in (config, config.get_text_config())):
-        raise SettingError(f"model {name} is quantized; give --model the original, or {remedy}")
+        raise SettingError(f"model {name} is quantized; set --model to the original, or {remedy}")
     return config
 
 
@@ -402,7 +402,7 @@ def load_model(folder: Path, name: str, dtype: str, *, pretrained: bool) -> Any:
             folder, local_files_only=True, use_safetensors=True, output_loading_info=True, **options
         )
     if missing := report["missing_keys"]:
-        raise SettingError(f"model {name} has no weights for {min(missing)}; give --model a complete language model")
+        raise SettingError(f"model {name} has no weights for {min(missing)}; set --model to a complete language model")
     return model
 
 
@@ -416,9 +416,7 @@ def _auxiliary_weight(model: Any) -> float:
 
 
 def _sees_ahead(model: Any) -> bool:
-    """Whether the second token changes the prediction after the first, as in BERT, which transformers also builds as a
-    causal language model.
-    """
+    """Return whether the model attends to future tokens, like BERT, which transformers also builds as a causal LM."""
     import torch
 
     inputs = torch.tensor([[0, 0], [0, 1]], dtype=torch.int64, device="cpu")

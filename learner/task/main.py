@@ -1,4 +1,5 @@
-"""Built-in learner process: discovers a run at the broker's address, joins it, and trains its task until it ends.
+"""Built-in learner process: discovers a run at the broker's address, joins it, and trains its task until the run
+finishes.
 
 `train` uses only the public session API, as a user's own script would.
 """
@@ -41,11 +42,10 @@ def main(
     save_state: bool = True,
     is_named: bool = True,
 ) -> int:
-    """Train until the run is over or a stop signal arrives; returns the exit code. Raises a DilocoError with its own
-    code.
+    """Train until the run finishes or a stop signal arrives, and return the exit code.
 
-    task: name that the run's task must have; "" = any.
-    is_named: whether the user chose the name. A generated name changes at each start, so it cannot identify a state.
+    `task` is the required name of the run's task, or "" for any. `is_named` says whether the user chose the name; a
+    generated name changes at each start, so it cannot identify a saved state.
 
     The data is read before joining, so that a learner without data never counts as a member.
     """
@@ -63,7 +63,9 @@ def main(
         if work.data.warning:
             log.warning("data_warning", sentence=work.data.warning)
         if beat.data_hash not in ("", work.data.sha256):
-            log.warning("text_differs", run=beat.run, sentence="the run began with another text; it now trains on both")
+            log.warning(
+                "text_differs", run=beat.run, sentence="the run started with a different dataset; it now trains on both"
+            )
         seed = RunSettings.from_map(beat.settings).seed
         model = work.model_on(seed, torch_device)
         optimizers = work.optimizers(model)
@@ -114,7 +116,7 @@ def train(
     saved: SavedState,
     stop: threading.Event,
 ) -> None:
-    """Train until the run is over or `stop` is set; the session determines the model's final content."""
+    """Train until the run finishes or `stop` is set. The session loads the final weights into the model."""
     logged_at = time.monotonic()
     for batch in batches:
         loss = task.inner_step(

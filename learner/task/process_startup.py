@@ -16,7 +16,7 @@ class StopFlag:
     """Flag that SIGTERM, SIGINT or SIGHUP sets.
 
     While `interrupts` is true, a signal raises KeyboardInterrupt in the main thread; otherwise it only sets
-    `requested`. A second signal ends the process, except SIGHUP, which a closing terminal may send twice.
+    `requested`. A second signal terminates the process, except SIGHUP, which a closing terminal may send twice.
     """
 
     def __init__(self) -> None:
@@ -35,11 +35,11 @@ class StopFlag:
 
 
 def check_device(device: str) -> torch.device:
-    """The torch device `device`. Raises SettingError if it is unknown, and Unavailable if this machine lacks it."""
+    """Parse and test a torch device. Raise SettingError if it is unknown, or Unavailable if this machine lacks it."""
     try:
         place = torch.device(device)
     except RuntimeError as error:
-        raise SettingError(f"--device {device} is unknown; choose cpu, cuda, or cuda:N (the N-th from 0 on)") from error
+        raise SettingError(f"--device {device} is unknown; choose cpu, cuda, or cuda:N (N counts from 0)") from error
     try:
         torch.empty(1, dtype=torch.float32, device=place)
     except (RuntimeError, AssertionError, NotImplementedError) as error:

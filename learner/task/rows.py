@@ -1,6 +1,6 @@
 """The rows of --data for a Hugging Face model: read through `datasets`, validated, split and shuffled.
 
-Every source is read as a stream. One that ends within MEMORY_BYTES stays in memory. Of a larger one only that first
+Every source is read as a stream. A source of up to MEMORY_BYTES stays in memory. For a larger source, only that first
 part is validated before training and used for evaluation.
 """
 
@@ -50,7 +50,7 @@ class Row:
     """File and line, for error messages."""
     text: str = ""
     continues: bool = False
-    """The text is a piece of a file that does not end here."""
+    """Whether the text is a chunk of a file that continues after it."""
     messages: tuple[Message, ...] = ()
     prompt_messages: int = 1
     """Number of leading messages that are not trained on, whatever their role."""
@@ -89,7 +89,7 @@ class Rows:
                 self.is_streamed = True
                 break
         if not self.head:
-            raise SettingError(f"{path} is empty; give a dataset with at least one row")
+            raise SettingError(f"{path} is empty; use a dataset with at least one row")
         self.sha256 = digest.hexdigest()
         self.head.sort(key=lambda row: row.rank)
         cut = max(1 / HELD_OUT_ONE_IN, self.head[0].rank)

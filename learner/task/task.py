@@ -1,6 +1,7 @@
-"""Task: what a run trains, and on which data. All programs take model, batches, inner step and evaluation from it.
+"""The Task interface: the model, data, inner step and evaluation that the built-in learner uses.
 
-docs/adding-a-task.md shows how to add one. This module loads no torch: `diloco up` needs only the data's hash.
+See docs/adding-a-task.md to add a task. This module does not import torch, because `diloco up` needs only the data's
+hash.
 """
 
 from __future__ import annotations
@@ -21,49 +22,56 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 Batch: TypeAlias = "tuple[Tensor, ...]"
-"""Tensors with the examples (sequences) along their first dimension, on the CPU."""
+"""CPU tensors whose first dimension indexes the examples (sequences)."""
 Size: TypeAlias = Literal["small", "full"]
 """Size of an evaluation."""
 
 WARM_UP_STEPS = 20
-"""A learner's first steps, with immature Adam moments: its learning rate rises over them, whenever it joins."""
+"""Steps over which a learner warms up its learning rate, whenever it joins, while Adam's moments are still noisy."""
 CLIP_NORM = 1.0
 EVALUATED_TOKENS: Mapping[Size, int] = {"small": 2**13, "full": 2**15}
 
 
 @dataclass(frozen=True, kw_only=True)
 class DataSet:
-    """Facts on a task's data."""
+    """Metadata about a task's data."""
 
     source: str
-    """Description, for messages."""
+    """A description of the data, for messages."""
     tokens: int
-    """Size of the data; of text, in bytes."""
+    """Size of the data; for text, in bytes."""
     sha256: str
-    """Equal on all machines that have the same data; the run compares it."""
+    """Hash of the data. The run checks that it is the same on all learners."""
     holds_out: bool = True
-    """False if there is too little data: the held-out parts are then the training data itself."""
+    """False if the dataset is too small to split, in which case evaluation uses the training data."""
     warning: str = ""
     """A problem that does not prevent training."""
 
 
 @dataclass(frozen=True)
 class Task(ABC):
-    """One task with its settings and data. The data is read when it is first needed."""
+    """Base class for what the built-in learner trains.
+
+    A subclass implements `data`, `model`, `optimizer`, `batches`, `held_out` and `loss`. Data is loaded on first use.
+    """
 
     settings: TaskSettings
     path: Path | None = None
-    """File or folder of the data; None = the task's own."""
+    """The data file or folder, or None for the task's default data."""
     local: LocalOptions = NO_OPTIONS
     parts: ClassVar[tuple[Part, ...]] = (TUNING_PART, REPORTED_PART)
     """The held-out parts on which the final model is evaluated."""
     reports_perplexity: ClassVar[bool] = False
-    """Whether losses are in nats per token, and shown with their perplexity."""
+    """Whether losses are in nats per token, so that perplexity is reported too."""
     pass_tokens: ClassVar[int] = 2**12
-    """Tokens of one forward pass of an evaluation: enough to keep a core busy, little enough to stay in its cache."""
+    """Tokens per forward pass during evaluation: enough to keep a core busy, few enough to fit in its cache."""
 
     def check(self) -> None:
-        """SettingError if the task cannot work with its settings and files. Called first; loads no library."""
+        """Validate the settings and files. Called before any other method, and must not import heavy libraries.
+
+        Raises:
+            SettingError: The task cannot run with these settings or files.
+        """
         if self.local.model or self.local.eval_data:
             option = "--model" if self.local.model else "--eval-data"
             raise SettingError(f"this run does not train a Hugging Face model; omit {option}")
@@ -71,23 +79,23 @@ class Task(ABC):
     @property
     @abstractmethod
     def data(self) -> DataSet:
-        """SettingError if the data is missing or too small."""
+        """The training data's metadata. Raises SettingError if the data is missing or too small."""
 
     @property
     def evaluation_data(self) -> DataSet:
-        """The data of the held-out parts. SettingError if there is none."""
+        """The metadata of the held-out data. Raises SettingError if there is none."""
         return self.data
 
     @abstractmethod
     def model(self, seed: int) -> nn.Module:
-        """New model, determined by settings and seed alone: all learners start from the same one."""
+        """Create the model. It must depend only on the settings and `seed`, so that all learners start alike."""
 
     def model_on(self, seed: int, device: torch.device) -> nn.Module:
         return self.model(seed).to(device)
 
     @abstractmethod
     def optimizer(self, model: nn.Module) -> Optimizer:
-        """Inner optimizer. The learning rate of a parameter group is multiplied by its "share", if it has one."""
+        """Create the inner optimizer. A parameter group's optional "share" entry multiplies its learning rate."""
 
     def hidden_matrices(self, model: nn.Module) -> list[Tensor]:
         """Return the 2-D weights that Muon may train, which excludes embeddings and the output layer."""
@@ -127,29 +135,41 @@ class Task(ABC):
 
     @abstractmethod
     def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
-        """Endless training batches; a different stream for each learner and incarnation.
+        """Return an endless iterator of training batches.
 
-        If the iterator has state_dict() and load_state_dict(), a restarted learner uses them to continue. Otherwise it
-        reads and drops the batches that it has trained on.
+        If the iterator has state_dict() and load_state_dict(), a restarted learner uses them to resume. Otherwise it
+        reads and discards the batches that it has already trained on.
+
+        Args:
+            seed: The run's seed.
+            name: The learner's name. Each name must yield a different stream.
+            incarnation: Identifies one start of the learner. Each incarnation must yield a different stream.
         """
 
     @abstractmethod
     def held_out(self, part: Part, examples: int, seed: int) -> Batch:
-        """Examples of a held-out part; the same ones for the same arguments."""
+        """Return `examples` examples from a held-out part. The same arguments must return the same examples."""
 
     @abstractmethod
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """Mean loss over the batch, which is on the model's device; a scalar."""
+        """Return the mean loss over `batch` as a scalar tensor. The batch is already on the model's device."""
 
     def baselines(self, part: Part) -> Mapping[str, float]:
-        """Name -> loss on a held-out part of models that need no training, for the loss plot."""
+        """Return the held-out losses of reference models that need no training, by name, for the loss plot."""
         del part
         return {}
 
     def sample(self, model: nn.Module, prompt: str, length: int, seed: int) -> str:
-        """`prompt` and the model's continuation of `length` tokens. SettingError if this task generates no text."""
+        """Return `prompt` followed by `length` generated tokens.
+
+        Raises:
+            SettingError: This task does not generate text.
+        """
         del model, prompt, length, seed
-        raise SettingError(f"a model of task {self.settings.task} writes no text; `diloco export` writes it to a file")
+        raise SettingError(
+            f"a model of task {self.settings.task} does not generate text; use `diloco export` to save the model to a "
+            "file"
+        )
 
     def tokens(self, batch: Batch) -> int:
         return len(batch[0]) * self.settings.sequence_length
@@ -157,9 +177,17 @@ class Task(ABC):
     def inner_step(
         self, model: nn.Module, optimizers: Sequence[Optimizer], batch: Batch, *, fraction: float, local_step: int
     ) -> float:
-        """Take one step with each optimizer; returns the loss before it.
+        """Take one step with each optimizer.
 
-        `fraction`: share of the run's global steps that are done; `local_step`: the learner's own, from 0.
+        Args:
+            model: The model to train.
+            optimizers: The result of `optimizers`.
+            batch: The step's batch, on the CPU.
+            fraction: The completed fraction of the run's global steps, from 0 to 1.
+            local_step: The learner's own step count, from 0.
+
+        Returns:
+            The loss before the step.
         """
         import torch
 
@@ -184,7 +212,7 @@ class Task(ABC):
         return loss.detach()
 
     def evaluate(self, model: nn.Module, part: Part, size: Size, seed: int) -> float:
-        """Mean loss on fixed examples of a held-out part. Leaves the model in evaluation mode, otherwise unchanged."""
+        """Return the mean loss on fixed examples of a held-out part. Leaves the model in evaluation mode."""
         import torch
 
         length, device = self.settings.sequence_length, next(model.parameters()).device
@@ -199,7 +227,7 @@ class Task(ABC):
 
 
 class BatchStream(Iterator[Batch]):
-    """A task's training batches, from a position that can be saved."""
+    """A task's training batches, with a position that can be saved and restored."""
 
     def __init__(self, task: Task, seed: int, name: str, incarnation: int) -> None:
         self._task, self._seeds, self._count = task, (seed, name, incarnation), 0
@@ -235,15 +263,15 @@ class BatchStream(Iterator[Batch]):
 
 
 def schedule(fraction: float, local_step: int) -> float:
-    """Share of the peak learning rate; falls linearly to zero over the run's global steps.
+    """Return the learning rate as a fraction of its peak: a warm-up, then linear decay to zero at the run's end.
 
-    `fraction` and `local_step` as in `Task.inner_step`.
+    See `Task.inner_step` for the arguments.
     """
     return max(0.0, min(1.0 - fraction, (local_step + 1) / WARM_UP_STEPS))
 
 
 def check_exists(path: Path | None) -> None:
-    """SettingError if `path` does not exist: a cheap check to do before waiting for a run."""
+    """Raise SettingError if `path` does not exist. This check is cheap enough to run before waiting for a run."""
     if path is None or is_hub_dataset(path):
         return
     try:
@@ -253,4 +281,4 @@ def check_exists(path: Path | None) -> None:
 
 
 def unreadable(source: str, error: OSError) -> SettingError:
-    return SettingError(f"cannot read {source}: {error.strerror or error}; give --data a file or folder")
+    return SettingError(f"cannot read {source}: {error.strerror or error}; pass a file or folder to --data")

@@ -1,10 +1,10 @@
-"""Built-in task: a byte-level transformer that predicts the next byte of a text; and the text, with its held-out parts.
+"""The built-in task: a byte-level transformer that predicts the next byte of a corpus.
 
-Without a path, the text is the standard library's own .py files (about 10 MB, available wherever this runs). It is
-split by the hash of the top-level module or package, so that near-copies fall into the same part: about 5 % are part A,
-for choosing settings, and 5 % part B, for reporting. A user's own file or folder is split by position instead: the
-first 90 % of each file are for training, then come A and B. A text too small to hold anything out is evaluated on
-itself, and the corpus says so.
+The default corpus is the Python standard library's .py files (about 10 MB, available on every machine). It is split by
+the hash of the top-level module or package, so that near-duplicates land in the same part: about 5% form part A, for
+tuning, and 5% form part B, for reporting. A user's file or folder is split by position instead: the first 90% of each
+file is for training, followed by A and B. A corpus that is too small to split is evaluated on its training data, and is
+marked as such.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ LOCAL_MODULES = ("_sysconfigdata", "sitecustomize", "usercustomize")
 """Generated when Python is built or installed, so they differ between machines with the same Python."""
 HELD_OUT_ONE_IN = 20
 EMBEDDING_LR_FACTOR = 5.0
-"""Learning rate of embeddings, head and gains relative to the blocks' matrices: each of their rows sees few bytes."""
+"""Learning-rate multiplier for the embeddings, head and gains, because each of their rows sees few bytes."""
 
 
 class TextTask(Task):
@@ -78,7 +78,7 @@ class TextTask(Task):
         return self._windows(self.data.held_out[part], generator("validation", seed, part), examples)
 
     def _windows(self, text: Bytes, random: np.random.Generator, count: int) -> Batch:
-        """Windows at random places of `text`: each target is the byte after its input."""
+        """Sample windows at random offsets in `text`. Each target is the byte after its input."""
         import torch
 
         length = self.settings.sequence_length
@@ -93,8 +93,9 @@ class TextTask(Task):
         return cross_entropy(model(inputs).flatten(0, 1), targets.flatten())
 
     def baselines(self, part: Part) -> Mapping[str, float]:
-        """uniform: all bytes equally likely. unigram and bigram: frequencies in the training text; an unseen pair
-        falls back to its second byte's frequency (weight 1 against the counts).
+        """Return the losses of uniform, unigram and bigram models, fitted to the training corpus.
+
+        The bigram model is smoothed with the unigram distribution, which has the weight of one count.
         """
         train, held_out = self.data.train, self.data.held_out[part]
         singles = np.bincount(train, minlength=256) + 1.0
@@ -141,9 +142,9 @@ class Corpus(DataSet):
 
 
 def load_corpus(path: Path | None, sequence_length: int) -> Corpus:
-    """Load the standard library's text, or that of the file or folder `path`.
+    """Load the file or folder `path`, or the standard library if it is None.
 
-    SettingError, naming the place, if it cannot be read or holds fewer bytes than one sequence and its last target.
+    Raises SettingError if the corpus is unreadable, or shorter than one sequence plus its last target.
     """
     source = "the standard library" if path is None else printable(str(path))
     try:
@@ -157,8 +158,8 @@ def load_corpus(path: Path | None, sequence_length: int) -> Corpus:
         train = a = b = _joined(text for _, text in pieces)
     if len(train) < needed:
         raise SettingError(
-            f"{source} holds {len(train)} bytes, and one sequence of {sequence_length} tokens needs {needed}; give "
-            "--data more text, or take shorter sequences"
+            f"{source} has {len(train)} bytes, but one sequence of {sequence_length} tokens needs {needed}; use a "
+            "larger --data, or lower --sequence-length"
         )
     return Corpus(
         source=source,
@@ -202,7 +203,7 @@ def _part_of(module: str) -> str:
 def _own_text(path: Path) -> Iterator[tuple[str, bytes]]:
     """(part, bytes) of the pieces of each file, in the order of their paths; hidden files are left out."""
     if path.exists() and not path.is_dir() and not path.is_file():
-        raise SettingError(f"{path} is neither a file nor a folder; give --data one of them")
+        raise SettingError(f"{path} is neither a file nor a folder; check --data")
     for file in files_under(path) if path.is_dir() else [path]:
         text = file.read_bytes()
         a = len(text) - 2 * (len(text) // HELD_OUT_ONE_IN)

@@ -400,7 +400,7 @@ def test_truncated_rows_are_reported(folder: Path, tmp_path: Path) -> None:
         (b"", "--sequence-length 65", "more than the 64 positions"),
         (b"", "--lora 2 --lora-targets q_proj,vproj", "has no module vproj; choose --lora-targets from down_proj"),
         (b"", "--eval-data data/none.jsonl", "cannot read data/none.jsonl: No such file"),
-        (b"", "--no-hold-out", "give --eval-data"),
+        (b"", "--no-hold-out", "pass --eval-data"),
         (b"", "--columns prompt=question", "a.jsonl has no column question"),
     ],
 )

@@ -92,14 +92,14 @@ def ended(process: subprocess.Popen[str]) -> int:
 
 def test_a_learner_without_enough_text_reports_it_and_never_introduces_itself(run: TextRun, tmp_path: Path) -> None:
     (tmp_path / "short.txt").write_bytes(b"x" * 32)
-    with pytest.raises(SettingError, match=r"short\.txt holds 32 bytes, .* needs 33;"):
+    with pytest.raises(SettingError, match=r"short\.txt has 32 bytes, .* needs 33;"):
         main(config(run), data=tmp_path / "short.txt")
     assert run.all_of(Hello) == []
 
 
 def test_a_run_of_somebodys_own_model_is_no_place_for_the_built_in_learner(run: TextRun, book: Path) -> None:
     run.task = None
-    with pytest.raises(SettingError, match="run text trains a model of its learners' own; join it from your own"):
+    with pytest.raises(SettingError, match=r"run text has no built-in task, .* their own model; join it from your own"):
         main(config(run), data=book)
 
 
@@ -192,6 +192,8 @@ def test_the_evaluator_judges_version_zero_and_the_final_model_and_ends(book: Pa
 
 def test_an_evaluator_with_another_text_than_the_run_is_notified(run: TextRun, book: Path) -> None:
     run.data_hash = "ab" * 32
-    with pytest.raises(SettingError, match=r"run text trains another text than .*book\.txt; give the same --data"):
+    with pytest.raises(
+        SettingError, match=r"run text trains on a different dataset than .*book\.txt; pass the run's --data"
+    ):
         evaluate_run(config(run), book, 1.0)
     assert run.all_of(Hello) == []

@@ -107,7 +107,7 @@ def test_a_run_whose_syncer_has_ended_is_not_taken_for_the_only_one(address: str
 def test_of_several_runs_the_named_one_is_taken_and_without_a_name_all_are_listed(address: str) -> None:
     with syncer_at(address, "seen"), syncer_at(address, "seen2"):
         assert discover(address, "seen").run == "seen"
-        with pytest.raises(SettingError, match=r"several runs are at .*: seen, seen2; choose one by --run"):
+        with pytest.raises(SettingError, match=r"several runs are at .*: seen, seen2; choose one with --run"):
             discover(address)
 
 

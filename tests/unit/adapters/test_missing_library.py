@@ -15,5 +15,5 @@ def test_an_adapter_without_its_library_names_the_extra_to_install(
     for library in libraries:
         monkeypatch.setitem(sys.modules, library, None)  # as if it were not installed
     monkeypatch.delitem(sys.modules, f"decoupled_diloco.adapters.{adapter}", raising=False)
-    with pytest.raises(ImportError, match=rf"^[^\n]*; install this package with its extra {adapter}, or run: [^\n]*$"):
+    with pytest.raises(ImportError, match=rf"^[^\n]*; install this package with the {adapter} extra, or run: [^\n]*$"):
         import_module(f"decoupled_diloco.adapters.{adapter}")

@@ -22,7 +22,7 @@ def test_a_preset_s_settings_go_together(name: Any) -> None:
 
 
 def test_a_wait_for_all_must_know_how_many() -> None:
-    with pytest.raises(SettingError, match="give their number as --quorum"):
+    with pytest.raises(SettingError, match="pass their number as --quorum"):
         preset("diloco", None)
 
 
@@ -59,4 +59,4 @@ def test_the_syncer_s_own_folder_is_the_one_that_its_setting_documents(place: Pa
     context = group.commands["syncer"].make_context("syncer", ["--run", "it", "--own-model"])
     config = syncer_config(explicit_options(context))
     assert config.directory.absolute() == (place / "runs" / "it" / "global").absolute()
-    assert _help(SyncerConfig, "directory").startswith("The folder global of the run's folder")
+    assert _help(SyncerConfig, "directory").startswith("The global subfolder of the run's folder")

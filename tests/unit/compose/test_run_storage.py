@@ -140,7 +140,7 @@ def test_an_invalid_url_is_refused_without_repeating_it(url: str, capsys: pytest
 
 def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "obstore.store", None)
-    with pytest.raises(SettingError, match="extra storage"):
+    with pytest.raises(SettingError, match="the storage extra"):
         start("a", storage="s3://bucket/run")
 
 

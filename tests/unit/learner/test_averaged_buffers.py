@@ -106,7 +106,7 @@ def test_integers_stay_local_and_the_averaged_buffers_take_one_fragment() -> Non
 def test_a_mask_of_infinities_cannot_be_averaged_and_the_error_says_what_to_do() -> None:
     model = normalized()
     model.register_buffer("mask", torch.full((2, 2), -torch.inf).triu(1))
-    with pytest.raises(SettingError, match=r"buffer mask has values that are not finite.*persistent=False"):
+    with pytest.raises(SettingError, match=r"buffer mask has non-finite values.*persistent=False"):
         layout_of(model, buffers="mean")
     assert "mask" in [spec.name for spec in layout_of(model).static]
 

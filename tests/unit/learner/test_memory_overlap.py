@@ -99,7 +99,7 @@ def test_a_tensor_whose_elements_are_the_same_memory_is_refused_by_name(kind: st
         masters["weight"] = torch.zeros(1).expand(8, 2)
     else:
         model.wide = nn.Parameter(wide, requires_grad=kind == "parameter")
-    with pytest.raises(SettingError, match=r"(wide|the master of weight) has elements that are the same memory"):
+    with pytest.raises(SettingError, match=r"(wide|the master of weight) has elements that share memory"):
         inventory(model, masters=masters)
 
 

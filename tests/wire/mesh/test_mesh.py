@@ -128,11 +128,11 @@ def test_global_weights_are_shown_in_all_processes_and_taken_back(found: Found, 
     [
         ("another-address", "rank 1 of this learner calls join() with address='tcp://127.0.0.1:9' and rank 0 with"),
         ("another-run", "rank 1 of this learner calls join() with run='r1' and rank 0 with 'r0'; all processes of"),
-        ("another-order", "rank 1 of this learner has another model than rank 0 (rank 1 lacks embedding.weight"),
+        ("another-order", "rank 1 of this learner has a different model than rank 0 (rank 1 lacks embedding.weight"),
         ("another-optimizer", "rank 1 of this learner: embedding.weight is trainable, but no optimizer group"),
-        ("partial-sums", "block.0.bias is cut in a way that is not supported (P(sum)); use placements of Shard and"),
+        ("partial-sums", "block.0.bias has unsupported placements (P(sum)); use only Shard and Replicate"),
         ("without-values", "embedding.weight has no values yet; initialize the model before it joins"),
-        ("fsdp1", "the model is sharded by FullyShardedDataParallel (FSDP1), which is not supported; shard it by"),
+        ("fsdp1", "the model is sharded by FullyShardedDataParallel (FSDP1), which is not supported; shard it with"),
         ("unreachable", "rank 1 of this learner cannot connect to rank 0 at 255.255.255.255:"),
         ("another-option", "rank 1 of this learner: --orphan-timeout must be above 0, not -1"),
         ("finishes-alone", "rank 1 of this learner has called finish() or stop_run() and others have not"),
@@ -197,4 +197,4 @@ def test_a_mesh_without_a_syncer_saves_its_model_together(found: Found) -> None:
         assert re.fullmatch(r"Orphaned: [^\n]* its parameters are in .*/r-me-orphan", error)
         assert same
     for error in found("orphaned-without-disk"):
-        assert re.fullmatch(r"Orphaned: [^\n]*; saving to /dev/null/r-me-orphan failed as well: rank 0: [^\n]*", error)
+        assert re.fullmatch(r"Orphaned: [^\n]*; saving to /dev/null/r-me-orphan also failed: rank 0: [^\n]*", error)

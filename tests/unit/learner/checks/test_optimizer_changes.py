@@ -42,7 +42,7 @@ def test_a_parameter_and_its_master_in_one_optimizer_are_refused_at_join() -> No
     model = nn.Linear(2, 2).bfloat16()
     masters = {name: p.detach().clone().float() for name, p in model.named_parameters()}
     Lone(model, torch.optim.SGD(masters.values(), lr=1), masters).session.close("stopped")
-    with pytest.raises(SettingError, match="weight itself, but its master is to be stepped"):
+    with pytest.raises(SettingError, match="weight itself, but the parameter has a master"):
         Lone(model, torch.optim.SGD([*masters.values(), model.weight], lr=1), masters)
 
 
@@ -284,7 +284,9 @@ def test_an_optimizer_of_another_kind_will_do_and_what_is_none_is_refused() -> N
         assert lone.session.ramp < 1
         lone.session.close("stopped")
     for wrong in (model, model.parameters(), 3):
-        with pytest.raises(SettingError, match="optimizer must be a torch optimizer, several of them, or None"):
+        with pytest.raises(
+            SettingError, match="optimizer must be a torch optimizer, a sequence of optimizers, or None"
+        ):
             Lone(model, wrong)  # type: ignore[arg-type]
 
 

@@ -40,7 +40,7 @@ def still_after(
 def test_16_bit_parameters_that_never_move_are_named_once(capsys: pytest.CaptureFixture[str]) -> None:
     said = still_after(80, Halves(), 1e-4, capsys)
     assert said.count("\n") == 0
-    assert "1 of 2 parameters in 16 bits, first gain (bfloat16), have not moved" in said
+    assert "1 of 2 16-bit parameters, starting with gain (bfloat16), have not changed" in said
     assert "join(masters=...)" in said
 
 
@@ -51,7 +51,7 @@ def test_16_bit_parameters_that_move_or_are_not_to_are_not_named(lr: float, caps
 
 def test_a_rate_that_still_rises_is_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
     assert not still_after(150, Halves(), 0.004, capsys, warmup=100, by=0.0), "its last steps are large enough"
-    assert "first gain" in still_after(150, Halves(), 1e-4, capsys, warmup=50)
+    assert "starting with gain" in still_after(150, Halves(), 1e-4, capsys, warmup=50)
 
 
 def test_a_parameter_that_gets_gradients_late_and_moves_then_is_not_named(capsys: pytest.CaptureFixture[str]) -> None:
@@ -89,7 +89,7 @@ def test_a_parameter_in_several_fragments_is_watched_through_their_adoptions() -
             model.gain[fragment] += 1
     assert [check.stepped(1e-6) for _ in range(LowPrecisionCheck.STEPS)][-1]
     model.gain.grad = torch.ones_like(model.gain)
-    assert "1 of 1 parameters in 16 bits, first gain" in check.verdict(optimizer)
+    assert "1 of 1 16-bit parameters, starting with gain" in check.verdict(optimizer)
 
 
 def test_masters_and_float32_are_not_watched_for_standing_still(capsys: pytest.CaptureFixture[str]) -> None:

@@ -62,12 +62,12 @@ def test_a_finished_run_of_it_is_evaluated_and_has_no_sample(tmp_path: Path) -> 
     Evaluator(folder.path, task, task.model(0), 0).write_data_facts()
     facts = json.loads((folder.path / "text.json").read_text())
     assert (facts["sha256"], facts["baselines"]) == (setup.data_hash, {"A": {}, "B": {}})
-    with pytest.raises(SettingError, match="a model of task parabola writes no text"):
+    with pytest.raises(SettingError, match="a model of task parabola does not generate text"):
         sample_text(folder, "", 5)
 
 
 def test_a_task_that_this_version_lacks_is_named() -> None:
-    with pytest.raises(SettingError, match="there is no task hyperbola here, only text, parabola"):
+    with pytest.raises(SettingError, match="task hyperbola is not installed; choose one of text, parabola"):
         make_task(TaskSettings(task="hyperbola"))
 
 

@@ -37,7 +37,7 @@ def test_a_syncer_needs_no_data_and_restarts_only_with_the_same_rank(settings: T
 
 
 def test_a_folder_is_read_only_if_the_learners_owner_names_it(settings: TaskSettings) -> None:
-    with pytest.raises(SettingError, match="give the path of your own copy as --model"):
+    with pytest.raises(SettingError, match="pass the path of your own copy as --model"):
         model_folder(settings, "", weights=True)
     Path("m/config.json").write_text('{"rope_parameters": {"rope_theta": 10.0}, "dtype": "float32", "head_dim": 8}')
     assert model_folder(settings, "m", weights=True) == Path("m"), "saved again by a newer transformers"
@@ -91,7 +91,7 @@ def test_the_runs_tokenizer_cannot_name_local_files(settings: TaskSettings, file
 
 def test_a_missing_extra_is_named(settings: TaskSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "datasets", None)
-    with pytest.raises(MissingLibrary, match="its extra huggingface"):
+    with pytest.raises(MissingLibrary, match="the huggingface extra"):
         make_task(settings)
 
 

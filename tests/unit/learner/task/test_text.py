@@ -85,12 +85,12 @@ def test_a_folder_of_files_is_read_in_the_order_of_their_names_and_hidden_files_
 @pytest.mark.parametrize("size", [0, 1, LENGTH - 1, LENGTH])
 def test_a_text_shorter_than_one_sequence_is_refused_with_both_sizes(tmp_path: Path, size: int) -> None:
     path = written(tmp_path / "short.txt", b"x" * size)
-    with pytest.raises(SettingError, match=rf"short\.txt holds {size} bytes, .* needs {LENGTH + 1};"):
+    with pytest.raises(SettingError, match=rf"short\.txt has {size} bytes, .* needs {LENGTH + 1};"):
         load_corpus(path, LENGTH)
 
 
 def test_an_empty_folder_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(SettingError, match="holds 0 bytes"):
+    with pytest.raises(SettingError, match="has 0 bytes"):
         load_corpus(tmp_path, LENGTH)
 
 
