@@ -10,9 +10,9 @@ WITH_HELM := PATH="$$PATH:$(abspath $(VENV))/helm/bin"
 CONDA_TOOL ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 INSTALL := pip install --quiet --disable-pip-version-check --constraint constraints.txt
 UPGRADE ?= --upgrade
-# Three test processes, also on two cores, a file at a time, the slowest files first: tests spend much of their time waiting.
+# Tests spend much of their time waiting, so use three workers even on two cores: one file each, slowest first.
 SHARED := -n 3 --dist loadfile --no-loadscope-reorder
-# Each of the hundreds of processes that the tests start would compile the package again.
+# Without bytecode caches, each of the hundreds of test processes would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-helm test-kubernetes test-slurm test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
@@ -20,7 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
 
-setup: $(DONE)   ## create .venv and install (again only if the dependencies have changed)
+setup: $(DONE)   ## create .venv and install the package; reinstalls only when dependencies change
 
 $(DONE): pyproject.toml constraints.txt
 	@test -x $(BIN)/python || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version)'
@@ -31,13 +31,13 @@ $(DONE): pyproject.toml constraints.txt
 run: setup       ## train a small language model with 2 learners on this machine
 	$(BIN)/diloco up
 
-test: setup      ## run the unit and wire tests, and a few whole runs
+test: setup      ## run the unit and wire tests, and a few end-to-end runs
 	$(BIN)/pytest $(SHARED)
 
-test-fast: setup ## run the unit and wire tests; they start no whole run
+test-fast: setup ## run only the unit and wire tests
 	$(BIN)/pytest $(SHARED) tests/unit tests/wire
 
-test-slow: setup ## run the other tests of whole runs: faults, insiders, meshes and commands
+test-slow: setup ## run the remaining end-to-end tests: faults, insiders, meshes and commands
 	$(BIN)/pytest $(SHARED) -m 'slow and not tools'
 
 check: setup     ## check lint, format, import rules and types
@@ -46,7 +46,7 @@ check: setup     ## check lint, format, import rules and types
 	PYTHONPATH=tests/path $(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
 
-test-tools: setup ## run the tests that need a C++ compiler, redis-cli or a private mount (skipped without)
+test-tools: setup ## run the tests that need a C++ compiler, redis-cli or a private mount (skipped if missing)
 	$(BIN)/pytest -m tools
 
 $(S3): $(DONE)
@@ -63,16 +63,16 @@ $(EXTRAS): $(DONE)
 	$(BIN)/$(INSTALL) --editable '.[huggingface,lightning,test-extras]'
 	@touch $(EXTRAS)
 
-test-extras: $(EXTRAS) ## install the libraries that the adapters are for, and test the adapters with them
+test-extras: $(EXTRAS) ## install the supported training libraries and test the adapters
 	$(BIN)/pytest -m extras tests/extras
 
-test-extras-smoke: $(EXTRAS) ## the same with one test of each library (marked smoke)
+test-extras-smoke: $(EXTRAS) ## like test-extras, but one smoke test per library
 	$(BIN)/pytest -m 'extras and smoke' tests/extras
 
-test-compose: setup ## run the tests that need a Docker Engine (skipped without)
+test-compose: setup ## run the tests that need a Docker Engine (skipped if missing)
 	$(BIN)/pytest -m compose tests/compose
 
-test-compose-smoke: setup ## the same with only the README's compose section
+test-compose-smoke: setup ## like test-compose, but only the README's commands, the overlays and the images
 	$(BIN)/pytest -m compose tests/compose/test_readme_section.py tests/compose/test_overlays.py tests/compose/test_images.py
 
 $(HELM): $(DONE)
@@ -95,10 +95,10 @@ test-slurm: setup ## test the batch scripts on a private Slurm cluster (skipped 
 test-gpu: setup  ## run the tests that need a CUDA device
 	$(BIN)/pytest -m gpu
 
-test-search: setup ## run the property tests with new random examples, ten times as many
+test-search: setup ## run the property tests with ten times as many, newly drawn examples
 	$(BIN)/pytest -m hypothesis --hypothesis-profile=search --timeout=3600
 
-test-network: setup ## try 1,000 schedules of lost messages, partitions, deaths and joins in virtual time
+test-network: setup ## simulate 1,000 schedules of message loss, partitions, crashes and joins in virtual time
 	$(BIN)/pytest -n 2 --hypothesis-profile=deep tests/unit/simulator/test_any_network.py
 
 test-bench: setup ## test the benchmarks that `make test` leaves out
@@ -122,7 +122,7 @@ test-wheel: setup ## build the sdist and a wheel, install the wheel into an empt
 
 # torch and the packages that only torch needs stay unpinned: the right build depends on the machine.
 # This target does not depend on `setup`, which fails while the pins conflict with pyproject.toml.
-pins:            ## upgrade the versions in constraints.txt (with UPGRADE= only those that have to change)
+pins:            ## upgrade the versions in constraints.txt (UPGRADE= changes only those that must)
 	set -e; scratch=$$(mktemp -d); trap 'rm -rf "$$scratch"' EXIT; \
 	$(PYTHON) -m venv "$$scratch"; \
 	"$$scratch/bin/pip" install --quiet --disable-pip-version-check 'uv>=0.10'; \
@@ -130,7 +130,7 @@ pins:            ## upgrade the versions in constraints.txt (with UPGRADE= only 
 	"$$scratch/bin/uv" pip compile pyproject.toml --quiet $(UPGRADE) --all-extras --universal --python-version 3.11 \
 		--excludes "$$scratch/excludes.txt" --no-annotate --custom-compile-command 'make pins' -o constraints.txt
 
-tapes: setup     ## record the kept tapes again, after an intended change to the rounds
+tapes: setup     ## re-record the reference tapes after an intended change to the round logic
 	$(BIN)/python tests/support/record_tapes.py
 
 clean:           ## remove .venv, build files and caches

@@ -52,7 +52,7 @@ _EVALUATOR_NICENESS = 10
 """On a busy machine a learner's thread gets about ten times as much CPU time as the evaluator."""
 _REDIS_TO_READ = click.option(
     "--redis",
-    help="Redis URL, such as redis://HOST:6379/0. Default: the Redis of the local `diloco up`.",
+    help="Redis URL, such as redis://HOST:6379/0. Defaults to the Redis of the local `diloco up`.",
 )
 _RUN_ARGUMENT = click.argument("run", metavar="[RUN]", default="")
 _FOLDER_ARGUMENT = click.argument("folder", metavar="[RUN]", default="", type=find_run)
@@ -158,7 +158,7 @@ def broker(context: click.Context, /, **options: Any) -> int:
 @click.option(
     "--own-model",
     is_flag=True,
-    help="Train a custom model that the learners supply through join(). Default: the built-in language model.",
+    help="Train a custom model that the learners supply through join(). Defaults to the built-in language model.",
 )
 @click.option("--check", is_flag=True, help="Validate the settings, model and data of a new run, then exit.")
 @options_of(RunSettings)
@@ -188,7 +188,7 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
 
 
 @group.command()
-@click.option("--run", default="", help="Name of the run. Default: taken from the key, the storage or the folder.")
+@click.option("--run", default="", help="Name of the run. Defaults to the name in the key, the storage or the folder.")
 @options_of(SyncerConfig, "broker", "redis", "key", "threads", "memory_gb", "lease_seconds", "stop_redis")
 @options_of(UpConfig, "directory", "storage")
 @click.option(
@@ -228,9 +228,11 @@ def rescue(context: click.Context, /, exclude: tuple[str, ...], timeout_seconds:
 
 @group.command(context_settings={"allow_interspersed_args": False})
 @click.argument("command", metavar="[-- COMMAND]", nargs=-1)
-@click.option("--name", help="Learner name, unique within the run. Default: derived from the key and host name.")
+@click.option(
+    "--name", help="Learner name, unique within the run. Defaults to a name derived from the key and host name."
+)
 @options_of(LearnerConfig, leave_out=("name", "length"))
-@click.option("--task", default="", help="Join only a run with this task. Default: accept the run's task.")
+@click.option("--task", default="", help="Join only a run with this task. By default, any task is accepted.")
 @options_of(LocalOptions, "model")
 @options_of(UpConfig, "data", "device", "save_state")
 @click.option(
@@ -281,7 +283,7 @@ def learner(context: click.Context, /, command: tuple[str, ...], **options: Any)
     "--dir",
     "directory",
     type=PATH,
-    help="Output folder for evaluations.jsonl, usually the run's folder. Default: the working directory.",
+    help="Output folder for evaluations.jsonl, usually the run's folder. Defaults to the working directory.",
 )
 @options_of(LocalOptions)
 @options_of(UpConfig, "data", "eval_every")
@@ -314,7 +316,7 @@ def evaluator(context: click.Context, /, **options: Any) -> int:
 
 @group.command()
 @options_of(LearnerConfig, "broker", "key")
-@click.option("--run", default="", help="Name of the run. Default: the key's run, or any run.")
+@click.option("--run", default="", help="Name of the run. Defaults to the key's run, or any run.")
 @click.option(
     "--device", default="", help="Also check capture, encoding and adoption on this device: cpu, cuda or cuda:N."
 )
@@ -365,7 +367,7 @@ def _device_checks(device: str) -> Iterator[Check]:
 @click.argument("run")
 @click.option(
     "--broker",
-    help="Comma-separated broker addresses. Default: the broker of the run's `diloco up`, or the default address.",
+    help="Comma-separated broker addresses. Defaults to the broker of the run's `diloco up`, or the default address.",
 )
 @click.option("--key", type=PATH, help="Key file: the syncer's, or one created with --may-stop.")
 @click.option(
@@ -392,7 +394,7 @@ def stop(run: str, broker: str | None, key: Path | None, timeout_seconds: float)
 def status(run: str, redis: str | None, *, as_json: bool) -> None:
     """Show the state of a run.
 
-    RUN is a run name or folder. Default: the active run on this machine, or else the most recent one.
+    RUN is a run name or folder. Defaults to the active run on this machine, or else the most recent one.
 
     Example: diloco status my-run --json
     """
@@ -414,7 +416,7 @@ def status(run: str, redis: str | None, *, as_json: bool) -> None:
 def watch(run: str, redis: str | None) -> None:
     """Show a run's live status until it ends or you press Ctrl-C.
 
-    RUN is a run name or folder. Default: the active run on this machine.
+    RUN is a run name or folder. Defaults to the active run on this machine.
 
     Example: diloco watch my-run --redis redis://HOST:6379/0
     """
@@ -439,8 +441,8 @@ def watch(run: str, redis: str | None) -> None:
 def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
     """Generate text with the global model of a run.
 
-    RUN is a run name or folder. Default: the most recent run in runs/. An unfinished run uses its last published model.
-    Runs with a custom model (--own-model) are not supported.
+    RUN is a run name or folder. Defaults to the most recent run in runs/. An unfinished run uses its last published
+    model. Runs with a custom model (--own-model) are not supported.
 
     Example: diloco sample my-run --prompt "import " --bytes 500
     """
@@ -458,20 +460,20 @@ def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
     "--format",
     "kind",
     type=click.Choice(["safetensors", "hf"]),
-    help="safetensors: a single tensor file. hf: a folder for from_pretrained() in transformers or peft. Default: "
-    "hf, unless --to ends in .safetensors; without --to, hf only if the run used --model.",
+    help="safetensors: a single tensor file. hf: a folder for from_pretrained() in transformers or peft. Defaults "
+    "to hf, unless --to ends in .safetensors; without --to, hf only if the run used --model.",
 )
 @click.option(
     "--to",
     type=PATH,
-    help="Output file or folder, or - for safetensors on standard output. Default: inside the run's folder.",
+    help="Output file or folder, or - for safetensors on standard output. Defaults to a path in the run's folder.",
 )
 @click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base model and write the full model.")
-@click.option("--model", default="", help="Hub name or folder of the original model. Default: the run's model.")
+@click.option("--model", default="", help="Hub name or folder of the original model. Defaults to the run's model.")
 def export(run: str, storage: str, kind: str | None, to: Path | None, model: str, *, merge: bool) -> None:
     """Export a run's global model to a file or a Hugging Face folder.
 
-    RUN is a run name or folder. Default: the most recent run in runs/. An unfinished run exports its last published
+    RUN is a run name or folder. Defaults to the most recent run in runs/. An unfinished run exports its last published
     model. A LoRA run is exported as an adapter for PeftModel.from_pretrained().
 
     Example: diloco export my-run --to my-model

@@ -53,7 +53,7 @@ def keys(context: click.Context) -> None:
 @click.option(
     "--out",
     type=PATH,
-    help="Output key file, or - for standard output. Default: RUN.ROLE.NAME.key in the working directory.",
+    help="Output key file, or - for standard output. Defaults to RUN.ROLE.NAME.key in the working directory.",
 )
 @click.option(
     "--may-stop",

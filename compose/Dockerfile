@@ -1,5 +1,5 @@
 # Three images: broker (without torch), syncer and learner (with torch, for CPUs unless TORCH_INDEX is set).
-# Large layers that rarely change come first and the package last, so that a change of it rebuilds in seconds.
+# Large layers that rarely change come first and the package last, so that a code change rebuilds in seconds.
 #
 #   docker build -f compose/Dockerfile --target learner .
 #   docker build -f compose/Dockerfile --target learner --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu126 .
@@ -7,7 +7,7 @@ ARG BASE=python:3.11-slim
 
 FROM ${BASE} AS base
 ENV LANG=C.UTF-8 PYTHONUNBUFFERED=1 PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
-# A new named volume inherits owner and mode of the folder on which it is first mounted: user diloco owns all of these.
+# A new named volume inherits the owner and mode of its first mount point, so the user diloco owns all of these.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /tmp --shell /usr/sbin/nologin diloco \
     && install -d -o diloco -g diloco -m 700 /data /keys /keys/broker /keys/syncer /keys/learner /keys/observer \
        /keys/redis /keys/redis-client /orphans \

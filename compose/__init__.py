@@ -1,1 +1,1 @@
-"""Processes of one run: `diloco up` on this machine, and the files for Docker Compose."""
+"""Launchers for a run: `diloco up` on this machine, and the Docker Compose files."""

@@ -1,9 +1,9 @@
-# Learners on another machine. They need the broker's address, and a key created on its machine:
+# Learners on another machine. They need the broker's address, and a key created on the broker's machine:
 #   DILOCO_BROKER=tcp://HOST:5550 DILOCO_KEY_FILE=$PWD/far.key docker compose -f compose/compose.remote.yaml up --build
 name: diloco-remote
 
 services:
-  # The key file is readable only by its owner, and the learners run as another user: this copies it for them and exits.
+  # Copies the key file for the learners and exits: only its owner can read it, and they run as a different user.
   key:
     build: &image
       context: ..

@@ -1,4 +1,4 @@
-# Overlay: your own text, a file or a folder, instead of the source of Python's standard library:
+# Overlay: train on your own corpus (a file or a folder) instead of Python's standard library:
 #   DILOCO_TEXT=/path/to/text docker compose -f compose/compose.yaml -f compose/compose.text.yaml up --build
 x-text: &text
   environment:

@@ -9,7 +9,7 @@ x-part: &part
   tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # Docker restarts after any non-zero exit code (but not after `stop`), so the limit is what ends a permanent error.
+  # Docker restarts after any non-zero exit code (but not after `stop`), so only the retry limit ends a crash loop.
   restart: on-failure:5
   stop_grace_period: 30s # longer than a learner's --notice-seconds
   logging:
@@ -24,7 +24,7 @@ x-broker-image: &broker-image
 x-torch: &torch
   TORCH_INDEX: ${DILOCO_TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
 
-# Settings of the run. A name without a value is passed on from the shell or from compose/.env, if it is set there.
+# Settings of the run. A name without a value is passed through from the shell or compose/.env, if set.
 x-settings: &settings
   DILOCO_SEED:
   DILOCO_STEPS:
@@ -67,7 +67,7 @@ x-client: &client
   DILOCO_BROKER: tcp://broker:5550
   DILOCO_RUN: ${DILOCO_RUN:-run}
 
-# Health check: a message through the broker and back, with the container's own key, and a beat of the syncer.
+# Health check: a round trip through the broker, with the container's own key, and a syncer heartbeat.
 x-round-trip: &round-trip
   test: [CMD, diloco, doctor, --quick, --require-run]
   interval: 30s
@@ -156,7 +156,7 @@ services:
       target: syncer
       args: *torch
     command: [--log-file, "/results/${DILOCO_RUN:-run}/logs/syncer.jsonl", syncer, --stop-redis]
-    stop_grace_period: 10m # it saves the model
+    stop_grace_period: 10m # time to save the model
     networks: [default, store]
     environment:
       <<: [*client, *settings]

@@ -1,4 +1,4 @@
-"""Credentials of the containers of compose.yaml (`diloco keys init`): keys and the Redis password, created once.
+"""Create the keys and the Redis password for the containers in compose.yaml (`diloco keys init`).
 
 Each folder is a separate volume, so that a container sees only what it needs:
 
@@ -38,7 +38,11 @@ REDISCLI_AUTH="$(cat /keys/redis/password)" exec redis-cli "$@"
 
 
 def init(directory: Path, run: str) -> list[str]:
-    """Create what is missing for `run` under `directory` and return its names. SettingError if that fails."""
+    """Create any missing credentials for `run` under `directory` and return their names.
+
+    Raises:
+        SettingError: The credentials cannot be read or written.
+    """
     file = directory / "redis" / "password"
     try:
         _remove_grants_of_lost_pair(directory / "broker")
@@ -51,12 +55,12 @@ def init(directory: Path, run: str) -> list[str]:
         _write(directory / "redis" / "redis.conf", REDIS_CONF.format(password=password), 0o600)
         _write(directory / "redis" / "cli", REDIS_CLI, 0o700)
     except (OSError, UnicodeError) as error:
-        raise SettingError(f"keys and passwords cannot be stored under {directory}: {error}") from None
+        raise SettingError(f"cannot store keys and passwords under {directory}: {error}") from None
     return created
 
 
 def _remove_grants_of_lost_pair(ring: Path) -> None:
-    """Without the broker's key pair all client keys are useless, since each names its public key; remove the grants."""
+    """Remove all grants if the broker's key pair is lost, since every client key embeds its public key."""
     pair = ring / "broker.key"
     if pair.exists() and _valid(KeyRing, ring) is None:
         pair.unlink()
@@ -66,7 +70,7 @@ def _remove_grants_of_lost_pair(ring: Path) -> None:
 
 
 def _valid(load: Callable[[Path], Loaded], path: Path) -> Loaded | None:
-    """What `load` finds at `path`; None if that is no valid key. SettingError if it cannot be read."""
+    """Return `load(path)`, or None if the key is invalid. Raises SettingError if the file is unreadable."""
     try:
         return load(path)
     except SettingError as error:
@@ -76,14 +80,14 @@ def _valid(load: Callable[[Path], Loaded], path: Path) -> Loaded | None:
 
 
 def _ensure_client_key(directory: Path, role: Role, run: str) -> bool:
-    """Create the key of `role` if it is missing, incomplete or another run's; whether it was created."""
+    """Create the key for `role` if it is missing, incomplete or for a different run. Returns True if created."""
     ring, path = directory / "broker", directory / role / "key"
     if (ring / "broker.key").exists():
         known, key = KeyRing(ring), _valid(Key.load, path) if path.exists() else None
         if key and (key.run, key.role, key.broker, key.grant) == (run, role, known.public, known.grant_of(key.public)):
             return False
         if any((grant.run, grant.role, grant.name) == (run, role, role) for grant in known.grants):
-            revoke(ring, role=role, run=run, name=role)  # its file is lost, or held another run's key meanwhile
+            revoke(ring, role=role, run=run, name=role)  # the key file was lost or replaced by a different run's key
     key = new_key(ring, role=role, run=run, name=role)
     path.unlink(missing_ok=True)
     key.save(path)

@@ -39,11 +39,11 @@ def new_secret(name: str, run: str) -> dict[str, Any]:
 
 
 def create_in_cluster(secret: dict[str, Any]) -> bool:
-    """Create `secret` in this pod's namespace. Returns False, and changes nothing, if it exists already.
+    """Create `secret` in this pod's namespace. Returns False, and changes nothing, if it already exists.
 
     Raises:
         SettingError: This is not a pod, or its service account may not create Secrets.
-        PeerLost: The API server did not answer.
+        PeerLost: The API server did not respond.
     """
     try:
         host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])

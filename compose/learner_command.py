@@ -26,7 +26,7 @@ def run_learner_command(command: Sequence[str], environment: Mapping[str, str]) 
         DilocoError: The command failed. The error has the message and exit code of its session's error, if any.
     """
     if not shutil.which(command[0]):
-        raise SettingError(f"{command[0]!r} is not an executable; give the whole command, such as `python train.py`")
+        raise SettingError(f"{command[0]!r} is not an executable; pass the full command, such as `python train.py`")
     children: list[subprocess.Popen[bytes]] = []
     signals: list[int] = []
 
@@ -39,7 +39,7 @@ def run_learner_command(command: Sequence[str], environment: Mapping[str, str]) 
     with TemporaryDirectory(prefix="diloco-outcomes-") as folder:
         variables = {**os.environ, **environment, outcome.VARIABLE: folder}
         words = [sys.executable, "-P", "-m", reaper.__name__, str(os.getpid()), *command]
-        # In its own session, so that a signal to the whole process group does not reach it twice.
+        # Use a new session, so that a signal to the whole process group does not reach the child twice.
         child = subprocess.Popen(words, env=variables, start_new_session=True)
         children.append(child)
         if signals:

@@ -1,4 +1,4 @@
-"""`diloco stop`: asks the syncer to finish a run now, and waits for the final model."""
+"""`diloco stop`: ask the syncer to finish a run now, and wait for the final model."""
 
 from __future__ import annotations
 
@@ -44,11 +44,12 @@ def stop_run(address: str, run: str, key: Path | None = None, timeout_seconds: f
     places, held = Address.parse_list(address), held_key(key)
     if held is not None and not held.can_stop:
         raise SettingError(
-            f"the key {key} may not end run {run}; use the syncer's key, or one from `diloco keys new --may-stop`"
+            f"the key {key} is not allowed to stop run {run}; use the syncer's key, or one from `diloco keys new "
+            "--may-stop`"
         )
     check_sockets("stopping a run", 2 * len(places), contexts=len(places))
     request = Stop(run=run, name=held.name if held else "operator")
-    problem = f"no syncer of run {run} answers at {address}; is the run up, and is --broker right?"
+    problem = f"no syncer of run {run} responds at {address}; check that the run is active and that --broker is correct"
     with contexts_for(places) as contexts, closing(BrokerList(contexts, run, held)) as brokers, ExitStack() as stack:
         uplinks = {}
         for place, context in contexts.items():

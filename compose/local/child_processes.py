@@ -1,4 +1,4 @@
-"""Child processes: started, monitored, restarted with exponential back-off, and stopped.
+"""Start, monitor, restart (with exponential backoff) and stop child processes.
 
 Each child leads its own session, so that Ctrl-C in a terminal reaches only the parent, and is killed with its parent
 (common/process/signals.py).
@@ -22,9 +22,9 @@ from ...common.process.signals import STOP_EXIT_CODES
 FIRST_DELAY_SECONDS = 0.5
 LONGEST_DELAY_SECONDS = 30.0
 _SETTLED_SECONDS = 60.0
-"""A child that ran this long is restarted after the first delay."""
+"""The backoff is reset once a child has run this long."""
 _START_SECONDS = 15.0
-"""A child that exits by itself sooner counts as a false start."""
+"""A child that exits on its own within this time counts as a false start."""
 _POLL_SECONDS = 0.02
 _CRASHES = frozenset(
     {
@@ -39,28 +39,31 @@ _CRASHES = frozenset(
         signal.SIGXFSZ,
     }
 )
-"""Signals caused by the program itself; others are sent by other processes."""
+"""Signals that indicate a crash; all other signals come from other processes."""
 Launch = Callable[[], subprocess.Popen[bytes]]
 
 
 class Child:
-    """A process and its restart back-off. `launch` starts it without waiting, or raises DilocoError or OSError.
+    """A child process and its restart backoff.
 
-    is_working: whether it has begun its work since its last start, if that can be known. Until then even a kill by
-    another process counts as a false start, since the system kills a process for which memory does not suffice.
+    Args:
+        name: Name of the process.
+        launch: Starts the process without blocking. May raise DilocoError or OSError.
+        is_working: Returns whether the process has begun working since its last start. Until then, even an external
+            kill counts as a false start, because it may come from the OOM killer.
     """
 
     def __init__(self, name: str, launch: Launch, is_working: Callable[[], bool] | None = None) -> None:
         self.name = name
         self.process: subprocess.Popen[bytes] | None = None
         self.code = 0
-        """Exit code of the last exit, or -N if killed by signal N, or 1 if it could not be started."""
+        """Last exit code: -N if killed by signal N, or 1 if the launch failed."""
         self.reason = ""
-        """Why it could not be started."""
+        """Error message if the launch failed."""
         self.ran_seconds = 0.0
         self.starts = 0
         self.false_starts = 0
-        """Consecutive exits by itself within `_START_SECONDS`, or before it began its work."""
+        """Number of consecutive starts that failed within `_START_SECONDS` or before any work was done."""
         self.restart_at: float | None = None
         self._launch, self._is_working = launch, is_working
         self._launched_at = 0.0
@@ -72,8 +75,12 @@ class Child:
         self.process = self._launch()
 
     def poll(self, now: float) -> bool:
-        """Restart it if that is due. Returns whether it has exited since the last call, or could not be restarted; then
-        the next restart is scheduled (after exit code 0 only by `schedule_restart`).
+        """Restart the process if a restart is due, and check whether it has exited.
+
+        A failure schedules the next restart. After exit code 0, the caller must call `schedule_restart`.
+
+        Returns:
+            True if the process has exited since the last call, or could not be restarted.
         """
         if self.restart_at is not None and now >= self.restart_at:
             try:
@@ -98,7 +105,7 @@ class Child:
         return self.reason or (f"killed by signal {-self.code}" if self.code < 0 else f"exit code {self.code}")
 
     def describe_restart(self) -> str:
-        return f"it is restarted in {max(0.0, (self.restart_at or 0.0) - time.monotonic()):.1f} s"
+        return f"restarting in {max(0.0, (self.restart_at or 0.0) - time.monotonic()):.1f} s"
 
     def schedule_restart(self, now: float) -> None:
         """Schedule a restart after a delay that doubles each time, until the child has run for `_SETTLED_SECONDS`."""
@@ -121,17 +128,17 @@ class ChildProcesses:
         self.children: dict[str, Child] = {}
 
     def add(self, name: str, launch: Launch, is_working: Callable[[], bool] | None = None) -> Child:
-        """Start a child, which `poll` restarts from now on. Raises what `launch` raises."""
+        """Start a child that `poll` will keep restarting. Exceptions from `launch` propagate."""
         child = self.children[name] = Child(name, launch, is_working)
         child.start(time.monotonic())
         return child
 
     def poll(self, now: float) -> list[Child]:
-        """The children that have exited since the last call; also restarts those whose restart is due."""
+        """Perform due restarts, and return the children that have exited since the last call."""
         return [child for child in self.children.values() if child.poll(now)]
 
     def running(self, names: Container[str] | None = None) -> dict[str, int]:
-        """Name -> process id of each running child, or of those among `names`."""
+        """Return the pid of each running child by name, optionally restricted to `names`."""
         children = [child for name, child in self.children.items() if names is None or name in names]
         return {child.name: child.process.pid for child in children if child.process and child.process.poll() is None}
 
@@ -141,7 +148,7 @@ class ChildProcesses:
             time.sleep(_POLL_SECONDS)
 
     def stop(self, names: Container[str], deadline: float) -> list[str]:
-        """Terminate children, and kill those left at the deadline; returns the names of the killed."""
+        """Send SIGTERM, then SIGKILL at the deadline. Returns the names of the children that had to be killed."""
         self._send(signal.SIGTERM, names)
         self.wait(names, deadline)
         killed = list(self.running(names))
@@ -160,17 +167,24 @@ class ChildProcesses:
     def _send(self, number: int, names: Container[str]) -> None:
         """Send a signal to the running children among `names` and to their descendants."""
         for pid in self.running(names).values():
-            with suppress(ProcessLookupError):  # it has exited meanwhile
+            with suppress(ProcessLookupError):  # already exited
                 os.killpg(pid, number)
 
 
 def spawn(
     command: list[str], stderr: Path, threads: int, more: Mapping[str, str] | None = None, cwd: Path | None = None
 ) -> subprocess.Popen[bytes]:
-    """Start a child in its own session; its output is appended to the file `stderr`.
+    """Start a child in its own session.
 
-    `threads` limits the threads of numeric libraries. `more` is added to its environment, which holds no other option
-    of `diloco`: all of them are in `command`. LimitReached if the system allows no more processes or files.
+    Args:
+        command: The program and its arguments.
+        stderr: File that the child's stdout and stderr are appended to.
+        threads: Thread limit for numerical libraries.
+        more: Extra environment variables. `diloco` options are not inherited from the environment.
+        cwd: Working directory.
+
+    Raises:
+        LimitReached: The system limit on processes or open files is reached.
     """
     limits = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), str(threads))
     environment = without_options(os.environ) | {"PYTHONFAULTHANDLER": "1", **limits, **(more or {})}
@@ -188,11 +202,11 @@ def spawn(
     except OSError as error:
         if not (reason := limit_of(error)):
             raise
-        raise LimitReached(f"a process of the run cannot be started ({error.strerror}): {reason}") from error
+        raise LimitReached(f"cannot start a process of the run ({error.strerror}): {reason}") from error
 
 
 def last_line(output: Path) -> str:
-    """The last line of a child's output that is not blank; "" if there is none."""
+    """Return the last non-blank line of a child's output, or "" if there is none."""
     with suppress(OSError):
         return output.read_text("utf-8", "replace").rstrip().rpartition("\n")[2]
     return ""

@@ -1,4 +1,4 @@
-"""The command of `diloco up -- COMMAND`, and the resources of each copy."""
+"""The user's command in `diloco up -- COMMAND`, and the GPUs assigned to each copy."""
 
 from __future__ import annotations
 
@@ -27,28 +27,28 @@ class Command:
     directory: Path
 
     def __post_init__(self) -> None:
-        """SettingError if the program cannot be executed."""
+        """Raise SettingError if the program is not executable."""
         program = self.for_learner("learner-1")[0]
         with suppress(OSError), chdir(self.directory):
             if shutil.which(program):
                 return
         script = program if program.endswith(".py") else "train.py"
         raise SettingError(
-            f"{program!r} is not an executable on PATH or in {self.directory}; give the whole command that trains, "
-            f"as in: diloco up -- python {script}"
+            f"{program!r} is not an executable on PATH or in {self.directory}; pass the full training command, "
+            f"for example: diloco up -- python {script}"
         )
 
     def for_learner(self, name: str) -> list[str]:
         return [word.replace("{learner}", name) for word in self.words]
 
     def save(self, folder: RunFolder) -> None:
-        """Store it for --resume. Only the owner can read the file, because arguments may contain secrets."""
+        """Save the command for --resume. Only the owner can read the file, because arguments may contain secrets."""
         rows = {"words": list(self.words), "directory": str(self.directory), "folder": _identity(folder)}
         write_text(folder.path / _FILE, json.dumps(rows), 0o600)
 
     @classmethod
     def load(cls, folder: RunFolder) -> Self | None:
-        """The stored command. None if the folder is a copy: resuming a downloaded run must not execute its code."""
+        """Load the saved command. Returns None for a copied folder: resuming a downloaded run must not run its code."""
         with suppress(OSError, ValueError, KeyError, TypeError, IndexError, RecursionError):
             rows = json.loads((folder.path / _FILE).read_text("utf-8"))
             if rows["folder"] == _identity(folder):
@@ -61,12 +61,12 @@ def _identity(folder: RunFolder) -> str:
 
 
 def visible_gpus(device: str) -> list[str]:
-    """The entries of CUDA_VISIBLE_DEVICES that --device selects. SettingError if it names no such device."""
+    """Return the CUDA_VISIBLE_DEVICES entries that --device selects. Raises SettingError for an invalid device."""
     if device == "cpu":
         return []
     match = re.fullmatch(r"cuda(?::(\d+))?", device)
     if match is None:
-        raise SettingError(f"--device {device} cannot be assigned to a command; give cpu, cuda or cuda:N, or omit it")
+        raise SettingError(f"--device {device} cannot be assigned to a command; use cpu, cuda or cuda:N, or omit it")
     listed = os.environ.get("CUDA_VISIBLE_DEVICES")
     if listed is None:
         import torch
@@ -80,7 +80,7 @@ def visible_gpus(device: str) -> list[str]:
 
 
 def split_gpus(gpus: list[str], copies: int) -> list[list[str]]:
-    """Give each copy the same number of neighbouring GPUs. If there are too few, copies share them round-robin."""
+    """Give each copy the same number of adjacent GPUs. If there are too few, copies share them round-robin."""
     if not gpus:
         return [[] for _ in range(copies)]
     each = max(1, len(gpus) // copies)

@@ -29,7 +29,7 @@ from .supervisor import Supervisor
 MAX_FAILURES = 3
 """Consecutive failures after which a copy is not restarted: a bug in the script would repeat forever."""
 HEALTHY_SECONDS = 600.0
-"""A copy that ran this long starts counting its failures again."""
+"""A copy's failure count is reset once it has run this long."""
 JOIN_NOTICE_SECONDS = 60.0
 _HOW_TO_JOIN = "the script must call decoupled_diloco.join(model, optimizer) or use DilocoCallback(), with no address"
 _ESCAPE_SEQUENCE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
@@ -37,14 +37,14 @@ _MAX_LINE_BYTES = 2**16
 
 
 class Tail:
-    """Reads the lines that are appended to a file from now on, as a terminal would leave them."""
+    """Reads lines as they are appended to a file, without terminal escape sequences."""
 
     def __init__(self, path: Path) -> None:
         self._path, self._partial = path, b""
         self._offset = path.stat().st_size if path.exists() else 0
 
     def lines(self, *, flush: bool = False) -> list[str]:
-        """The new complete lines; with `flush`, also an incomplete one. Of a progress bar, only its last state."""
+        """Return the new complete lines, plus a partial one if `flush`. Progress bars keep only their last state."""
         new = b""
         with suppress(FileNotFoundError), self._path.open("rb") as file:
             file.seek(self._offset)
@@ -59,9 +59,10 @@ class Tail:
 
 
 class CommandSupervisor(Supervisor):
-    """Starts the copies and passes their output to `show`. The syncer's log says which of them have joined.
+    """Starts the copies and forwards their output to `show`. Joins are read from the syncer's log.
 
-    Output during a stop stays in the log files: torchrun answers SIGTERM with a traceback, which would bury the cause.
+    Output during shutdown only goes to the log files: torchrun responds to SIGTERM with a traceback, which would bury
+    the real cause.
     """
 
     def __init__(self, prepared: Prepared, command: Command, show: Callable[[str], None]) -> None:
@@ -72,7 +73,7 @@ class CommandSupervisor(Supervisor):
         self._joining: dict[str, tuple[float, Silence]] = {}
         """Copies that have not joined since their last start, with the time of that start."""
         self._others: set[str] = set()
-        """Live learners with other names than the copies'."""
+        """Live learners that are not copies of the command."""
         self._has_final_model = False
         self._failures: Counter[str] = Counter()
         self._retired: set[str] = set()
@@ -80,7 +81,10 @@ class CommandSupervisor(Supervisor):
 
     @property
     def is_done(self) -> bool:
-        """There is no time limit, because a script may go on to evaluate, save or upload its model."""
+        """Whether the run has finished and all copies have exited.
+
+        There is no time limit, because a script may go on to evaluate, save or upload its model.
+        """
         return self.finished and len(self._retired) == len(self.learners)
 
     def _start_learners(self) -> None:
@@ -106,7 +110,8 @@ class CommandSupervisor(Supervisor):
         if gpus or config.device == "cpu":
             environment["CUDA_VISIBLE_DEVICES"] = ",".join(gpus)
         if config.learners > 1:
-            # torchrun reads its options from PET_*. In standalone mode it takes free ports, whatever its arguments say.
+            # torchrun reads its options from PET_*. In standalone mode it picks free ports, regardless of its
+            # arguments.
             environment |= {"MASTER_PORT": str(free_port()), "PET_STANDALONE": "1", "PET_LOCAL_ADDR": "127.0.0.1"}
         inherited = os.environ.get("OMP_NUM_THREADS", "")
         share = int(inherited) if inherited.isdecimal() else usable_cores() // (config.learners * max(1, len(gpus)))
@@ -132,7 +137,7 @@ class CommandSupervisor(Supervisor):
         if self.finished and not self.is_done:
             syncer = self.processes.children["syncer"]
             if self._joining and syncer.process is None and syncer.restart_at is None:
-                syncer.restart_at = now  # it serves the final model to the late copies
+                syncer.restart_at = now  # to serve the final model to late copies
             if not was_finished:
                 running = ", ".join(name for name in self.learners if name not in self._retired)
                 messages.append(f"the run has finished; waiting for {running} to exit")
@@ -146,7 +151,7 @@ class CommandSupervisor(Supervisor):
         for line in self._events.lines():
             try:
                 event = json.loads(line)
-            except ValueError:  # cut short by a full disk
+            except ValueError:  # truncated by a full disk
                 continue
             kind, name = event.get("event"), event.get("learner", "")
             if kind in ("finished", "already_finished"):
@@ -182,11 +187,11 @@ class CommandSupervisor(Supervisor):
         if self._has_final_model or child.code in (0, *PERMANENT_EXIT_CODES) or self._failures[name] >= MAX_FAILURES:
             child.restart_at, self.failure = None, problem
             self._retired.add(name)
-            return f"{problem}; it is not restarted"
+            return f"{problem}; it will not be restarted"
         return f"{name} exited ({child.describe_exit()}); {child.describe_restart()}"
 
     def _raise_without_learners(self) -> None:
-        """DilocoError if copies have exited for good, and the run would wait for them forever."""
+        """Raise DilocoError if so many copies have exited permanently that the run would wait forever."""
         remaining = len(self.learners) - len(self._retired) + len(self._others)
         needed = self.prepared.setup.settings.quorum if self.prepared.config.host is None else 1
         if self._retired and remaining < needed and not (self._has_final_model or self.finished):

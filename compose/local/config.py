@@ -1,4 +1,4 @@
-"""Options of `diloco up` for this machine, beside the settings of the run."""
+"""Machine-local options of `diloco up`, as opposed to the run's settings."""
 
 from __future__ import annotations
 
@@ -12,76 +12,86 @@ from ...common.errors import SettingError
 
 @dataclass(frozen=True, kw_only=True)
 class UpConfig(LocalOptions):
-    """Configuration of one `diloco up`: learners, hardware, text, ports and output."""
+    """Configuration of `diloco up`: learners, hardware, data, ports and output."""
 
     preset: PresetName = "decoupled"
-    """Group of settings; explicit options take precedence. decoupled: the defaults. streaming: a merge waits for all
-    learners. diloco: it waits for all learners, and merges the whole model at once."""
+    """Preset for several settings; explicit options override it. decoupled: the defaults. streaming: each merge waits
+    for all learners. diloco: like streaming, but merges the whole model at once.
+    """
     learners: int = setting(2, at_least=0)
-    """Number of learners on this machine. Further ones may join at any time. 0 = a hub that only others join."""
+    """Number of learners on this machine. More can join at any time. 0 = a hub for learners started elsewhere."""
     host: str | None = None
-    """Address on which the broker accepts learners from other machines, such as 0.0.0.0. They need the key file that
-    is created for them. Without it: this machine only, without keys."""
+    """Address on which the broker accepts remote learners, such as 0.0.0.0. A key file is created for them. By default,
+    only local connections are accepted, without keys.
+    """
     device: str = "cpu"
-    """Device on which learners compute: cpu, cuda (the visible GPUs, round-robin), or cuda:N (all on that GPU).
-    With a COMMAND the default is cuda, which divides the visible GPUs, if any, among its copies."""
+    """Training device: cpu, cuda (visible GPUs, round-robin) or cuda:N (all learners on that GPU). With a COMMAND, the
+    default is cuda, which splits any visible GPUs among the copies.
+    """
     threads: int = setting(0, at_least=0)
-    """CPU threads per learner. 0 = the number of cores, divided by the number of learners."""
+    """CPU threads per learner. 0 = the number of cores divided by the number of learners."""
     memory_gb: float = setting(0.0, at_least=0, at_most=10**6)
-    """Memory budget of the syncer in GB. State beyond it is kept in temporary files in the run's folder. 0 = three
-    quarters of the memory of the machine or container."""
+    """Syncer memory budget in GB. State beyond the budget spills to temporary files in the run's folder. 0 = 75% of the
+    machine's or container's memory.
+    """
     save_state: bool = True
-    """Built-in learners save their optimizer state and data position, and restore them after a restart."""
+    """Save the built-in learners' optimizer state and data position, and restore them after a restart."""
     eval_every: float = setting(15.0, above=0)
-    """Seconds between two evaluations of the global model on a small part of the validation text."""
+    """Seconds between evaluations of the global model on a sample of the validation data."""
     evaluator: bool = True
-    """Run an evaluator, which computes the loss of the global model on validation text."""
+    """Run an evaluator, which computes the global model's validation loss."""
     data: Path | None = None
-    """Text file, or folder of text files. Without it: the source of Python's standard library. With --model:
-    text, JSONL, CSV or Parquet files, or a dataset on the Hugging Face Hub as OWNER/NAME[:SUBSET[:SPLIT]]."""
+    """Training data: a text file or a folder of text files. Defaults to the source code of Python's standard library.
+    With --model: text, JSONL, CSV or Parquet files, or a dataset on the Hugging Face Hub as
+    OWNER/NAME[:SUBSET[:SPLIT]].
+    """
     init: Path | None = None
-    """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. Without it: a
-    new one."""
+    """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. Defaults to a newly
+    initialized model.
+    """
     directory: Path | None = None
-    """Folder of the run. Without it: runs/NAME."""
+    """Run folder. Defaults to runs/NAME."""
     storage: str = ""
-    """Shared folder or object store (s3://BUCKET/PREFIX, gs://, az://) for the run's checkpoints and log, from which
-    any machine can continue it. Without it: the run's folder."""
+    """Shared folder or object store (s3://BUCKET/PREFIX, gs://, az://) for the run's checkpoints and log, so that any
+    machine can resume the run. Defaults to the run's folder.
+    """
     resume: Path | None = None
-    """Name or folder of a stopped run to continue with its own settings; of these, only --steps can be raised."""
+    """Name or folder of a stopped run to resume. The run keeps its settings, except that --steps can be raised."""
     redis: str | None = None
-    """URL of a running Redis or Valkey, such as redis://HOST:6379/0. Without it: an embedded one is started."""
+    """URL of a running Redis or Valkey, such as redis://HOST:6379/0. By default, an embedded server is started."""
     redis_port: int = setting(0, at_least=0, at_most=65_535)
-    """TCP port of the embedded Redis. 0 = a free one."""
+    """TCP port of the embedded Redis. 0 = any free port."""
     broker_port: int = setting(0, at_least=0, at_most=65_535)
-    """TCP port of the broker. 0 = 5550, or the next free one."""
+    """TCP port of the broker. 0 = 5550, or the next free port."""
     tape: bool = False
     """Write an event tape (every decision and step boundary) to the run's folder, for `diloco replay`."""
     as_json: bool = False
-    """Print only the run's figures, as one line of JSON, to standard output; progress goes to standard error."""
+    """Print only the run's results to standard output, as one line of JSON. Progress goes to standard error."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.redis is not None and self.redis_port:
-            raise SettingError("--redis uses a running server and --redis-port starts one: give only one of them")
+            raise SettingError(
+                "--redis (an existing server) and --redis-port (an embedded server) are mutually exclusive"
+            )
         if self.resume is not None and self.directory is not None:
             raise SettingError("--resume already names the run's folder; omit --dir")
 
     @property
     def is_hub(self) -> bool:
-        """Whether learners that are started elsewhere are expected."""
+        """Whether the run expects learners that are started elsewhere."""
         return self.host is not None or not self.learners
 
     def check(self, settings: RunSettings) -> None:
-        """SettingError if this configuration and the run's settings contradict each other."""
+        """Raise SettingError if this configuration conflicts with the run's settings."""
         if settings.quorum > self.learners and not self.is_hub:
             raise SettingError(
-                f"--quorum {settings.quorum} is more than --learners {self.learners}: nothing would ever be merged; "
+                f"--quorum {settings.quorum} exceeds --learners {self.learners}, so nothing would ever be merged; "
                 "lower --quorum or raise --learners"
             )
 
     def remembered(self) -> dict[str, Any]:
-        """Plain values for settings.json, with which --resume continues."""
+        """Return the values that settings.json stores for --resume."""
         names = ("learners", "host", "device", "threads", "eval_every", "eval_device", "evaluator", "tape", "memory_gb")
         paths = {"data": self.data, "eval_data": self.eval_data, "init": self.init}
         absolute = {

@@ -1,4 +1,4 @@
-"""Export of a run's model file as a Hugging Face folder: a peft adapter, or a full model."""
+"""Export a run's model file as a Hugging Face folder: a peft adapter or a full model."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from ...syncer.storage.backend import open_storage, reported
 from ...syncer.storage.model_file import read_base
 
 _IMPORTS_CODE = ("auto_mapping", "megatron_config", "megatron_core")
-"""Entries of an adapter's configuration that name Python modules. The configuration came from a learner."""
+"""Adapter configuration entries that import Python modules. They are dropped because a learner supplied them."""
 _PLAIN_FILE = "export the tensors with --to FILE.safetensors"
 _SCRIPT_CHANGES = (
     "the run did not record changes that your script made to the tokenizer, the configuration or the frozen weights, "
@@ -45,8 +45,8 @@ def load_weights(model: nn.Module, file: Path) -> None:
         if spec := omitted.get(prefix + name):
             if not spec.has_values(base_digest(tensor)):
                 raise SettingError(
-                    f"this base model differs from the run's, first in {name}; give --model an unchanged copy of "
-                    f"{base.provenance.describe_base()}, or if the run quantized it, export the adapter"
+                    f"this base model differs from the run's, first in {name}; set --model to an unmodified copy "
+                    f"of {base.provenance.describe_base()}, or if the run quantized it, export the adapter"
                 )
             tensors[prefix + name] = tensor
     own = {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
@@ -91,7 +91,7 @@ def write_folder(run: RunFolder, file: Path, target: Path, model: str, *, merge:
             raise SettingError(f"{run.name} does not name a Hugging Face model; give it as --model, or {_PLAIN_FILE}")
         else:
             _write_model(source(weights=bool(base.tensors)), name, file, config, target)
-        for written in target.glob("*.safetensors"):  # the library makes them readable by their owner only
+        for written in target.glob("*.safetensors"):  # safetensors creates owner-only files
             written.chmod(next(target.glob("*config.json")).stat().st_mode)
     if task is None:
         echo(f"diloco: {_SCRIPT_CHANGES}", err=True)
@@ -131,7 +131,7 @@ def _add_tokenizer(source: Callable[..., Path], name: str, target: Path) -> None
 
 
 def _write_model(source: Path, name: str, file: Path, adapter: dict[str, Any], target: Path) -> None:
-    """Write a full model with the configuration and tokenizer in `source`. In f32, since bf16 rounds updates away."""
+    """Write a full model with the configuration and tokenizer in `source`. Uses f32: bf16 rounds updates away."""
     require("transformers", *(["peft"] if adapter else []))
     from transformers import GenerationConfig, modeling_utils  # noqa: F401 not imported on the meta device
 

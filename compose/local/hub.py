@@ -13,29 +13,29 @@ from ...common.run.folder import RunFolder
 from .ports import LOOPBACK
 
 REMOTE = "remote"
-"""Name of the key that remote learners share."""
+"""Name of the key shared by remote learners."""
 FIRST_LEARNER = "learner-1"
-"""The learner that may end the run."""
+"""The learner that is allowed to stop the run."""
 _LOOPBACK_OF = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104 only compared
 
 
 def local_host(host: str | None) -> str:
-    """The host at which the processes of this machine reach the broker."""
+    """Return the host that local processes use to reach the broker."""
     return _LOOPBACK_OF.get(host, host) if host else LOOPBACK
 
 
 def public_address(host: str, port: int) -> str:
-    """The broker's address for other machines."""
+    """Return the broker's address for other machines."""
     return str(Address(socket.gethostname() if host in _LOOPBACK_OF else host, port))
 
 
 def key_file(folder: RunFolder, name: str) -> Path:
-    """The key file of a process, created on first use. A resumed run keeps its keys, and a revoked key stays so."""
+    """Return a process's key file, creating it on first use. Resuming keeps existing keys and revocations."""
     path = folder.path / "learner.key" if name == REMOTE else folder.keys / f"{name}.key"
     if not path.exists():
         run = folder.setup().settings.run
         role: Role = "syncer" if name == "syncer" else "observer" if name == "evaluator" else "learner"
-        with suppress(SettingError):  # there is a grant only if its key file was removed
+        with suppress(SettingError):  # a grant exists only if the key file was deleted
             revoke(folder.keys, role=role, run=run, name=name)
         new_key(folder.keys, role=role, run=run, name=name, may_stop=name == FIRST_LEARNER).save(path)
     return path

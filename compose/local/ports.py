@@ -1,4 +1,4 @@
-"""Free TCP ports."""
+"""Find free TCP ports."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from ...common.errors import SettingError
 _TRIES = 500
 _LAST_PORT = 65_535
 _RANDOM_PORTS = range(20_000, 32_000)
-"""Below the ephemeral range: until a server binds its port, a connecting client might otherwise be given that port."""
+"""Below the ephemeral range, so that a client socket cannot take the port before the server binds it."""
 LOOPBACK = "127.0.0.1"
 _handed_out: deque[int] = deque(maxlen=1000)
 
 
 def free_port() -> int:
-    """A random free port on loopback, which this process has not handed out recently."""
+    """Return a random free loopback port that this process has not handed out recently."""
     for port in random.sample(_RANDOM_PORTS, 200):
         if port not in _handed_out and not is_taken(port):
             _handed_out.append(port)
@@ -32,21 +32,21 @@ def free_port() -> int:
 
 
 def broker_port(wanted: int, host: str = LOOPBACK) -> int:
-    """`wanted` itself, or if that is 0 the first free port from 5550 on. SettingError if `wanted` is in use."""
+    """Return `wanted`, or the first free port from 5550 if it is 0. Raises SettingError if `wanted` is in use."""
     if wanted:
         if is_taken(wanted, host):
             raise SettingError(
-                f"port {wanted} on {host} is taken; choose another --broker-port, or omit it to use a free one"
+                f"port {wanted} on {host} is in use; choose a different --broker-port, or omit it to use a free port"
             )
         return wanted
     for port in range(DEFAULT_PORT, DEFAULT_PORT + _TRIES):
         if not is_taken(port, host) and _claim(port):
             return port
-    raise SettingError(f"no free port found from {DEFAULT_PORT} on; give --broker-port")
+    raise SettingError(f"no free port found from {DEFAULT_PORT} upward; set --broker-port")
 
 
 def _claim(port: int) -> bool:
-    """Reserve `port` while this process runs; False if another `diloco up` has reserved it.
+    """Reserve `port` for the lifetime of this process. Returns False if another `diloco up` has reserved it.
 
     A port that is free now may belong to another run that is just starting, or whose broker is being restarted. Only
     processes that call this function see the reservation.
@@ -75,7 +75,7 @@ def port_of(url: object, host: str = LOOPBACK) -> int:
 
 
 def is_taken(port: int, host: str = LOOPBACK) -> bool:
-    """Whether `port` cannot be bound on `host`. SettingError if `host` is not an address of this machine."""
+    """Whether `port` cannot be bound on `host`. Raises SettingError if `host` is not a local address."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a port in TIME_WAIT may be bound again
         try:
@@ -83,7 +83,8 @@ def is_taken(port: int, host: str = LOOPBACK) -> bool:
         except (OSError, TypeError) as error:  # TypeError: a name that cannot be encoded
             if getattr(error, "errno", None) not in (errno.EADDRINUSE, errno.EACCES):
                 raise SettingError(
-                    f"--host {host} is not an address of this machine ({error}); 0.0.0.0 listens on all of them"
+                    f"--host {host} is not an address of this machine ({error}); use 0.0.0.0 to listen on all "
+                    "interfaces"
                 ) from error
             return True
     return False

@@ -1,4 +1,4 @@
-"""Preflight checks of `diloco up` and `diloco syncer`: all errors are found before anything is started or written."""
+"""Preflight checks for `diloco up` and `diloco syncer`, which report errors before anything is started or written."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ class Prepared:
     folder: RunFolder
     setup: Setup
     config: UpConfig
-    """With the broker's port chosen; with --resume, completed from the folder."""
+    """The configuration with its ports resolved and, for --resume, with the saved options filled in."""
     fresh: bool
-    """The folder was created by this command."""
+    """Whether this command created the folder."""
     lock: IO[bytes]
     """Held until this `diloco up` exits."""
     command: Command | None = None
-    """What the learners execute; None for the built-in learner."""
+    """The command that learners run; None for the built-in learner."""
 
     @property
     def local(self) -> LocalOptions:
@@ -82,9 +82,13 @@ def _check_task(setup: Setup, config: UpConfig) -> None:
 
 
 def prepare(given: Mapping[str, Any]) -> Prepared:
-    """Check everything and create the run's folder, or with --resume open it; SettingError if a check fails.
+    """Run all checks, then create the run's folder, or open it for --resume.
 
-    `given`: the options that were given on the command line or in the environment.
+    Args:
+        given: Options set on the command line or in the environment.
+
+    Raises:
+        SettingError: A check failed.
     """
     config = UpConfig.of(given)
     if config.resume is not None:
@@ -98,7 +102,7 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
     own_model = command is not None or not (config.learners or _task_options(given))
     if own_model:
         config = replace(config, evaluator=False, device=given.get("device", "cuda"))
-    elif config.model and not (config.data or config.eval_data):  # a hub whose learners have all the data
+    elif config.model and not (config.data or config.eval_data):  # only the remote learners have data
         config = replace(config, evaluator=False)
     learners = given.get("quorum") if config.is_hub else config.learners
     setup = new_setup({"run": new_name(), **given, "own_model": own_model}, learners, config.remembered())
@@ -111,7 +115,7 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
 
 
 def _task_options(given: Mapping[str, Any]) -> list[str]:
-    """The given options that only the built-in learner has a use for."""
+    """Return the given options that apply only to the built-in learner."""
     return [flag(name) for name in (*TaskSettings.types(), *LocalOptions.types(), "data") if name in given]
 
 
@@ -120,7 +124,9 @@ def _given_command(given: Mapping[str, Any], config: UpConfig) -> Command | None
         return None
     command = Command(given["command"], Path.cwd())
     if options := _task_options(given):
-        raise SettingError(f"{options[0]} is for the built-in learner; put your script's options after its command")
+        raise SettingError(
+            f"{options[0]} applies only to the built-in learner; put your script's options after its command"
+        )
     if not config.learners:
         raise SettingError("--learners 0 starts no copy of the command; raise --learners, or omit the command")
     return command
@@ -158,8 +164,8 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
         if folder.has_finished(setup.settings.steps):
             done = folder.summary().get("t")
             raise SettingError(
-                f"{folder.name} has finished its {done} steps; give a higher --steps to continue it "
-                f"(above {setup.settings.steps}), or show it with `diloco report {folder.name}`"
+                f"{folder.name} has finished its {done} steps; to continue it, raise --steps above "
+                f"{setup.settings.steps}, or view its results with `diloco report {folder.name}`"
             )
         if setup.task is None:
             config = replace(config, evaluator=False)
@@ -175,11 +181,17 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
 
 
 def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -> SyncerConfig:
-    """The configuration of a syncer, whose run's folder is created if it does not exist.
+    """Build a syncer's configuration, creating the run's folder if needed.
 
-    `given`: the options that were given on the command line or in the environment. SettingError if they are invalid or
-    contradict the run in the folder, or if Redis is unsuitable (unless `redis_is_checked`). A Redis that cannot be
-    reached is accepted, since it is only a view of the run: the registry reports that, and fills it once it answers.
+    An unreachable Redis is accepted, since Redis is only a view of the run: the registry reports the outage and
+    repopulates Redis when it is back.
+
+    Args:
+        given: Options set on the command line or in the environment.
+        redis_is_checked: Skip the Redis check.
+
+    Raises:
+        SettingError: The options are invalid or conflict with the existing run, or Redis is unsuitable.
     """
     key = held_key(given.get("key"), "syncer")
     storage, directory = given.get("storage", ""), given.get("directory")
@@ -197,11 +209,13 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
         setup = continued_setup(f"--storage {storage}" if is_new else folder.name, before, given)
         if key is not None and key.run != setup.settings.run:
             raise SettingError(
-                f"{folder.name} holds run {setup.settings.run}, but the key is for run {key.run}; "
-                "give another --dir or --key"
+                f"{folder.name} holds run {setup.settings.run}, but the key is for run {key.run}; use a different "
+                "--dir or --key"
             )
         if given.get("own_model") and setup.task is not None:
-            raise SettingError(f"{folder.name} trains the built-in model; omit --own-model, or choose another --run")
+            raise SettingError(
+                f"{folder.name} trains the built-in model; omit --own-model, or choose a different --run"
+            )
         if "data" in given:
             check_text(folder, setup, given["data"])
     if given.get("redis") and not redis_is_checked:
@@ -218,10 +232,11 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
 
 
 def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str, Any] | None = None) -> Setup:
-    """The setup of a new run: the `given` options, then those of its preset, for `learners` learners, then defaults.
+    """Build the setup of a new run. `given` options override the preset for `learners`, which overrides the defaults.
 
-    SettingError if an option is invalid, a file or the text cannot be used, or the model has too few tensors for
-    --fragments.
+    Raises:
+        SettingError: An option is invalid, a file or the data is unusable, or the model has too few tensors for
+            --fragments.
     """
     options = {**preset(given.get("preset", "decoupled"), learners), **given}
     for name in ("init", "own_model"):
@@ -232,13 +247,13 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
         from ...syncer.storage.model_file import check_model_file
 
         check_model_file(given["init"])
-    if settings.outer_optimizer != RunSettings.outer_optimizer:  # the default needs no look, which would load torch
+    if settings.outer_optimizer != RunSettings.outer_optimizer:  # the default needs no check, which would load torch
         from ...syncer.model.outer_optimizer import make_outer_optimizer
 
         make_outer_optimizer(settings)
     if given.get("own_model"):
         if "data" in given:
-            raise SettingError("learners of --own-model have their own text; omit --data")
+            raise SettingError("with --own-model, learners load their own data; omit --data")
         return Setup(settings=settings, task=None, local=local, open_length="steps" not in given)
     if task.model:  # learners may have different data, and a syncer must not load the model
         return Setup(settings=settings, task=task, local=local)
@@ -252,9 +267,10 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
 
 
 def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup:
-    """The setup with which the run in `where` continues: its own, with --steps raised if they are `given`.
+    """Return the setup for resuming the run in `where`: its saved setup, with --steps raised if `given`.
 
-    SettingError if another given option would change the run.
+    Raises:
+        SettingError: Any other given option would change the run.
     """
     implied = preset(given.get("preset", "decoupled"), setup.settings.quorum)
     if any(name not in given and getattr(setup.settings, name) != value for name, value in implied.items()):
@@ -281,31 +297,36 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup
 
 
 def check_text(folder: RunFolder, setup: Setup, data: Path | None) -> None:
-    """SettingError if `data` is not the text that the run in `folder` was started with."""
+    """Raise SettingError if `data` is not the corpus that the run in `folder` was started with."""
     if setup.task is None or (not setup.task.model and _hash_text(data, setup.task) != setup.data_hash):
-        text = "the standard library here" if data is None else f"--data {data}"
-        raise SettingError(f"{text} is not the text that {folder.name} was started with; give that one as --data")
+        text = "this machine's standard library" if data is None else f"--data {data}"
+        raise SettingError(
+            f"{text} is not the corpus that {folder.name} was started with; pass the original corpus as --data"
+        )
 
 
 def _hash_text(data: Path | None, task: TaskSettings) -> str:
-    """SHA-256 of the task's data; SettingError if it is missing or too small."""
+    """Return the SHA-256 of the task's data. Raises SettingError if the data is missing or too small."""
     from ...learner.task.catalogue import make_task
 
     return make_task(task, data).data.sha256
 
 
 def new_name(now: datetime | None = None) -> str:
-    """A name, from date and time, that no run under `runs/` has."""
+    """Return a timestamped run name that is not yet used under `runs/`."""
     name = f"run-{now or datetime.now().astimezone():%Y%m%d-%H%M%S}"
     numbered = (name if number == 1 else f"{name}-{number}" for number in count(1))
     return next(candidate for candidate in numbered if not (RUNS / candidate).exists())
 
 
 def _with_ports(config: UpConfig, run: str, former: Mapping[str, Any]) -> UpConfig:
-    """`config` with its ports chosen: those of the `former` run.json, unless others are given or they are taken, since
-    learners that were started separately, and users, still expect broker and Redis there.
+    """Return `config` with its ports resolved.
 
-    SettingError if a given port is taken or the given Redis is unsuitable.
+    The ports in the `former` run.json are reused unless they are overridden or in use, since users and separately
+    started learners still expect the broker and Redis there.
+
+    Raises:
+        SettingError: A given port is in use, or the given Redis is unsuitable.
     """
     host = config.host or LOOPBACK
     broker, store = port_of(former.get("broker"), local_host(host)), port_of(former.get("redis"))
@@ -316,12 +337,14 @@ def _with_ports(config: UpConfig, run: str, former: Mapping[str, Any]) -> UpConf
     elif not config.redis_port and store and not is_taken(store):
         config = replace(config, redis_port=store)
     elif config.redis_port and is_taken(config.redis_port):
-        raise SettingError(f"port {config.redis_port} on 127.0.0.1 is taken; choose another --redis-port, or omit it")
+        raise SettingError(
+            f"port {config.redis_port} on 127.0.0.1 is in use; choose a different --redis-port, or omit it"
+        )
     return replace(config, broker_port=broker_port(config.broker_port, host))
 
 
 def _lock(folder: RunFolder) -> IO[bytes]:
     lock = folder.lock()
     if lock is None:
-        raise SettingError(f"{folder.name} is up already; stop that `diloco up` first")
+        raise SettingError(f"{folder.name} is already running; stop that `diloco up` first")
     return lock

@@ -31,7 +31,7 @@ def main(parent: int, command: list[str]) -> None:
         time.sleep(_POLL_SECONDS)
     with suppress(OSError):
         os.killpg(leader, signal.SIGKILL)
-    while _kill_marked(f"{_MARKER}={token}".encode()):  # again, since one may have forked during the scan
+    while _kill_marked(f"{_MARKER}={token}".encode()):  # repeat, since a process may have forked during the scan
         time.sleep(_POLL_SECONDS)
 
 

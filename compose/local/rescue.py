@@ -24,7 +24,7 @@ def rescue_config(given: Mapping[str, Any]) -> SyncerConfig:
     folder = RunFolder((given.get("directory") or RUNS / check_name("--run", run or RunSettings.run)).absolute())
     local = _local_setup(folder) or Setup(settings=RunSettings(run=run or RunSettings.run), task=None)
     if run not in ("", local.settings.run):
-        raise SettingError(f"{folder.name} holds run {local.settings.run}, not {run}; give a different --dir")
+        raise SettingError(f"{folder.name} holds run {local.settings.run}, not {run}; use a different --dir")
     storage = external_location(folder, given.get("storage") or local.storage)
     known = {"settings": local.settings, "task": None, "storage": storage, "directory": folder.path / "global"}
     return SyncerConfig.of({**given, **known})
@@ -42,9 +42,9 @@ def rescue_run(config: SyncerConfig, exclude: Collection[str], timeout_seconds: 
         (folder.path / "logs").mkdir(exist_ok=True)
         folder.write_setup(replace(setup, storage=config.storage, local=before.local if before else None))
     except OSError as error:
-        raise SettingError(f"cannot write {folder.name}: {error.strerror}; give a different --dir") from error
+        raise SettingError(f"cannot write {folder.name}: {error.strerror}; use a different --dir") from error
     finally:
-        with suppress(OSError):  # after a refusal, a syncer must find a new folder empty
+        with suppress(OSError):  # if the rescue was refused, a later syncer must find a new folder empty
             config.directory.rmdir()
     return replace(config, settings=setup.settings, task=setup.task, data_hash=setup.data_hash)
 

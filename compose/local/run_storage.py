@@ -41,13 +41,13 @@ def external_location(folder: RunFolder, given: str) -> str:
     """Normalize --storage; '' stands for the default location."""
     location = storage_location(given) if given else ""
     if location and folder.path.is_relative_to(location):
-        raise SettingError(f"--storage {location} contains the run's folder; choose a different one, or another --dir")
+        raise SettingError(f"--storage {location} contains the run's folder; choose a different --storage or --dir")
     _refuse_run_folder(location)
     return "" if location == str(folder.path / "global") else location
 
 
 def _refuse_run_folder(location: str) -> None:
-    """A run's folder has a settings.json too, but no checkpoints next to it: the run would start from scratch."""
+    """Reject a run's folder as storage: it has a settings.json but no checkpoints, so the run would start over."""
     folder = RunFolder(Path(location))
     if folder.path.is_absolute() and folder.holds_run and (folder.path / "logs").is_dir():
         raise SettingError(f"--storage {location} is a run's folder; its storage is {folder.storage_location}")
@@ -56,9 +56,9 @@ def _refuse_run_folder(location: str) -> None:
 def create_run(path: Path, setup: Setup, given: str, *, is_stored: bool = False) -> RunFolder:
     """Create a run's folder, and reserve --storage `given` unless the run `is_stored` there already."""
     try:
-        os.fsencode(path.absolute()).decode("utf-8")  # safetensors, with which the model is read, opens no other
+        os.fsencode(path.absolute()).decode("utf-8")  # safetensors can only open UTF-8 paths
     except UnicodeDecodeError as error:
-        raise SettingError(f"the name of {path} is not valid UTF-8; give another directory") from error
+        raise SettingError(f"the name of {path} is not valid UTF-8; choose a different directory") from error
     setup = replace(setup, storage=external_location(RunFolder(path.absolute()), given))
     folder = RunFolder.create(path, setup)
     try:
@@ -161,6 +161,6 @@ def borrowed_folder(given: str, run: str, to: Path | None) -> Iterator[RunFolder
 
 
 def check_run_name(stored: Setup, run: str) -> None:
-    """Raise SettingError if `run` is a name, and not that of the stored run."""
+    """Raise SettingError if `run` is a name that differs from the stored run's."""
     if run not in ("", stored.settings.run) and "/" not in run:
         raise SettingError(f"{stored.storage} holds the run {stored.settings.run}, not {run}; check --storage")

@@ -1,4 +1,4 @@
-"""Stop request: the first SIGINT, SIGTERM or SIGHUP asks for a graceful stop; the second kills the children."""
+"""Signal handling: the first SIGINT, SIGTERM or SIGHUP requests a graceful stop; the second kills the children."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ...common.process.signals import handle_stop_signals, stop_exit_code
 
 
 class StopRequest:
-    """Handles stop signals inside its `with` block. The second signal calls `on_second` and ends the process."""
+    """Handles stop signals inside its `with` block. The second signal calls `on_second` and exits the process."""
 
     def __init__(self) -> None:
         self.requested = False
@@ -34,7 +34,7 @@ class StopRequest:
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         if not self.requested:
             self.requested = True
-        elif number != signal.SIGHUP:  # a closing terminal may send it twice: no second request
+        elif number != signal.SIGHUP:  # a closing terminal may send SIGHUP twice
             self.on_second()
             if sys.stderr.isatty():
                 shown = f"\x1b[?25h\n{self.second_message}\n"  # the live display has hidden the cursor

@@ -33,18 +33,17 @@ from .run_storage import ABSENT, may_have_begun
 log = get_logger("up")
 
 FALSE_STARTS = 5
-"""Consecutive false starts of a process after which a run without any merge is given up. (The evaluator does not count:
-no other process waits for it.)"""
-FALSE_STARTS_LATER = 10
-"""The same after the first merge, for a process that the run needs: two to three minutes, with the back-off."""
-_SYNCER_STOP_SECONDS, _LEARNERS_STOP_SECONDS, _REST_STOP_SECONDS = 600.0, 2.0, 1.0
-"""Maximum time for each group, one after the other, when a stop is requested. The syncer saves about 1 GB for
-a model of 100 million parameters.
+"""Consecutive false starts of a process after which a run without any merge is aborted. The evaluator is exempt, since
+no other process waits for it.
 """
+FALSE_STARTS_LATER = 10
+"""The limit after the first merge, for processes that the run needs: two to three minutes with backoff."""
+_SYNCER_STOP_SECONDS, _LEARNERS_STOP_SECONDS, _REST_STOP_SECONDS = 600.0, 2.0, 1.0
+"""Shutdown timeout of each group, in order. The syncer saves about 1 GB per 100 million parameters."""
 _LEARNERS_SAVE_SECONDS = 30.0
-"""The same for learners that may be saving their state."""
+"""Shutdown timeout for learners that may be saving their state."""
 _LEARNERS_FINISH_SECONDS, _EVALUATOR_FINISH_SECONDS = 20.0, 120.0
-"""Maximum time for learners and evaluator to exit by themselves after the syncer has finished."""
+"""How long the learners and the evaluator get to exit on their own after the syncer has finished."""
 
 
 def learner_devices(device: str, learners: int) -> list[str]:
@@ -52,13 +51,13 @@ def learner_devices(device: str, learners: int) -> list[str]:
     if device == "cuda":
         import torch
 
-        if gpus := torch.cuda.device_count():  # without any, the learners report why CUDA is unavailable
+        if gpus := torch.cuda.device_count():  # without GPUs, the learners report why CUDA is unavailable
             return [f"cuda:{index % gpus}" for index in range(learners)]
     return [device] * learners
 
 
 class Supervisor:
-    """The processes of one run."""
+    """Starts, restarts and stops the processes of one run."""
 
     def __init__(self, prepared: Prepared) -> None:
         self.prepared, self.folder = prepared, prepared.folder
@@ -68,16 +67,16 @@ class Supervisor:
         self.redis = prepared.config.redis or ""
         """URL of Redis; "" until the embedded one has started."""
         self.inputs = _options(model=prepared.local.model, data=prepared.config.data)
-        """Options of learners and evaluator that name the run's files on this machine."""
+        """Learner and evaluator options that point to the run's local files."""
         self.notes: list[str] = []
-        """Shown at the start."""
+        """Notes printed at startup."""
         self.failure = ""
-        """Why `diloco up` fails even if the run finishes."""
+        """Error that makes `diloco up` fail even if the run finishes."""
         self.faults = 0
         self.finished = False
         """The syncer has exited and the run is finished."""
         self._published_pids: dict[str, int] | None = {}
-        """Process ids in run.json; None while it could not be written."""
+        """Pids last written to run.json; None if the write failed."""
         self._has_merged = False
         self._needs_rescue = False
         """The syncer has lost its storage. The user's `diloco rescue` takes its place."""
@@ -86,7 +85,7 @@ class Supervisor:
         self._given_up: set[str] = set()
         """Learners that have diverged."""
         self._joins_before: dict[str, int] = {}
-        """Name -> `_joins` at the last start of that process."""
+        """Each process's `_joins` count at its last start."""
 
     @property
     def has_begun(self) -> bool:
@@ -106,7 +105,7 @@ class Supervisor:
 
     # --- start -------------------------------------------------------------------------------------------------------
     def start(self) -> None:
-        """Start all processes; the learners before the evaluator, since training begins with them."""
+        """Start all processes. Learners start before the evaluator, so that training begins sooner."""
         config = self.prepared.config
         if config.redis is None:
             store = EmbeddedRedis(self.folder.path / "logs", config.redis_port)
@@ -161,8 +160,9 @@ class Supervisor:
         self.processes.add(name, launch, (lambda: self._has_joined(name)) if kind == "learner" else None)
 
     def write_run_map(self) -> None:
-        """Write run.json: addresses and process ids, for `diloco status` and for users. If that fails, as on a full
-        disk, the run continues and each check tries again.
+        """Write addresses and pids to run.json, for `diloco status` and for users.
+
+        If the write fails, for example on a full disk, the run continues and the next check retries.
         """
         pids = self.processes.running()
         rows = {
@@ -185,9 +185,16 @@ class Supervisor:
 
     # --- running -----------------------------------------------------------------------------------------------------
     def check_processes(self, *, merged: bool) -> list[str]:
-        """Detect exits and restart processes; returns one sentence per event.
+        """Detect exits and restart processes.
 
-        `merged`: whether anything has been merged in this run. SettingError or DilocoError if the run cannot continue.
+        Args:
+            merged: Whether the run has merged anything yet.
+
+        Returns:
+            One message per event.
+
+        Raises:
+            DilocoError: The run cannot continue.
         """
         self._has_merged |= merged
         exited = self.processes.poll(time.monotonic())
@@ -213,7 +220,8 @@ class Supervisor:
             and RESCUE in self._last_error("syncer")
             and self.folder.summary().get("state") != "finished"
         ):
-            # Giving up would stop the learners, which a rescue needs. The next syncer finds out if the storage is lost.
+            # Aborting would stop the learners, which a rescue needs. The next syncer detects whether the storage is
+            # lost.
             child.schedule_restart(time.monotonic())
             return f"syncer was stopped while its storage was unavailable; {child.describe_restart()}"
         if _has_failed(child.code):
@@ -223,7 +231,7 @@ class Supervisor:
             self._raise_if_pointless(child, merged)
             self._count_fault(child)
             if child.name in self._given_up:
-                return f"{child.name} failed and is not restarted: {self._last_error(child.name)}"
+                return f"{child.name} failed and will not be restarted: {self._last_error(child.name)}"
             return f"{child.name} died ({child.describe_exit()}); {child.describe_restart()}"
         if child.name == "syncer" and self.folder.summary().get("state") == "finished":
             self.finished = True
@@ -288,12 +296,12 @@ class Supervisor:
         ):
             resume = f"; once fixed, continue with `diloco up --resume {self.folder.name}`" if merged else ""
             raise DilocoError(
-                f"{name} failed {child.false_starts} times in a row right after its start ({child.describe_exit()}); "
-                f"its last line of output: {sentence or 'none'} (all output: {self.folder.stderr(name)}){resume}"
+                f"{name} failed {child.false_starts} times in a row at startup ({child.describe_exit()}); last "
+                f"line of output: {sentence or 'none'} (full output: {self.folder.stderr(name)}){resume}"
             )
 
     def _is_blocked_by(self, name: str) -> bool:
-        """Whether the run cannot continue without `name`. A single learner is needed only if no other one can start."""
+        """Whether the run cannot continue without `name`. A learner is required only if no other learner can start."""
         needed = set(self.learners) - self._given_up if name in self.learners else {name}
         return all(self.processes.children[each].false_starts >= FALSE_STARTS_LATER for each in needed)
 
@@ -307,7 +315,7 @@ class Supervisor:
         for child in self.processes.children.values():
             child.restart_at = None
         late = [name for name in (*self.learners, "evaluator") if not self._has_joined(name)]
-        self.processes.stop(late, now + _LEARNERS_STOP_SECONDS)  # the syncer no longer answers them
+        self.processes.stop(late, now + _LEARNERS_STOP_SECONDS)  # the syncer no longer responds to them
         self.processes.wait(self.learners, now + _LEARNERS_FINISH_SECONDS, is_interrupted)
         self.processes.wait(["evaluator"], now + _EVALUATOR_FINISH_SECONDS, is_interrupted)
         for child in self.processes.poll(time.monotonic()):
@@ -325,7 +333,7 @@ class Supervisor:
         return 0
 
     def stop(self) -> None:
-        """Stop the syncer, which first finishes its round and saves; then learners; then the rest."""
+        """Stop the syncer (which finishes its round and saves), then the learners, then the rest."""
         killed = self.processes.stop(["syncer"], time.monotonic() + _SYNCER_STOP_SECONDS)
         saving = [name for name in self.learners if self.prepared.command is not None or self._has_joined(name)]
         others = [name for name in (*self.learners, "evaluator") if name not in saving]
@@ -338,7 +346,7 @@ class Supervisor:
         self.finished = self.folder.summary().get("state") == "finished"
 
     def check_saved(self) -> None:
-        """SaveFailed if the syncer, when stopped, did not exit successfully."""
+        """Raise SaveFailed if the stopped syncer did not exit successfully."""
         if self._needs_rescue:
             raise SaveFailed("the syncer lost its storage; if `diloco rescue` has replaced it, stop that command too")
         process = self.processes.children["syncer"].process
@@ -350,7 +358,7 @@ class Supervisor:
 
 
 def _options(**values: object) -> list[str]:
-    """Command-line options for the values that are set."""
+    """Convert the non-empty values to command-line options."""
     return [word for name, value in values.items() if value for word in (flag(name), str(value))]
 
 

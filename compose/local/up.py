@@ -40,7 +40,12 @@ _DISPLAY_SECONDS = 1.0
 def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
     """Check and prepare the run, supervise its processes until it finishes or is stopped, and report.
 
-    `given`: the options that were given on the command line or in the environment. Returns the exit code.
+    Args:
+        given: Options set on the command line or in the environment.
+        logging: The global logging options.
+
+    Returns:
+        The exit code.
     """
     as_json = bool(given.get("as_json"))
     if not as_json:
@@ -80,7 +85,7 @@ def _supervisor_of(prepared: Prepared, console: PlainConsole) -> Supervisor:
 def _begin_log(prepared: Prepared, logging: Mapping[str, Any]) -> None:
     file = logging["log_file"] or prepared.folder.log("up")
     configure("up", json_file=file, level=logging["log_level"], terminal=False)
-    with suppress(FileNotFoundError):  # that of an earlier part of the run must not be taken for this one's
+    with suppress(FileNotFoundError):  # a summary from before the resume must not be mistaken for a new one
         (prepared.folder.path / "summary.json").unlink()
 
 
@@ -97,7 +102,7 @@ def _serve(supervisor: Supervisor, stop_request: StopRequest, console: PlainCons
                 display.note("all steps are done; evaluating the final model")
             supervisor.finish(is_interrupted=lambda: stop_request.requested)
         else:
-            display.note("stopping: finishing the open round and saving (Ctrl-C again kills the run)")
+            display.note("stopping: finishing the open round and saving (press Ctrl-C again to kill the run)")
             supervisor.stop()
             supervisor.check_saved()
 
@@ -118,7 +123,7 @@ def _print_start(supervisor: Supervisor, console: PlainConsole) -> None:
 
 
 def _how_to_join(supervisor: Supervisor) -> list[str]:
-    """Lines with the command that adds a learner. A user's command is not repeated, since it may contain secrets."""
+    """Return the lines that explain how to add a learner. The user's command is omitted: it may contain secrets."""
     config, options, lines = supervisor.prepared.config, {"broker": supervisor.broker}, []
     if config.host is not None:
         key, port = display_path(key_file(supervisor.folder, REMOTE)), config.broker_port
@@ -137,7 +142,10 @@ def _how_to_join(supervisor: Supervisor) -> list[str]:
 
 
 def join_inputs(task: TaskSettings, config: UpConfig) -> list[str]:
-    """The options for what a run cannot supply: data, and a model in a folder. Other machines have their own paths."""
+    """Return the options for inputs that the run cannot supply: data, and a local model folder.
+
+    Remote machines get placeholders, since their paths differ.
+    """
     is_remote, data = config.host is not None, config.data
     words = ["--model", "FOLDER" if is_remote else task.model] if task.model and not task.model_commit else []
     if data is not None or task.model:
@@ -181,7 +189,7 @@ def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConso
     elif supervisor.finished:
         console.print(f"finished; show its results with: diloco report {shlex.quote(folder.name)}", soft_wrap=True)
     elif config.host is None and _remove_if_never_started(supervisor):  # a key may have been handed out already
-        console.print("stopped before any training; its folder is removed")
+        console.print("stopped before training began; the run's folder was removed")
     else:
         console.print(f"stopped at step {final.figures.step or 0}; {_how_to_continue(supervisor)}", soft_wrap=True)
     if config.as_json:
@@ -193,11 +201,11 @@ def _how_to_continue(supervisor: Supervisor) -> str:
 
 
 def _deliver(line: str, name: str) -> None:
-    """Print the JSON line of `diloco up --json`; DilocoError if that fails. The run has already been saved."""
+    """Print the JSON line of `diloco up --json`. Raises DilocoError on failure; the run is already saved."""
     try:
         deliver(line + "\n")
     except OSError as error:
         raise DilocoError(
-            f"the figures of {name} could not be written to standard output: {error.strerror}; the run is saved, and "
+            f"cannot write the results of {name} to standard output: {error.strerror}; the run is saved, and "
             f"`diloco status {shlex.quote(name)} --json` prints them again"
         ) from error

@@ -1,1 +1,1 @@
-"""`diloco doctor`: checks whether this machine can take part in a run. Start with diagnose.py."""
+"""`diloco doctor`: checks whether this machine can join a run. Start with diagnose.py."""

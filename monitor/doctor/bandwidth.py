@@ -23,7 +23,7 @@ class Rate(NamedTuple):
 
     bytes_per_second: float
     is_lower_bound: bool = False
-    """`MAX_BYTES` were transferred before TCP could reach its full speed."""
+    """Whether `MAX_BYTES` was reached before TCP got up to full speed."""
 
 
 class RateMeter:
@@ -45,7 +45,7 @@ class RateMeter:
         return self._delivered[-1][0]
 
     def next_size(self, now: float) -> int:
-        """Return the bytes of the probe to send now; 0 to wait."""
+        """Return the size in bytes of the probe to send now, or 0 to wait."""
         delivered = self._delivered[-1][1]
         recent = delivered - self._last_before(now - self._rtt_seconds - JITTER_SECONDS)[1]
         window = max(MIN_WINDOW_BYTES, 2 * recent)
@@ -64,7 +64,7 @@ class RateMeter:
         return (now >= self._ends or self._sent >= MAX_BYTES) and 0 < self._sent == self._delivered[-1][1]
 
     def rate(self) -> Rate:
-        """Return the rate in the second half of a measurement that is done."""
+        """Return the rate over the second half of a completed measurement."""
         end, total = self._delivered[-1]
         middle, before = self._last_before((self._began + end) / 2)
         is_cut_short = total >= MAX_BYTES and end - self._began < ROUND_TRIPS * self._rtt_seconds

@@ -1,4 +1,4 @@
-"""The result of a check, and the checks that judge versions, runs and links. No I/O."""
+"""The result type of a check, and the checks for versions, runs and links. No I/O."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def check_run(runs: Mapping[str, Beat | Version], wanted: str, *, required: bool
         message = f"no heartbeat of {f'run {wanted}' if wanted else 'any run'} arrived; is the syncer running?"
         return Check("run", "fail" if required else "warn", message, exit_code=PeerLost.exit_code)
     if len(runs) > 1:
-        return Check("run", "warn", f"several runs are here: {first_names(sorted(runs))}; choose one with --run")
+        return Check("run", "warn", f"the broker has several runs: {first_names(sorted(runs))}; choose one with --run")
     ((name, beat),) = runs.items()
     if isinstance(beat, Version):
         return Check("run", "skip", f"the heartbeats of {name} use a different protocol", {"run": name})

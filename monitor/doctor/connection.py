@@ -58,7 +58,7 @@ class Connection:
         self.runs: dict[str, Beat | Version] = {}
         """The newest heartbeat of each run, or only its syncer's version if that uses a different protocol."""
         self.is_cancelled = False
-        """Set by another thread to end `contact` early."""
+        """Set by another thread to abort `contact`."""
         name = f"{key.name if key else 'doctor'}-{secrets.token_hex(3)}"  # several machines may share the key
         self._name = key.name if key and not NAME_PATTERN.fullmatch(name) else name
         # The broker counts each new topic against the key's subscriptions, and health checks repeat for days.
@@ -114,7 +114,10 @@ class Connection:
         if unresolved := unresolved_of(self._sockets):
             return unresolved
         if not any(uplink.proven for uplink in self._up.values()):
-            return f"no broker answers at {self.address}; is it running, and are the address and the firewall right?"
+            return (
+                f"no broker responds at {self.address}; check that it is running, and check the address and the "
+                "firewall"
+            )
         planes = " and ".join(plane.name.lower() for plane in Plane if not self.round_trips[plane])
         remedy = "check that it has this machine's version, or retry with a longer --timeout"
         return f"the broker at {self.address} answers, but no {planes} message returned; {remedy}"
@@ -147,7 +150,7 @@ class Connection:
         return meter.rate()
 
     def _wait(self, done: Callable[[], bool], request: Callable[[], object] = bool, seconds: float = 0.0) -> None:
-        """Receive until `done` or the timeout, and call `request` at intervals."""
+        """Receive until `done` returns True or the timeout expires, calling `request` periodically."""
         due = time.monotonic()
         deadline = due + (seconds or self.timeout_seconds)
         while not (done() or self.is_cancelled) and (now := time.monotonic()) < deadline:

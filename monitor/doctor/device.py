@@ -1,4 +1,4 @@
-"""Checks a learner's data path on one device: capture, encoding and adoption must give the bits of a CPU reference.
+"""Checks a learner's data path on one device: capture, encoding and adoption must match a CPU reference bit for bit.
 
 The model is small, but the code, the threads and the CUDA streams are those of a learner.
 """

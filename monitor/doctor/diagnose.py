@@ -86,7 +86,7 @@ def _checks(
             message = f"{connection.silence()} (waited {connection.timeout_seconds:g} s)"
             yield Check("broker", "fail", message, exit_code=PeerLost.exit_code)
         return
-    rtt_seconds = min(connection.round_trips[Plane.CONTROL])  # the others may include a wait for a core
+    rtt_seconds = min(connection.round_trips[Plane.CONTROL])  # slower samples may include scheduling delays
     rtt_ms = round(1000 * rtt_seconds, 1)
     yield Check("broker", "ok", f"{connection.address} answers, round trip {rtt_ms:g} ms", {"rtt_ms": rtt_ms})
 

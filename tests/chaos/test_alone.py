@@ -69,7 +69,7 @@ def test_a_port_that_another_process_has_is_named_and_nothing_is_begun(tmp_path:
         taken.listen()
         with Run(tmp_path, option, str(port)) as run:
             assert run.wait() == 2
-            assert f"port {port} on 127.0.0.1 is taken" in run.error_sentence
+            assert f"port {port} on 127.0.0.1 is in use" in run.error_sentence
             assert option in run.error_sentence
         assert not run.folder.path.exists()
 

@@ -163,7 +163,7 @@ def test_a_finished_run_is_not_resumed(finished: Run) -> None:
     steps = finished.figures["steps"]
     with Process(finished.place, "up", "--resume", "runs/it") as again:
         assert again.wait() == 2
-        assert f"has finished its {steps} steps; give a higher --steps to continue it" in again.error_sentence
+        assert f"has finished its {steps} steps; to continue it, raise --steps above {steps}" in again.error_sentence
 
 
 # --- its tape --------------------------------------------------------------------------------------------------------

@@ -150,7 +150,7 @@ def test_a_rejection_is_distinguished_from_silence(tmp_path: Path) -> None:
     assert [exit_code([check]) for check in (without, needless, silent)] == [2, 2, 3]
     assert "requires a key: give --key FILE" in without.message
     assert f"does not use keys: omit --key {file}" in needless.message
-    assert silent.message.startswith("no broker answers at tcp://127.0.0.1:")
+    assert silent.message.startswith("no broker responds at tcp://127.0.0.1:")
 
 
 def test_invalid_arguments_are_rejected_at_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -215,7 +215,7 @@ def test_a_health_check_reads_the_environment_and_needs_only_the_broker_s_librar
     assert healthy.stdout.startswith(f"ok    broker     {address} answers, round trip ")
     unhealthy = command(absent, "--quick", "--require-run", "--timeout", "0.2", **environment)
     assert unhealthy.returncode == 3
-    assert unhealthy.stdout.startswith("FAIL  broker     no broker answers at ")
+    assert unhealthy.stdout.startswith("FAIL  broker     no broker responds at ")
     assert command(absent, "--device", "cpu").stderr.startswith("diloco: --device needs PyTorch")
 
 

@@ -93,4 +93,4 @@ def test_a_learner_key_may_end_the_run_only_if_granted(
         assert may_stop(key) == bool(rule.fits(f"it/stop/{name}/".encode())) == (name == "owner")
         assert not rule.fits(f"other/stop/{name}/".encode())
     assert run_command(["stop", "it", "--key", "it.learner.guest.key"]) == 2
-    assert "may not end run it" in capsys.readouterr().err
+    assert "is not allowed to stop run it" in capsys.readouterr().err

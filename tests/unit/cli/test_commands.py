@@ -355,7 +355,7 @@ def test_a_finished_run_wants_more_steps_to_continue(refuse: Refuse, stopped: Ru
 def test_one_folder_has_one_up_at_a_time(refuse: Refuse, stopped: RunFolder) -> None:
     with stopped.lock() or pytest.fail("nobody holds it"):
         assert stopped.is_up()
-        assert "up already" in refuse("up", "--resume", str(stopped.path))
+        assert "is already running" in refuse("up", "--resume", str(stopped.path))
     assert not stopped.is_up()
 
 

@@ -74,7 +74,7 @@ def test_a_process_that_opens_sockets_names_the_limit_of_open_files_before_it_op
 
 
 def test_a_process_that_cannot_be_started_for_want_of_files_reports_it(tmp_path: Path) -> None:
-    with few_files(2), pytest.raises(LimitReached, match=r"cannot be started .* \(ulimit -n\)"):
+    with few_files(2), pytest.raises(LimitReached, match=r"cannot start a process .* \(ulimit -n\)"):
         spawn([sys.executable, "-c", "pass"], tmp_path / "err", threads=1)
 
 
@@ -92,7 +92,7 @@ def test_a_want_of_threads_or_processes_is_named() -> None:
     )
     first, second = said.splitlines()
     assert first.startswith("me needs 2 more threads: its user may have 1 processes and threads at a time (ulimit -u)")
-    assert second.startswith("a process of the run cannot be started (")
+    assert second.startswith("cannot start a process of the run (")
     assert "(ulimit -u)" in second
 
 

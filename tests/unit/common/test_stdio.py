@@ -165,7 +165,7 @@ def test_the_figures_of_a_run_that_do_not_arrive_are_an_error_once_all_is_saved(
             done = run(tmp_path, ["-c", code], out=nowhere)
         assert done.returncode == 1
         assert done.stderr.decode() == (
-            f"diloco: the figures of runs/it could not be written to standard output: {REASONS[kind]}; "
+            f"diloco: cannot write the results of runs/it to standard output: {REASONS[kind]}; "
             "the run is saved, and `diloco status runs/it --json` prints them again\n"
         )
 

@@ -143,5 +143,5 @@ def test_a_missing_or_outdated_copy_of_the_password_is_replaced(tmp_path: Path) 
 
 def test_a_folder_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     (tmp_path / "redis").write_text("a file where a folder should be")
-    with pytest.raises(SettingError, match=r"cannot be stored under"):
+    with pytest.raises(SettingError, match=r"cannot store keys and passwords under"):
         init(tmp_path, "run")

@@ -126,7 +126,7 @@ def exits(supervisor: Supervisor, name: str, code: int) -> list[str]:
 @pytest.mark.parametrize("name", ["broker", "syncer", "learner-1", "evaluator"])
 def test_an_interrupted_process_is_restarted_and_is_no_fault(supervisor: Supervisor, name: str) -> None:
     (message,) = exits(supervisor, name, 143)
-    assert message.startswith(f"{name} was stopped; it is restarted in")
+    assert message.startswith(f"{name} was stopped; restarting in")
     child = supervisor.processes.children[name]
     assert child.restart_at is not None
     assert (supervisor.faults, child.false_starts) == (0, 0)
@@ -135,13 +135,13 @@ def test_an_interrupted_process_is_restarted_and_is_no_fault(supervisor: Supervi
 def test_a_learner_that_reaches_an_invalid_row_stays_down(supervisor: Supervisor) -> None:
     cast("Any", supervisor.prepared).local = LocalOptions(model="org/model")
     supervisor.folder.log("learner-1").write_text('{"event":"joined"}\n')
-    assert exits(supervisor, "learner-1", 2) == ["learner-1 failed and is not restarted: the reason"]
-    assert "it is restarted" in exits(supervisor, "learner-2", 2)[0], "it was refused, and has not trained"
+    assert exits(supervisor, "learner-1", 2) == ["learner-1 failed and will not be restarted: the reason"]
+    assert "restarting in" in exits(supervisor, "learner-2", 2)[0], "it was refused, and has not trained"
 
 
 def test_a_diverged_learner_stays_down_and_the_last_one_ends_the_run(supervisor: Supervisor) -> None:
     code = 7
-    assert exits(supervisor, "learner-1", code) == ["learner-1 failed and is not restarted: the reason"]
+    assert exits(supervisor, "learner-1", code) == ["learner-1 failed and will not be restarted: the reason"]
     assert supervisor.processes.children["learner-1"].restart_at is None
     with pytest.raises(DilocoError, match=r"^the reason$") as raised:
         exits(supervisor, "learner-2", code)

@@ -132,4 +132,4 @@ def test_stop_and_doctor_take_a_list_of_brokers(broker: str, syncer: ScriptedSyn
     unresolved, silent = checks = list(diagnose(UNREACHABLE, quick=True, timeout_seconds=0.3))
     assert exit_code(checks) == 3
     assert "cannot be resolved" in unresolved.message
-    assert "no broker answers at tcp://127.0.0.1:1" in silent.message
+    assert "no broker responds at tcp://127.0.0.1:1" in silent.message
