@@ -292,7 +292,7 @@ def test_a_resumed_run_keeps_its_settings_and_may_have_more_steps(stopped: RunFo
         (["--quorum", "2"], "--quorum"),
         (["--width", "64"], "--width"),
         (["--steps", "50"], "--steps 50"),
-        (["--data", "other"], "text"),
+        (["--data", "other"], "is not the corpus"),
     ],
 )
 def test_a_resumed_run_refuses_what_would_change_it(
