@@ -4,6 +4,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 DONE := $(VENV)/.installed
 EXTRAS := $(VENV)/.extras-installed
+DOCS := $(VENV)/.docs-installed
 S3 := $(VENV)/.s3-installed
 HELM := $(VENV)/.helm-installed
 WITH_HELM := PATH="$$PATH:$(abspath $(VENV))/helm/bin"
@@ -45,6 +46,17 @@ check: setup     ## check lint, format, import rules and types
 	$(BIN)/ruff format --check .
 	PYTHONPATH=tests/path $(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
+
+$(DOCS): $(DONE)
+	$(BIN)/$(INSTALL) --editable '.[docs]'
+	@touch $(DOCS)
+
+.PHONY: docs docs-serve
+docs: $(DOCS)    ## build the documentation site in build/docs; any warning is an error
+	$(BIN)/mkdocs build --strict
+
+docs-serve: $(DOCS) ## serve the documentation, with search, at http://127.0.0.1:8000
+	$(BIN)/mkdocs serve
 
 test-tools: setup ## run the tests that need a C++ compiler, redis-cli or a private mount (skipped if missing)
 	$(BIN)/pytest -m tools

@@ -76,7 +76,7 @@ def group(context: click.Context, /, parent: int | None, **logging: Any) -> None
     """Train one model across distant, heterogeneous and unreliable machines.
 
     `diloco up` trains a small language model on this machine, and `diloco status` shows its progress. To use several
-    machines, start a broker, a syncer and learners (see README.md). Run `diloco COMMAND --help` for details.
+    machines, start a broker, a syncer and learners (see docs/networking.md). Run `diloco COMMAND --help` for details.
     """
     if parent is not None:
         from ..common.process.signals import die_with

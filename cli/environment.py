@@ -19,6 +19,7 @@ from click.core import ParameterSource
 from ..common.config import COPY_VARIABLE, ENV_PREFIX, variable
 from ..common.errors import DilocoError
 from ..common.printable import printable
+from .help_sections import SectionedCommand
 
 _SERVICES = ("BROKER", "SYNCER", "LEARNER", "EVALUATOR", "REDIS")
 _LIMITS = [f"{service}_{limit}" for service in _SERVICES for limit in ("CPUS", "MEMORY")]
@@ -26,7 +27,7 @@ COMPOSE_ONLY = {ENV_PREFIX + name for name in ("RESULTS", "TEXT", "KEY_FILE", "G
 """Variables that only the Compose files use."""
 
 
-class EnvironmentCommand(click.Command):
+class EnvironmentCommand(SectionedCommand):
     """A command that reads options from the environment. Errors name the variable that supplied an invalid value."""
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:

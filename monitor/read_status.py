@@ -136,7 +136,7 @@ class RunStatus:
         return sum(losses) / len(losses) if losses and not self.evaluations else None
 
     def results(self) -> dict[str, Any]:
-        """The output of `diloco up --json`, as README.md defines it."""
+        """The output of `diloco up --json`, as docs/glossary.md defines it."""
         figures, learners = self.figures, self.learners
         first, last = validation(self.evaluations)
         perplexities = {"perplexity_first": perplexity(first), "perplexity_last": perplexity(last)}

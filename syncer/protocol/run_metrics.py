@@ -1,4 +1,4 @@
-"""Run metrics, as README.md defines them: uptime, merge participation, bandwidth. Pure sums, O(1) memory.
+"""Run metrics, as in docs/glossary.md: uptime, merge participation, bandwidth. Pure sums, O(1) memory.
 
 The figures of a run and of its learners are formed here from these sums and from the rounds.
 """

@@ -51,19 +51,6 @@ def test_every_command_in_the_readme_exists_with_these_options(command: list[str
     assert [word for word in command if word.startswith("--") and word not in known] == []
 
 
-def test_every_option_in_the_readme_exists_and_has_the_default_that_it_says() -> None:
-    params = [*group.commands["syncer"].params, *group.commands["up"].params]
-    options = {spelling: option for option in params for spelling in option.opts}
-    rows = re.findall(r"^\| (`--.*?) \| .* \| (.*?) \|$", README, re.MULTILINE)
-    assert len(rows) > 10
-    for spelled, default in rows:
-        for option, told in zip(re.findall(r"`(--.*?)`", spelled), default.split(", "), strict=False):
-            assert isinstance(options[option], click.Option)
-            value = options[option].default
-            if isinstance(value, int | float | str) and value is not False:
-                assert told == f"{value:g}" if isinstance(value, float) else told == str(value), option
-
-
 def test_nothing_is_linked_that_is_not_there() -> None:
     links = re.findall(r"\]\((?!http)([^)#]+)\)", README)
     assert links

@@ -109,15 +109,15 @@ def test_there_are_ten_questions_with_one_command_each() -> None:
 
 
 def test_the_run_is_listed_and_trains(asked: Asked) -> None:
-    assert asked.answer("Which runs are there?") == ["dd:run:run"]
-    state, step, total = asked.answer("Does it train, and how far is it?")
+    assert asked.answer("Which runs exist?") == ["dd:run:run"]
+    state, step, total = asked.answer("How far has the run progressed?")
     assert state == "running"
     assert int(total) == asked.run.figure("steps_total")
-    wait_for(lambda: int(asked.answer("Does it train, and how far is it?")[1]) > int(step), "the step grows")
+    wait_for(lambda: int(asked.answer("How far has the run progressed?")[1]) > int(step), "the step grows")
 
 
 def test_all_who_are_here_are_named(asked: Asked) -> None:
-    wait_for(lambda: set(asked.answer("Who is here?")) == {"learner-1", "learner-2"}, "both are here")
+    wait_for(lambda: set(asked.answer("Which learners are connected?")) == {"learner-1", "learner-2"}, "both are here")
 
 
 def test_tokens_are_all_accounted_for_in_the_run_and_of_one_learner(asked: Asked) -> None:
@@ -126,23 +126,23 @@ def test_tokens_are_all_accounted_for_in_the_run_and_of_one_learner(asked: Asked
         assert reported == merged + pending + lost
         return merged > 0
 
-    for question in ("How many tokens of all learners went in?", "Did the work of one learner arrive in the model?"):
+    for question in ("How many tokens were merged?", "Is one learner's work being merged?"):
         wait_for(lambda question=question: balanced(question), "tokens are merged")  # type: ignore[misc]
-    one = asked.numbers("Did the work of one learner arrive in the model?")
-    assert one[0] < asked.numbers("How many tokens of all learners went in?")[0]
+    one = asked.numbers("Is one learner's work being merged?")
+    assert one[0] < asked.numbers("How many tokens were merged?")[0]
 
 
 def test_what_is_seen_is_fresh(asked: Asked) -> None:
     def fresh() -> bool:
-        return abs(time.time() - asked.numbers("Is what I see fresh?")[0]) < 5
+        return abs(time.time() - asked.numbers("When was the status last updated?")[0]) < 5
 
     wait_for(fresh, "the last full write was a moment ago")
 
 
 def test_a_learner_that_does_not_move_is_not_here_and_is_the_one_behind(asked: Asked, sleeper: str) -> None:
-    wait_for(lambda: asked.answer("Who is here?") == ["learner-1"], "it is not here")
-    wait_for(lambda: asked.answer("Who is behind?")[0] == sleeper, "it is the one behind", 60)
-    rows = asked.answer("Who is behind?")
+    wait_for(lambda: asked.answer("Which learners are connected?") == ["learner-1"], "it is not here")
+    wait_for(lambda: asked.answer("Which learner is behind?")[0] == sleeper, "it is the one behind", 60)
+    rows = asked.answer("Which learner is behind?")
     assert rows[3] == "lost"
     assert (rows[4], rows[7]) == ("learner-1", "live")
     assert int(rows[1]) < int(rows[5])
@@ -161,7 +161,7 @@ def test_what_happened_in_the_last_minute_is_reported_and_nothing_older(asked: A
 
 def test_where_nothing_is_merged_the_reason_and_the_fragment_are_named(asked: Asked, sleeper: str) -> None:
     with asked.run.frozen("learner-1"):
-        question = "Why is nothing merged?"
+        question = "Why is nothing being merged?"
         wait_for(lambda: asked.answer(question)[1:3] == ["0 of 1", "0"], "nobody is there to answer")
         assert asked.answer(question)[0] == "running"
         wait_for(lambda: "learner-1 has been silent for" in asked.answer(question)[-1], "the sentence says whom")
@@ -209,7 +209,7 @@ def test_the_stand_in_lists_more_keys_than_one_scan_holds(shown: Any, tmp_path: 
     shown.mset({f"dd:more-{number}:run": "" for number in range(300)})
     port = shown.connection_pool.connection_kwargs["port"]
     environment = with_stand_in(tmp_path / "tools", f"redis://127.0.0.1:{port}/0")
-    listed = typed(QUESTIONS["Which runs are there?"], environment)
+    listed = typed(QUESTIONS["Which runs exist?"], environment)
     assert set(listed) == {"dd:run:run", *(f"dd:more-{number}:run" for number in range(300))}
 
 

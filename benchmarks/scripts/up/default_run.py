@@ -1,4 +1,4 @@
-"""Figures of the default run, measured from outside, for the README's table.
+"""Figures of the default run, measured from outside, for docs/performance.md.
 
     python benchmarks/scripts/up/default_run.py [--runs 3] [--steps N] [-- options of diloco up]
 

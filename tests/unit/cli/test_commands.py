@@ -101,8 +101,10 @@ def test_the_list_of_commands_tells_whole_sentences(capsys: pytest.CaptureFixtur
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("COLUMNS", "80")
         assert run_command(["--help"]) == 0
-    listed = capsys.readouterr().out.partition("Commands:")[2]
-    assert listed.count("\n") > len(group.commands)
+    listed = capsys.readouterr().out.partition("\nTrain:\n")[2].partition("\nOptions:")[0]
+    names = [line.split()[0] for line in listed.splitlines() if line.startswith("  ") and line[2] != " "]
+    assert names[0] == "up"
+    assert sorted(names) == sorted(group.commands)
     assert "..." not in listed
 
 

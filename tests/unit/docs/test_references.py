@@ -16,7 +16,8 @@ ROOT = Path(__file__).parents[3]
 BESIDE = ("tests", "deploy", "docs", "examples")
 """Folders that are no part of the package."""
 FOLDERS = sorted({*BESIDE, *(path.parent.name for path in ROOT.glob("*/__init__.py"))})
-PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), ROOT / "examples" / "README.md"])
+DOCS = [path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "results"]
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS, ROOT / "examples" / "README.md"])
 SOURCES = [
     path
     for path in [*ROOT.glob("*.py"), *(path for folder in FOLDERS for path in sorted((ROOT / folder).rglob("*.py")))]

@@ -1,0 +1,88 @@
+"""Sections of `--help` and of the command reference, with the common commands and options first.
+
+A command or option that is not listed here appears in a final section.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+import click
+
+Item = TypeVar("Item")
+
+COMMANDS = {
+    "Train": "up learner stop",
+    "Monitor a run": "dashboard status watch report doctor",
+    "Use the model": "export sample",
+    "Deploy the services separately": "broker syncer evaluator keys rescue",
+    "Plan and measure": "plan simulate compare bench replay",
+}
+COMMON_OPTIONS = {
+    "up": "--run --learners --steps --device --data --model --lora --host --resume",
+    "syncer": "--broker --run --steps --own-model --key --storage --redis",
+    "learner": "--broker --key --device --data --name --run",
+    "plan": "--model --params --step-seconds --learners --machines --megabit --steps",
+    "goodput": "--chips --learners --table --sensitivity --simulated-steps --seed",
+    "run": "--learners --steps --step-seconds --machines --cost-only --params",
+}
+"""By command name. The options of any other command fit on one screen, and are not grouped."""
+OPTIONS = {
+    "Simulated learners and network": """--slowest --stragglers --late --late-seconds --absent --absence-seconds
+        --latency-seconds --merge-ns --storage-seconds --kill-seconds --outage-seconds""",
+    "Training": """--task --data --init --seed --batch-sequences --sequence-length --inner-lr --inner-optimizer
+        --layers --width""",
+    "Hugging Face models": """--model --revision --lora --lora-alpha --lora-targets --from-scratch --columns
+        --gradient-accumulation --gradient-checkpointing""",
+    "Evaluation": "--evaluator --eval-every --eval-data --eval-device --eval-sequences --hold-out",
+    "Synchronization": """--preset --sync-every --quorum --grace-seconds --codec-up --codec-down --fragments --overlap
+        --max-lead --gamma""",
+    "Outer optimizer and adoption": "--outer-lr --outer-momentum --outer-optimizer --adopt --mix-alpha",
+    "Checkpoints and failures": """--dir --storage --checkpoint-every --save-state --lease-seconds --keep-serving
+        --join-timeout --orphan-timeout --notice-seconds""",
+    "Services and resources": "--broker-port --redis --redis-port --stop-redis --threads --memory-gb",
+    "Chip failures": """--chips --mtbi-years --slice-chips --downscale-seconds --upscale-seconds --restart-seconds
+        --return-seconds --return-shape --return-power --speed-spread --slowdowns-a-chip-year --slowdown-seconds
+        --slowdown-factor --sites --site-failures-a-year --site-seconds --scavenged-share --night-hours""",
+    "Monitoring and output": "--json --tape",
+}
+
+
+def command_sections(group: click.Group) -> dict[str, list[click.Command]]:
+    """Return the visible subcommands by section title."""
+    commands = {name: command for name, command in group.commands.items() if not command.hidden}
+    if "up" not in commands:
+        return {"Commands": list(commands.values())}
+    return _sections(commands, COMMANDS, "Other commands")
+
+
+def option_sections(command: click.Command, context: click.Context) -> dict[str, list[click.Option]]:
+    """Return the visible options by section title."""
+    options = {p.opts[0]: p for p in command.get_params(context) if isinstance(p, click.Option) and not p.hidden}
+    if command.name not in COMMON_OPTIONS:
+        return {"Options": list(options.values())}
+    return _sections(options, {"Common options": COMMON_OPTIONS[command.name], **OPTIONS}, "Other options")
+
+
+def _sections(items: Mapping[str, Item], titles: Mapping[str, str], rest: str) -> dict[str, list[Item]]:
+    """Put each item into the first section that names it. Empty sections are omitted."""
+    left = dict(items)
+    sections = {title: [left.pop(name) for name in names.split() if name in left] for title, names in titles.items()}
+    sections[rest] = list(left.values())
+    return {title: members for title, members in sections.items() if members}
+
+
+class SectionedCommand(click.Command):
+    """A command or group whose help lists subcommands and options in sections."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        if isinstance(self, click.Group):
+            width = max(map(len, self.commands), default=0)
+            for title, commands in command_sections(self).items():
+                rows = [(str(each.name).ljust(width), each.get_short_help_str(limit=200)) for each in commands]
+                with formatter.section(title):
+                    formatter.write_dl(rows)
+        for title, options in option_sections(self, ctx).items():
+            with formatter.section(title):
+                formatter.write_dl([row for option in options if (row := option.get_help_record(ctx))], col_max=26)
