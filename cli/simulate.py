@@ -205,8 +205,7 @@ class ComparePlan(Settings):
     suite: str = "quick"
     """Name of a suite (see --list), or full for all of them."""
     inner_optimizer: InnerOptimizerName = "adamw"
-    """Inner optimizer of all methods. With muon, results are written to SUITE-muon.*, and the learning rates remain
-    those that were tuned for AdamW."""
+    """Inner optimizer of all methods. With muon, results are written to SUITE-muon.*."""
     out: Path = Path("compare")
     """Folder for the results."""
     seeds: int = setting(0, at_least=0, at_most=1000)
@@ -215,6 +214,8 @@ class ComparePlan(Settings):
     """Number of cells trained in parallel, one core each. 0 = all cores."""
     minutes: float = setting(0.0, at_least=0, at_most=10**6)
     """Minutes after which no further cell is started. 0 = no limit."""
+    compile: bool = False
+    """Use torch.compile, which needs a C++ compiler. It shortens the long suites, and changes only the rounding."""
 
 
 @click.command(cls=EnvironmentCommand)
@@ -225,14 +226,15 @@ class ComparePlan(Settings):
 def compare(*, data: Path | None, as_json: bool, **options: Any) -> None:
     """Compare training methods on one model, seed by seed.
 
-    A suite is a list of cells, each one training run, and of contrasts between them. Every cell is trained with every
-    seed. Each result is stored in OUT at once, so that the same command continues after an interruption. At the end the
-    command writes OUT/SUITE.csv, a table (SUITE.md) and a plot (SUITE.png).
+    A suite is a list of cells, each one training run, and of contrasts between them. The learning rate of each cell
+    is tuned on one seed, and the cell is then trained with the other seeds. Each result is stored in OUT at once, so
+    the same command resumes after an interruption. At the end, the command writes OUT/SUITE.csv, tables (SUITE.md) and
+    a plot (SUITE.png).
 
     Example: diloco compare --suite quick --jobs 4
     """
     from ..experiments import runner
-    from ..experiments.analysis import differences, markdown
+    from ..experiments.analysis import differences, markdown, speedups
     from ..experiments.catalogue import SUITES, suite
 
     if options["list"]:
@@ -242,7 +244,7 @@ def compare(*, data: Path | None, as_json: bool, **options: Any) -> None:
                 "asks": each.asks,
                 "cells": len(each.cells),
                 "seeds": each.seeds,
-                "core_hours": round(each.core_hours, 3),
+                "core_hours": each.core_hours,
             }
             for each in map(suite, SUITES)
         ]
@@ -262,6 +264,7 @@ def compare(*, data: Path | None, as_json: bool, **options: Any) -> None:
             jobs=plan.jobs or usable_cores(),
             minutes=(ends_at - time.monotonic()) / 60,
             report=lambda sentence: echo(sentence, err=True),
+            compiled=plan.compile,
         )
         failed += untrained
         if any(results.missing(seeds)):
@@ -270,7 +273,8 @@ def compare(*, data: Path | None, as_json: bool, **options: Any) -> None:
             continue
         paths = runner.write(results, plan.out)
         found = [each.to_json() for each in differences(wanted, results.rows)]
-        reports.append({"suite": wanted.name, "rows": results.rows, "differences": found})
+        faster = [each.to_json() for each in speedups(wanted, results.rows)]
+        reports.append({"suite": wanted.name, "rows": results.rows, "differences": found, "speedups": faster})
         if not as_json:
             echo(markdown(wanted, results.rows))
             echo("written: " + ", ".join(map(str, paths)))

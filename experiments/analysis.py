@@ -1,21 +1,17 @@
-"""Statistical analysis of a suite's results, as Markdown tables and plots: relative loss differences paired by seed,
-their mean and its 95 % confidence interval. A pure function of the results.
-"""
+"""Statistics and Markdown tables of a suite: differences in loss and speedups, paired by seed, with 95% intervals."""
 
 from __future__ import annotations
 
 import math
-import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
-from statistics import mean, median, stdev
-from typing import TYPE_CHECKING, Any
+from itertools import pairwise
+from statistics import mean, stdev
+from typing import Any
 
+from .methods import Cell
 from .suite_types import Contrast, Suite
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
+from .tuning import Row, reported, search, tried
 
 STUDENT_95 = (
     math.nan,
@@ -41,10 +37,6 @@ STUDENT_95 = (
     2.086,
 )
 """Two-sided 95 % quantiles of Student's t by degrees of freedom; beyond the last one it is a little too wide."""
-
-
-BLUE, OUTLIER = "#1f5fa8", 12.0
-"""Points this many times the median distance from zero are written at the plot's edge, to keep the others visible."""
 UNEQUAL_TOKENS = 0.02
 """Cells whose tokens differ by more, with any seed, are not compared, unless the contrast is about that."""
 
@@ -73,18 +65,17 @@ class Difference:
     kept_least: float | None = None
     kept_most: float | None = None
     """Its minimum and maximum over seeds."""
-    line: str = ""
-    at: float = 0.0
-    """Position in a trend plot (experiments/suite_types.py)."""
+    diverged: bool = False
+    """Whether one of the cells diverged with any seed. The numbers are then NaN."""
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values; the interval is null with a single seed."""
-        ends = {name: end if math.isfinite(end) else None for name, end in (("low", self.low), ("high", self.high))}
-        return {**vars(self), **ends, "verdict": self.verdict}
+        return _plain(vars(self)) | {"verdict": self.verdict}
 
     @property
     def verdict(self) -> str:
         """Conclusion that the interval allows."""
+        if self.diverged:
+            return "diverged"
         if abs(self.tokens) > UNEQUAL_TOKENS and not self.unequal:
             return f"nothing: {self.tokens:+.1%} tokens"
         if self.seeds == 1:
@@ -96,19 +87,85 @@ class Difference:
         return f"within {self.within:+.1%}: not shown" if self.low <= self.within else f"more than {self.within:+.1%}"
 
 
-def differences(suite: Suite, rows: Sequence[dict[str, Any]]) -> list[Difference]:
-    """Every contrast of the suite that has seeds, on the suite's held-out part."""
-    figure = f"val_{suite.part.lower()}"
-    return [found for contrast in suite.contrasts if (found := _difference(contrast, rows, figure)) is not None]
+@dataclass(frozen=True)
+class Speedup:
+    """The time that a lone learner needs to reach a cell's loss, divided by the cell's time."""
+
+    cell: str
+    learners: int
+    mean: float
+    """Geometric mean over the seeds. NaN if a training diverged, or if a longer lone run had no lower loss."""
+    low: float
+    high: float
+    seeds: int
+    extrapolated: bool
+    """Whether, for any seed, the loss lies outside the range of the lone runs."""
+
+    def to_json(self) -> dict[str, Any]:
+        return _plain(vars(self))
+
+    def __str__(self) -> str:
+        if math.isnan(self.mean):
+            return "undefined"
+        span = f" ({self.low:.1f} to {self.high:.1f})" if self.seeds > 1 else ""
+        return f"{self.mean:.1f}x{span}{', extrapolated' * self.extrapolated}"
 
 
-def _difference(contrast: Contrast, rows: Sequence[dict[str, Any]], figure: str) -> Difference | None:
+def _plain(values: dict[str, Any]) -> dict[str, Any]:
+    """Replace the numbers that JSON cannot hold with None."""
+    return {name: None if isinstance(v, float) and not math.isfinite(v) else v for name, v in values.items()}
+
+
+def speedups(suite: Suite, rows: Sequence[Row]) -> list[Speedup]:
+    """Return the speedup of each cell outside the suite's `lone_curve`, over the seeds that have all results."""
+    rows = reported(suite, rows)
+    found = []
+    for cell in (each for each in suite.cells if suite.lone_curve and each.name not in suite.lone_curve):
+        losses = [_by_seed(rows, name, "val_b") for name in (cell.name, *suite.lone_curve)]
+        times = [_by_seed(rows, name, "virtual_seconds") for name in (cell.name, *suite.lone_curve)]
+        logs, extrapolated = [], False
+        for seed in sorted(set.intersection(*map(set, losses))):
+            (seconds, loss), *curve = ((time[seed], loss[seed]) for time, loss in zip(times, losses, strict=True))
+            logs.append(math.log(time_to_loss(curve, loss) / seconds))
+            extrapolated |= not curve[-1][1] <= loss <= curve[0][1]
+        if logs:
+            ends = (math.exp(value) for value in (mean(logs), *interval(logs)))
+            found.append(Speedup(cell.name, cell.learners, next(ends), next(ends), next(ends), len(logs), extrapolated))
+    return found
+
+
+def time_to_loss(curve: Sequence[tuple[float, float]], loss: float) -> float:
+    """Return the length of the run that ends at `loss`, interpolated linearly in the logarithm of the time.
+
+    Args:
+        curve: (seconds, final loss) of at least two complete runs, from the shortest to the longest. Each run has its
+            own learning rate schedule, since a point in the middle of a longer run would understate the baseline.
+        loss: The target. Outside the curve, the nearest segment is extended.
+
+    Returns:
+        Seconds, or NaN if the loss does not fall along that segment.
+    """
+    segments = list(pairwise(curve))
+    (short, high), (long, low) = next((each for each in segments if loss >= each[1][1]), segments[-1])
+    return short * math.pow(long / short, (high - loss) / (high - low)) if high > low else math.nan
+
+
+def differences(suite: Suite, rows: Sequence[Row]) -> list[Difference]:
+    """Return every contrast of the suite that has results, on held-out part B."""
+    rows = reported(suite, rows)
+    return [found for contrast in suite.contrasts if (found := _difference(contrast, rows)) is not None]
+
+
+def _difference(contrast: Contrast, rows: Sequence[Row]) -> Difference | None:
     names = [name for name in (contrast.cell, contrast.against, contrast.alone) if name]
-    losses = [_by_seed(rows, name, figure) for name in names]
+    losses = [_by_seed(rows, name, "val_b") for name in names]
     seeds = sorted(set.intersection(*(set(found) for found in losses)))
     if not seeds:
         return None
     ours, theirs, *alone = ([found[seed] for seed in seeds] for found in losses)
+    if any(map(math.isnan, (*ours, *theirs))):
+        nan = math.nan
+        return Difference(contrast.cell, contrast.against, contrast.within, nan, nan, nan, len(seeds), diverged=True)
     counted = "tokens_merged" if contrast.equal == "merged" else "tokens"
     tokens, others = (_by_seed(rows, name, counted) for name in names[:2])
     relative = [a / b - 1 for a, b in zip(ours, theirs, strict=True)]
@@ -124,8 +181,6 @@ def _difference(contrast: Contrast, rows: Sequence[dict[str, Any]], figure: str)
         max((tokens[s] / others[s] - 1 for s in seeds), key=abs),
         contrast.equal == "neither",
         *(_kept(ours, theirs, alone[0]) if alone else (None, None, None)),
-        contrast.line,
-        contrast.at,
     )
 
 
@@ -134,7 +189,7 @@ def _kept(
 ) -> tuple[float | None, float | None, float | None]:
     """Share of a gain: of the means, and the minimum and maximum of single seeds."""
     gains = [a - t for a, t in zip(alone, theirs, strict=True)]
-    if interval(gains)[0] <= 0:
+    if not interval(gains)[0] > 0:
         return None, None, None
     shares = [(a - o) / gain for a, o, gain in zip(alone, ours, gains, strict=True) if gain > 0]
     return (mean(alone) - mean(ours)) / mean(gains), min(shares), max(shares)
@@ -143,6 +198,8 @@ def _kept(
 def interval(values: Sequence[float]) -> tuple[float, float]:
     """The 95 % interval of the mean of `values`, by Student's t."""
     count = len(values)
+    if any(map(math.isnan, values)):
+        return math.nan, math.nan
     if count < 2:
         return -math.inf, math.inf
     t = STUDENT_95[min(count - 1, len(STUDENT_95) - 1)]
@@ -150,195 +207,65 @@ def interval(values: Sequence[float]) -> tuple[float, float]:
     return mean(values) - half, mean(values) + half
 
 
-def _by_seed(rows: Sequence[dict[str, Any]], name: str, figure: str) -> dict[int, float]:
-    return {row["seed"]: row[figure] for row in rows if row["name"] == name}
+def _by_seed(rows: Sequence[Row], name: str, column: str) -> dict[int, float]:
+    return {row["seed"]: math.nan if row.get("diverged") else row[column] for row in rows if row["name"] == name}
 
 
-def markdown(suite: Suite, rows: Sequence[dict[str, Any]]) -> str:
-    """Markdown tables of the suite, as in docs/results.md."""
-    hours = sum(row["core_seconds"] for row in rows) / 3600
-    seeds = sorted({row["seed"] for row in rows})
-    asks = suite.asks + (" Judged on part A." if suite.part == "A" else "")
-    lines = [
-        f"## {suite.name}: {asks}",
-        "",
-        f"{_sizes(suite)}; {_counted(len(seeds), 'seed')}{_so_far(suite, rows)}; {hours:.2f} core-hours.",
-        "",
-        f"    diloco compare --suite {suite.name} --seeds {len(seeds)}",
-        "",
-        _row(["cell", "tokens", "merged", "part A", "part B", *(f.replace("_", " ") for f in suite.figures), "seeds"]),
-        "|---" * (6 + len(suite.figures)) + "|",
-    ]
+def markdown(suite: Suite, rows: Sequence[Row]) -> str:
+    """Return the suite's results as a Markdown section."""
+    results = reported(suite, rows)
+    hours, seeds = sum(row["core_seconds"] for row in rows) / 3600, len({row["seed"] for row in results})
+    total = len(suite.cells) * suite.seeds
+    done = sum(row["seed"] < suite.first_seed + suite.seeds for row in results)
+    so_far = "" if done >= total else f" ({done} of {total} trainings)"
+    lines = [f"## {suite.name}: {suite.asks}", "", f"{seeds} seed{'s' * (seeds != 1)}{so_far}; {hours:.2f} core-hours."]
+    for table in (_cells(suite, rows), _contrasts(differences(suite, rows)), _searches(suite, rows)):
+        if len(table) > 1:
+            head, *body = (f"| {' | '.join(columns)} |" for columns in table)
+            lines += ["", head, "|---" * len(table[0]) + "|", *body]
+    return "\n".join(lines) + "\n"
+
+
+def _cells(suite: Suite, rows: Sequence[Row]) -> list[list[str]]:
+    results, faster = reported(suite, rows), {each.cell: str(each) for each in speedups(suite, rows)}
+    extra = [column.replace("_", " ") for column in suite.columns]
+    table = [["cell", "learning rate", "tokens", "loss", *["speedup"] * bool(faster), *extra, "seeds"]]
     for cell in suite.cells:
-        own = [row for row in rows if row["name"] == cell.name]
-        if own:
-            lines.append(
-                _row(
-                    [
-                        cell.name,
-                        *(f"{mean(r[count] for r in own):,.0f}" for count in ("tokens", "tokens_merged")),
-                        *(f"{mean(r[part] for r in own):.4f}" for part in ("val_a", "val_b")),
-                        *(_figure(figure, own) for figure in suite.figures),
-                        str(len(own)),
-                    ]
-                )
-            )
-    return "\n".join([*lines, *_contrasts(differences(suite, rows)), *_bests(suite, rows)]) + "\n"
+        if own := [row for row in results if row["name"] == cell.name]:
+            diverged = sum(bool(row.get("diverged")) for row in own)
+            loss = f"diverged with {diverged} of {len(own)} seeds" if diverged else format_mean("val_b", own)
+            speedup = [faster.get(cell.name, "")] * bool(faster)
+            columns = [*speedup, *(format_mean(column, own) for column in suite.columns), str(len(own))]
+            table.append([cell.name, f"{own[0]['inner_lr']:g}", format_mean("tokens", own), loss, *columns])
+    return table
 
 
-def _counted(count: int, what: str) -> str:
-    return f"{count} {what}{'s' * (count != 1)}"
-
-
-def _so_far(suite: Suite, rows: Sequence[dict[str, Any]]) -> str:
-    """Number of finished trainings, if the suite is incomplete."""
-    total, seeds = len(suite.cells) * suite.seeds, range(suite.first_seed, suite.first_seed + suite.seeds)
-    done = sum(row["seed"] in seeds for row in rows)
-    return "" if done >= total else f" ({done} of {total} trainings)"
-
-
-def _row(columns: Sequence[str]) -> str:
-    return f"| {' | '.join(columns)} |"
-
-
-def _sizes(suite: Suite) -> str:
-    """Description of the cells' models and batches."""
-    tasks = [cell.task for cell in suite.cells]
-    models = sorted({(t.layers, t.width) for t in tasks})
-    batches = sorted({(t.batch_sequences, t.sequence_length) for t in tasks})
-    model = ", ".join(f"{layers} layer{'s' * (layers > 1)} of width {width}" for layers, width in models)
-    return f"{model}; {' or '.join(f'{n} x {length}' for n, length in batches)} bytes a learner and step"
-
-
-def _figure(name: str, rows: Sequence[dict[str, Any]]) -> str:
-    """Mean over the rows that have this figure: seconds as numbers, shares in percent."""
-    found = [row[name] for row in rows if name in row]
+def format_mean(column: str, rows: Sequence[Row]) -> str:
+    """Format the mean of a metric over the rows that have it. Its name determines the unit."""
+    found = [row[column] for row in rows if column in row]
     if not found:
         return ""
-    return f"{mean(found):,.0f}" if name.endswith("seconds") else f"{mean(found):.1%}"
+    if column.startswith("val_"):
+        return f"{mean(found):.3f}"
+    return f"{mean(found):,.0f}" if column.startswith(("tokens", "bytes", "virtual")) else f"{mean(found):.1%}"
 
 
-def _contrasts(found: Sequence[Difference]) -> list[str]:
-    if not found:
-        return []
+def _contrasts(found: Sequence[Difference]) -> list[list[str]]:
     keeps = any(d.kept is not None for d in found)
-    head = ["cell", "against", "difference", "95 % interval", "seeds", "tokens", "what it shows"] + [
-        "gain kept"
-    ] * keeps
-    lines = ["", _row(head), "|---" * len(head) + "|"]
+    table = [["cell", "against", "difference", "95% interval", "seeds", "tokens", "verdict", *["gain kept"] * keeps]]
     for d in found:
-        span = f"{d.low:+.2%} to {d.high:+.2%}" if math.isfinite(d.high) else "one seed"
-        kept = [_format_kept(d)] if keeps else []
-        lines.append(
-            _row([d.cell, d.against, f"{d.mean:+.2%}", span, str(d.seeds), f"{d.tokens:+.1%}", d.verdict, *kept])
-        )
-    return lines
+        span = f"{d.low:+.2%} to {d.high:+.2%}" if math.isfinite(d.high) else ""
+        kept = "" if d.kept is None else f"{d.kept:.0%} ({d.kept_least:.0%} to {d.kept_most:.0%})"
+        change, tokens = ("", "") if d.diverged else (f"{d.mean:+.2%}", f"{d.tokens:+.1%}")
+        table.append([d.cell, d.against, change, span, str(d.seeds), tokens, d.verdict, *[kept] * keeps])
+    return table
 
 
-def _format_kept(d: Difference) -> str:
-    return "" if d.kept is None else f"{d.kept:.0%} ({d.kept_least:.0%} to {d.kept_most:.0%})"
+def _searches(suite: Suite, rows: Sequence[Row]) -> list[list[str]]:
+    def listed(cell: Cell) -> str:
+        losses, (best, _) = sorted(tried(cell, rows).items()), search(cell, rows)
+        shown = {rate: f"{rate:g}: {f'{loss:.3f}' if loss < math.inf else 'diverged'}" for rate, loss in losses}
+        return ", ".join(f"**{text}**" if rate == best else text for rate, text in shown.items())
 
-
-def _bests(suite: Suite, rows: Sequence[dict[str, Any]]) -> list[str]:
-    """Best cell of each search group over their common seeds, and whether it is at the edge of the grid."""
-    lines = ["", _row(["best", "part " + suite.part, "where", "seeds"]), "|---|---|---|---|"] if suite.groups else []
-    for group in suite.groups:
-        losses = {name: _by_seed(rows, name, f"val_{suite.part.lower()}") for name in group}
-        seeds = set.intersection(*(set(found) for found in losses.values()))
-        if seeds:
-            means = {name: mean(found[seed] for seed in seeds) for name, found in losses.items()}
-            best = min(means, key=means.__getitem__)
-            where = "at the grid's edge" if best in (group[0], group[-1]) else "inside the grid"
-            lines.append(_row([best, f"{means[best]:.4f}", where, str(len(seeds))]))
-    return lines
-
-
-def draw(suite: Suite, rows: Sequence[dict[str, Any]], path: Path) -> None:
-    """Plot every contrast as its mean, interval and bound; or as lines, for a trend."""
-    from matplotlib.figure import Figure  # noqa: PLC0415 - slow to load, and only the picture needs it
-
-    found = differences(suite, rows)
-    height = 5.0 if suite.along else 1.4 + 0.3 * len(found)
-    figure = Figure(figsize=(10, height), layout="constrained")
-    axes = figure.subplots()
-    if suite.along:
-        _draw_trends(axes, found, suite)
-    else:
-        _draw_contrasts(axes, found, suite.part)
-    figure.suptitle(textwrap.fill(f"{suite.name}: {suite.asks}", 90), fontsize=10)
-    figure.savefig(path, dpi=120)
-
-
-def _half(d: Difference) -> float:
-    """Half width of its interval in percent; 0 with one seed."""
-    return 100 * (d.high - d.mean) if math.isfinite(d.high) else 0.0
-
-
-def _draw_contrasts(axes: Axes, found: Sequence[Difference], part: str) -> None:
-    lows, highs = ([100 * d.mean + sign * _half(d) for d in found] for sign in (-1, 1))
-    ends = [abs(end) for end in (*lows, *highs)]
-    most = 1.05 * (min(max(ends), OUTLIER * median(ends)) or max(ends)) or 1.0  # zeros alone have no scale
-    for height, d in enumerate(reversed(found)):
-        mean_, half = 100 * d.mean, _half(d)
-        if abs(mean_) > most:
-            beyond = f"{mean_:+.0f} % {'→' if mean_ > 0 else '←'}"
-            axes.annotate(
-                beyond,
-                (math.copysign(most, mean_), height),
-                va="center",
-                fontsize=8,
-                ha="right" if mean_ > 0 else "left",
-                color=BLUE,
-            )
-        else:
-            axes.errorbar(mean_, height, xerr=half, fmt="o", color=BLUE, capsize=3, mfc=BLUE if d.seeds > 1 else "w")
-        if d.within is not None:
-            axes.plot([100 * d.within] * 2, [height - 0.3, height + 0.3], color="#b03a2e")
-    axes.axvline(0, color="#8a8a8a", linewidth=0.8)
-    axes.set_yticks(range(len(found)), [f"{d.cell} against {d.against}" for d in reversed(found)], fontsize=8)
-    bound = "; red: the bound that is asked" if any(d.within is not None for d in found) else ""
-    hollow = "; hollow: one seed" if any(d.seeds == 1 for d in found) else ""
-    axes.set_xlabel(f"difference of the loss on part {part} in %\n(mean, 95 % interval{bound}{hollow})", fontsize=9)
-    left, right = max(-most, min(0.0, *lows)), min(most, max(0.0, *highs))
-    room = 0.05 * (right - left or most)
-    axes.set_xlim(left - room, right + room)
-    axes.set_ylim(-0.6, len(found) - 0.4)
-
-
-def _draw_trends(axes: Axes, found: Sequence[Difference], suite: Suite) -> None:
-    lines, colors = list(dict.fromkeys(d.line for d in found)), dict[str, str]()
-    for number, line in enumerate(lines):
-        points = sorted((d for d in found if d.line == line), key=lambda d: d.at)
-        aside = 1.03 ** (number - (len(lines) - 1) / 2)  # so that intervals do not overlap
-        of = line.rpartition(" for ")[2]  # lines for the same M share a colour
-        color = colors.setdefault(of, f"C{len(colors)}")
-        axes.errorbar(
-            [d.at * aside for d in points],
-            [100 * d.mean for d in points],
-            yerr=[*map(_half, points)],
-            fmt="o-" if of == line else "s:",
-            capsize=3,
-            color=color,
-            label=line,
-        )
-        for d in points:
-            if d.within is not None:
-                axes.plot(d.at * aside, 100 * d.within, "v", color=color, markeredgecolor="k", zorder=3)
-            if d.kept is not None:
-                axes.annotate(
-                    f"{d.kept:.0%} kept",
-                    (d.at * aside, 100 * d.mean),
-                    xytext=(6, 5),
-                    textcoords="offset points",
-                    fontsize=8,
-                    color=color,
-                )
-    axes.axhline(0, color="#8a8a8a", linewidth=0.8)
-    axes.set_xscale("log")
-    axes.set_xticks(sorted({d.at for d in found}), [f"{at:,.0f}" for at in sorted({d.at for d in found})], minor=False)
-    axes.minorticks_off()
-    axes.margins(x=0.12)
-    axes.set_xlabel(suite.along)
-    bound = "\n(triangle: the bound that is asked)" if any(d.within is not None for d in found) else ""
-    axes.set_ylabel(f"difference of the loss on part {suite.part} in %{bound}")
-    axes.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0), fontsize=9)
+    searched = (cell for cell in suite.cells if suite.tunes and tried(cell, rows))
+    return [["cell", "learning rates tried, and their loss on part A"], *([c.name, listed(c)] for c in searched)]

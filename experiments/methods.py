@@ -1,8 +1,8 @@
-"""Training methods that comparisons evaluate. Each trains one model from the same seed to a global model.
+"""Training methods that comparisons evaluate.
 
-All methods use the same inner step, data and schedule; the seed determines initial weights, data order and failures
-together. The reference methods are deliberately simple implementations; they are compared with the production code in
-a virtual cluster.
+All methods use the same inner step, data and schedule, and the seed determines the initial weights, the data order and
+the failures. The baselines are plain loops on a timeline (timeline.py). Decoupled DiLoCo is the production code in a
+virtual cluster.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import cache, partial
 from pathlib import Path
@@ -26,35 +26,37 @@ from ..learner.model.local_model import LocalModel
 from ..learner.task.catalogue import make_task
 from ..learner.task.task import Batch, Task
 from ..simulator.learners import TaskTrainee, incarnation_of
+from ..simulator.network import EPOCH
 from ..simulator.settings import ClusterPlan, FailureModel
 from ..simulator.virtual_run import TraineeOf, VirtualRun, counting_run, in_cluster, version_zero
-from ..syncer.model.aggregate import token_weight
-from ..syncer.model.outer_optimizer import make_outer_optimizer
-from .ablation_variants import UNCHANGED, AblatedStore, Ablation, RetainingTrainee, ReturningTrainee
+from ..syncer.protocol.fragment_store import FragmentStore
+from .ablations import UNCHANGED, Ablation, ReturningTrainee
+from .timeline import Step, Timeline
 
 Method = Literal["data-parallel", "lone", "synchronous", "decoupled"]
 METHODS: tuple[Method, ...] = get_args(Method)
-"""data-parallel: one model on the batches of all learners. lone: a single learner. synchronous: all learners merge
-every H steps (DiLoCo; with H = 1, averaging at every step). decoupled: a virtual run."""
-REVISION = 3
-"""Revision of the methods: raise it when a method changes, so that older results are ignored."""
+"""data-parallel: one model on the batches of all learners. lone: the first learner by itself. synchronous: DiLoCo, in
+which all learners merge every H steps. decoupled: a virtual run of this project."""
+REVISION = 4
+"""Increase this when a method changes, so that older results are ignored."""
 NETWORK_REVISION = 4
-"""Revision of the virtual network, which rows of method `decoupled` name; those without it are of revision 1. Raise it
-when virtual runs change, so that older ones are ignored; the results of other methods stay valid."""
+"""Increase this when virtual runs change. Only the results of the method `decoupled` are then ignored."""
 LEAD_STEPS = 3
-"""Inner steps that learners of a virtual run take beyond its T: before the first round opens, and while the last rounds
-drain. T is shorter by this than the steps of the other methods."""
+"""Inner steps that the learners of a virtual run take in addition to its T, before the first round opens and while the
+last rounds drain. T is shortened by this much, so that all methods take the same number of steps."""
+_TIMING = {"late", "late_seconds", "step_seconds", "chips", "slowest", "stragglers", "latency_seconds", "megabit"}
 USES: Mapping[Method, Collection[str]] = {
-    "data-parallel": {"warm_steps", "warm_lr", "late", "late_seconds", "step_seconds"},
-    "lone": {"warm_steps", "warm_lr"},
-    "synchronous": {"warm_steps", "warm_lr", "merge", "outer_lr_end", "momentum_warmup", "sync_every_end"},
-    "decoupled": {f.name for kind in (Ablation, ClusterPlan, FailureModel) for f in fields(kind)} - {"sync_every_end"},
+    "data-parallel": _TIMING,
+    "lone": _TIMING - {"late", "late_seconds"},
+    "synchronous": _TIMING - {"late", "late_seconds"} | {"merge"},
+    "decoupled": {f.name for kind in (Ablation, ClusterPlan, FailureModel) for f in fields(kind)},
 }
-"""Fields of a cell's variant, cluster and failures that affect each method; any other is an error."""
+"""Fields of a cell's variant, cluster and failures that each method supports. Any other field is an error."""
 TOKEN_TOLERANCE = 0.002
 """Relative tolerance of equal tokens."""
 MAX_STRETCH = 32
 """Maximum factor by which a run is lengthened."""
+CURVE_POINTS = 12
 
 
 _HASHED_IF_SET = (
@@ -79,7 +81,7 @@ def _hashed(settings: Settings) -> dict[str, Any]:
 
 @dataclass(frozen=True, kw_only=True)
 class Cell:
-    """One training run of a comparison; with a seed it is a function of these fields."""
+    """One training run of a comparison. Its result is a function of these fields and the seed."""
 
     name: str
     """Name in tables."""
@@ -87,7 +89,7 @@ class Cell:
     learners: int = 2
     """M."""
     steps: int = 240
-    """T, in steps of each learner; a lone learner takes all of them."""
+    """T, in steps of each learner."""
     task: TaskSettings = field(default_factory=TaskSettings)
     settings: Mapping[str, Any] = field(default_factory=dict)
     """Overrides of RunSettings."""
@@ -100,36 +102,37 @@ class Cell:
     equal_tokens: bool = False
     """Lengthen the run until it merges as many tokens as `steps` would without failures."""
     equal_time: bool = False
-    """Shorten the run so that it lasts as long as `steps` steps, including the waits for far and slow learners."""
+    """Fit the run, with all its waits, into the time that the fastest learner needs for `steps` steps."""
+    has_curve: bool = False
+    """Also record the held-out loss of the global model over time."""
+    rate_from: str = ""
+    """Name of the cell whose tuned learning rate this cell uses. Without it, the cell is tuned itself."""
 
     def __post_init__(self) -> None:
         if self.method not in METHODS:
             raise SettingError(f"no method is named {self.method!r}; there are {', '.join(METHODS)}")
         tried = {name for name, value in vars(self.variant).items() if value != getattr(UNCHANGED, name)}
         idle = sorted((tried | self.cluster.keys() | self.failures.keys()) - set(USES[self.method]))
-        idle += ["equal_tokens"] * (self.equal_tokens and self.method != "decoupled")
-        idle += ["equal_time"] * (self.equal_time and (self.equal_tokens or self.method != "decoupled"))
-        idle += ["keeps"] * (self.variant.keeps and self.settings.get("adopt") != "rebase")
-        if self.variant.keeps and self.equal_tokens:
-            raise SettingError(
-                f"{self.name}: equal_tokens needs merged tokens in advance, and keeps makes them unknown"
-            )
+        idle += ["equal_tokens"] * (self.equal_tokens and (self.equal_time or self.method != "decoupled"))
         if idle:
             raise SettingError(f"{self.name}: {idle[0]} has no effect on {self.method}")
 
     @property
     def identity(self) -> str:
-        """Hash of all fields of this cell, defaults included: 16 hex digits."""
-        own = {f.name: getattr(self, f.name) for f in fields(self) if f.name != "equal_time" or self.equal_time}
+        """Hash of everything that determines this cell's result, defaults included: 16 hex digits."""
+        own = {f.name: getattr(self, f.name) for f in fields(self) if f.name != "rate_from"}
         made = {
-            "settings": _hashed(self.run_settings(0)),
+            "settings": _hashed(self.run_settings(0)) if self.method in ("synchronous", "decoupled") else {},
             "task": _hashed(self.task),
-            "variant": dict(item for item in vars(self.variant).items() if item != ("moments", UNCHANGED.moments)),
+            "variant": vars(self.variant),
             "cluster": _hashed(self.cluster_plan()),
             "failures": vars(FailureModel(**self.failures)),
         }
         whole = own | made | {"revision": REVISION}
         return hashlib.sha256(json.dumps(whole, sort_keys=True).encode()).hexdigest()[:16]
+
+    def with_rate(self, inner_lr: float) -> Cell:
+        return replace(self, task=replace(self.task, inner_lr=inner_lr))
 
     def run_settings(self, seed: int) -> RunSettings:
         return RunSettings(**{"steps": self.steps, "seed": seed, **self.settings})
@@ -150,32 +153,66 @@ class Result:
     """Tokens trained on by all learners together."""
     tokens_merged: int
     """Those of them that were merged into the model."""
-    figures: Mapping[str, Any]
-    """Further figures of a decoupled run: uptime, participation, and others."""
+    metrics: Mapping[str, Any]
+    """Virtual seconds, bytes sent, and for a virtual run its uptime, participation and so on."""
 
 
-def train(cell: Cell, seed: int, data: Path | None = None) -> Result:
-    """Train one cell on `data`. SettingError if its settings conflict, Diverged if its loss is not finite."""
+def train(cell: Cell, seed: int, data: Path | None = None, *, compiled: bool = False) -> Result:
+    """Train one cell and evaluate its final model.
+
+    Args:
+        cell: The method and its settings.
+        seed: Seed of the initial weights, the data order and the failures.
+        data: File or folder to train on. None selects the task's own data.
+        compiled: Use `torch.compile` for full batches of one learner. This changes only the rounding.
+
+    Raises:
+        SettingError: The cell's settings conflict.
+        Diverged: The loss is not finite.
+    """
     torch.set_num_threads(1)
     kinds = {"data-parallel": _data_parallel, "lone": _lone, "synchronous": _synchronous, "decoupled": _decoupled}
     task = make_task(cell.task, data)
-    trial = kinds[cell.method](cell, seed, task, initial_model(cell, seed, task))
+    if compiled:
+        task = _compiled(type(task))(task.settings, task.path)
+    curve = _Curve(cell, seed, task)
+    trial = kinds[cell.method](cell, seed, task, task.model(seed), curve)
     a, b = task.evaluate(trial.model, "A", "full", seed), task.evaluate(trial.model, "B", "full", seed)
     if not math.isfinite(a + b):
         raise Diverged(f"{cell.name}, seed {seed}: the model's loss is not finite; lower the inner learning rate")
-    merged = int(trial.figures.get("tokens_merged", trial.tokens))
-    return Result(round(a, 6), round(b, 6), trial.tokens, merged, trial.figures)
+    metrics = dict(trial.metrics)
+    if cell.has_curve:
+        metrics["curve"] = [*curve.points, (metrics["virtual_seconds"], round(b, 4))]
+    return Result(round(a, 6), round(b, 6), trial.tokens, int(metrics.get("tokens_merged", trial.tokens)), metrics)
 
 
-def initial_model(cell: Cell, seed: int, task: Task) -> nn.Module:
-    """Initial model of every method: determined by the seed, optionally trained by a lone learner (warm_steps)."""
-    model = task.model(seed)
-    if cell.variant.warm_steps:
-        warm = replace(task, settings=replace(cell.task, inner_lr=cell.variant.warm_lr))
-        optimizers, data = warm.optimizers(model), task.batches(seed, "before", 1)
-        for step in range(cell.variant.warm_steps):
-            warm.inner_step(model, optimizers, next(data), fraction=0.0, local_step=step)
-    return model
+@cache
+def _compiled(kind: type[Task]) -> type[Task]:
+    fast = torch.compile(kind.loss, dynamic=False)
+
+    def loss(task: Task, model: nn.Module, batch: Batch) -> Tensor:
+        # Compiling any other shape would take longer than it saves.
+        is_usual = torch.is_grad_enabled() and len(batch[0]) == task.settings.batch_sequences
+        return (fast if is_usual else kind.loss)(task, model, batch)
+
+    return type(kind.__name__, (kind,), {"loss": loss})
+
+
+class _Curve:
+    """Held-out loss on part B at evenly spaced times."""
+
+    def __init__(self, cell: Cell, seed: int, task: Task) -> None:
+        self.points: list[tuple[float, float]] = []
+        self._seed, self._task = seed, task
+        seconds = cell.steps * cell.cluster_plan().step(FailureModel(**cell.failures).step_seconds)
+        self._due = [seconds * n / CURVE_POINTS for n in range(1, CURVE_POINTS)] if cell.has_curve else []
+
+    def advance(self, now: float, model: Callable[[], nn.Module]) -> None:
+        """Evaluate `model()`, which has been the global model since the last call, if a time has come due."""
+        while self._due and self._due[0] < now:
+            current = model()
+            self.points.append((self._due.pop(0), round(self._task.evaluate(current, "B", "full", self._seed), 4)))
+            current.train()
 
 
 def streams(task: Task, seed: int, learners: int) -> list[Iterator[Batch]]:
@@ -190,54 +227,75 @@ class _Trial:
 
     model: nn.Module
     tokens: int
-    figures: Mapping[str, Any] = field(default_factory=dict)
+    metrics: Mapping[str, Any]
 
 
-def _data_parallel(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
-    """Train on the batches of all learners at every step. Late learners enlarge the batch from when they join."""
-    plan = cell.cluster_plan()
-    optimizers, data, tokens = task.optimizers(model), streams(task, seed, plan.learners + plan.late), 0
-    for step in range(cell.steps):
-        present = plan.learners + (plan.late if step * plan.step(0.0) >= plan.late_seconds else 0)
-        drawn = [next(stream) for stream in data[:present]]
+def _timeline(cell: Cell, seed: int, model: nn.Module) -> Timeline:
+    parameters = sum(p.numel() for p in model.parameters() if p.requires_grad)
+    plan, failures = cell.cluster_plan(), FailureModel(**cell.failures)
+    return Timeline(plan, failures, seed, parameters, cell.steps, equal_time=cell.equal_time)
+
+
+class _Rows:
+    """Draws a share of each batch. Rounding is carried over, so that the share is exact on average."""
+
+    def __init__(self, stream: Iterator[Batch]) -> None:
+        self._stream, self._owed = stream, 0.0
+
+    def draw(self, share: float) -> Batch:
+        batch = next(self._stream)
+        self._owed += share * len(batch[0])
+        rows = min(len(batch[0]), max(1, round(self._owed)))
+        self._owed -= rows
+        return tuple(tensor[:rows] for tensor in batch)
+
+
+def _data_parallel(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
+    """Train on the batches of all learners that are present, at every step."""
+    return _one_model(_timeline(cell, seed, model).data_parallel(), seed, task, model, curve)
+
+
+def _lone(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
+    return _one_model(_timeline(cell, seed, model).lone(), seed, task, model, curve)
+
+
+def _one_model(steps: Sequence[Step], seed: int, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
+    optimizers, tokens = task.optimizers(model), 0
+    data = [_Rows(stream) for stream in streams(task, seed, len(steps[-1].shares))]
+    for number, step in enumerate(steps):
+        curve.advance(step.end, lambda: model)
+        drawn = [rows.draw(share) for rows, share in zip(data, step.shares, strict=False)]
         batch = tuple(torch.cat(parts) for parts in zip(*drawn, strict=True))
-        task.inner_step(model, optimizers, batch, fraction=step / cell.steps, local_step=step)
+        task.inner_step(model, optimizers, batch, fraction=number / len(steps), local_step=number)
         tokens += task.tokens(batch)
-    return _Trial(model, tokens, {"virtual_seconds": cell.steps * plan.step(0.0)})
+    return _Trial(model, tokens, _costs(steps))
 
 
-def _lone(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
-    """One learner on its own batches."""
-    return _data_parallel(replace(cell, learners=1), seed, task, model)
+def _costs(steps: Sequence[Step]) -> dict[str, float]:
+    return {"virtual_seconds": round(steps[-1].end, 3), "bytes_sent": round(sum(step.bytes_sent for step in steps))}
 
 
-def _synchronous(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
-    """All learners take H steps, then merge their whole models and continue from the result; nothing overlaps."""
-    variant, settings = cell.variant, replace(cell.run_settings(seed), fragments=1, overlap=1)
-    state = version_zero(settings, task, variant.merge, model)
+def _synchronous(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
+    """All learners take H steps, merge their whole models, and continue from the result. Nothing overlaps."""
+    settings = replace(cell.run_settings(seed), fragments=1, overlap=1)
+    state = version_zero(settings, task, cell.variant.merge, model)
     (fragment,) = state.plan.fragments
-    models = [model, *(task.model(seed) for _ in range(cell.learners - 1))]
-    local_models, optimizers = (
-        [LocalModel(each, state.plan) for each in models],
-        [task.optimizers(each) for each in models],
-    )
-    for local_model in local_models:
-        local_model.overwrite(fragment, state.public[0])
-    data, since = streams(task, seed, cell.learners), 0
-    for step in range(cell.steps):
-        for each, own, stream in zip(models, optimizers, data, strict=True):
-            task.inner_step(each, own, next(stream), fraction=step / cell.steps, local_step=step)
-        since += 1
-        fraction = (step + 1) / cell.steps
-        if since >= variant.sync_every(settings, fraction) or step == cell.steps - 1:
-            weight = token_weight(since * cell.task.tokens_per_step, since)
-            state.outer_optimizer = make_outer_optimizer(variant.outer(settings, fraction))
-            deltas = [_delta(state.public[0], r.vector(fragment), settings) for r in local_models]
-            state.commit(state.merge(0, deltas, [weight] * cell.learners))
-            for local_model in local_models:
-                local_model.overwrite(fragment, state.public[0])
-            since = 0
-    return _Trial(models[0], cell.steps * cell.learners * cell.task.tokens_per_step)
+    models = [task.model(seed) for _ in range(cell.learners)]
+    replicas, optimizers = [LocalModel(each, state.plan) for each in models], [task.optimizers(each) for each in models]
+    merged, data = LocalModel(model, state.plan), [_Rows(stream) for stream in streams(task, seed, cell.learners)]
+    steps, tokens = _timeline(cell, seed, model).diloco(settings.sync_every, settings.codec_up), 0
+    for number, step in enumerate(steps):
+        curve.advance(step.end, lambda: model)
+        for each, own, rows, share in zip(models, optimizers, data, step.shares, strict=True):
+            batch = rows.draw(share)
+            task.inner_step(each, own, batch, fraction=number / len(steps), local_step=number)
+            tokens += task.tokens(batch)
+        if (number + 1) % settings.sync_every == 0 or number + 1 == len(steps):
+            deltas = [_delta(state.public[0], replica.vector(fragment), settings) for replica in replicas]
+            state.commit(state.merge(0, deltas, [1.0] * cell.learners))
+            for replica in (merged, *replicas):
+                replica.overwrite(fragment, state.public[0])
+    return _Trial(model, tokens, _costs(steps))
 
 
 def _delta(public: Tensor, theta: Tensor, settings: RunSettings) -> Tensor:
@@ -245,39 +303,48 @@ def _delta(public: Tensor, theta: Tensor, settings: RunSettings) -> Tensor:
     return codec.decode_delta(public, codec.encode_delta(public, theta).numpy().data)
 
 
-def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module) -> _Trial:
-    """A virtual run of the production parts."""
+def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
+    """Run the production syncer and learners in a virtual cluster."""
     plan, failures, settings = cell.cluster_plan(), FailureModel(**cell.failures), cell.run_settings(seed)
     settings = replace(settings, steps=max(1, settings.steps - LEAD_STEPS))
     if cell.equal_tokens:
         settings = replace(settings, steps=_steps_for_equal_tokens(plan, failures, settings, task))
     elif cell.equal_time:
         cut = version_zero(settings, task).plan
-        unseeded = replace(settings, seed=0, fragments=cut.P)
-        settings = replace(settings, steps=_steps_for_equal_time(plan, unseeded, cut.parameters, cell.steps))
+        counted = replace(settings, seed=seed if plan.chips or plan.absent else 0, fragments=cut.P)
+        settings = replace(settings, steps=_steps_for_equal_time(plan, failures, counted, cut.parameters, cell.steps))
     state = version_zero(settings, task, cell.variant.merge, model)
-    trainee_of: TraineeOf = partial(RetainingTrainee if cell.variant.keeps else TaskTrainee, task=task)
+    trainee_of: TraineeOf = partial(TaskTrainee, task=task)
     if cell.variant.moments != "fresh":
         trainee_of = partial(ReturningTrainee, task=task, moments=cell.variant.moments, latest={})
-    store = AblatedStore(state, cell.variant)
-    outcome = in_cluster(VirtualRun(store, trainee_of, ()), plan, failures).run()
-    LocalModel(model, state.plan).show(store.model.public)
+    store = FragmentStore(state, EPOCH)
+
+    def global_model() -> nn.Module:
+        LocalModel(model, state.plan).show(store.model.public)
+        return model
+
+    run = VirtualRun(store, trainee_of, (), on_time=partial(curve.advance, model=global_model))
+    outcome = in_cluster(run, plan, failures).run()
     names = ("uptime", "merge_participation", "useful_share", "tokens_merged", "merges", "cycles")
-    figures = {name: getattr(outcome.figures, name) for name in names}
-    figures["goodput"] = outcome.goodput
-    figures |= {"virtual_seconds": round(outcome.virtual_seconds, 3), "network": NETWORK_REVISION}
-    return _Trial(model, outcome.figures.tokens_reported or 0, figures)
+    metrics = {name: getattr(outcome.figures, name) for name in names} | {
+        "goodput": outcome.goodput,
+        "virtual_seconds": round(outcome.virtual_seconds, 3),
+        "bytes_sent": (outcome.figures.bytes_up or 0) + (outcome.figures.bytes_down or 0),
+    }
+    return _Trial(global_model(), outcome.figures.tokens_reported or 0, metrics)
 
 
 @cache
-def _steps_for_equal_time(plan: ClusterPlan, settings: RunSettings, parameters: int, budget_steps: int) -> int:
-    """Run length with which a cost-only run has its final model within `budget_steps` step times."""
+def _steps_for_equal_time(
+    plan: ClusterPlan, failures: FailureModel, settings: RunSettings, parameters: int, budget_steps: int
+) -> int:
+    """Return the run length with which a cost-only run has its final model within `budget_steps` step times."""
     while True:
-        outcome = in_cluster(counting_run(settings, parameters, 1), plan, FailureModel()).run()
-        excess = math.floor(outcome.virtual_seconds / plan.step(0.0)) - budget_steps
-        if excess <= 0:
+        outcome = in_cluster(counting_run(settings, parameters, 1), plan, failures).run()
+        taken = math.floor(outcome.virtual_seconds / plan.step(failures.step_seconds))
+        if taken <= budget_steps:
             return settings.steps
-        settings = replace(settings, steps=settings.steps - excess)
+        settings = replace(settings, steps=min(settings.steps - 1, math.ceil(settings.steps * budget_steps / taken)))
 
 
 def _steps_for_equal_tokens(plan: ClusterPlan, failures: FailureModel, settings: RunSettings, task: Task) -> int:

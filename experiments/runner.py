@@ -1,7 +1,7 @@
-"""Comparison runner: trains every cell of a suite with every seed and stores each result.
+"""Comparison runner: tunes and trains every cell of a suite, and stores each result.
 
 Results are appended to DIR/SUITE.jsonl, one per line, so an interrupted suite resumes where it stopped. Tables and
-plots (analysis.py) are made from that file alone.
+plots are made from that file alone.
 """
 
 from __future__ import annotations
@@ -26,18 +26,19 @@ from typing import Any
 
 import torch
 
-from ..common.errors import DilocoError, SettingError
+from ..common.errors import DilocoError, Diverged, SettingError
 from ..common.files import replacing, write_text
 from ..common.log import configure
 from ..common.process.signals import die_with
 from ..common.process.stdio import protect
 from ..learner.task.catalogue import make_task
-from .analysis import differences, draw, markdown
+from . import plots
+from .analysis import markdown
 from .methods import NETWORK_REVISION, Cell, train
 from .suite_types import Suite
+from .tuning import TUNING_SEED, Row, next_trainings, tuned_cells
 
-COLUMNS = {"cell", "name", "seed", "val_a", "val_b", "tokens", "tokens_merged", "core_seconds", "text"}
-_POLL_SECONDS = 0.1
+_POLL_SECONDS = 0.2
 
 
 class ResultsFile:
@@ -73,16 +74,13 @@ class ResultsFile:
             yield
 
     def missing(self, seeds: int) -> Iterator[tuple[Cell, int]]:
-        """Cells and seeds still to be trained, seed by seed."""
-        done = {(row["cell"], row["seed"]) for row in self.rows}
-        for seed in self._seeds(seeds):
-            for cell in self.suite.cells:
-                if (cell.identity, seed) not in done:
-                    yield cell, seed
+        """Yield the cells and seeds that can be trained now. More follow when a search for a learning rate ends."""
+        return next_trainings(self.suite, self.rows, seeds)
 
     def remaining(self, seeds: int) -> str:
-        """Number of trainings that are missing, and their total."""
-        return f"{sum(1 for _ in self.missing(seeds))} of {len(self.suite.cells) * seeds} left"
+        """Describe how many trainings are left. A search may add further ones."""
+        untuned = len(self.suite.cells) - len(tuned_cells(self.suite, self.rows))
+        return f"{'at least ' * bool(untuned)}{sum(1 for _ in self.missing(seeds)) + untuned * seeds} left"
 
     def add(self, row: dict[str, Any]) -> None:
         """Append a result. DilocoError if it cannot be written; then it is not added to the rows."""
@@ -96,16 +94,14 @@ class ResultsFile:
             raise DilocoError(f"{self.path} cannot be written: {_reason(error)}") from error
         self.rows.append(row)
 
-    def _seeds(self, count: int) -> range:
-        return range(self.suite.first_seed, self.suite.first_seed + count)
-
-    def _read(self) -> list[dict[str, Any]]:
-        methods = {cell.identity: cell.method for cell in self.suite.cells}
-        found: dict[tuple[str, int], dict[str, Any]] = {}
+    def _read(self) -> list[Row]:
+        cells = {cell.name: cell for cell in self.suite.cells}
+        found: dict[tuple[str, int], Row] = {}
         for row in self._parsed(self._whole_lines()):
-            method = methods.get(row["cell"])
-            is_current = method != "decoupled" or row.get("network", 1) == NETWORK_REVISION
-            if method and is_current and row["text"] == self._text and row["seed"] >= self.suite.first_seed:
+            cell = cells.get(row["name"])
+            if cell is None or row["text"] != self._text or cell.with_rate(row["inner_lr"]).identity != row["cell"]:
+                continue
+            if cell.method != "decoupled" or row.get("network") == NETWORK_REVISION:
                 found.setdefault((row["cell"], row["seed"]), row)  # one each, in case files were concatenated
         return list(found.values())
 
@@ -129,7 +125,7 @@ class ResultsFile:
                 row = json.loads(line)
             except (ValueError, RecursionError) as error:
                 raise self._invalid_line(number) from error
-            if not isinstance(row, dict) or not row.keys() >= COLUMNS or not _is_valid(row):
+            if not isinstance(row, dict) or not _is_valid(row):
                 raise self._invalid_line(number)
             yield row
 
@@ -137,14 +133,16 @@ class ResultsFile:
         return SettingError(f"{self.path}, line {line}: not a result of a comparison; choose another --out")
 
 
-def _is_valid(row: dict[str, Any]) -> bool:
-    """Whether its columns have valid values: text, whole numbers, and positive finite losses."""
-    texts = all(isinstance(row[name], str) for name in ("cell", "name", "text"))
-    whole = all(type(row[name]) is int and row[name] >= 0 for name in ("seed", "tokens", "tokens_merged"))
-    real = all(
-        type(row[name]) in (int, float) and math.isfinite(row[name]) for name in ("val_a", "val_b", "core_seconds")
+def _is_valid(row: Row) -> bool:
+    """Whether the row has the columns that the analysis needs, with valid values."""
+    positive = ["inner_lr", *([] if row.get("diverged") else ["val_a", "val_b", "tokens"])]
+    numbers = [*positive, "seed", "core_seconds", *([] if row.get("diverged") else ["tokens_merged"])]
+    return (
+        all(isinstance(row.get(name), str) for name in ("cell", "name", "text"))
+        and type(row.get("seed")) is int
+        and all(type(row.get(name)) in (int, float) and 0 <= row[name] < math.inf for name in numbers)
+        and all(row[name] > 0 for name in positive)
     )
-    return texts and whole and real and row["tokens"] > 0 and min(row["val_a"], row["val_b"]) > 0
 
 
 def _reason(error: OSError | UnicodeDecodeError) -> str:
@@ -160,9 +158,11 @@ def run(
     jobs: int,
     minutes: float,
     report: Callable[[str], None],
+    compiled: bool = False,
 ) -> tuple[ResultsFile, list[str]]:
     """Train the missing cells of the suite, `jobs` at a time, starting none after `minutes`. Running trainings finish,
-    also after a first Ctrl-C. Returns the results, and the cells that could not be trained.
+    also after a first Ctrl-C. Returns the results, and the cells that could not be trained. A cell that diverges is
+    a result, not a failure.
     """
     ends_at = time.monotonic() + 60 * minutes
     task = make_task(max((cell.task for cell in suite.cells), key=lambda task: task.sequence_length), data)
@@ -175,7 +175,8 @@ def run(
 
     def collect(done: Future[dict[str, Any]]) -> None:
         cell, seed = running.pop(done)
-        what = f"{cell.name}, seed {seed}"
+        is_search = suite.tunes and seed == TUNING_SEED
+        what = f"{cell.name}, learning rate {cell.task.inner_lr:g}" if is_search else f"{cell.name}, seed {seed}"
         try:
             row = done.result()
         except BrokenProcessPool as error:
@@ -187,17 +188,21 @@ def run(
             failed.append(what)
             return
         results.add(row)
-        report(f"{what}: {row[f'val_{suite.part.lower()}']:.4f} nats per byte ({results.remaining(seeds)})")
+        loss = "diverged" if row.get("diverged") else f"loss {row['val_a' if is_search else 'val_b']:.4f}"
+        report(f"{what}: {loss} ({results.remaining(seeds)})")
 
     spawn = multiprocessing.get_context("spawn")
     pool = ProcessPoolExecutor(jobs, mp_context=spawn, initializer=_init_worker, initargs=(os.getpid(),))
     with results.exclusive(), pool, _first_interrupt() as interrupted:
-        pending, is_reported = list(results.missing(seeds)), False
+        started, is_reported = set[tuple[str, int]](), False
         try:
             while True:
-                while pending and len(running) < jobs and time.monotonic() < ends_at and not interrupted.is_set():
-                    cell, seed = pending.pop(0)
-                    running[pool.submit(_train_one, cell, seed, data)] = (cell, seed)
+                pending = (each for each in results.missing(seeds) if (each[0].identity, each[1]) not in started)
+                while len(running) < jobs and time.monotonic() < ends_at and not interrupted.is_set():
+                    if (training := next(pending, None)) is None:
+                        break
+                    started.add((training[0].identity, training[1]))
+                    running[pool.submit(_train_one, *training, data, compiled=compiled)] = training
                 if interrupted.is_set() and not is_reported:
                     report("running cells will finish and be kept; Ctrl-C again drops them")
                     is_reported = True
@@ -245,30 +250,24 @@ def _init_worker(parent: int) -> None:
     configure("compare", level="warning")
 
 
-def _train_one(cell: Cell, seed: int, data: Path | None) -> dict[str, Any]:
-    began, cpu = time.perf_counter(), time.process_time()
-    result = train(cell, seed, data)
-    return {
-        **result.figures,
-        "cell": cell.identity,
-        "name": cell.name,
-        "seed": seed,
-        "val_a": result.val_a,
-        "val_b": result.val_b,
-        "tokens": result.tokens,
-        "tokens_merged": result.tokens_merged,
-        "seconds": round(time.perf_counter() - began, 3),
-        "core_seconds": round(time.process_time() - cpu, 3),
-    }
+def _train_one(cell: Cell, seed: int, data: Path | None, *, compiled: bool) -> Row:
+    cpu = time.process_time()
+    row: Row = {"cell": cell.identity, "name": cell.name, "seed": seed, "inner_lr": cell.task.inner_lr}
+    try:
+        result = vars(train(cell, seed, data, compiled=compiled)).copy()
+        row |= result.pop("metrics") | result
+    except Diverged:
+        row["diverged"] = True
+    network = {"network": NETWORK_REVISION} if cell.method == "decoupled" else {}
+    return row | network | {"core_seconds": round(time.process_time() - cpu, 1)}
 
 
-# --- output files ---------------------------------------------------------------------------------------------
 def write(results: ResultsFile, folder: Path) -> list[Path]:
-    """Write SUITE.csv, SUITE.md and SUITE.png; a suite without contrasts has no plot."""
+    """Write SUITE.csv, SUITE.md and, if there is anything to plot, SUITE.png. Returns their paths."""
     name = results.suite.name
     table, page, picture = (folder / f"{name}.{kind}" for kind in ("csv", "md", "png"))
-    cells = {cell.identity: cell for cell in results.suite.cells}
-    records = [{**_cell_columns(cells[row["cell"]]), **row} for row in results.rows]
+    cells = {cell.name: cell for cell in results.suite.cells}
+    records = [{**_cell_columns(cells[row["name"]]), **row} for row in results.rows]
     columns = list(dict.fromkeys(key for row in records for key in row))
     try:
         with replacing(table) as aside, aside.open("w", newline="") as file:
@@ -276,11 +275,11 @@ def write(results: ResultsFile, folder: Path) -> list[Path]:
             rows.writeheader()
             rows.writerows(sorted(records, key=lambda r: (r["name"], r["seed"])))
         write_text(page, markdown(results.suite, results.rows))
-        if not differences(results.suite, results.rows):
+        if (figure := plots.figure_of(results.suite, results.rows)) is None:
             picture.unlink(missing_ok=True)  # from earlier results
             return [table, page]
         with replacing(picture) as aside:
-            draw(results.suite, results.rows, aside)
+            plots.save(figure, aside)
     except OSError as error:
         raise DilocoError(f"{folder} cannot be written: {_reason(error)}") from error
     return [table, page, picture]
@@ -295,7 +294,6 @@ def _cell_columns(cell: Cell) -> dict[str, Any]:
         "T": cell.steps,
         "H": settings.sync_every,
         "inner_optimizer": cell.task.inner_optimizer,
-        "inner_lr": cell.task.inner_lr,
         "outer_lr": settings.outer_lr,
         "outer_momentum": settings.outer_momentum,
     }

@@ -99,6 +99,8 @@ class VirtualRun:
     """Virtual time after which an unfinished run fails."""
     on_progress: Callable[[int], None] = lambda _: None
     """Called with the global step at each beat."""
+    on_time: Callable[[float], None] = lambda _: None
+    """Called with the virtual time at each heartbeat."""
     beat_seconds: float = BEAT_SECONDS
     poll_seconds: float = POLL_SECONDS
     merge_seconds: float = LEAST_MERGE_SECONDS
@@ -178,6 +180,7 @@ class VirtualRun:
         if self._outcome is not None:
             return
         self.on_progress(t)
+        self.on_time(now)
         steps, limited = self.store.model.settings.steps, math.isfinite(self.horizon_seconds)
         if not self._population.expected:
             within = f" within {self.horizon_seconds:,.0f} virtual seconds" if limited else ""

@@ -19,7 +19,13 @@ THEIRS = replace(OURS, name="theirs", method="data-parallel")
 
 
 PAIR = Suite(
-    name="pair", asks="?", cells=(OURS, THEIRS), contrasts=(Contrast(cell="ours", against="theirs", within=0.01),)
+    name="pair",
+    asks="?",
+    cells=(OURS, THEIRS),
+    contrasts=(Contrast(cell="ours", against="theirs", within=0.01),),
+    seeds=8,
+    first_seed=0,
+    tunes=False,
 )
 
 
@@ -34,7 +40,8 @@ def row(cell: Cell, seed: int, loss: float) -> dict[str, Any]:
         "tokens": 1,
         "tokens_merged": 1,
         "text": "text",
-        "seconds": 1.0,
+        "inner_lr": cell.task.inner_lr,
+        "virtual_seconds": float(cell.steps),
         "core_seconds": 1.0,
         **network,
     }

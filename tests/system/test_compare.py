@@ -37,10 +37,21 @@ def test_a_cell_that_cannot_be_trained_does_not_keep_the_others_from_it(tmp_path
     all_three = replace(PAIR, cells=(impossible, diverges, THEIRS), contrasts=())
     said: list[str] = []
     results, failed = run(all_three, tmp_path, data=None, seeds=1, jobs=2, minutes=math.inf, report=said.append)
-    assert failed == ["impossible, seed 0", "diverges, seed 0"]
-    assert [r["name"] for r in results.rows] == ["theirs"]
+    assert failed == ["impossible, seed 0"]
+    assert {r["name"]: r.get("diverged") for r in results.rows} == {"diverges": True, "theirs": None}
     assert len(said) == 3
-    assert any("not finite" in sentence for sentence in said)
+    assert any("diverges, seed 0: diverged" in sentence for sentence in said)
+
+
+def test_a_suite_tunes_each_cell_before_it_reports_it(tmp_path: Path) -> None:
+    suite = replace(PAIR, cells=(THEIRS,), contrasts=(), tunes=True, first_seed=1)
+    results, _ = run(suite, tmp_path, data=None, seeds=2, jobs=2, minutes=math.inf, report=lambda _: None)
+    losses = {r["inner_lr"]: r["val_a"] for r in results.rows if r["seed"] == 0}
+    best = min(losses, key=losses.__getitem__)
+    assert best > 2 * TASK.inner_lr, "the search had to move"
+    assert {best / 2, best * 2} <= losses.keys()
+    assert sorted((r["seed"], r["inner_lr"]) for r in results.rows if r["seed"]) == [(1, best), (2, best)]
+    assert list(ResultsFile(tmp_path, suite, results.rows[0]["text"]).missing(2)) == []
 
 
 def test_ctrl_c_keeps_what_is_being_trained(tmp_path: Path) -> None:
@@ -48,7 +59,7 @@ def test_ctrl_c_keeps_what_is_being_trained(tmp_path: Path) -> None:
     command = [sys.executable, "-P", "-c", SHORT_SUITE, "compare", "--jobs", "2", "--out", str(tmp_path)]
     child = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     assert child.stderr is not None
-    assert "(23 of 24 left)" in child.stderr.readline()
+    assert "(11 left)" in child.stderr.readline()
     child.send_signal(signal.SIGINT)
     rest = child.communicate()[1]
     assert child.returncode == 130, rest
@@ -100,7 +111,7 @@ from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.experiments import methods, runner, suite_types
 task = TaskSettings(layers=1, width=32, sequence_length=32, batch_sequences=4)
 cells = tuple(methods.Cell(name=str(n), method="lone", learners=1, steps=2, task=task) for n in range(4))
-suite = suite_types.Suite(name="pair", asks="?", cells=cells)
+suite = suite_types.Suite(name="pair", asks="?", cells=cells, tunes=False)
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 resource.setrlimit(resource.RLIMIT_FSIZE, ({size} + 40, {size} + 40))
 said = []

@@ -8,7 +8,7 @@ from statistics import mean
 
 import pytest
 from comparison_cells import OURS, PAIR, THEIRS, row
-from decoupled_diloco.experiments.analysis import differences, interval
+from decoupled_diloco.experiments.analysis import differences, interval, markdown, speedups, time_to_loss
 from decoupled_diloco.experiments.suite_types import Contrast
 
 
@@ -44,6 +44,38 @@ def test_an_equality_is_claimed_only_where_the_interval_s_end_is_within_the_boun
     assert found.verdict == verdict
     assert found.seeds == len(losses)
     assert math.isclose(found.mean, mean(losses) / 2 - 1, abs_tol=1e-12)
+
+
+@pytest.mark.parametrize(
+    ("loss", "seconds"), [(3.0, 100), (2.5, 200), (2.0, 400), (1.75, 800), (3.5, 50), (1.25, 3200)]
+)
+def test_time_to_a_loss_is_interpolated_in_its_logarithm(loss: float, seconds: float) -> None:
+    assert time_to_loss([(100, 3.0), (400, 2.0), (1600, 1.5)], loss) == pytest.approx(seconds)
+
+
+def test_a_lone_learner_that_stops_improving_defines_no_speedup() -> None:
+    assert math.isnan(time_to_loss([(100, 3.0), (400, 2.0), (1600, 2.0)], 1.9))
+
+
+def test_speedup_is_paired_by_seed_and_uses_the_cell_s_own_time() -> None:
+    short, long = (replace(THEIRS, name=f"lone {steps}", method="lone", steps=steps) for steps in (24, 96))
+    suite = replace(PAIR, cells=(short, long, OURS), contrasts=(), lone_curve=(short.name, long.name))
+    rows = [row(cell, seed, loss + seed) for cell, loss in ((short, 3.0), (long, 2.0)) for seed in range(3)]
+    rows += [row(OURS, 0, 2.5), row(OURS, 1, 3.0) | {"virtual_seconds": 48.0}]
+    (found,) = speedups(suite, rows)
+    assert (found.mean, found.seeds, found.extrapolated) == (pytest.approx(2.0), 2, False)
+    (found,) = speedups(suite, [*rows, row(OURS, 2, 3.5)])
+    assert found.extrapolated
+    assert str(found).endswith(", extrapolated")
+
+
+def test_a_diverged_seed_is_reported_and_not_averaged_away() -> None:
+    rows = [row(cell, seed, 2.0) for cell in (OURS, THEIRS) for seed in range(3)]
+    rows[1] = {name: value for name, value in rows[1].items() if not name.startswith(("val", "tok"))}
+    rows[1]["diverged"] = True
+    (found,) = differences(PAIR, rows)
+    assert (found.verdict, found.to_json()["mean"]) == ("diverged", None)
+    assert "| diverged with 1 of 3 seeds |" in markdown(PAIR, rows)
 
 
 def test_seeds_are_paired() -> None:

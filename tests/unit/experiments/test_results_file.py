@@ -13,9 +13,10 @@ import pytest
 from comparison_cells import OURS, PAIR, THEIRS, row
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.experiments.analysis import differences, markdown
-from decoupled_diloco.experiments.catalogue import SUITES, suite
+from decoupled_diloco.experiments.plots import figure_of
 from decoupled_diloco.experiments.runner import ResultsFile, run, write
 from decoupled_diloco.experiments.suite_types import Equal
+from decoupled_diloco.experiments.tuning import reported
 
 
 def test_cells_that_were_trained_on_unequal_tokens_are_not_held_against_each_other() -> None:
@@ -61,37 +62,6 @@ def test_of_a_gain_that_is_not_shown_no_share_is_reported() -> None:
     assert (found.kept, found.kept_least, found.kept_most) == (None, None, None)
 
 
-def test_the_best_of_a_search_is_named_and_whether_the_grid_ends_there(tmp_path: Path) -> None:
-    rates = [replace(OURS, name=f"lr {n}") for n in range(3)]
-    results = ResultsFile(
-        tmp_path, replace(PAIR, cells=tuple(rates), contrasts=(), groups=[("lr 0", "lr 1", "lr 2")]), ""
-    )
-    for cell, loss in zip(rates, (2.0, 1.5, 1.7), strict=True):
-        results.rows.append(row(cell, 0, loss))
-    assert "| lr 1 | 1.5000 | inside the grid | 1 |" in markdown(results.suite, results.rows)
-    results.rows.append(row(rates[2], 1, 0.1))
-    assert "| lr 1 | 1.5000 | inside the grid | 1 |" in markdown(results.suite, results.rows), (
-        "the others have no second seed yet"
-    )
-    results.rows += [row(rates[0], 1, 2.0), row(rates[1], 1, 2.0)]
-    assert "| lr 2 | 0.9000 | at the grid's edge | 2 |" in markdown(results.suite, results.rows)
-
-
-def test_a_suite_that_chooses_settings_is_judged_on_part_a() -> None:
-    rows = [row(OURS, 0, 1.0) | {"val_b": 9.0}, row(THEIRS, 0, 2.0) | {"val_b": 1.0}]
-    (found,) = differences(replace(PAIR, part="A"), rows)
-    assert found.mean == -0.5
-    chooses = {name for name in SUITES if suite(name).groups} | {
-        "gap",
-        "outer",
-        "outer-elsewhere",
-        "momentum",
-        "cadence",
-        "adoption",
-    }
-    assert {name for name in SUITES if suite(name).part == "A"} == chooses
-
-
 def test_what_is_trained_already_is_not_trained_again_and_other_settings_are_other_cells(tmp_path: Path) -> None:
     results = ResultsFile(tmp_path, PAIR, "text")
     results.add(row(OURS, 0, 2.0))
@@ -110,7 +80,7 @@ def test_virtual_runs_of_another_network_are_trained_again_and_in_no_table(tmp_p
     assert [(cell.name, seed) for cell, seed in results.missing(2)] == [("ours", 0), ("ours", 1), ("theirs", 1)]
     results.add(row(OURS, 0, 2.0))
     again = ResultsFile(tmp_path, PAIR, "text")
-    assert "| ours | 1 | 1 | 2.0000 | 2.0000 | 1 |" in markdown(again.suite, again.rows)
+    assert "| ours | 0.0015 | 1 | 2.000 | 1 |" in markdown(again.suite, again.rows)
     assert (tmp_path / "pair.jsonl").read_text().count("\n") == 4, "those of others are kept"
 
 
@@ -129,7 +99,7 @@ def test_a_suite_that_asks_again_takes_seeds_of_its_own(tmp_path: Path) -> None:
     for seed in range(4):
         results.add(row(OURS, seed, 2.0))
     again = ResultsFile(tmp_path, replace(PAIR, first_seed=3), "text")
-    assert [r["seed"] for r in again.rows] == [3]
+    assert [r["seed"] for r in reported(again.suite, again.rows)] == [3]
     assert [(cell.name, seed) for cell, seed in again.missing(2)] == [("theirs", 3), ("ours", 4), ("theirs", 4)]
 
 
@@ -168,6 +138,7 @@ def test_a_file_that_is_no_text_is_one_sentence(tmp_path: Path) -> None:
         ("val_a", math.nan),
         ("val_b", 0.0),
         ("tokens", 0),
+        ("inner_lr", -1.0),
         ("core_seconds", "1"),
     ],
 )
@@ -206,9 +177,7 @@ def test_tables_and_pictures_are_made_from_the_results_alone(tmp_path: Path) -> 
     assert all(path.stat().st_size for path in paths)
     assert "| ours | theirs | +0.05% |" in markdown(results.suite, results.rows)
     assert paths[0].read_text().count("\n") == 7
-    assert (
-        paths[0].read_text().startswith("name,method,M,T,H,inner_optimizer,inner_lr,outer_lr,outer_momentum,cell,seed,")
-    )
+    assert paths[0].read_text().startswith("name,method,M,T,H,inner_optimizer,outer_lr,outer_momentum,cell,seed,")
     results.rows.clear()
     assert write(results, tmp_path) == paths[:2]
     assert not paths[2].exists(), "of other results"
@@ -216,12 +185,20 @@ def test_tables_and_pictures_are_made_from_the_results_alone(tmp_path: Path) -> 
 
 def test_how_much_of_a_suite_is_missing_is_above_its_table() -> None:
     some = [row(OURS, seed, 2.0) for seed in range(3)]
-    assert "; 3 seeds (3 of 16 trainings); " in markdown(PAIR, some)
-    assert "; 3 seeds; " in markdown(replace(PAIR, cells=(OURS,), contrasts=(), seeds=3), some)
+    assert "3 seeds (3 of 16 trainings); " in markdown(PAIR, some)
+    assert "3 seeds; " in markdown(replace(PAIR, cells=(OURS,), contrasts=(), seeds=3), some)
 
 
-def test_a_trend_is_drawn_as_lines(tmp_path: Path) -> None:
-    trend = replace(PAIR, along="steps", contrasts=(replace(PAIR.contrasts[0], line="M = 2", at=24),))
-    results = ResultsFile(tmp_path, trend, "text")
-    results.rows += [row(OURS, 0, 2.1), row(THEIRS, 0, 2.0)]
-    assert write(results, tmp_path)[2].stat().st_size > 1000
+def test_speedups_and_curves_are_plotted(tmp_path: Path) -> None:
+    lone = [replace(THEIRS, name=f"lone {steps}", method="lone", steps=steps) for steps in (24, 96)]
+    ours = [replace(OURS, name=f"ours, M={count}", learners=count) for count in (2, 4)]
+    faster = replace(PAIR, cells=(*lone, *ours), contrasts=(), lone_curve=("lone 24", "lone 96"))
+    results = ResultsFile(tmp_path, faster, "text")
+    results.rows += [row(cell, 0, loss) for cell, loss in zip(faster.cells, (3.0, 2.0, 2.5, 2.0), strict=True)]
+    figure = figure_of(faster, results.rows)
+    assert figure is not None
+    assert list(figure.axes[0].lines[1].get_xydata().flat) == pytest.approx([1, 1, 2, 2, 4, 4])  # type: ignore[union-attr]
+    curves = [row(OURS, seed, 2.0) | {"curve": [[60, 3.0 + seed], [120, 2.0]]} for seed in (0, 1)]
+    figure = figure_of(PAIR, curves)
+    assert figure is not None
+    assert list(figure.axes[0].lines[0].get_xydata().flat) == [1, 3.5, 2, 2]  # type: ignore[union-attr]

@@ -13,12 +13,11 @@ from comparison_cells import OURS, PAIR, TASK, THEIRS
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.digests import digest
-from decoupled_diloco.experiments.ablation_variants import Ablation, RetainingTrainee
-from decoupled_diloco.experiments.methods import METHODS, Cell, initial_model, streams, train
+from decoupled_diloco.experiments.ablations import Ablation
+from decoupled_diloco.experiments.methods import METHODS, Cell, Method, streams, train
 from decoupled_diloco.experiments.runner import run
-from decoupled_diloco.experiments.suite_types import H
 from decoupled_diloco.learner.state.identity import Identity
-from decoupled_diloco.learner.state.mailbox import Arrival, Joined, PublicFragment
+from decoupled_diloco.learner.state.mailbox import Joined, PublicFragment
 from decoupled_diloco.learner.task.catalogue import make_task
 from decoupled_diloco.simulator.learners import DetachedLink, TaskTrainee
 from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
@@ -40,19 +39,8 @@ def detached(kind: type[TaskTrainee], settings: RunSettings) -> TaskTrainee:
         replace(THEIRS, method="lone"),
         replace(OURS, method="synchronous"),
         OURS,
-        replace(OURS, variant=Ablation(merge="mean", feedback=False, warm_steps=3, warm_lr=1e-3)),
-        replace(
-            OURS,
-            settings={**OURS.settings, "outer_momentum": 0.9},
-            variant=Ablation(outer_lr_end=0.5, momentum_warmup=0.5),
-        ),
-        replace(OURS, method="synchronous", variant=Ablation(sync_every_end=12)),
-        replace(
-            OURS,
-            settings={**OURS.settings, "adopt": "rebase"},
-            variant=Ablation(keeps=True),
-            cluster={"slowest": 3.0, "stragglers": 1},
-        ),
+        replace(OURS, variant=Ablation(merge="mean")),
+        replace(OURS, method="synchronous", cluster={"chips": 2_400_000}, equal_time=True),
         replace(OURS, cluster={"late": 2, "late_seconds": 12.0}),
         replace(THEIRS, cluster={"late": 2, "late_seconds": 12.0}),
         replace(OURS, cluster={"absent": 0.3, "absence_seconds": 3}),
@@ -79,7 +67,7 @@ def test_equal_tokens_are_merged_whoever_is_away_or_slow(cluster: dict[str, Any]
 
 
 def test_a_virtual_run_trains_on_as_many_tokens_as_the_other_methods() -> None:
-    cell = replace(OURS, steps=48, settings={"sync_every": H})
+    cell = replace(OURS, steps=48, settings={"sync_every": 24})
     counts = {method: train(replace(cell, method=method), 0).tokens for method in METHODS if method != "lone"}
     assert set(counts.values()) == {2 * 48 * TASK.tokens_per_step}, counts
 
@@ -98,54 +86,27 @@ def test_learners_that_come_late_shorten_a_run_of_as_many_tokens_and_make_batche
     ours, theirs, alone = (train(c, 0) for c in (joined, replace(joined, method="data-parallel"), OURS))
     assert theirs.tokens == (12 * 2 + 6 * 4) * TASK.tokens_per_step
     assert math.isclose(ours.tokens, alone.tokens, rel_tol=0.1)
-    assert ours.figures["virtual_seconds"] < 0.85 * alone.figures["virtual_seconds"]
+    assert ours.metrics["virtual_seconds"] < 0.85 * alone.metrics["virtual_seconds"]
 
 
-def test_a_warm_start_is_a_lone_learner_s_model_and_all_methods_have_the_same() -> None:
-    warm = Ablation(warm_steps=5, warm_lr=1e-3)
-    faster = replace(THEIRS, variant=warm, task=replace(TASK, inner_lr=0.1))
-    cold, ours, theirs = (
-        initial_model(c, 0, make_task(c.task)).state_dict() for c in (OURS, replace(OURS, variant=warm), faster)
-    )
-    assert all(torch.equal(ours[name], theirs[name]) for name in ours)
-    assert not all(torch.equal(ours[name], cold[name]) for name in ours)
+def test_the_plain_mean_gives_a_different_model() -> None:
+    assert train(OURS, 0).val_b != train(replace(OURS, variant=Ablation(merge="mean")), 0).val_b
 
 
-def test_the_outer_step_changes_over_the_run_as_its_variant_says() -> None:
-    settings = RunSettings(outer_lr=1.0, outer_momentum=0.8)
-    assert Ablation().outer(settings, 0.3) is settings
-    falls = Ablation(outer_lr_end=0.5, momentum_warmup=0.5)
-    seen = [(s.outer_lr, s.outer_momentum) for s in (falls.outer(settings, f) for f in (0.0, 0.25, 0.5, 1.0))]
-    assert seen == [(1.0, 0.0), (0.875, 0.4), (0.75, 0.8), (0.5, 0.8)]
-    assert [Ablation(sync_every_end=48).sync_every(settings, f) for f in (0.0, 0.5, 1.0)] == [24, 36, 48]
+@pytest.mark.parametrize("method", METHODS)
+def test_a_curve_ends_at_the_final_loss_within_the_time_and_does_not_change_the_training(method: Method) -> None:
+    cell = replace(OURS, method=method, cluster={"slowest": 2.0}, equal_time=True)
+    plain, traced = train(cell, 1), train(replace(cell, has_curve=True), 1)
+    times, losses = zip(*traced.metrics["curve"], strict=True)
+    assert traced.val_b == plain.val_b == pytest.approx(losses[-1], abs=1e-4)
+    assert list(times) == sorted(times)
+    assert 20 < times[-1] < 25
+    assert losses[0] > losses[len(losses) // 2 + 1] > losses[-1]
 
 
-def test_each_variant_of_the_merge_gives_another_model() -> None:
-    cell = replace(OURS, settings={**OURS.settings, "outer_momentum": 0.5})
-    variants = (
-        Ablation(),
-        Ablation(merge="mean"),
-        Ablation(feedback=False),
-        Ablation(outer_lr_end=0.5),
-        Ablation(momentum_warmup=0.5),
-    )
-    assert len({train(replace(cell, variant=variant), 0).val_b for variant in variants}) == len(variants)
-
-
-def test_a_learner_that_had_no_part_in_a_merge_keeps_its_progress_where_that_is_tried() -> None:
-    settings = replace(OURS, settings={**OURS.settings, "adopt": "rebase"}).run_settings(0)
-    keeps = detached(RetainingTrainee, settings)
-    exchange, fragment = keeps.session._exchange, keeps.session.plan.fragments[0]
-    keeps.begin_step(1.0)
-    keeps.end_step()
-    before, trained = exchange.local_model.vector(fragment).clone(), exchange.counters.fragments[0].since
-    new = PublicFragment(1, exchange.public[0].vector + 1.0, "")
-    exchange.adopt([Arrival(0, 1, new)], reset=False)
-    after = exchange.local_model.vector(fragment)
-    inside = torch.cat([torch.arange(span.offset, span.stop) for span in fragment.spans])
-    assert torch.allclose(after[inside], (before + 1.0)[inside])
-    assert exchange.counters.fragments[0].since == trained, "what it did counts for the next merge"
-    keeps.close()
+def test_a_virtual_run_sends_about_half_a_byte_per_parameter_cycle_and_direction() -> None:
+    sent = [train(replace(OURS, steps=steps), 1).metrics["bytes_sent"] for steps in (24, 48)]
+    assert sent[1] - sent[0] == pytest.approx(43_200 * 0.516 * 4 * 2 * OURS.learners, rel=0.05)
 
 
 def test_one_synchronous_learner_is_a_lone_one() -> None:
@@ -182,10 +143,8 @@ def test_a_text_that_is_too_small_to_hold_anything_out_judges_nobody(tmp_path: P
     ("changes", "idle"),
     [
         ({"method": "lone", "cluster": {"late": 1}}, "late has no effect on lone"),
-        ({"method": "synchronous", "variant": Ablation(feedback=False)}, "feedback has no effect on synchronous"),
+        ({"method": "synchronous", "cluster": {"absent": 0.1}}, "absent has no effect on synchronous"),
         ({"method": "data-parallel", "equal_tokens": True}, "equal_tokens has no effect on data-parallel"),
-        ({"variant": Ablation(sync_every_end=48)}, "sync_every_end has no effect on decoupled"),
-        ({"variant": Ablation(keeps=True)}, "keeps has no effect on decoupled"),
     ],
 )
 def test_what_would_be_ignored_in_a_cell_is_an_error(changes: dict[str, Any], idle: str) -> None:
