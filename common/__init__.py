@@ -1,1 +1,1 @@
-"""Modules that at least two parts share: settings, errors, wire, codec, fragments, sockets, registry, log."""
+"""Modules shared by several components: settings, errors, logging, tensors, networking and the registry."""

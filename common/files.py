@@ -1,4 +1,4 @@
-"""Files written whole: a reader finds the old content or the new one, never a part of it."""
+"""Atomic file writes: a reader sees the old content or the new content, never a partial file."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ WRITING = ".writing-"
 
 @contextmanager
 def replacing(path: Path) -> Iterator[Path]:
-    """A path next to `path` for its new content, which takes its place, durably, when the block ends.
+    """Yield a temporary path that atomically and durably replaces `path` when the block exits.
 
-    OSError if that fails. After any error `path` is unchanged, and nothing is left next to it.
+    Raises OSError if that fails. After any error, `path` is unchanged and the temporary file is removed.
     """
     aside = path.with_name(WRITING + path.name)
     aside.unlink(missing_ok=True)  # a killed process left it, perhaps with other permissions
@@ -31,7 +31,7 @@ def replacing(path: Path) -> Iterator[Path]:
 
 
 def write_text(path: Path, text: str, mode: int = 0o666) -> None:
-    """Replace the file's content as `replacing` does. `mode`: its permissions, from the beginning, less the umask's."""
+    """Replace a file atomically. It has the permissions `mode`, minus the umask, from the start."""
     with replacing(path) as aside:
         aside.touch(mode)
         aside.write_text(text, "utf-8")

@@ -6,10 +6,10 @@
     {"ts":"2026-01-31T12:00:01.018Z","level":"info","process":"syncer","event":"delta_taken","fragment":3,...}
     12:00:01 syncer delta_taken fragment=3 learner=a slot=41 seconds=0.018
 
-The terminal is rate-limited: of frequent events it shows a few, the file has all of them. One event is always one
-line, whatever its names and values: control characters are escaped, and the JSON is pure ASCII that every parser
-accepts (lone surrogates are escaped, nan and infinity become text). structlog's global configuration is not changed,
-because `join()` runs inside a user's program.
+The terminal is rate-limited: it shows only a few of a frequent event, while the file has all of them. One event is
+always one line, whatever its names and values: control characters are escaped, and the JSON is pure ASCII that every
+parser accepts (lone surrogates are escaped, nan and infinity become text). structlog's global configuration is not
+changed, because `join()` runs inside a user's program.
 """
 
 from __future__ import annotations
@@ -33,20 +33,20 @@ from .errors import SettingError
 from .printable import encodable, json_value, printable
 
 _THROTTLE_SECONDS, _THROTTLE_LINES = 10.0, 3
-"""Time window, and most lines in it on the terminal, per event name and learner. Warnings are never suppressed."""
+"""The terminal's rate limit per event name and learner: the window, and its maximum lines. Warnings are exempt."""
 LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 _OWN_FIELDS = ("ts", "level", "process", "event")
 FIRST_SECONDS = 8.0
-"""A silence is first reported after this time, and again each time it has lasted twice as long."""
+"""A silence is first reported after this time, and again each time its duration doubles."""
 LONGEST_SECONDS = 600.0
 """Longest interval between two reports."""
 
 
 def configure(process: str, *, json_file: Path | None = None, level: str = "info", terminal: bool = True) -> None:
-    """Set the name of the process and the outputs; before, events go to the terminal under the logger's own name.
+    """Set the process's name and its log outputs. Until then, events go to stderr under the logger's own name.
 
-    It also affects existing loggers, and a second call replaces the outputs. `terminal` is stderr. SettingError if the
-    level is unknown or the file cannot be opened for appending (its folder is created).
+    The call also affects existing loggers, and a second call replaces the outputs. `terminal` enables stderr. Raises
+    SettingError if the level is unknown or the file cannot be opened for appending; its folder is created if needed.
     """
     if level not in LEVELS:
         raise SettingError(f"--log-level must be one of {', '.join(LEVELS)}, not {level!r}")
@@ -59,7 +59,7 @@ def configure(process: str, *, json_file: Path | None = None, level: str = "info
 
 
 def get_logger(name: str) -> FilteringBoundLogger:
-    """Logger of one part of a process; `name` becomes the field `part` if it is not the name of the process."""
+    """Return the logger of a component. `name` becomes the `part` field unless it is the process's name."""
     wrapped = structlog.wrap_logger(
         _outputs,
         processors=[_drop_below_level, structlog.processors.format_exc_info, _complete],
@@ -108,7 +108,7 @@ class _Throttle:
         """Start of the current time window, and number of events in it."""
 
     def suppressed(self, event: Mapping[str, Any]) -> int | None:
-        """Number of similar events suppressed before this one; None if this one is to be suppressed."""
+        """Return how many similar events were suppressed before this one, or None to suppress this one."""
         key, now = (event["event"], str(event.get("learner", ""))), time.monotonic()
         since, count = self._windows.get(key, (now, 0))
         if now - since < _THROTTLE_SECONDS:
@@ -226,7 +226,7 @@ def _to_terminal(line: str) -> None:
 
 
 class Repeats:
-    """Reports of one lasting condition: the interval between two reports doubles each time."""
+    """Schedules the reports of a persistent condition, with exponential backoff."""
 
     def __init__(
         self, first_seconds: float, longest_seconds: float = LONGEST_SECONDS, *, due_at: float = -math.inf
@@ -236,7 +236,7 @@ class Repeats:
         self._pause, self._due_at = first_seconds, due_at
 
     def due(self, now: float) -> bool:
-        """Whether to report it now. A condition absent for a whole interval after its report was due is a new one."""
+        """Return whether a report is due. The backoff resets if a due report goes unclaimed for a whole interval."""
         if now < self._due_at:
             return False
         if now >= self._due_at + self._pause:
@@ -247,7 +247,7 @@ class Repeats:
 
 
 class Silence:
-    """Reports of one peer's silence: call `report_due` often during a silence, and `end` when a message arrives."""
+    """Schedules reports of a peer's silence. Call `report_due` regularly, and `end` when a message arrives."""
 
     def __init__(self, first_seconds: float = FIRST_SECONDS) -> None:
         self._first = first_seconds
@@ -261,7 +261,7 @@ class Silence:
         return is_due
 
     def end(self) -> bool:
-        """A message arrived; returns whether the silence had been reported, so that its end is reported too."""
+        """End the silence. Return whether it had been reported, so that the caller can report the recovery too."""
         was_reported, self._was_reported, self._repeats = self._was_reported, False, self._fresh()
         return was_reported
 

@@ -9,7 +9,7 @@ from numbers import Integral, Real
 from typing import Any
 
 NAMES = 8
-"""Maximum number of names in one sentence."""
+"""Maximum number of names listed in one message."""
 _BYTES = range(0xDC80, 0xDD00)
 """Python's surrogate escapes: undecodable bytes of file names and arguments, as U+DC80 + (byte - 0x80)."""
 
@@ -20,7 +20,7 @@ def printable(text: str) -> str:
 
 
 def printable_lines(text: str) -> str:
-    """The same for text of several lines: line ends and tabs are kept."""
+    """Like `printable`, but keep line breaks and tabs."""
     return text if text.isprintable() else "".join(c if c.isprintable() or c in "\n\t" else _escape(c) for c in text)
 
 

@@ -1,4 +1,4 @@
-"""Step boundary: the training thread adopts the fragments that have arrived and captures those that are called for."""
+"""At a step boundary, adopts the fragments that have arrived and captures those that the syncer has called for."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ class ModelExchange:
         """The last capture of each fragment, kept where a rebase needs it."""
 
     def begin(self, joined: Joined, keep: Collection[str] = ()) -> list[str]:
-        """Write the run's model into this one: the static values, except for the names in `keep`, and every fragment.
-        Returns the names of the static tensors that held other values before.
+        """Load the run's model: every fragment, and the static tensors except those named in `keep`.
+
+        Returns the names of the static tensors whose values changed.
         """
         replaced = self.local_model.load_static(joined.static, keep)
         count = 2 if self.local_model.on_cuda else 4  # on a CPU, incoming updates take two from the same pool
@@ -74,7 +75,7 @@ class ModelExchange:
             self.counters.adopted(arrival.fragment, arrival.public.version, since)
 
     def _write(self, arrival: Arrival, how: str) -> Counts | None:
-        """Write one fragment. Returns the counters since which the learner's own progress was kept, if it was."""
+        """Write one fragment. If local progress was kept, return the counters at which that progress started."""
         fragment, vector = self.plan.fragments[arrival.fragment], arrival.public.vector
         capture = self._captures.pop(arrival.fragment, None)
         if how == "rebase" and capture is not None and arrival.own == capture.until and not fragment.is_averaged:

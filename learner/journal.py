@@ -17,12 +17,13 @@ from .state.timing import Progress
 
 
 class LearnerJournal:
-    """What the model adopted, what was captured of it, and the progress that the training loop read. Without a folder
-    it writes nothing.
+    """Records what the model adopted, what was captured, and the progress that the training loop read.
+
+    Without a folder, nothing is written.
     """
 
     def __init__(self, folder: Path | None, me: Identity, joined: Joined) -> None:
-        """The journal of a session that begins with `joined`. Raises SettingError if it cannot be written."""
+        """Open the journal of a session that starts from `joined`. Raise SettingError if it cannot be written."""
         self._progress: float | None = None
         self._writer = (
             None
@@ -45,14 +46,14 @@ class LearnerJournal:
         )
 
     def note_progress(self, progress: Progress) -> Progress:
-        """The loop reads the run's progress; its learning rate may depend on that."""
+        """Record that the training loop read the run's progress, on which its learning rate may depend."""
         self._progress = progress.exact
         return progress
 
     def boundary(
         self, now: Counts, arrivals: Sequence[Arrival], *, reset: bool = False, answered: Sequence[Call] = ()
     ) -> None:
-        """At this step boundary the model adopted `arrivals`, and then was captured for the calls `answered`."""
+        """Record a step boundary at which the model adopted `arrivals` and was then captured for `answered`."""
         if self._writer is None:
             return
         row: dict[str, Any] = {"steps": now.steps, "tokens": now.tokens}

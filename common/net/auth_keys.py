@@ -1,5 +1,4 @@
-"""Authentication keys of a broker's clients. A client's key file holds a secret; the broker keeps the public half as a
-grant.
+"""Authentication keys for a broker's clients. A client holds the secret key, and the broker keeps a public grant.
 
     DIR/broker.key                   the broker's own key pair, mode 0600
     DIR/grants/RUN.ROLE.NAME.json    one grant for each key: run, role, name and public key; no secret
@@ -46,7 +45,7 @@ class Grant:
     public: str
     """Z85."""
     may_stop: bool = False
-    """The holder was granted the right to end the run."""
+    """Whether the holder is permitted to end the run."""
 
     @property
     def can_stop(self) -> bool:
@@ -75,7 +74,7 @@ class Key(Grant):
 
     @classmethod
     def load(cls, path: Path) -> Self:
-        """The key in the file `path`; SettingError if it holds none."""
+        """Load a key file. Raise SettingError if it is unreadable or invalid."""
         return cls(**_read(path, "run", "role", "name", "public", "secret", "broker"))
 
     def save(self, path: Path) -> None:
@@ -95,23 +94,23 @@ class KeyRing:
     """The keys of a broker: its own pair, and the grants when they were last read."""
 
     def __init__(self, directory: Path) -> None:
-        """SettingError if the directory has no broker key, or cannot be read."""
+        """Load the keys. Raise SettingError if the directory has no broker key or cannot be read."""
         self.directory = directory
         if not (directory / "broker.key").exists():
             raise SettingError(
-                f"the folder of keys {directory} has no broker.key; "
-                f"make the first key with: diloco keys new --role syncer --run RUN --name syncer --dir {directory}"
+                f"the key folder {directory} has no broker.key; create the first key with: diloco keys new --role "
+                f"syncer --run RUN --name syncer --dir {directory}"
             )
         pair = _read(directory / "broker.key", "public", "secret")
         self.public: str = pair["public"]
         self.secret: str = pair["secret"]
         self._grants: dict[str, Grant] = {}
         self._files: dict[str, tuple[tuple[int, int, int], Grant | SettingError]] = {}
-        """For each grant's file: which one it was when it was last read, and the result."""
+        """For each grant file: its inode, modification time and size when it was last read, and the result."""
         try:
             self.reload()
         except OSError as cause:
-            raise SettingError(f"the folder of keys {directory} cannot be read: {cause.strerror}") from cause
+            raise SettingError(f"the key folder {directory} cannot be read: {cause.strerror}") from cause
 
     @property
     def grants(self) -> list[Grant]:
@@ -123,10 +122,10 @@ class KeyRing:
         return self._grants.get(public)
 
     def reload(self) -> None:
-        """Read the grants that are new or have changed. An invalid file is skipped, and one that cannot be read now is
-        tried again next time. Each is warned about once.
+        """Read the new and changed grants, and warn once about each file that is invalid or unreadable.
 
-        OSError, with the grants unchanged, if the directory cannot be read. A missing directory is empty.
+        An unreadable file is retried on the next call. Raises OSError, leaving the grants unchanged, if the directory
+        cannot be read. A missing directory counts as empty.
         """
         grants: dict[str, Grant] = {}
         files = {}
@@ -135,7 +134,7 @@ class KeyRing:
             grant = self._read_grant(name) if before is None or stamp != stamp_before or _may_pass(before) else before
             if isinstance(grant, Grant) and (grant.file_name != name or grant.public in grants):
                 path = self.directory / "grants" / name
-                grant = SettingError(f"the content of the grant {path} does not match its file name; make another key")
+                grant = SettingError(f"the content of the grant {path} does not match its file name; create a new key")
             if isinstance(grant, Grant):
                 grants[grant.public] = grant
             elif str(grant) != str(before):
@@ -162,10 +161,10 @@ class KeyRing:
 
 
 def new_key(directory: Path, *, role: Role, run: str, name: str, may_stop: bool = False) -> Key:
-    """Make a key for the broker of `directory`; the broker's own pair is made on first use.
+    """Create a key for the broker whose keys are in `directory`. The broker's own key pair is created on first use.
 
-    SettingError if another key permits the same name: two holders could impersonate each other. Learners and observers
-    share one name space, since both send Hellos.
+    Raises SettingError if an existing key permits the same name, because the two holders could impersonate each other.
+    Learners and observers share one namespace, since both send Hellos.
     """
     check_name("--run", run)
     check_name("--name", name)
@@ -175,8 +174,8 @@ def new_key(directory: Path, *, role: Role, run: str, name: str, may_stop: bool 
         for held in ring.grants:
             if held.run == run and _share_names(held, role, name):
                 raise SettingError(
-                    f"{directory} has a key for {held} already, and a key for NAME permits NAME-* as well: "
-                    f"choose another name than {name}, or revoke that key first"
+                    f"{directory} already has a key for {held}, and a key for NAME also permits NAME-*; choose a name "
+                    f"other than {name}, or revoke that key first"
                 )
         _write_new(directory / "grants" / key.grant.file_name, _text(asdict(key.grant)), 0o644)
     return key
@@ -190,8 +189,9 @@ def _share_names(held: Grant, role: Role, name: str) -> bool:
 
 @contextmanager
 def _locked_ring(directory: Path) -> Iterator[KeyRing]:
-    """The keys in `directory`; the broker's own pair is made on first use. Other processes that make a key wait: two at
-    the same moment would both find the name free.
+    """Lock and yield the keys in `directory`, creating the broker's key pair on first use.
+
+    Without the lock, two processes that create a key at the same time would both find the name free.
     """
     path = directory / "broker.key"
     if not path.exists():
@@ -199,12 +199,12 @@ def _locked_ring(directory: Path) -> Iterator[KeyRing]:
         try:
             _write_new(path, _text({"public": public, "secret": secret}), 0o600)
         except SettingError:
-            if not path.exists():  # else another process made it
+            if not path.exists():  # otherwise another process created it
                 raise
     try:
         file = path.open("r+b")
     except OSError as cause:
-        raise SettingError(f"no key can be made in {directory}: {cause.strerror}") from cause
+        raise SettingError(f"cannot create a key in {directory}: {cause.strerror}") from cause
     with file:
         fcntl.flock(file, fcntl.LOCK_EX)  # until it is closed
         yield KeyRing(directory)
@@ -236,18 +236,18 @@ def _warn(sentence: str) -> None:
 
 
 def _may_pass(read: Grant | SettingError) -> bool:
-    """Whether the file could not be read and may be readable later: its content is not known to be wrong."""
+    """Return whether the failure was a read error, which may be transient, rather than invalid content."""
     return isinstance(read, SettingError) and isinstance(read.__cause__, OSError)
 
 
 def _read(path: Path, *names: str) -> dict[str, Any]:
-    """The checked fields `names` of the file; SettingError, which does not quote the content, otherwise."""
+    """Read and validate the fields `names`. Errors never quote the file's content."""
     try:
         with path.open("rb") as file:
             octets = file.read(FILE_BYTES + 1)
     except OSError as cause:
         raise SettingError(f"the key file {path} cannot be read: {cause.strerror}") from cause
-    wrong = SettingError(f"{path} is not a valid key file; make one with diloco keys new")
+    wrong = SettingError(f"{path} is not a valid key file; create one with diloco keys new")
     try:
         rows = json.loads(octets) if len(octets) <= FILE_BYTES else None
     except (ValueError, RecursionError):
@@ -275,26 +275,28 @@ def _write_new(path: Path, text: str, mode: int) -> None:
         finally:
             aside.unlink(missing_ok=True)
     except FileExistsError as cause:
-        raise SettingError(f"{path} exists already and was not changed; choose another name or remove it") from cause
+        raise SettingError(
+            f"{path} already exists and was not changed; choose a different name or remove it"
+        ) from cause
     except OSError as cause:
         raise SettingError(f"{path} cannot be written: {cause.strerror}") from cause
 
 
 def held_key(file: Path | None, *roles: Role) -> Key | None:
-    """The key in `file`; SettingError if it holds none, or none for one of `roles` (empty: any role)."""
+    """Load the key in `file`, if any. Raise SettingError if it is invalid or has none of the given `roles`."""
     if file is None:
         return None
     key = Key.load(file)
     if key.role not in (roles or ROLES):
         raise SettingError(
-            f"the key {file} is for {key.role}s and cannot be used here; give one that was made with "
-            f"diloco keys new --role {roles[0]} --run {key.run}"
+            f"the key {file} is for {key.role}s and cannot be used here; use a key created with diloco keys new "
+            f"--role {roles[0]} --run {key.run}"
         )
     return key
 
 
 def run_of(key: Key | None, run: str, file: Path | None) -> str:
-    """The key's run, or `run` without a key; SettingError if `run` is given and the key is for another run."""
+    """Return the key's run, or `run` without a key. Raise SettingError if the two conflict."""
     if key is None:
         return run
     if run not in ("", key.run):
@@ -303,10 +305,10 @@ def run_of(key: Key | None, run: str, file: Path | None) -> str:
 
 
 def check_called(key: Key | None, name: str, file: Path | None) -> str:
-    """`name` itself if the key permits it; SettingError otherwise."""
+    """Return `name` if the key permits it. Raise SettingError otherwise."""
     if key is not None and not key.may_be_called(name):
         raise SettingError(
-            f"the key {file} permits only the names {key.name} and {key.name}-*, not {name}; "
-            f"use {key.name}-{name}, or give no name"
+            f"the key {file} permits only the names {key.name} and {key.name}-*, not {name}; use {key.name}-{name}, "
+            "or omit the name"
         )
     return name

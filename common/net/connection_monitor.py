@@ -1,7 +1,7 @@
-"""Monitor of a socket's connection, which detects that the broker rejects it. libzmq reports no error and stops
-reconnecting after an authentication failure, so the socket's events are watched and the socket is reconnected.
+"""Monitors a socket's connection to detect rejections and failed host name lookups.
 
-libzmq does not report a failed host name lookup either, so a background thread resolves the name as well.
+After an authentication failure, libzmq reports no error and stops reconnecting, so the monitor watches the socket's
+events and reconnects it. libzmq does not report failed lookups either, so a background thread also resolves the name.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def mechanism_of(endpoint: Endpoint) -> str:
 AGAIN_SECONDS = 2.0
 """Delay before reconnecting after a rejection: the broker may know the key by then."""
 LOOK_SECONDS = 0.05
-"""Shortest time between two reads of the events: the caller's loop may turn a thousand times a second."""
+"""Minimum interval between reads of the events, because the caller's loop may run a thousand times per second."""
 BROKEN_OFF = 3
 """Consecutive connections cut in the handshake after which the broker's mechanism is probed. If only one side has a
 key, one in three handshakes ends before the reason arrives, and nearly all on a busy machine.
@@ -70,16 +70,16 @@ NUMBERS = itertools.count(1)
 
 
 class Refusal(Enum):
-    """Why a reachable broker rejects a connection; the value is the predicate of a sentence about it."""
+    """Why a reachable broker rejects a connection. Each value completes the message "the broker at ADDRESS ..."."""
 
-    WANTS_KEY = "requires a key: give --key FILE or DILOCO_KEY (the hub's learner.key, or see diloco keys new)"
+    WANTS_KEY = "requires a key: pass --key FILE or set DILOCO_KEY (the hub's learner.key, or see diloco keys new)"
     TAKES_NO_KEYS = "does not use keys: omit --key {file}, or start the broker with --keys"
     UNKNOWN_KEY = "rejects the key {file} (unknown or revoked)"
-    OTHER_BROKER = "is not the one that the key {file} was made for: make a key in its own key directory"
-    NO_BROKER = "uses another protocol: it is not a diloco broker"
+    OTHER_BROKER = "is not the one that the key {file} was created for: create a key in this broker's key folder"
+    NO_BROKER = "uses a different protocol: it is not a diloco broker"
 
     def sentence(self, broker: str, file: Path | None) -> str:
-        """The sentence for the user; `file` is the key's file."""
+        """Return the error message. `file` is the key file."""
         return f"the broker at {broker} {self.value.format(file=file)}"
 
 
@@ -168,14 +168,14 @@ class ConnectionMonitor:
 
 
 class HostWatch:
-    """The host of one connection's endpoint, whose name is resolved again and again while the connection is down."""
+    """Resolves an endpoint's host name repeatedly while its connection is down."""
 
     def __init__(self, host: str) -> None:
         """Waits at most FIRST_SECONDS for the first resolution."""
         self.family: network.AddressFamily | None = None
         """IPv4 if the host has such an address, else IPv6; None before the first successful resolution."""
         self.unresolved = ""
-        """Why the name cannot be resolved, in a sentence; "" if it can, or the connection is up."""
+        """A message that says why the name cannot be resolved; "" if it can, or if the connection is up."""
         self._host = host
         self._thread = threading.Thread()
         self._started_at = -math.inf

@@ -32,7 +32,7 @@ MAX_NAMES = 1024
 
 
 def encode(message: Message) -> list[bytes | memoryview]:
-    """The frames of `message`: topic, header, and the payload if its kind has one."""
+    """Encode `message` as frames: topic, header, and the payload if its kind has one."""
     header = _to_map(message)
     header["protocol"] = PROTOCOL
     frames: list[bytes | memoryview] = [message.topic(), msgpack.packb(header)]
@@ -49,7 +49,7 @@ def _to_map(message: Message) -> dict[str, Any]:
 
 
 def decode(frames: Sequence[bytes | memoryview]) -> Message:
-    """The message in `frames`, with every field checked and the topic equal to the header's; Malformed otherwise.
+    """Decode and validate a message. Raise Malformed if a field is invalid or the topic contradicts the header.
 
     Allocates no more memory than the frames take.
     """
@@ -78,9 +78,7 @@ def decode(frames: Sequence[bytes | memoryview]) -> Message:
 
 
 def unpack(frame: bytes | memoryview, what: str) -> Any:
-    """The msgpack value in `frame`; Malformed, with the reason `what`, if it is invalid or of a type that no message
-    has.
-    """
+    """Unpack a msgpack value. Raise Malformed with the reason `what` if it is invalid or has an unused type."""
 
     def unique(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
         rows = dict(pairs)
@@ -120,7 +118,7 @@ def _check_chunk(message: Chunked) -> None:
 HEADER_BYTES = 8192
 """Upper bound of a header without the fields that grow with the run: fragments, learners, calls."""
 CALL_BYTES, NAMED_IN_CALL_BYTES, NAMED_IN_UPDATE_BYTES = 256, 96, 72
-"""Upper bounds: of a Call that names no learner, of a learner in a Call (twice), and of a learner in an Update."""
+"""Upper bounds in bytes: a Call without learners, one learner in a Call (listed twice), one learner in an Update."""
 
 
 def most_calls(fragments: int, learners: int) -> int:
@@ -147,8 +145,7 @@ def _part_of(chunk: int) -> slice:
 
 
 def split(payload: bytes | memoryview, chunks: Sequence[int] | None = None) -> list[dict[str, Any]]:
-    """The chunk fields (size, chunk, chunks, crc, payload) of the messages that carry `payload`, or of those in
-    `chunks` only.
+    """Split `payload` into the chunk fields (size, chunk, chunks, crc, payload), optionally only for `chunks`.
 
     >>> [part["chunk"] for part in split(b"abc")]
     [0]
@@ -209,9 +206,7 @@ def _layout_rows(payload: bytes | memoryview) -> Iterator[object]:
 
 
 class Assembly:
-    """Collects the chunks of one payload, in any order. Its size is known beforehand, and memory is allocated once, at
-    the first chunk.
-    """
+    """Reassembles a payload of known size from chunks in any order. Memory is allocated at the first chunk."""
 
     def __init__(self, size: int) -> None:
         self.size = size

@@ -19,7 +19,7 @@ MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
 MAX_SECONDS = 1e12
 MAX_LOSS = 1e15
-"""Largest durations and losses in a message. Senders clamp their figures, so that none makes a message invalid."""
+"""Maximum durations and losses in a message. Senders clamp their values, so that no message becomes invalid."""
 GOODBYE_REASONS = ("finished", "left", "stopped", "diverged", "failed")
 MAX_CALLS = 1_000
 """Open calls in one Beat."""
@@ -232,9 +232,7 @@ class Chunked(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class Call(Message, kind="call"):
-    """Syncer -> all: a request for a Delta from each learner that stepped since it last adopted or captured this
-    fragment.
-    """
+    """Syncer -> all: requests a Delta from each learner that has stepped since its last adoption or capture."""
 
     epoch: int = _f(_epoch)
     slot: int = _f(_count)
@@ -256,7 +254,10 @@ class Call(Message, kind="call"):
 
 @dataclass(frozen=True, kw_only=True)
 class Beat(Message, kind="beat"):
-    """Syncer -> all, each second, on both planes, under `_/beat/RUN/`: all that a joining process needs to know."""
+    """Syncer -> all: the heartbeat, which has everything a joining process needs to know.
+
+    Sent every second on both planes, under `_/beat/RUN/`.
+    """
 
     epoch: int = _f(_epoch)
     state: str = _f(_one_of(("waiting", "seeding", "running", "draining", "finished", "stopping")))
@@ -278,7 +279,7 @@ class Beat(Message, kind="beat"):
     settings: dict[str, Any] = _f(_scalars(64), default_factory=dict)
     """RunSettings."""
     task: dict[str, Any] = _f(_scalars(64), default_factory=dict)
-    """TaskSettings; empty where learners bring their own model."""
+    """TaskSettings; empty if the learners bring their own model."""
     fingerprint: str = _f(_digest, default="")
     """The run's layout; empty until the run is seeded."""
     data_hash: str = _f(_digest, default="")
@@ -291,7 +292,7 @@ class Beat(Message, kind="beat"):
     sent_at: float = _f(_seconds, default=0.0)
     """The syncer's clock in seconds, which learners echo to measure the round trip."""
     syncer: int = _f(_whole(0))
-    """Random number of the syncer process. A Beat with another number and a higher epoch supersedes this syncer."""
+    """Random number of the syncer process. A Beat with a different number and a higher epoch supersedes this syncer."""
     package: str = _f(_text(64), default="")
     """The syncer's package version."""
     delta_bytes: int = _f(_count, default=0)
@@ -422,7 +423,7 @@ class Metrics(Identified, kind="metrics"):
 
 @dataclass(frozen=True, kw_only=True)
 class Stop(Message, kind="stop"):
-    """Learner or `diloco stop` -> syncer: finish the run now. A broker with keys checks the sender's right."""
+    """Learner or `diloco stop` -> syncer: finish the run now. A broker with keys checks the sender's permission."""
 
     name: str = _f(_name)
 
@@ -502,7 +503,7 @@ class Update(Chunked, kind="fragment"):
     withheld: int = _f(_whole(0, 2**22), default=0)
     """Number of trailing chunks that are not broadcast. Each learner fetches them at its own rate."""
     delayed: bool = _f(_flag, default=False)
-    """A storage outage held up its publication."""
+    """Whether a storage outage delayed its publication."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -659,7 +660,7 @@ BOTH_PLANES = frozenset({"beat", "ping"})
 
 
 def beat_topic(run: str = "") -> bytes:
-    """The fixed topic of a run's beats; without a run, the prefix of the beats of all runs."""
+    """Return the topic of a run's heartbeats or, without a run, the prefix for all runs."""
     return f"_/beat/{run}/".encode() if run else b"_/beat/"
 
 

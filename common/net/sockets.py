@@ -68,10 +68,10 @@ class Address:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """The address in `tcp://HOST:PORT`; SettingError if `text` has another form."""
+        """Parse `tcp://HOST:PORT`. Raise SettingError if `text` has a different form."""
         if "," in text:
             raise SettingError(
-                f"a syncer uses one broker, not the list {text[:200]!r}; give it its own broker's address"
+                f"a syncer uses one broker, not the list {text[:200]!r}; pass the address of its own broker"
             )
         wrong = SettingError(
             f"the broker's address {text[:200]!r} must look like tcp://HOST:{DEFAULT_PORT} (IPv6: tcp://[::1]:{DEFAULT_PORT})"
@@ -142,7 +142,7 @@ def configure(socket: Socket, *, hwm_messages: int, message_bytes: int = MESSAGE
 CONTEXT_FILES, FILES_A_THREAD, FILES_A_SOCKET = 3, 2, 4
 """Files that libzmq opens for a context, for each of its threads, and for a socket with its connection and monitor."""
 PYZMQ_FILES, PYZMQ_THREADS = 7, 3
-"""What pyzmq takes at the first payload sent without a copy, to be notified when its memory may be freed."""
+"""Resources that pyzmq allocates at the first zero-copy send, to learn when the payload's memory may be freed."""
 
 
 def check_sockets(
@@ -150,7 +150,7 @@ def check_sockets(
 ) -> None:
     """Raise LimitReached unless `who` can open `contexts` with `sockets` sockets in all, and start `threads` threads.
 
-    zero_copy: as of PublishSocket.
+    See PublishSocket for `zero_copy`.
     """
     files = (
         contexts * (CONTEXT_FILES + FILES_A_THREAD * io_threads) + FILES_A_SOCKET * sockets + PYZMQ_FILES * zero_copy
@@ -196,7 +196,7 @@ class BrokerConnection:
 
     @property
     def unresolved(self) -> str:
-        """Why the broker's host name cannot be resolved, in a sentence; "" if it can, or that is not known."""
+        """A message that says why the broker's host name cannot be resolved; "" if it can, or if that is unknown."""
         return self._host.unresolved
 
     def close(self, *, linger: bool = True) -> None:
@@ -206,12 +206,12 @@ class BrokerConnection:
 
 
 def refusal_of(connections: Iterable[BrokerConnection], broker: str, key: Path | None) -> str:
-    """Why the broker rejects one of `connections`, in a sentence; "" if it rejects none, or is not reachable."""
+    """Return a message if the broker rejects one of `connections`; "" if it rejects none or is unreachable."""
     return next((each.refusal.sentence(broker, key) for each in connections if each.refusal is not None), "")
 
 
 def unresolved_of(connections: Iterable[BrokerConnection]) -> str:
-    """Why the broker's host name cannot be resolved, in a sentence; "" if it can."""
+    """Return a message if the broker's host name cannot be resolved; "" otherwise."""
     return next((each.unresolved for each in connections if each.unresolved), "")
 
 
@@ -232,8 +232,11 @@ class PublishSocket(BrokerConnection):
         key: Key | None = None,
         zero_copy: bool = False,
     ) -> None:
-        """zero_copy: send read-only payloads from where they are; they must never change. Only for a process that
-        closes its context before it exits: pyzmq frees the payloads at exit, and libzmq crashes if it still sends one.
+        """Connect to `endpoint`.
+
+        With `zero_copy`, read-only payloads are sent in place and must never change. Use it only in a process that
+        closes its context before exiting: pyzmq frees the payloads at exit, and libzmq crashes if it is still sending
+        one.
         """
         socket = context.socket(zmq.XPUB)
         configure(socket, hwm_messages=hwm_messages)
@@ -261,11 +264,10 @@ class PublishSocket(BrokerConnection):
                 self._subscriptions = max(0, self._subscriptions - 1)
 
     def send(self, message: Message) -> bool:
-        """Number and send `message`. Returns False, with nothing sent, if no broker receives or the high-water mark is
-        reached.
+        """Number and send `message`. Return False if no broker is listening or the high-water mark is reached.
 
-        After False try again in a later turn of the loop: there is no event to poll for. SettingError if the message is
-        larger than any socket accepts.
+        After False, retry in a later iteration of the loop; there is no event to poll for. Raises SettingError if the
+        message exceeds the size limit.
         """
         self.read_subscriptions()
         if not self.proven:
@@ -349,11 +351,13 @@ class SubscribeSocket(BrokerConnection):
         return frames
 
     def _note_sequence(self, message: Message) -> bool:
-        """Count the gap before a message. Returns whether it is a beat that the broker repeats for a new subscriber."""
+        """Count the gap before a message. Returns whether it is a heartbeat that the broker repeats for a new
+        subscriber.
+        """
         if message.sequence == 0:
             return False
         lifetime = getattr(message, "incarnation", 0) or getattr(message, "epoch", 0)
-        # Two syncers can have the same epoch and count in step: the beats of one must not hide those of the other.
+        # Two syncers can share an epoch and sequence numbers; one's heartbeats must not hide the other's.
         sender = (message.run, getattr(message, "name", ""), message.KIND, lifetime, getattr(message, "syncer", 0))
         before = self._newest.pop(sender, None)
         if before is not None and message.sequence > before + 1:

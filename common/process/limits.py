@@ -22,9 +22,9 @@ from ..errors import LimitReached
 from ..files import nearest_existing
 
 SPARE_FILES = 8
-"""For other needs than sockets: a log file, a tape, a host name's resolution, a module imported late."""
+"""Descriptors reserved for other uses: a log file, a tape, a host name lookup, a late import."""
 NO_THREAD = "can't start new thread"
-"""Python's text for it, in a RuntimeError."""
+"""The message of Python's RuntimeError when a thread cannot be started."""
 OWN_CGROUPS = Path("/proc/self/cgroup")
 OWN_MOUNTS = Path("/proc/self/mountinfo")
 CGROUP_MOUNT = Path("/sys/fs/cgroup")
@@ -84,9 +84,7 @@ def _read_limit(group: Path, *files: str) -> list[int]:
 
 
 def check_room(who: str, *, files: int, threads: int) -> None:
-    """Raises LimitReached, naming the limit, unless this process can open `files` more files and start `threads` more
-    threads.
-    """
+    """Raise LimitReached, naming the limit, unless this process can open `files` files and start `threads` threads."""
     files += SPARE_FILES
     opened: list[int] = []
     try:
@@ -112,7 +110,7 @@ def check_room(who: str, *, files: int, threads: int) -> None:
 
 
 def limit_of(wrong: BaseException) -> str:
-    """A sentence that names the limit behind the error `wrong`; "" if no limit caused it."""
+    """Return a message that names the resource limit behind the error `wrong`, or "" if no limit caused it."""
     number = getattr(wrong, "errno", None)  # ZeroMQ's errors have it, too
     if number in (errno.EMFILE, errno.ENFILE):
         return _files_sentence()

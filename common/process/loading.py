@@ -1,4 +1,4 @@
-"""Loading modules that import torch, in less time."""
+"""Speeds up importing torch."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from contextlib import contextmanager
 
 @contextmanager
 def loading() -> Iterator[None]:
-    """While modules that import torch are loaded: no garbage collection, which would take a sixth of that time.
+    """Disable garbage collection while torch is imported, where it would take a sixth of the time.
 
-    Torch's many objects live as long as the process, so later collections do not visit them either.
+    The objects are then frozen: they live as long as the process, so later collections can skip them.
     """
     gc.disable()
     try:

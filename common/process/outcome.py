@@ -1,7 +1,7 @@
 """How a script's session ended, reported to the `diloco learner -- COMMAND` that started the script.
 
-A script's exit code does not tell: Python exits with 1 after any exception, torchrun reports every failure as 1, and a
-loop that leaves on SIGTERM exits with 0. So each process that joins keeps its state in a file of its own.
+The script's exit code is not enough: Python exits with 1 after any exception, torchrun reports every failure as 1, and
+a loop that leaves on SIGTERM exits with 0. So each process that joins keeps its state in a file of its own.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ..errors import PERMANENT_EXIT_CODES, DilocoError
 from ..files import WRITING, write_text
 
 VARIABLE = "DECOUPLED_DILOCO_OUTCOMES"
-"""Names the folder for the files. Without it, nothing is recorded."""
+"""The variable that names the folder for these files. If it is unset, nothing is recorded."""
 P = ParamSpec("P")
 R = TypeVar("R")
 

@@ -26,9 +26,9 @@ _received: list[int] = []
 
 
 def handle_stop_signals(handler: Callable[[int, FrameType | None], object]) -> dict[int, Any]:
-    """Call `handler` at SIGINT (Ctrl-C), SIGTERM and SIGHUP (closed terminal); returns the former handlers.
+    """Install `handler` for SIGINT (Ctrl-C), SIGTERM and SIGHUP (closed terminal); return the previous handlers.
 
-    SIGHUP stays ignored where it is, as under nohup.
+    An ignored SIGHUP, as under nohup, stays ignored.
     """
 
     def record_and_handle(number: int, frame: FrameType | None) -> None:
@@ -89,13 +89,13 @@ def stop_exit_code() -> int:
 
 
 def die_with(parent: int) -> None:
-    """Have this process killed as soon as its parent process, `parent`, is gone.
+    """Arrange for this process to be killed when its parent process, `parent`, exits.
 
-    For Linux the parent is the thread that started this process: start children from the main thread.
+    On Linux the parent is the thread that started this process, so start children from the main thread.
     """
     if sys.platform == "linux":
         ctypes.CDLL(None, use_errno=True).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
-        if os.getppid() != parent:  # the parent ended before the line above
+        if os.getppid() != parent:  # the parent exited before the line above
             os.kill(os.getpid(), signal.SIGKILL)
     else:
         threading.Thread(target=_watch, args=(parent,), name="die-with-parent", daemon=True).start()

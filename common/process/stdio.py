@@ -1,8 +1,8 @@
-"""Standard output and error that never fail: after a closed pipe, a full disk or a closed terminal text is dropped.
+"""Standard output and error streams that never raise, and that escape control characters.
 
-This holds for all writers: prints, log lines, rich's live display, and what Python flushes at exit. Nor does any text
-control the terminal, even if a library prints it (warnings, tracebacks of threads and finalizers, other loggers); only
-the live display writes to the `unescaped` stream.
+After a closed pipe, a full disk or a closed terminal, text is dropped. This applies to all writers: prints, log lines,
+rich's live display, and Python's flush at exit. No text can control the terminal, even if a library prints it
+(warnings, tracebacks, other loggers); only the live display writes to the `unescaped` stream.
 """
 
 from __future__ import annotations
@@ -103,8 +103,7 @@ def unescaped(stream: TextIO) -> TextIO:
 
 
 def protect() -> Output:
-    """Replace `sys.stdout` and `sys.stderr` by streams that never fail and escape control characters. Returns the
-    output of the first.
+    """Replace `sys.stdout` and `sys.stderr` with safe streams, and return stdout's Output.
 
     Call it before any file is opened: closed standard descriptors are opened on the null device, since otherwise the
     next opened file would get their number.
@@ -167,7 +166,7 @@ def echo(text: str, *, err: bool = False) -> None:
 
 
 def deliver(text: str) -> None:
-    """Write `text`, the result of a command, to standard output; OSError if it cannot be written completely."""
+    """Write a command's result to standard output. Raise OSError if it cannot be written completely."""
     sys.stdout.write(text)
     sys.stdout.flush()
     failure = stdout_failure()

@@ -27,9 +27,9 @@ from ..errors import DilocoError, PeerLost, SettingError
 from .keys import PREFIX, RedisKeys
 
 TIMEOUT_SECONDS = 1.0
-"""For connecting, and for each answer."""
+"""Timeout for connecting, and for each reply."""
 SAVE_SECONDS = 30.0
-"""For a Redis that is shut down: it saves all its data first."""
+"""Timeout for shutting Redis down, which saves all its data first."""
 FAILURES = (redis.RedisError, OSError, ValueError)
 """All errors that a call may raise because of Redis (ValueError: for a host name of 300 characters)."""
 CLUSTER = (
@@ -47,7 +47,7 @@ EVICTS_ANY_KEY = "allkeys-"
 
 
 def redact_url(url: str) -> str:
-    """`url` with *** for the password; of a malformed URL, too much is hidden rather than too little."""
+    """Return `url` with its password replaced by ***. For a malformed URL, it errs on the side of hiding too much."""
     scheme, mark, rest = url.rpartition("://") if url.count("://") == 1 else url.partition("://")
     if not mark:
         scheme, rest = "", url
@@ -59,10 +59,10 @@ def redact_url(url: str) -> str:
 
 
 def connect(url: str, answer_seconds: float = TIMEOUT_SECONDS) -> Any:
-    """A client (`redis.Redis`, decoding text) that is not connected yet. It connects without retries, within
-    TIMEOUT_SECONDS, and waits `answer_seconds` for each answer.
+    """Create a `redis.Redis` client that decodes text. It connects on first use, without retries.
 
-    SettingError if the URL has none of the forms above, or a file that it names cannot be read.
+    `answer_seconds` is the timeout for each reply. Raises SettingError if the URL is malformed or names a file that
+    cannot be read.
     """
     options = _options(url)
     password: dict[str, str] = {}
@@ -89,8 +89,12 @@ def connect(url: str, answer_seconds: float = TIMEOUT_SECONDS) -> Any:
 
 @contextmanager
 def connected(url: str, answer_seconds: float = TIMEOUT_SECONDS) -> Iterator[Any]:
-    """A client as `connect` returns it, for one use. SettingError if the URL, password, database or certificate is
-    wrong, PeerLost if no Redis answers, DilocoError for any other failure of a command.
+    """Yield a client from `connect`, close it afterwards, and translate its errors.
+
+    Raises:
+        SettingError: The URL, password, database or certificate is wrong.
+        PeerLost: Redis does not respond.
+        DilocoError: A command failed for a different reason.
     """
     client = connect(url, answer_seconds)
     try:
@@ -102,16 +106,14 @@ def connected(url: str, answer_seconds: float = TIMEOUT_SECONDS) -> Iterator[Any
 
 
 def save_and_shut_down(url: str) -> None:
-    """Make Redis save all its data to disk and shut down; if it cannot save, it keeps running. SettingError, PeerLost
-    or DilocoError say why it did not shut down.
-    """
+    """Tell Redis to save and shut down. If it cannot save, it keeps running. See `connected` for the errors."""
     with connected(url, SAVE_SECONDS) as client:
         client.ping()  # without a server, SHUTDOWN would take the closed connection for success
         client.shutdown(save=True)
 
 
 def explain(url: str, error: Exception) -> DilocoError:
-    """Our error for `error` at `url`, without the password."""
+    """Translate a Redis error at `url` into a DilocoError that does not contain the password."""
     place, message = redact_url(url), str(error)
     if isinstance(error, redis.AuthenticationError) or re.search(r"\bAUTH\b|NOAUTH|WRONGPASS", message):
         return SettingError(
@@ -125,17 +127,17 @@ def explain(url: str, error: Exception) -> DilocoError:
         return DilocoError(f"in Redis at {place} {foreign_key(key)}")
     if isinstance(error, CLUSTER):
         return SettingError(
-            f"Redis at {place} is a cluster, and all keys of a run must be at one server: give --redis a server "
+            f"Redis at {place} is a cluster, and all keys of a run must be on one server; set --redis to a server "
             "that is not a cluster (cluster-enabled no), or omit --redis"
         )
     if isinstance(error, redis.exceptions.ReadOnlyError):
-        return SettingError(f"Redis at {place} is a replica, which accepts no writes; give the address of its primary")
+        return SettingError(f"Redis at {place} is a replica, which accepts no writes; use the address of its primary")
     if "DB index" in message:
         return SettingError(f"this server does not have the database number of {place}: {message}")
     if "CERTIFICATE_VERIFY_FAILED" in message:
         return SettingError(
-            f"the TLS certificate of {place} is not trusted: {message}; "
-            "give its authority with ?ssl_ca_certs=/path/ca.pem"
+            f"the TLS certificate of {place} is not trusted: {message}; pass its certificate authority with "
+            "?ssl_ca_certs=/path/ca.pem"
         )
     if any(isinstance(cause, ssl.SSLError) for cause in _causes(error)):
         return SettingError(
@@ -150,7 +152,7 @@ def explain(url: str, error: Exception) -> DilocoError:
 
 
 def is_wrong_type(reply: object) -> bool:
-    """Whether a key has another type than the command needs; in a pipeline the error quotes the command first."""
+    """Return whether a reply is a WRONGTYPE error. In a pipeline, the error message starts with the command."""
     return isinstance(reply, redis.ResponseError) and "WRONGTYPE" in str(reply)
 
 
@@ -187,7 +189,9 @@ def _options(url: str) -> dict[str, str]:
     if parts.scheme not in ("redis", "rediss", "unix"):
         raise SettingError(f"--redis {place} must begin with redis://, rediss:// (TLS) or unix:// (a socket's path)")
     if unknown := sorted(set(options) - set(_ALLOWED)):
-        raise SettingError(f"--redis {place}: unknown {', '.join(unknown)}; known are {', '.join(_ALLOWED)}")
+        raise SettingError(
+            f"--redis {place}: unknown {', '.join(unknown)}; the supported options are {', '.join(_ALLOWED)}"
+        )
     database = options.get("db", "0")
     if parts.scheme != "unix":
         if not parts.hostname or not port_is_fine or parts.fragment:
@@ -268,8 +272,8 @@ def redis_advice(url: str) -> list[str]:
         return []
     sentence = (
         f"Redis at {redact_url(url)} evicts keys, including those of the run, once it holds {limit:,} bytes "
-        f"(maxmemory-policy {policy}), and then status and watch are incomplete; set the policy noeviction, or give "
-        "another Redis"
+        f"(maxmemory-policy {policy}), and then status and watch are incomplete; set the policy to noeviction, or use "
+        "a different Redis"
     )
     return [sentence]
 

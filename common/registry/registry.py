@@ -43,7 +43,7 @@ class Registry:
     """The syncer's side. Only `stored_epoch`, `stored_versions` and `close` wait; no method fails because of Redis."""
 
     def __init__(self, url: str | None, run: str, log: FilteringBoundLogger) -> None:
-        """`url` None: no Redis, and every method does nothing. SettingError for a malformed URL or name."""
+        """With `url` None, every method is a no-op. Raises SettingError for a malformed URL or name."""
         self._keys = RedisKeys(run)
         self._url, self._log = url, log
         self._lock = threading.Lock()
@@ -85,9 +85,7 @@ class Registry:
             self._rows[self._keys.learners].pop(name, None)
 
     def event(self, kind: str, /, **fields: Value) -> None:
-        """One entry of the stream: `at`, in unix seconds and unique, the fields, and `kind` (which replaces a field of
-        that name).
-        """
+        """Append an event to the stream, with `fields`, `kind` and a unique `at` timestamp in Unix seconds."""
         texts = {name: _text(value) for name, value in fields.items() if value is not None}
         with self._lock:
             self._event_count += 1
@@ -139,12 +137,18 @@ class Registry:
 
 
 def read_status(url: str, run: str, events: int = 50) -> dict[str, Any]:
-    """The status of `run` in Redis: {"run": {field: value}, "epoch": int, "learners": {name: {"last_seen": float,
-    field: value}}, "fragments": {p: {field: value}}, "events": [{"at", "kind", field: value}], oldest first,
-    "notes": [sentence]}.
+    """Read the status of `run` from Redis.
 
-    Numbers are parsed, unknown values are None. Everything is empty for a run that is not in Redis. Values that no run
-    writes are left out, and a note says so. PeerLost or SettingError if Redis does not answer.
+    Numbers are parsed, and unknown values are None. Values that no run writes are omitted, with a note.
+
+    Returns:
+        {"run": {field: value}, "epoch": int, "learners": {name: {"last_seen": float, field: value}},
+        "fragments": {p: {field: value}}, "events": [{"at", "kind", field: value}] (oldest first),
+        "notes": [message]}. Everything is empty for a run that is not in Redis.
+
+    Raises:
+        PeerLost: Redis does not respond.
+        SettingError: The URL or the credentials are wrong.
     """
     keys = RedisKeys(run)
     with connected(url) as client:
@@ -181,11 +185,11 @@ def list_runs(url: str) -> list[str]:
 
 
 class _RedisView:
-    """Reads a run's keys with the caution needed for a Redis that other programs write to as well."""
+    """Reads a run's keys defensively, because other programs may write to the same Redis."""
 
     def __init__(self, client: Any) -> None:
         self.notes: list[str] = []
-        """Sentences: what was left out, why, and what to do."""
+        """Messages that say what was omitted, why, and what to do."""
         self._client = client
 
     def read(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:

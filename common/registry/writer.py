@@ -1,7 +1,7 @@
-"""Background thread that writes the registry to Redis: everything, at most twice a second, as one transaction.
+"""The background thread that writes the whole registry to Redis in one transaction, at most twice per second.
 
-So a Redis that was flushed, restarted or frozen, or that lost a single key, is complete again within a second of its
-return. The transaction is conditional on the epoch in Redis, so a deposed syncer cannot overwrite its successor.
+A Redis that was flushed, restarted or frozen, or that lost a key, is therefore complete again within a second of
+recovering. The transaction is conditional on the epoch in Redis, so a deposed syncer cannot overwrite its successor.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class RegistryWriter(threading.Thread):
     ) -> None:
         super().__init__(name="registry", daemon=True)
         self.connected = False
-        """The last write arrived."""
+        """Whether the last write reached Redis."""
         self._url, self._keys, self._snapshot, self._report, self._log = url, keys, snapshot, report, log
         self._closing = threading.Event()
         self._client: Any = None
@@ -100,7 +100,7 @@ class RegistryWriter(threading.Thread):
         self._disconnect()
 
     def close(self) -> None:
-        """Write everything once more and end; waits CLOSE_SECONDS at most."""
+        """Write everything once more and stop. Waits at most CLOSE_SECONDS."""
         self._closing.set()
         self.join(CLOSE_SECONDS)
 

@@ -1,6 +1,6 @@
 """A run's folder, `runs/NAME/`: its files, and functions to read and write them.
 
-settings.json        the run's settings, the hash of its text, and the options of `diloco up` (this file makes it a run)
+settings.json        the run's settings, the hash of its data, and the options of `diloco up` (this file makes it a run)
 run.json             ports, process ids and faults of the current or last `diloco up`
 command.json         the command of `diloco up -- COMMAND`, for --resume
 keys/, learner.key   secret keys of `diloco up --host`: of the local processes, and for remote learners
@@ -10,7 +10,7 @@ global/              the syncer's directory; without --storage, it holds version
 logs/NAME.jsonl      one JSON line per event; logs/NAME.err: the process's stderr
 evaluations.jsonl    written by the evaluator: one line per evaluation
 logged.jsonl         written by the syncer: one line per value that a learner has passed to session.log()
-summary.json         the syncer's figures when it finished or stopped
+summary.json         the syncer's metrics when it finished or stopped
 model.safetensors, metrics.csv, loss.png     the results
 """
 
@@ -158,8 +158,8 @@ class RunFolder:
         folder = RunFolder(path.absolute())
         if folder.holds_run:
             raise SettingError(
-                f"{folder.name} already holds the run {folder.setup().settings.run!r}; "
-                f"continue it with {folder.how_to_continue}, or choose another --run or --dir"
+                f"{folder.name} already holds the run {folder.setup().settings.run!r}; continue it with "
+                f"{folder.how_to_continue}, or choose a different --run or --dir"
             )
         try:
             folder.path.mkdir(parents=True, exist_ok=True)
@@ -168,7 +168,7 @@ class RunFolder:
             (folder.path / "logs").mkdir()
             folder.write_setup(setup)
         except OSError as error:
-            raise SettingError(f"cannot write {folder.name}: {error.strerror}; choose another --dir") from error
+            raise SettingError(f"cannot write {folder.name}: {error.strerror}; choose a different --dir") from error
         return folder
 
     def setup(self) -> Setup:
@@ -193,7 +193,7 @@ class RunFolder:
         write_json(self.path / "run.json", rows)
 
     def summary(self) -> dict[str, Any]:
-        """The syncer's figures of a run that finished or stopped; {} otherwise. SettingError if they are invalid."""
+        """Return the syncer's metrics, or {} unless the run finished or stopped. Raise SettingError if invalid."""
         rows = self._read("summary.json", missing={})
         learners = rows.get("learners", [])
         if not isinstance(learners, list) or not all(isinstance(row, dict) and row.get("name") for row in learners):
@@ -262,14 +262,14 @@ class RunFolder:
         except (OSError, ValueError, RecursionError) as error:
             raise SettingError(f"cannot read {self.name}/{name}: {error}") from error
         if not isinstance(rows, dict):
-            raise SettingError(f"{self.name}/{name} is not a map")
+            raise SettingError(f"{self.name}/{name} is not a JSON object")
         return rows
 
     def _check(self, name: str, invalid: list[str]) -> None:
         if invalid:
             raise SettingError(
-                f"{self.name}/{name} has invalid fields ({', '.join(sorted(set(invalid)))}); "
-                "restore it from a copy, or move it away"
+                f"{self.name}/{name} has invalid fields ({', '.join(sorted(set(invalid)))}); restore it from a "
+                "backup, or move it elsewhere"
             )
 
     # --- processes ---------------------------------------------------------------------------------------------------
@@ -341,11 +341,11 @@ def _is_locked(path: Path) -> bool:
 
 
 def find_run(run: str) -> RunFolder:
-    """The folder of the run with this path or name under `runs/`, '' for the newest; SettingError if there is none."""
+    """Find a run by its path or its name under `runs/`, or the newest for ''. Raise SettingError if there is none."""
     if not run:
         runs = all_runs()
         if not runs:
-            raise SettingError(f"there is no run in {RUNS}/ here; start one with `diloco up`, or give a run's folder")
+            raise SettingError(f"there is no run in {RUNS}/ here; start one with `diloco up`, or pass a run's folder")
         return runs[-1]
     for folder in (RunFolder(Path(run).absolute()), RunFolder((RUNS / run).absolute())):
         if folder.holds_run:

@@ -3,7 +3,7 @@
 A tape is a folder. Each process writes its own file, so that no process waits for another:
 
     syncer-EPOCH.jsonl          every input of the round machine with its time, and every decision
-    NAME-INCARNATION.jsonl      every step boundary of one life of a learner: what it adopted, what it captured
+    NAME-INCARNATION.jsonl      every step boundary of one incarnation of a learner: what it adopted, what it captured
 
 The first line of a file names its writer. Runs and simulations write the same format, and `diloco replay` reads both.
 """
@@ -35,21 +35,19 @@ log = get_logger("tape")
 
 
 class JournalWriter:
-    """Writer of one process's file. Each line is handed to the system at once, so that a killed process loses none. A
-    full disk ends the tape, not the run.
-    """
+    """Writes one process's file, line-buffered so that a crash loses nothing. A full disk ends only the tape."""
 
     def __init__(self, folder: Path, name: str, **head: Any) -> None:
-        """SettingError if the file cannot be created, or exists: a tape is never overwritten."""
+        """Create the file. Raise SettingError if that fails or the file exists, because tapes are never overwritten."""
         path = folder / f"{name}.jsonl"
         if folder.exists() and not folder.is_dir():
-            raise SettingError(f"--tape {folder} is not a folder; give a folder, or one that does not exist yet")
+            raise SettingError(f"--tape {folder} is not a folder; pass a folder, or a path that does not exist yet")
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._file: TextIO | None = path.open("x", buffering=1)
         except FileExistsError as wrong:
             raise SettingError(
-                f"{path} exists already, and a tape is never overwritten; give another --tape"
+                f"{path} already exists, and a tape is never overwritten; choose a different --tape"
             ) from wrong
         except OSError as wrong:
             raise SettingError(f"the tape {path} cannot be written: {wrong.strerror or wrong}") from wrong
@@ -98,8 +96,10 @@ class RunJournal:
 
 
 def read_journal(place: Path) -> RunJournal:
-    """The tape in folder `place`, or in its subfolder FOLDER, of its newest syncer; of that syncer if
-    `place` is a syncer's file. SettingError if there is none; TapeError, naming file and line, if it is damaged.
+    """Read the tape in the folder `place` or its FOLDER subfolder.
+
+    Uses the newest syncer's file, unless `place` is a particular syncer's file. Raises SettingError if there is no
+    tape, or TapeError, naming the file and line, if it is corrupt.
     """
     folder = place.parent if place.is_file() else place / FOLDER if (place / FOLDER).is_dir() else place
     if not folder.is_dir():

@@ -1,8 +1,7 @@
-"""Digests by which processes check that they hold the same bits: of a vector, of a fragment's version, and of the whole
-model.
+"""Digests that let processes verify identical vectors, fragment versions and models.
 
-Those that are compared all the time are BLAKE3: SHA-256 would take a third of the time of a merge on a CPU without
-instructions for it. That of the final model is SHA-256, which users have tools for.
+Frequent digests use BLAKE3, because SHA-256 would take a third of a merge's time on a CPU without SHA instructions. The
+final model's hash uses SHA-256, for which users have tools.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from .codec import Buffer
 from .flat_vectors import bytes_of
 
 FULL_DIGEST_EVERY = 16
-"""Versions; see `version_digest`."""
+"""Every this many versions, the digest covers the whole vector; see `version_digest`."""
 CHUNK_ELEMENTS = 2**17
 """A base tensor is converted and hashed in chunks that stay in the cache."""
 
@@ -32,10 +31,10 @@ def digest(vector: Buffer) -> str:
 
 
 def version_digest(version: int, before: str, payload: Buffer, public: Tensor) -> str:
-    """The BLAKE3 (hex) that identifies a fragment's version, so that all processes can compare theirs.
+    """Return the BLAKE3 digest (hex) that identifies a fragment's version across processes.
 
-    It covers the public vector at each 16th version. At the others it covers the digest of the version before and the
-    payload of the step from there, an eighth of the bytes for codec int4.
+    Every 16th version hashes the public vector. The others hash the previous digest and the step's payload, which is an
+    eighth of the size with int4.
     """
     if version % FULL_DIGEST_EVERY == 0:
         return digest(public)

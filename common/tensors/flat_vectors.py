@@ -1,6 +1,4 @@
-"""Flat f32 vectors of fragments: their bytes, their tensors, the holes between these, and the cast to the parameters'
-dtypes.
-"""
+"""Helpers for fragments' flat f32 vectors: their bytes, tensor views, padding, and rounding to parameter dtypes."""
 
 from __future__ import annotations
 
@@ -54,14 +52,15 @@ def rows_of(span: TensorSpan, tensor: Tensor) -> Tensor:
 
 
 def holes(fragment: Fragment, flat: Tensor) -> list[Tensor]:
-    """The gap behind each tensor in a flat vector: zero in every vector that is sent or merged."""
+    """Return views of the padding after each tensor. It is zero in every vector that is sent or merged."""
     ends = [span.offset for span in fragment.spans[1:]] + [fragment.length]
     return [flat[span.stop : end] for span, end in zip(fragment.spans, ends, strict=True)]
 
 
 def cast_through(fragment: Fragment, public: Tensor) -> Tensor:
-    """The anchor of a delta, the same bits in learner and syncer: each tensor of `public` rounded to its parameter's
-    dtype, and back to f32. `public` itself if every tensor is f32.
+    """Return a delta's anchor: `public`, with each tensor rounded to its parameter's dtype and back to f32.
+
+    Learner and syncer get identical bits. Returns `public` itself if every tensor is f32.
     """
     if all(span.tensor.dtype == "float32" for span in fragment.spans):
         return public
@@ -72,7 +71,7 @@ def cast_through(fragment: Fragment, public: Tensor) -> Tensor:
 
 
 def check_range(fragment: Fragment, vector: Tensor) -> None:
-    """Malformed ("nonfinite") unless every value is finite, also in its parameter's dtype.
+    """Raise Malformed ("nonfinite") unless every value is finite, also in its parameter's dtype.
 
     vector: f32, flat [fragment.length], or only the largest magnitude of each block [fragment.length / ALIGN].
     """

@@ -1,6 +1,6 @@
 """Balanced tensor fragmentation (arXiv 2604.21428, appendix C): cuts a model's layout into fragments.
 
-Whole tensors, largest first, each into the fragment that is smallest so far. Where that is uneven, tensors merged by
+Whole tensors are assigned, largest first, to the smallest fragment so far. If the result is uneven, tensors merged by
 the mean (embeddings) are cut by rows; RDA needs the direction of a whole tensor. Averaged buffers are the last
 fragment. All processes derive the same plan from the same layout; its digest is compared at join.
 """
@@ -23,25 +23,28 @@ _Part = tuple[int, range | None]
 
 
 def default_fragments(layout: Layout, sync_every: int) -> int:
-    """P if the user sets none: one fragment for each of the H steps, but at most one for each tensor."""
+    """Return the default P: one fragment per step of H, but at most one per tensor."""
     return min(sync_every, len(layout.trainable) + bool(layout.averaged), MAX_FRAGMENTS)
 
 
 def balanced_plan(layout: Layout, fragments: int) -> Plan:
-    """Split `layout` into fragments of about the same length. Tensors stay whole unless that is uneven and cuts make
-    the longest fragment shorter.
+    """Split `layout` into fragments of similar length. Tensors are cut only if that evens out an uneven plan.
 
-    No fragment is longer than the largest of: `UNEVEN` times the mean length; the mean and the fewest rows that can be
-    cut off; R/P + r (1 - 1/P), where R is the length of all tensors merged by RDA together and r that of the longest.
+    No fragment is longer than the largest of:
 
-    SettingError if there are more fragments than trainable tensors, or fewer than one; averaged buffers take one more.
+    * `UNEVEN` times the mean length,
+    * the mean length plus the fewest rows that can be cut off, and
+    * R/P + r (1 - 1/P), where R is the total length of the tensors merged by RDA, and r is the longest one's length.
+
+    Raises SettingError unless there are between one and as many fragments as trainable tensors, plus one for any
+    averaged buffers.
     """
     tensors, more = len(layout.trainable), int(bool(layout.averaged))
     if not 1 <= fragments - more <= tensors:
         raise SettingError(
-            f"{fragments} fragments cannot be cut from {tensors} trainable tensors"
-            f"{' and averaged buffers, which take one' if more else ''}; "
-            f"give --fragments between {1 + more} and {tensors + more}"
+            f"{fragments} fragments cannot be cut from {tensors} trainable "
+            f"tensors{' and averaged buffers, which take one' if more else ''}; set --fragments between {1 + more} "
+            f"and {tensors + more}"
         )
     plan = whole_tensor_plan(layout, fragments)
     if plan.longest * fragments > UNEVEN * sum(fragment.length for fragment in plan.fragments):
@@ -50,7 +53,7 @@ def balanced_plan(layout: Layout, fragments: int) -> Plan:
 
 
 def whole_tensor_plan(layout: Layout, fragments: int) -> Plan:
-    """Largest tensor first, each into the fragment that has the fewest bytes so far."""
+    """Assign whole tensors, largest first, to the fragment with the fewest bytes so far."""
     tensors = layout.trainable
     fragments -= bool(layout.averaged)
     parts: list[list[_Part]] = [[] for _ in range(fragments)]
@@ -63,10 +66,10 @@ def whole_tensor_plan(layout: Layout, fragments: int) -> Plan:
 
 
 def cut_plan(layout: Layout, fragments: int) -> Plan:
-    """First the tensors merged by RDA, whole, each into the shortest fragment so far; then those merged by the mean,
-    of which each takes as many rows as fill it up to the mean length. Largest first in both cases.
+    """Assign the RDA tensors whole, then cut the mean-merged tensors by rows to fill fragments to the mean length.
 
-    Cuts fall on multiples of ALIGN elements of the tensor, so that the quantizer's blocks are those of the whole one.
+    Both are assigned largest first, to the shortest fragment so far. Cuts fall on multiples of ALIGN elements, so that
+    the quantizer's blocks are the same as for the whole tensor.
     """
     tensors = layout.trainable
     fragments -= bool(layout.averaged)

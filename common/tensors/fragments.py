@@ -186,7 +186,7 @@ class Layout:
         return hashlib.sha256(json.dumps(rows, separators=(",", ":")).encode()).hexdigest()
 
     def difference(self, other: Layout, own_name: str = "the run", other_name: str = "yours") -> str:
-        """The first difference as a sentence, '' if there is none. *_name: what the two models are called in it."""
+        """Describe the first difference between the layouts, using the given names for them; '' if there is none."""
         names, other_names = ({tensor.name for tensor in layout.tensors} for layout in (self, other))
         pairs = zip_longest(self.tensors, other.tensors)
         # Which frozen tensors are sent depends on all the others, so any other difference is the likelier cause.
@@ -294,13 +294,15 @@ class Fragment:
 
     @property
     def is_averaged(self) -> bool:
-        """It holds the averaged buffers, which are merged as values: a difference that is rounded, or extrapolated by
-        the outer optimizer, could make a variance negative.
+        """Whether this fragment holds the averaged buffers.
+
+        They are merged as values, because a difference that is rounded, or extrapolated by the outer optimizer, could
+        make a variance negative.
         """
         return self.spans[0].tensor.kind == "averaged"
 
     def codec(self, of_run: str) -> str:
-        """Name of the codec for this fragment, where the run's is `of_run`."""
+        """Return the name of this fragment's codec, given the run's codec `of_run`."""
         return "f32" if self.is_averaged else of_run
 
 
@@ -331,9 +333,7 @@ class Plan:
 
     @cached_property
     def digest(self) -> str:
-        """sha256 (hex) over the position of each tensor, and the rows of a cut one; equal digests mean equal flat
-        vectors.
-        """
+        """SHA-256 (hex) of every tensor's position and rows. Equal digests mean the same flat vector layout."""
         spans = [
             [[s.tensor.name, s.offset, *((s.rows.start, s.rows.stop) if s.rows else ())] for s in f.spans]
             for f in self.fragments
@@ -352,13 +352,13 @@ def _differ_in_sending(mine: TensorSpec | None, theirs: TensorSpec | None) -> bo
 
 
 def _hint(mine: TensorSpec, theirs: TensorSpec) -> str:
-    """What else to say of a tensor of the run and the joiner's."""
+    """Return advice about a mismatch between the run's tensor and the joining learner's."""
     if mine.describe() == theirs.describe():
-        return " (another tie or merge kind)"
+        return " (tied or merged differently)"
     if mine.name != theirs.name:
         return " (all learners need the same names in the same order)"
     if {mine.kind, theirs.kind} == {"buffer", "averaged"}:
-        return " (another choice of buffers= in join())"
+        return " (a different value of buffers= in join())"
     if {mine.kind, theirs.kind} in ({"trainable", "frozen"}, {"trainable", "base"}):
         return " (freeze the same parameters in all learners)"
     if _differ_in_sending(mine, theirs):
@@ -371,13 +371,12 @@ def _hint(mine: TensorSpec, theirs: TensorSpec) -> str:
     if replace(theirs, dtype=mine.dtype) != mine:
         return ""
     if mine.dtype == "float32" and mine.kind == "trainable":
-        return " (load the model in float32 and train under autocast, or name float32 copies in masters= of join())"
-    return f" (convert the model by .to(torch.{mine.dtype}) before you make its optimizer)"
+        return " (load the model in float32 and train under autocast, or pass float32 copies to join(masters=...))"
+    return f" (convert the model with .to(torch.{mine.dtype}) before you create its optimizer)"
 
 
 def strip_wrappers(name: str) -> str:
-    """A tensor's name without the parts that torch.compile, DDP and FSDP insert. A guess: a model's own module may have
-    such a name, too.
+    """Strip the name parts that torch.compile, DDP and FSDP insert. A heuristic: a model may use such names itself.
 
     >>> strip_wrappers("module._orig_mod.blocks.0.weight")
     'blocks.0.weight'

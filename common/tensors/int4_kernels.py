@@ -32,9 +32,9 @@ FINE, NOT_FINITE, BAD_SCALE, BAD_CODE = range(4)
 
 
 def check(result: int) -> None:
-    """Malformed, if a kernel returned anything but FINE."""
+    """Raise Malformed unless a kernel returned FINE."""
     if result == NOT_FINITE:
-        raise Malformed("nonfinite", "a value is NaN, infinite, or too large to be carried")
+        raise Malformed("nonfinite", "a value is NaN, infinite, or too large to encode")
     if result == BAD_SCALE:
         raise Malformed("scale", "a block's scale is not one that the codec writes")
     if result == BAD_CODE:

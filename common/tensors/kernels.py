@@ -1,4 +1,4 @@
-"""Choice between the compiled kernels and torch, which gives the same bits.
+"""Loads the compiled kernels if they help. Otherwise the codecs use torch, which gives identical results.
 
 Running this module compiles the kernels into the installed package, as the container images do.
 """
@@ -37,8 +37,9 @@ _PORTABLE_TARGET = {"NUMBA_CPU_NAME": "x86-64-v3" if _IS_X86 else "generic", "NU
 
 
 def load_kernels(parameters: int) -> None:
-    """Load the compiled kernels, if a model of this size gains by them and numba is installed. The first time on a
-    machine they are compiled, which takes seconds. If that fails, for whatever reason, a warning is logged.
+    """Load the compiled kernels if numba is installed and the model is large enough to benefit.
+
+    The first use on a machine compiles them, which takes seconds. Any failure is only logged as a warning.
     """
     global int4  # noqa: PLW0603 one for the process: its codecs use it
     if int4 is not None or parameters < FROM_PARAMETERS or not find_spec("numba"):
@@ -88,7 +89,7 @@ def _precompiled_cache() -> Iterator[None]:
                 del os.environ[name]
 
 
-_COMPILES = "the first time on a machine they are compiled, which may take a minute on busy cores"
+_COMPILES = "the kernels are compiled on their first use on a machine, which may take a minute on busy cores"
 
 if __name__ == "__main__":
     precompile()

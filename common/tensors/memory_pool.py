@@ -1,7 +1,7 @@
-"""Memory pool for fragments and their payloads: memory that nothing refers to any more is used again.
+"""A memory pool for fragments and payloads, which reuses blocks that are no longer referenced.
 
-New memory costs several times as much as a copy, since the system clears each page at its first use. A new version of a
-fragment replaces one of the same size, so a process soon needs no new memory at all.
+Fresh memory costs several times as much as a copy, because the system zeroes each page on first use. A new version of a
+fragment replaces one of the same size, so a process soon stops allocating.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from collections import defaultdict, deque
 from contextlib import suppress
 
 POOLED_BYTES = 2**18
-"""Smaller memory comes from malloc, which does the same."""
+"""Smaller allocations come from malloc, which already reuses memory."""
 KEPT = 4
-"""Unused blocks of one size that are kept: what two merges under way replace."""
+"""Unused blocks to keep per size: as many as two merges in flight replace."""
 
 _blocks: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 _unused: defaultdict[int, deque[mmap.mmap]] = defaultdict(lambda: deque(maxlen=KEPT))
@@ -33,7 +33,7 @@ def new_memory(size: int) -> memoryview:
         block = unused.pop()
     except IndexError:
         block = _new_block(block_bytes)
-    # Whatever is made of this array refers to it: tensors, memoryviews, other arrays, and what is made of those.
+    # Every tensor, memoryview or array derived from this array keeps it alive.
     array = np.frombuffer(block, np.uint8, size)
     weakref.finalize(array, unused.append, block).atexit = False
     return array.data

@@ -1,5 +1,6 @@
-"""Formats of the static tensors: the values of all of them, little endian, concatenated in layout order; and of those
-that training has changed:
+"""Serialization of the static tensors.
+
+The full form concatenates all values in layout order, little endian. The tensors that training has changed are sent as:
 
 ceil(n / 8) bytes   bit i (lowest first) is set if static tensor i of the layout's n is included
 the rest            the values of those tensors, in the same way

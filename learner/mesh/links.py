@@ -1,4 +1,4 @@
-"""Links of a mesh: rank 0 is connected to the run, and the others to rank 0."""
+"""A mesh's links: rank 0 is connected to the run, and the other ranks are connected to rank 0."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ log = get_logger("learner")
 
 
 class RankZeroLink(Link):
-    """The link of a mesh, in rank 0."""
+    """Rank 0's link to the run."""
 
     all_joined = False
-    """Until then the others wait for this process's answer, also if it leaves."""
+    """Until this is set, the other ranks are waiting for rank 0's reply, so leaving must not close their streams."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class RankZeroLink(Link):
         me: Identity,
         initial_model: InitialModelOf | None,
     ) -> None:
-        """training: to the training threads of the other processes."""
+        """`training` has the streams to the other ranks' training threads."""
         self._training, self._others = training, others
         super().__init__(config, me, initial_model)
 
@@ -96,8 +96,9 @@ class MeshCore(LearnerCore):
 
 
 class ShardedModelCopy(PublicModel):
-    """The public model, of which this process holds its shards. Unlike its base class it does blocking I/O: each
-    method exchanges shards with the other processes.
+    """This rank's shards of the public model.
+
+    Unlike its base class, it does blocking I/O: each method exchanges shards with the other ranks.
     """
 
     def __init__(self, core: MeshCore, plan: Plan, codec_down: str, epoch: int, static_bytes: int) -> None:
@@ -124,7 +125,7 @@ class ShardedModelCopy(PublicModel):
 
 @dataclass
 class OtherRankLink:
-    """A session's link in any other process: rank 0 is connected to the run."""
+    """The link of a rank other than 0. It reaches the run through rank 0."""
 
     config: LearnerConfig
     me: Identity
@@ -136,7 +137,7 @@ class OtherRankLink:
         return time.monotonic()
 
     def wake(self) -> None:
-        """The background thread waits for captures itself."""
+        """Do nothing, because the background thread waits for captures itself."""
 
     def leave(self, reason: str, patience_seconds: float) -> None:
         self.mailbox.leave(reason)

@@ -1,8 +1,8 @@
-"""Mailboxes of a mesh: at a boundary each process reports its step to rank 0, and all take the same decision.
+"""A mesh's mailboxes: at each step boundary, every rank reports to rank 0 and applies rank 0's decision.
 
-So a session counts, adopts, answers and ends in step with those of the other processes, and an error of one is raised
-by all. This takes one message to rank 0 and one back. Like an optimizer step, a boundary waits for the slowest process,
-but none waits for the network: rank 0 reads its decision from the mailbox.
+All ranks therefore count, adopt, capture and finish in lockstep, and an error on one rank is raised on all. This takes
+one round trip to rank 0. Like an optimizer step, a boundary waits for the slowest rank, but never for the network: rank
+0 reads its decision from the mailbox.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from .streams import Stream
 log = get_logger("learner")
 
 STEP_SECONDS = 1800.0
-"""Longest time that a process waits for the others at a boundary, as torch's collectives do by default."""
+"""Maximum time to wait for the other ranks at a boundary. Matches the default of torch's collectives."""
 NOTICE_SECONDS = 30.0
 _FINISHES_ALONE = (
     "this rank has called finish() or stop_run() and waits for the others, which may be blocked in a collective; all "
@@ -41,10 +41,10 @@ Decision = dict[str, Any]
 
 
 class MeshMailbox(Mailbox):
-    """Base of the mailboxes in a mesh."""
+    """Base class of a mesh's mailboxes."""
 
     def __init__(self, training: Sequence[Stream]) -> None:
-        """training: to the training threads of the other processes, or to that of rank 0."""
+        """`training` has the streams to the other ranks' training threads, or the one stream to rank 0's."""
         super().__init__()
         self.ranks_per_batch = 1
         """How many ranks train on the same batch, and so report the same tokens."""
@@ -115,25 +115,25 @@ class MeshMailbox(Mailbox):
             self._in_exchange = False
             raise
         except BaseException:
-            for stream in self._training:  # the next message would be taken for the answer to another one
+            for stream in self._training:  # the next message would be mistaken for the reply to a different request
                 stream.close()
             raise
         self._in_exchange = False
         return boundary
 
     def _agree(self, report: Mapping[str, Any], timeout_seconds: float) -> Boundary:
-        """Report, and return the common decision."""
+        """Send this rank's report and return the shared decision."""
         raise NotImplementedError
 
 
 class RankZeroMailbox(MeshMailbox):
-    """Mailbox of rank 0, whose network thread fills it."""
+    """Rank 0's mailbox, which its network thread fills."""
 
     def __init__(self, training: Sequence[Stream], shards: OtherShards) -> None:
-        """training: to those of the other processes. shards: only for the network thread."""
+        """`training` has the streams to the other ranks' training threads. Only the network thread uses `shards`."""
         super().__init__(training)
         self.awaited_rank, self.awaited_since = 0, 0.0
-        """The process whose report this one waits for, and since when; 0 = none. Written by the training thread."""
+        """The rank whose report is awaited (0 = none), and since when. Written by the training thread."""
         self._shards = shards
         self._taken: dict[int, list[str]] = {}
         """Digests of the versions of each fragment that a process may be adopting."""
@@ -193,7 +193,7 @@ class RankZeroMailbox(MeshMailbox):
             self.awaited_rank = 0
         self._calls_sent = boundary.calls
         if boundary.arrivals:
-            with self._changed:  # the others have adopted those before
+            with self._changed:  # the other ranks have adopted the earlier versions
                 self._taken |= {arrival.fragment: [arrival.public.digest] for arrival in boundary.arrivals}
         return boundary
 
@@ -236,11 +236,13 @@ class RankZeroMailbox(MeshMailbox):
 
 
 class OtherRankMailbox(MeshMailbox):
-    """Mailbox of any other process: what waits there is decided by rank 0."""
+    """The mailbox of a rank other than 0, whose contents rank 0 decides."""
 
     def __init__(self, rank_zero: Stream, shard: Callable[[int, str], Tensor], sends: Callable[[int], bool]) -> None:
-        """shard: returns this process's part of a fragment, by the digest of its version. sends: whether rank 0
-        needs that part of a capture.
+        """Create the mailbox.
+
+        `shard(fragment, digest)` returns this rank's part of a version. `sends(fragment)` says whether rank 0 needs
+        this rank's part of a capture.
         """
         super().__init__([rank_zero])
         self._rank_zero, self._shard, self._sends = rank_zero, shard, sends
@@ -248,9 +250,7 @@ class OtherRankMailbox(MeshMailbox):
 
     # --- for the background thread -----------------------------------------------------------------------------------
     def wait_capture(self, epoch: int, slot: int, attempt: int) -> Capture:
-        """The capture for this call, once the training thread has made it; those before it are not needed any more.
-        Raises PeerLost if the session leaves without one.
-        """
+        """Wait for the training thread's capture for this call, and drop all earlier captures."""
         with self._changed:
             while True:
                 if attempt == LAST_DELTA and (work := self.unmerged) is not None:
@@ -278,14 +278,14 @@ class OtherRankMailbox(MeshMailbox):
             self._changed.notify_all()
 
     def begin(self, public: Sequence[tuple[int, str]]) -> tuple[PublicFragment, ...]:
-        """The public model with which all join."""
+        """Set and return the public model that all ranks start from."""
         self._shown = self._fragments(public)
         return self._shown
 
     def _agree(self, report: Mapping[str, Any], timeout_seconds: float) -> Boundary:
         if self.failure is not None and "error" not in report:
             report = {"error": packed(self.failure)}
-        with suppress(PeerLost):  # the reason why it has ended may still wait to be read
+        with suppress(PeerLost):  # rank 0's reason for exiting may still be waiting to be read
             self._rank_zero.send(report)
         decision = self._rank_zero.receive(timeout_seconds)
         if "error" in decision:

@@ -1,8 +1,8 @@
-"""Shards of the other processes of a mesh, as rank 0 uses them.
+"""Rank 0's access to the other ranks' shards.
 
-Each process holds only its own shards of the public model and of captures. The network thread of rank 0
-gathers a fragment to decode or encode it, and scatters the result. In each other process a background thread answers it
-(shard_keeper.py), so no training thread takes part. At most two whole fragments exist at a time.
+Each rank holds only its own shards of the public model and of captures. Rank 0's network thread gathers a fragment to
+decode or encode it, and scatters the result. A background thread on each other rank serves these requests
+(shard_keeper.py), so no training thread is involved. At most two whole fragments exist at a time.
 """
 
 from __future__ import annotations
@@ -21,47 +21,48 @@ from ..state.mailbox import Capture
 from .streams import Stream
 
 LocalModelOf: TypeAlias = Callable[[Plan], LocalModel]
-"""Makes what a process holds of the model, with its local plan. It is read before it is trained."""
+"""Creates a rank's local model from its local plan. The model is read before training starts."""
 
 
 class OtherShards:
     """The shards of the other processes. Only the network thread of rank 0 uses it."""
 
     def __init__(self, streams: Sequence[Stream], shards: Sequence[Shards]) -> None:
-        """shards: of each process, by rank."""
+        """`shards` has every rank's shards, in rank order."""
         self._streams, self._own, self._others = streams, shards[0], shards[1:]
         self.note_refusal: Callable[[str], None] = lambda _: None
-        """Tells a waiting join which process does not answer; '' = all do."""
+        """Tells a waiting join which rank is not responding; '' if all are."""
 
     def begin(self, plan: Plan) -> None:
-        """The run's plan, which the other processes derive from the same layout."""
+        """Announce the run's plan, which the other ranks derive from the same layout."""
         self._tell("begin", plan.P, plan.layout.static_dtypes)
 
     def initial(self, fragment: Fragment, own: Tensor) -> Tensor:
-        """The whole vector of a fragment of the model itself, before it is trained. own: this process's part."""
+        """Gather a fragment of the untrained local model. `own` is this rank's part."""
         self._tell("initial", fragment.index)
         return self._gather(fragment, own)[0]
 
     def initial_static(self, fragment: Fragment, own: Tensor) -> Tensor:
-        """The same of one static tensor, in its own dtype."""
+        """Gather one static tensor of the local model, in its own dtype."""
         self._tell("initial_static", fragment.index)
         return self._gather(fragment, own)[0]
 
     def held(self, fragment: Fragment, digest: str, own: Tensor) -> Tensor:
-        """The whole vector of a public fragment."""
+        """Gather the whole vector of a public fragment."""
         self._tell("held", fragment.index, digest)
         return self._gather(fragment, own)[0]
 
     def captured(self, fragment: Fragment, capture: Capture) -> tuple[Tensor, Tensor]:
-        """The whole vectors of a capture: theta, and the public one that was adopted last."""
+        """Gather a capture's whole vectors: theta, and the last adopted public vector."""
         self._tell("captured", capture.call.epoch, capture.call.slot, capture.call.attempt)
         theta, public = self._gather(fragment, capture.theta, capture.public)
         return theta, public
 
     def hold(self, fragment: Fragment, vector: Tensor, digest: str, awaited: Sequence[str]) -> Tensor:
-        """Scatter a new version. On return every process holds its part; returns that of this one.
+        """Scatter a new version, wait until every rank holds its part, and return this rank's part.
 
-        awaited: digests of earlier versions that a process may still have to adopt; it may drop the others.
+        `awaited` has the digests of earlier versions that a rank may still have to adopt. Other versions may be
+        dropped.
         """
         for stream, shards in zip(self._in_turn(), self._others, strict=True):
             stream.send(["hold", fragment.index, digest, *awaited])
@@ -83,12 +84,12 @@ class OtherShards:
         return b"".join(own)
 
     def close(self) -> None:
-        """The other processes need not answer any more."""
+        """Close the streams, which releases the other ranks' background threads."""
         for stream in self._streams:
             stream.close()
 
     def _in_turn(self) -> Iterator[Stream]:
-        """The stream to each process, which may not answer."""
+        """Yield each rank's stream, and record that rank as unresponsive while its stream is in use."""
         for rank, stream in enumerate(self._streams, 1):
             self.note_refusal(f"rank {rank} of this learner does not answer")
             yield stream
@@ -103,7 +104,7 @@ class OtherShards:
             stream.receive()
 
     def _gather(self, fragment: Fragment, *own: Tensor) -> Sequence[Tensor]:
-        """The whole vectors, of which `own` are this process's parts."""
+        """Gather the whole vectors, of which `own` are this rank's parts."""
         if local_fragment(fragment, self._own) is fragment:
             return own
         vectors = [new_vector(fragment.length, part.dtype).zero_() for part in own]
@@ -122,7 +123,7 @@ class ShardedInitialModel:
     """Version 0, gathered fragment by fragment while all processes wait in join()."""
 
     def __init__(self, plan: Plan, own: LocalModel, others: OtherShards, shards: Shards) -> None:
-        """own: what this process holds of it."""
+        """`own` is this rank's part of the model."""
         self._plan, self._own, self._others, self._shards = plan, own, others, shards
 
     def vector(self, fragment: Fragment) -> Tensor:

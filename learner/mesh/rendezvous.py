@@ -1,8 +1,7 @@
-"""Rendezvous of the processes of one learner: rank 0 gets connections to each other one, by Unix sockets if all run on
-one Linux host, else by TCP.
+"""Connects rank 0 of a learner to each other rank: by Unix sockets on a single Linux host, and otherwise by TCP.
 
-Rank 0 listens. Its address, and a token without which it accepts no connection, are passed on through the
-store of torch.distributed.
+Rank 0 listens. It publishes its address, and a token that every connection must present, in the torch.distributed
+store.
 """
 
 from __future__ import annotations
@@ -29,27 +28,28 @@ from .streams import Stream
 TOKEN_BYTES, GREETING_BYTES = 32, 32 + 5
 """A greeting is the token, the rank in four bytes, and the number of the stream."""
 STREAMS = 2
-"""To each process: one for its training thread, one for its background thread."""
+"""Streams per rank: one for its training thread, and one for its background thread."""
 LOOK_SECONDS = 0.05
 CONNECT_SECONDS = 5.0
-"""After that a process tries again to connect."""
+"""Timeout of one connection attempt."""
 SILENT_CALLERS = 100
-"""Connections that may wait without a greeting, beyond those of the other processes."""
+"""Connections that may wait without a greeting, in addition to those of the other ranks."""
 KEY = "decoupled_diloco"
-"""In the store: address and token of rank 0, while it waits. With "/RANK" after it: why that process cannot
-connect.
-"""
+"""The store key of rank 0's address and token while it waits. KEY/RANK says why that rank cannot connect."""
 
 Address: TypeAlias = bytes | tuple[str, int]
-"""Of a Unix socket, or host and port. An empty host stands for MASTER_ADDR."""
+"""A Unix socket's name, or a host and port. An empty host stands for MASTER_ADDR."""
 
 
 def rendezvous(group: dist.ProcessGroup, timeout_seconds: float) -> list[list[Stream]]:
-    """Connect the processes of `group`; all of them must call this. Returns the streams of the training
-    threads and those of the background threads: rank 0 has one to each other process, by rank, the others have one to
-    rank 0.
+    """Connect the ranks of `group`. All of them must call this function.
 
-    Raises PeerLost if a process does not call it in time or cannot connect.
+    Returns:
+        The streams of the training threads, and those of the background threads. Rank 0 has one of each per other rank,
+        in rank order; the other ranks have one of each to rank 0.
+
+    Raises:
+        PeerLost: A rank did not call this function in time, or cannot connect.
     """
     rank, size, members = group.rank(), group.size(), dist.get_process_group_ranks(group)
     # Torch has no public accessor for the store. Sibling groups can have the same name, and then share its keys.
@@ -78,13 +78,13 @@ def rendezvous(group: dist.ProcessGroup, timeout_seconds: float) -> list[list[St
 
 # --- rank 0 ----------------------------------------------------------------------------------------------------------
 def _listen(members: Sequence[int]) -> tuple[socket.socket, Address]:
-    """A socket that listens for the other processes, and its address: only on this host, if all of them run here."""
+    """Listen for the other ranks, and return the socket and its address. Stays local if all ranks share this host."""
     size, first = len(members), members[0] - int(os.environ.get("LOCAL_RANK", "0"))
     here = range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", "0")))
     is_one_host = set(members) <= set(here) or os.environ.get("MASTER_ADDR") in ("localhost", "127.0.0.1", "::1")
     if is_one_host and sys.platform == "linux":
-        server = socket.socket(socket.AF_UNIX)  # a message takes half as long as by TCP
-        server.bind("")  # Linux chooses a name, which is no file
+        server = socket.socket(socket.AF_UNIX)  # half the latency of TCP
+        server.bind("")  # Linux picks an abstract name, which creates no file
         server.listen(STREAMS * size)
         return server, server.getsockname()
     if is_one_host:
@@ -113,7 +113,7 @@ def _own_host(global_rank: int) -> str:
 def _accept(
     server: socket.socket, token: bytes, deadline: float, size: int
 ) -> Iterator[tuple[socket.socket, int, int]]:
-    """Connections that know the token, with the caller's rank and the number of the stream."""
+    """Yield each connection that presents the token, with the caller's rank and stream number."""
     waiting: list[socket.socket] = []
     while (left := deadline - time.monotonic()) > 0:
         ready = wait([server, *waiting], left)
@@ -169,7 +169,7 @@ def _stream(address: Address, token: bytes, rank: int, number: int, timeout_seco
 
 
 def _reachable(address: tuple[str, int]) -> tuple[str, int]:
-    """The same, by the name by which the processes have found one another before."""
+    """Return the address, with MASTER_ADDR in place of an empty host."""
     host, port = address
     return host or os.environ.get("MASTER_ADDR", ""), port
 
@@ -187,6 +187,6 @@ def _cannot_connect(rank: int, problem: str) -> PeerLost:
 
 def _did_not_call(ranks: str, size: int, seconds: float) -> PeerLost:
     return PeerLost(
-        f"{size} processes of torch.distributed are one learner, and rank {ranks} did "
-        f"not call join() within {seconds:g} s; call it in each process, or pass join(process_group=...)"
+        f"{size} torch.distributed processes form one learner, but rank {ranks} did not call join() within "
+        f"{seconds:g} s; call it in each process, or pass join(process_group=...)"
     )

@@ -1,6 +1,4 @@
-"""Shard keeper: background thread of each process of a mesh but rank 0. It holds this process's shards of the public
-model, and gives rank 0 those of a capture.
-"""
+"""The background thread of each rank except 0. It holds the rank's shards and serves them to rank 0."""
 
 from __future__ import annotations
 
@@ -24,18 +22,17 @@ from .streams import Stream
 
 
 class ShardKeeper:
-    """Background thread of any process but the first: keeps its shards of the public model, and answers the first."""
+    """Keeps this rank's shards of the public model, and answers rank 0's requests."""
 
     def __init__(self, stream: Stream, me: Identity, shards: Shards, local_model_of: LocalModelOf) -> None:
-        """me: for the layout. local_model_of: called with its local plan."""
+        """`me` supplies the layout. `local_model_of` is called with this rank's local plan."""
         self.mailbox: OtherRankMailbox
         self.plan: Plan
-        """The run's, of the whole model."""
+        """The run's plan for the whole model."""
         self._stream, self._me, self._shards, self._local_model_of = stream, me, shards, local_model_of
         self._held: dict[int, list[tuple[str, Tensor]]] = {}
-        """Parts of public fragments, with their digests, in the order in which they are adopted. After a restart of the
-        syncer the same one may come again.
-        """
+        """This rank's parts of public fragments, with their digests, in adoption order. A version may repeat after the
+        syncer restarts."""
         self._static = b""
         self._thread = threading.Thread(target=self._run, name="diloco-shards", daemon=True)
 
@@ -52,16 +49,16 @@ class ShardKeeper:
         return versions[0][1]
 
     def take_static(self) -> bytes:
-        """Values of the static tensors, as far as this process holds them, once."""
+        """Return this rank's part of the static tensors, and release it."""
         static, self._static = self._static, b""
         return static
 
     def sends(self, fragment: int) -> bool:
-        """Whether rank 0 needs this one's part of a fragment, or can take it from another process."""
+        """Return whether rank 0 needs this rank's part of a fragment, rather than a replica from a different rank."""
         return is_needed(self.plan.fragments[fragment], self._shards, is_rank_zero=False)
 
     def end(self, timeout_seconds: float) -> None:
-        """Wait until rank 0 needs nothing any more, or the time is up."""
+        """Wait up to `timeout_seconds` for rank 0 to finish its requests, then close the stream."""
         self._thread.join(timeout_seconds)
         self._stream.close()
 

@@ -1,4 +1,4 @@
-"""Errors of one process of a mesh, as all of its processes raise them."""
+"""Propagates one rank's error, so that all ranks of a mesh raise it."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from ...common.errors import DilocoError, SettingError
 
 
 def packed(error: DilocoError) -> tuple[str, str]:
-    """The error as it is sent to another process."""
+    """Serialize an error for a different rank."""
     return type(error).__name__, str(error)
 
 
 def unpacked(error: Sequence[str]) -> DilocoError:
-    """The error that another process has sent."""
+    """Deserialize an error from a different rank."""
     kind, sentence = error
     found: DilocoError = getattr(errors, kind, DilocoError)(sentence)
     return found
 
 
 def common_error(reports: Sequence[Mapping[str, Any]]) -> DilocoError | None:
-    """What all processes raise, if one reports an error; it says which one, unless all report the same."""
+    """Return the error for all ranks to raise, if any. It names the failing rank unless all report the same error."""
     found = {rank: report["error"] for rank, report in enumerate(reports) if "error" in report}
     if found:
         rank, (kind, sentence) = next(iter(found.items()))
@@ -31,8 +31,8 @@ def common_error(reports: Sequence[Mapping[str, Any]]) -> DilocoError | None:
     left = [rank for rank, report in enumerate(reports) if report.get("leaves")]
     if left and len(left) < len(reports):
         return SettingError(
-            f"rank {left[0]} of this learner has left the training loop and the others have not; all must make the "
-            "same number of steps"
+            f"rank {left[0]} of this learner has left the training loop and the others have not; all ranks must take "
+            "the same number of steps"
         )
     finishing = [rank for rank, report in enumerate(reports) if report.get("finishes")]
     if finishing and len(finishing) < len(reports):

@@ -1,4 +1,4 @@
-"""Messages and tensors between rank 0 of a learner and another process.
+"""Streams that carry messages and tensors between rank 0 of a learner and another rank.
 
 Neither torch's collectives nor its backends are used: a thread that waits in one of them when the interpreter exits
 would abort the process.
@@ -20,16 +20,16 @@ from ...common.errors import PeerLost
 from ...common.tensors.flat_vectors import bytes_of
 
 SILENT_SECONDS = 120
-"""A host that answers nothing for this long is lost."""
+"""A host that is silent for this long is considered lost."""
 READ_AHEAD = 4096
 """Bytes that are read at once: a whole message, except for tensors."""
 
 
 class Stream:
-    """Messages to and from one other process, each with its length in front. Raises PeerLost once that has ended."""
+    """A stream of length-prefixed messages to and from one other rank. Raises PeerLost once it is closed."""
 
     def __init__(self, connection: socket.socket, rank: int) -> None:
-        """rank: of the other process."""
+        """`rank` is the peer's rank."""
         if connection.family != socket.AF_UNIX:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -46,7 +46,7 @@ class Stream:
         self._send(len(content).to_bytes(8, "little") + content)
 
     def receive(self, timeout_seconds: float | None = None) -> Any:
-        """The next message, with tuples for lists. Raises PeerLost as well if it does not arrive in time."""
+        """Return the next message, with lists as tuples. Raise PeerLost if it does not arrive in time."""
         if timeout_seconds != self._connection.gettimeout():
             with suppress(OSError):  # it is closed, as reading finds out
                 self._connection.settimeout(timeout_seconds)
@@ -59,18 +59,18 @@ class Stream:
             self._send(bytes_of(tensor))
 
     def receive_tensor(self, tensor: Tensor) -> None:
-        """Overwrite a flat host tensor with those values."""
+        """Receive the values from `send_tensor` into a flat host tensor."""
         if tensor.numel():
             self._fill(tensor.view(torch.uint8).numpy().data)  # never that of a copy
 
     def close(self) -> None:
-        """End the connection; the other side, and a thread that waits here, get PeerLost."""
+        """Close the connection. The peer, and any thread that is waiting on it, get PeerLost."""
         with suppress(OSError):
             self._connection.shutdown(socket.SHUT_RDWR)
         self._connection.close()
 
     def leave_to_parent(self) -> None:
-        """This process is a fork of the one that trains, which stays connected."""
+        """Drop the descriptor in a forked child, without disturbing the parent's connection."""
         if (descriptor := self._connection.detach()) >= 0:
             os.close(descriptor)
 
@@ -101,15 +101,15 @@ class Stream:
             seconds = self._connection.gettimeout()
             if isinstance(error, TimeoutError) and seconds is not None:
                 raise PeerLost(
-                    f"rank {self._rank} of this learner did not answer within {seconds:g} s; all its processes must "
-                    "make the same calls of the session"
+                    f"rank {self._rank} of this learner did not answer within {seconds:g} s; all ranks must make the "
+                    "same session calls"
                 ) from error
             raise self._lost() from error
 
     def _lost(self) -> PeerLost:
         return PeerLost(
-            f"rank {self._rank} of this learner has ended or left the run, and the others cannot train without it; "
-            "torchrun --max-restarts=N starts all of them again"
+            f"rank {self._rank} of this learner has exited or left the run, and the others cannot train without it; "
+            "torchrun --max-restarts=N restarts all ranks"
         )
 
 
@@ -119,12 +119,12 @@ _TCP_OPTIONS = {
     "TCP_KEEPCNT": 3,
     "TCP_USER_TIMEOUT": 1000 * SILENT_SECONDS,
 }
-"""The first three for a side that only receives, the last one for data that is never confirmed."""
+"""The keepalive options cover a side that only receives; the user timeout covers unacknowledged data."""
 _open: WeakSet[Stream] = WeakSet()
 
 
 def _leave_to_parent() -> None:
-    """Or the other side would not notice the parent's end while a forked process lives, as a DataLoader's worker."""
+    """Drop all streams in a forked child, such as a DataLoader worker, so that peers notice when the parent exits."""
     for stream in list(_open):
         stream.leave_to_parent()
 

@@ -29,7 +29,7 @@ def on_inputs_exhausted(session: object, group: dist.ProcessGroup, mirror: Calla
 
 
 def leave_join_blocks() -> None:
-    """This rank has no more data: do now what the enclosing Join blocks would do at their end."""
+    """Exit the enclosing Join blocks early, because this rank is out of data."""
     for join in _entered[::-1]:
         join.__exit__(None, None, None)
         _left_early.append(join)

@@ -1,5 +1,7 @@
-"""Protocol core of a learner or observer, from its first Hello to its goodbye. No socket, no clock, no thread: received
-messages and the time go in, messages to send come out, and what concerns the training thread goes into the mailbox.
+"""The protocol state machine of a learner or observer, from its first Hello to its Goodbye.
+
+It has no sockets, clock or threads. It takes received messages and the current time, returns the messages to send, and
+posts results for the training thread to the mailbox.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ log = get_logger("learner")
 _WARNINGS = {"advice": "work_lost", "duplicate": "duplicate_batches"}
 """Log event for each verdict that is only a warning."""
 FINAL_TRIES = 3
-"""Times that the final model is fetched before a wrong hash is an error."""
+"""Number of times to fetch the final model before a hash mismatch becomes an error."""
 
 
 class Phase(Enum):
@@ -64,7 +66,7 @@ class LearnerCore:
     def __init__(
         self, config: LearnerConfig, me: Identity, mailbox: Mailbox, initial_model: InitialModelOf | None = None
     ) -> None:
-        """initial_model: version 0, for a learner that the syncer chooses to send it."""
+        """`initial_model` supplies version 0 if the syncer asks this learner for it."""
         self.me, self.mailbox = me, mailbox
         self.join_request = JoinRequest(me, mailbox, initial_model)
         self.phase = Phase.JOINING
@@ -76,7 +78,7 @@ class LearnerCore:
         self.rejected: Counter[str] = Counter()
         """Received messages that were not valid, by reason."""
         self.over = False
-        """Nothing more is to be sent; the link may close."""
+        """Whether there is nothing more to send, so that the link may close."""
         self._contact = SyncerContact(config, me, mailbox)
         self._departure = Departure(me, mailbox, self._contact, self.outbox)
         self._heartbeats = Heartbeats(me, mailbox, self._contact)
@@ -102,7 +104,7 @@ class LearnerCore:
 
     # --- receiving ---------------------------------------------------------------------------------------------------
     def receive(self, message: Message, plane: Plane, now: float) -> None:
-        """Take one message. An invalid one is counted and logged, and changes nothing."""
+        """Handle one message. An invalid message is counted and logged, and changes nothing."""
         if message.run != self.me.run:
             return
         try:
@@ -187,7 +189,7 @@ class LearnerCore:
         self._publish_calls()
 
     def _enter_epoch(self, epoch: int) -> None:
-        """A new syncer serves the run: join it. Its Welcome shows which fragments can be kept."""
+        """Join a new syncer of the run. Its Welcome shows which fragments can be kept."""
         if self.epoch >= 0:
             log.info("epoch_changed", epoch=epoch, before=self.epoch)
         self.epoch = epoch
@@ -206,7 +208,7 @@ class LearnerCore:
         self.join_request.restart()
 
     def _drop_work(self) -> None:
-        """Drop calls, answers, and what waits for the training thread: all are obsolete."""
+        """Drop the obsolete calls, answers and pending arrivals."""
         self.outbox.drop()
         self.mailbox.drop()
         self._outdated.clear()
@@ -242,7 +244,7 @@ class LearnerCore:
             log.warning(_WARNINGS[welcome.verdict], learner=self.me.name, sentence=welcome.reason)
             return
         if welcome.verdict == "notice":
-            sentence = f"the syncer repeatedly rejects messages of {self.me.name}: {welcome.reason}"
+            sentence = f"the syncer repeatedly rejects messages from {self.me.name}: {welcome.reason}"
             log.warning("messages_rejected", learner=self.me.name, sentence=sentence)
             if self.phase is Phase.JOINING:
                 self.mailbox.note_wait(f"its Hello to be accepted ({welcome.reason})")
@@ -351,7 +353,7 @@ class LearnerCore:
         return Arrival(fragment, self.epoch, public, public.part_of(self.me.who), is_delayed)
 
     def _complete_fetch(self, public_model: PublicModel) -> None:
-        """Every fragment is here: the join is complete, or the whole model is handed over again."""
+        """Handle a complete download: finish the join, or deliver the whole model again after a reset."""
         fragments = tuple(public_model.fragments())
         self._fetching_all, self._own_parts = False, None
         self._outdated.clear()
@@ -373,14 +375,14 @@ class LearnerCore:
         self._publish_calls()
 
     def _reset(self) -> None:
-        """Fetch every fragment again, and keep nothing of what this learner has done since."""
+        """Fetch every fragment again and discard all of this learner's unmerged work."""
         if self.public_model is not None:
             self._drop_work()
             self.public_model.want_all()
             self._fetching_all = True
 
     def _conclude(self) -> None:
-        """Once the run is over and every final fragment is here: compare the hash, hand over the final model."""
+        """If the run has finished and all final fragments are here, verify the hash and deliver the final model."""
         beat, public_model = self._contact.beat, self.public_model
         if self.phase is not Phase.FOLLOWING or beat is None or beat.state != "finished" or public_model is None:
             return
@@ -392,8 +394,8 @@ class LearnerCore:
             self._mismatches += 1
             if self._mismatches >= FINAL_TRIES:
                 raise DilocoError(
-                    f"the final model of run {self.me.run} was fetched {FINAL_TRIES} times, and its hash "
-                    f"{own_hash[:16]} is not the {beat.model_hash[:16]} that the syncer reports"
+                    f"the final model of run {self.me.run} was fetched {FINAL_TRIES} times, but its hash "
+                    f"{own_hash[:16]} does not match the syncer's {beat.model_hash[:16]}"
                 )
             self._reset()
             return
@@ -407,10 +409,10 @@ class LearnerCore:
 
     # --- sending -----------------------------------------------------------------------------------------------------
     def tick(self, now: float, *, control_proven: bool, bulk_proven: bool, traffic: ByteCounts) -> Iterator[Message]:
-        """The control messages that are due; one that cannot be sent is due again later. Call it often, each time
-        after passing the results of `take_captures` to `answer`.
+        """Yield the control messages that are due. A message that cannot be sent becomes due again later.
 
-        *_proven: whether the broker accepts messages on that plane.
+        Call this method often, each time after passing the results of `take_captures` to `answer`. `control_proven` and
+        `bulk_proven` say whether the broker accepts messages on that plane.
         """
         self._contact.exclude_pause(now)
         self._check_contact(now, proven=control_proven and bulk_proven)
@@ -468,7 +470,7 @@ class LearnerCore:
     def _hellos(self, now: float, *, bulk_proven: bool) -> Iterator[Message]:
         beat, bulk_beat = self._contact.beat, self._contact.bulk_beat
         if beat is None:
-            self.mailbox.note_wait("a beat of the syncer" + other_version(self.rejected))
+            self.mailbox.note_wait("a heartbeat from the syncer" + other_version(self.rejected))
         elif not (bulk_proven and bulk_beat and bulk_beat.epoch == beat.epoch):
             self.mailbox.note_wait("its bulk connections to the broker")
         else:
@@ -506,13 +508,13 @@ class LearnerCore:
             self._heartbeats.note_answer()
 
     def encode(self, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:
-        """The capture's delta in chunks. Malformed if a value is not finite."""
+        """Encode the capture's delta as chunks. Raise Malformed if a value is non-finite."""
         return encode_answer(self.me, fragment, codec, capture)
 
     # --- bulk --------------------------------------------------------------------------------------------------------
     @property
     def busy(self) -> bool:
-        """Bulk messages wait to be sent."""
+        """Whether bulk messages are waiting to be sent."""
         last = self._departure.last_deltas if self.phase is Phase.FOLLOWING else None
         return (
             bool(self.outbox.queue or self.donor.chunks or (last and last.queue))
@@ -520,7 +522,7 @@ class LearnerCore:
         )
 
     def next_bulk(self) -> Delta | Seed | Buffers | None:
-        """The next bulk message to send, or None. Report its fate by `sent`, or put it back by `unsent`."""
+        """Return the next bulk message to send, or None. Then call `sent`, or put it back with `unsent`."""
         return self.outbox.next() or self.join_request.seed_sender.next() or self.donor.next()
 
     def unsent(self, message: Delta | Seed | Buffers) -> None:

@@ -60,11 +60,11 @@ class Donor:
             self._static_digest = digest(joined.static)
 
     def note_beat(self, beat: Beat, now: float) -> None:
-        if beat.versions and beat != self._beat:  # the broker repeats a dead syncer's last beat
+        if beat.versions and beat != self._beat:  # the broker repeats a dead syncer's last heartbeat
             self._beat, self._beat_at, self._t = beat, now, max(self._t, beat.t)
             self._upload, self._digests = None, {}
             self.chunks.clear()
-        elif self._beat is None:  # the syncer may die between seeding and its first beat with versions
+        elif self._beat is None:  # the syncer may die between seeding and its first heartbeat with versions
             self._beat = beat
 
     def note_capture(self, capture: Capture) -> None:

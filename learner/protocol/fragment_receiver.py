@@ -1,4 +1,4 @@
-"""One fragment of the public model as one process holds it, and what has arrived of its newer versions. Pure."""
+"""One fragment of a process's public model, and the received chunks of its newer versions. No I/O."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ...common.tensors.fragments import Fragment
 from ..state.mailbox import PublicFragment
 
 GAP_SECONDS = 1.5
-"""A fragment that is behind the newest Beat, and of whose next version nothing came for this long, has a gap."""
+"""A fragment has a gap if it is behind the latest heartbeat and no chunk of its next version came for this long."""
 UPDATE_TRIES = 3
 """After this many requests without result, a keyframe is requested in place of an update."""
 UPDATES_KEPT = 3
@@ -48,7 +48,7 @@ class FragmentReceiver:
     fragment: Fragment | None
     """None for the static part."""
     codec: Codec
-    """Of its updates."""
+    """The codec of this fragment's updates."""
     held: PublicFragment | None = None
     latest: int = 0
     """Newest known version."""
@@ -65,7 +65,7 @@ class FragmentReceiver:
     requested: dict[tuple[str, int], float] = field(default_factory=dict)
     """Chunks in flight: (what, chunk) -> time of the request."""
     tries: int = 0
-    """Times that requested chunks did not come."""
+    """Number of times that requested chunks did not arrive."""
 
     @property
     def behind(self) -> bool:
@@ -73,7 +73,7 @@ class FragmentReceiver:
 
     @property
     def chunk_bytes(self) -> int:
-        """Size of its chunks, roughly: of an update they may be smaller."""
+        """The approximate chunk size. An update's chunks may be smaller."""
         return max(1, min(CHUNK_BYTES, self.keyframe_bytes))
 
     @property
@@ -100,7 +100,7 @@ class FragmentReceiver:
         return update if update is not None and update.first.version == self.latest else None
 
     def hold(self, public: PublicFragment, now: float) -> None:
-        """A new version is complete."""
+        """Store a newly completed version."""
         self.held = public
         self.latest = max(self.latest, public.version)
         self.quiet_since = now
@@ -126,7 +126,7 @@ class FragmentReceiver:
 
     # --- received chunks ---------------------------------------------------------------------------------------------
     def check_update(self, message: Update) -> None:
-        """Malformed if this fragment has no such update."""
+        """Raise Malformed if the update is invalid for this fragment."""
         if message.codec != self.codec.name or message.version <= message.base_version:
             raise Malformed("update", f"codec {message.codec}, version {message.version} on {message.base_version}")
         most_bytes = self.most_update_bytes
@@ -197,7 +197,7 @@ class FragmentReceiver:
 
     # --- what to fetch -----------------------------------------------------------------------------------------------
     def want_keyframe(self, floor: int) -> None:
-        """Fetch this fragment anew, at version `floor` or a newer one."""
+        """Fetch this fragment again, at version `floor` or newer."""
         self.wants_keyframe, self.floor, self.keyframe = True, floor, None
         self.forget_requests()
 
@@ -230,7 +230,7 @@ class FragmentReceiver:
         return "keyframe", max(self.floor, self.latest), missing
 
     def note_request(self, what: str, version: int, chunks: Collection[int], now: float) -> None:
-        """These chunks of `version` are requested now."""
+        """Record a request for these chunks of `version`."""
         if self.keyframe is None and not self.requested:  # chunks in flight must not become obsolete
             self.floor = max(self.floor, version)
         self.requested.update({(what, chunk): now for chunk in chunks})

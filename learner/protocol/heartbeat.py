@@ -1,7 +1,7 @@
-"""Alive and Goodbye messages of a learner: its report each second, and its departure. No socket, no clock, no thread.
+"""A learner's Alive and Goodbye messages: its heartbeat every second, and its departure. No I/O.
 
-A message with one figure out of range is rejected as a whole, and its sender is then considered lost. So every figure
-is clamped to its range here.
+A message with any value out of range is rejected entirely, and its sender is then considered lost. Every value is
+therefore clamped to its range here.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ from .syncer_contact import SyncerContact
 log = get_logger("learner")
 
 ALIVE_SECONDS = 1.0
-"""Between two Alive messages."""
+"""Interval between Alive messages."""
 GOODBYE_SECONDS = 1.0
-"""Between two goodbyes of a learner that holds the final model."""
+"""Interval between the Goodbyes of a learner that holds the final model."""
 LEAVE_SECONDS = 5.0
 """How long a learner that leaves mid-run waits until the syncer has its answers to open calls."""
 HURRY_SECONDS = 1.0
-"""The same when it leaves because of an error or Ctrl-C."""
+"""Replaces LEAVE_SECONDS when the learner leaves because of an error or Ctrl-C."""
 ABSENT_SECONDS = 1.0
-"""The same when no broker listens."""
+"""Replaces LEAVE_SECONDS when no broker is reachable."""
 BUFFERS_SECONDS = 30.0
 """How long a learner that leaves after the end waits until the final model has the buffers of one learner."""
 _TOO_LATE = (
@@ -77,13 +77,11 @@ class Heartbeats:
         self._remaining: tuple[int, ...] | None = None
 
     def begin(self, *, is_member: bool) -> None:
-        """The syncer has admitted this process. It counts on members only: an observer, or a learner that joined after
-        the end, sends no Alive.
-        """
+        """Start reporting after admission. Observers, and learners that join a finished run, send no Alive."""
         self._is_member, self._due = is_member, 0.0
 
     def note_answer(self) -> None:
-        """An answer is ready, and the syncer may not know yet that this learner is fast enough for it."""
+        """Report early, because a delta is ready and the syncer may not know this learner's speed yet."""
         if not self._has_reported_speed:
             self._due = 0.0
 
@@ -92,7 +90,7 @@ class Heartbeats:
             return
         status = self._mailbox.status
         if status is not None and status.times.step_seconds > 0 and not self._has_reported_speed:
-            self._has_reported_speed, self._due = True, now  # the first call may be waiting for this figure
+            self._has_reported_speed, self._due = True, now  # the first call may be waiting for this measurement
         if self._mailbox.unmerged is not None and not self._has_reported_leaving:
             self._has_reported_leaving, self._due = True, now  # a round may be waiting for this learner
         if status is not None and status.remaining != self._remaining:
@@ -123,7 +121,7 @@ class Heartbeats:
         return self._alive(model, traffic, now) if self._is_member else None
 
     def last(self, model: PublicModel, traffic: ByteCounts, now: float) -> Iterator[Alive]:
-        """Once, when the learner leaves or holds the final model: its whole traffic and time."""
+        """Yield one final report with the total traffic and time, when the learner leaves or holds the final model."""
         if self._is_member and not self._has_reported_end:
             self._has_reported_end = True
             yield self._alive(model, traffic, now)
@@ -161,7 +159,7 @@ class Heartbeats:
 
 
 class Departure:
-    """The end of one membership, from the final model or the script's close() on."""
+    """Handles the end of a membership, starting when the final model arrives or the script calls close()."""
 
     def __init__(self, me: Identity, mailbox: Mailbox, contact: SyncerContact, outbox: Outbox) -> None:
         self._me, self._mailbox, self._contact, self._outbox = me, mailbox, contact, outbox
@@ -191,15 +189,17 @@ class Departure:
         if not is_current or self._mailbox.failure or beat.state not in ("running", "draining"):
             last.cancel()
         elif last.missing and (now >= work.deadline or not self._contact.is_live(now)):
-            why = "the notice ended; raise --notice-seconds, or notice_seconds= of join() or the callback"
+            why = "the notice period ended; raise --notice-seconds, or notice_seconds= of join() or the callback"
             why = why if now >= work.deadline else "the syncer is silent"
             log.warning("last_deltas_unconfirmed", learner=self._me.name, fragments=len(last.missing), sentence=why)
             last.cancel()
         return None if self._outbox.queue or not is_member else last.next_capture(now)
 
     def due_goodbye(self, final_hash: str, now: float) -> Goodbye | None:
-        """The goodbye, if one is due. A learner that holds the final model, with hash `final_hash`, sends one each
-        second, and when it leaves; one that leaves in mid-run once the syncer has its last answers, or the time is up.
+        """Return the Goodbye if one is due.
+
+        A learner that holds the final model (with hash `final_hash`) sends one every second, and one when it leaves. A
+        learner that leaves mid-run sends one once the syncer has its last deltas, or at the deadline.
         """
         reason = self._mailbox.leaving
         if final_hash:
@@ -225,7 +225,7 @@ class Departure:
         return goodbye(self._me, "finished", self._mailbox.status, model_hash, buffers)
 
     def gives_up(self, now: float, *, is_member: bool) -> bool:
-        """No broker listens: whether a learner that leaves ends without a goodbye now."""
+        """Return whether a leaving learner should exit without a Goodbye, because no broker is reachable."""
         if not self._mailbox.leaving or now < self._deadline(now, ABSENT_SECONDS):
             return False
         if is_member:
@@ -233,9 +233,7 @@ class Departure:
         return True
 
     def send_buffers(self, beat: Beat, now: float) -> None:
-        """Queue the static tensors that training has changed, if the syncer requests them from this learner; again if
-        it still does some time later.
-        """
+        """Queue the changed static tensors if the syncer requests them, and again later if it still does."""
         changed, is_asked = self._mailbox.static_changes, beat.buffer_source == self._me.who and not beat.buffers_held
         if changed is None or not is_asked or now < self._buffers_due or self._outbox.queue:
             return
@@ -293,7 +291,7 @@ def _count(value: int) -> int:
 
 
 def _seconds(value: float) -> float:
-    """0 for an invalid duration: negative, because a clock went back, or not finite."""
+    """Clamp a duration. It becomes 0 if it is non-finite, or negative because a clock went backward."""
     value = float(value)
     return min(max(value, 0.0), MAX_SECONDS) if math.isfinite(value) else 0.0
 

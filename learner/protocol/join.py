@@ -1,5 +1,7 @@
-"""Join protocol of a learner or observer: Hello until a Welcome comes, at the start and again under each new epoch; the
-learner that the syncer chooses sends version 0. No socket, no clock.
+"""The join protocol of a learner or observer. No I/O.
+
+A process repeats Hello until a Welcome arrives, at startup and again in each new epoch. The learner that the syncer
+chooses sends version 0.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ HELLO_SECONDS = 0.5
 MAX_ROUND_TRIP_SECONDS = 10.0
 """Limit of the measured round trip, which lost Hellos inflate."""
 COMPARED_BYTES = 2**30
-"""Compared between two received messages, so that the join of a large model keeps reporting progress."""
+"""Bytes to compare between two received messages, so that a large model's join keeps reporting progress."""
 SEED_PATIENCE = 3
 """After this many answers in a row that list the same fragments as missing, these are sent again."""
 
@@ -65,11 +67,11 @@ class SeedSender:
         return self._messages is not None
 
     def drop(self) -> None:
-        """Another syncer process serves the run; it will choose a learner again."""
+        """Stop sending, because a new syncer serves the run and will choose a learner again."""
         self._messages, self.missing, self._repeats = None, (), 0
 
     def request(self, plan: Plan, missing: tuple[int, ...], epoch: int) -> bool:
-        """The syncer lacks these parts. Returns True if they are sent now, False if they may still be in flight.
+        """Handle a request for the `missing` parts. Return True if they are sent now, False if they may be in flight.
 
         Raises Malformed if this process is an observer.
         """
@@ -152,7 +154,7 @@ class JoinRequest:
         self._wait_reason: str | None = None
 
     def restart(self) -> None:
-        """Another syncer process serves the run."""
+        """Start over, because a new syncer serves the run."""
         self.seed_sender.drop()
         self._due, self._first_hello_at, self.round_trip_seconds = 0.0, math.inf, None
 
@@ -182,7 +184,7 @@ class JoinRequest:
             raise error(f"run {self.me.run} rejects {self.me.name}: {welcome.reason}")
         elif welcome.verdict == "seed" and self.plan is not None:
             raise PeerLost(  # once the model trains, the network thread must not read it
-                f"run {self.me.run} was started again from version 0 and has lost the state that {self.me.name} had "
+                f"run {self.me.run} was restarted from version 0 and has lost the state that {self.me.name} had "
                 "joined; restart the learner"
             )
         elif welcome.verdict == "seed":

@@ -1,6 +1,4 @@
-"""Outbox of a learner: the queue of its bulk messages. Encoded deltas are kept until their call closes, and resent
-unchanged if needed. No socket, no clock.
-"""
+"""A learner's queue of bulk messages. Encoded deltas are kept for resending until their call closes. No I/O."""
 
 from __future__ import annotations
 
@@ -20,7 +18,7 @@ from ..state.mailbox import Capture
 log = get_logger("learner")
 
 RESEND_SECONDS = 1.0
-"""Wait before an answer that the syncer does not list as received is sent again; doubled each time."""
+"""Delay before resending a delta that the syncer has not listed as received. Doubles with each attempt."""
 LONGEST_RESEND_SECONDS = 16.0
 MISSED_MERGES = 3
 """After this many merges in a row without this learner, its deltas are more likely queued than lost."""
@@ -38,9 +36,9 @@ class EncodedDelta:
 
 
 def encode_answer(me: Identity, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:
-    """Wait for the capture's copy, and encode its delta in chunks. Malformed ("nonfinite") if a value is not finite.
+    """Wait for the capture's copy, and encode its delta as chunks with the run's `codec`.
 
-    codec: the run's.
+    Raises Malformed ("nonfinite") if a value is non-finite.
     """
     codec = fragment.codec(codec)
     for event in capture.ready:
@@ -97,7 +95,7 @@ class Outbox:
         self._calls_changed(now)
 
     def update_open_calls(self, calls: Iterable[Call], now: float) -> None:
-        """Take all open calls from a Beat, and queue the answers again that the syncer lacks."""
+        """Replace the open calls with those of a heartbeat, and requeue the deltas that the syncer lacks."""
         self.calls = {call.slot: call for call in calls if call.slot in self.calls or self.name not in call.deferred}
         self._calls_changed(now)
         for slot, answer in self._kept.items():
@@ -155,7 +153,7 @@ class Outbox:
         return sum(self.name not in self.calls[slot].received for slot in self._kept if slot in self.calls)
 
     def drop(self) -> None:
-        """Forget all calls, answers and queued messages (another epoch, a reset)."""
+        """Forget all calls, answers and queued messages, after a new epoch or a reset."""
         self.calls.clear()
         self._kept.clear()
         self._called_at.clear()

@@ -1,4 +1,4 @@
-"""Public model as one process holds it: all of its fragments, and what to fetch of them. Pure.
+"""A process's copy of the public model: all of its fragments, and which chunks to fetch. No I/O.
 
 Vectors are replaced, never overwritten, so a caller may keep one. Everything missing, for whatever reason (a join, a
 lost chunk, a gap, a reset), is repaired by the same Fetch.
@@ -25,16 +25,16 @@ from .fragment_receiver import FragmentReceiver, Incoming
 RETRY_SECONDS = 1.0
 """Chunks never count as lost before this time."""
 MOST_PATIENCE = 16.0
-"""Limit of that factor."""
+"""Maximum backoff factor for the timeout of requested chunks."""
 WINDOW_SECONDS = 1.0
-"""As many bytes may be under way as arrive in this time, and at least one chunk."""
+"""The fetch window is the number of bytes that arrive in this time, and at least one chunk."""
 SLACK = 3.0
-"""Chunks may take this many times as long as at the measured rate: updates for all learners use the same line."""
+"""Chunks may take this multiple of the time at the measured rate, because updates share the same link."""
 FIRST_RATE, SLOWEST_RATE = 300_000, 100_000
-"""Bytes a second: assumed until the rate has been measured, and if less is measured. Small chunks show the latency of a
-path, not its rate."""
+"""Bytes per second: the rate assumed before the first measurement, and the floor of measured rates. Small chunks
+measure a path's latency, not its bandwidth."""
 MOST_BYTES = 64 * CHUNK_BYTES
-"""Limit of what is under way: a quarter of the queues in the broker and in the learner's socket."""
+"""Maximum bytes in flight: a quarter of the queues in the broker and in the learner's socket."""
 SAMPLE_SECONDS = 0.05
 """Shortest time over which the rate is measured."""
 
@@ -50,10 +50,10 @@ class Request:
 
 
 class PublicModel:
-    """The public model as one process holds it. At first nothing is held and everything is wanted.
+    """A process's copy of the public model. It starts empty, with every fragment to be fetched.
 
-    static_bytes: size of the static part, which is then fetched too; 0 = there is none, or it is held already.
-    device: holds the vectors.
+    `static_bytes` is the size of the static tensors to fetch, or 0 if there are none or they are already held. `device`
+    holds the vectors.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class PublicModel:
         return self.static is not None and all(c.held is not None and not c.wants_keyframe for c in self._copies)
 
     def take_static(self) -> bytes:
-        """The values of the static tensors, once: of a model that is mostly frozen they are most of its memory."""
+        """Return the static tensors and release them, because they dominate the memory of a mostly frozen model."""
         static, self.static = self.static or b"", b""
         return static
 
@@ -122,18 +122,18 @@ class PublicModel:
         return model_hash(public.vector for public in self.fragments())
 
     def hold(self, fragment: Fragment, vector: Tensor, digest: str) -> Tensor:  # noqa: ARG002 - for a mesh
-        """Where the vector of a new version is held: as far as it is this process's, in a mesh."""
+        """Place a new version's vector on its device and return it. A mesh keeps only this rank's part."""
         return vector.to(self._device)
 
     # --- current versions --------------------------------------------------------------------------------------------
     def note_versions(self, versions: Sequence[int], now: float) -> None:
-        """The current version of each fragment, from a Beat."""
+        """Record the current version of each fragment, from a heartbeat."""
         if len(versions) == len(self._copies):
             for copy, version in zip(self._copies, versions, strict=True):
                 self._note_version(copy, version, now)
 
     def note_version(self, fragment: int, version: int, now: float) -> None:
-        """The current version of one fragment, from a Call."""
+        """Record the current version of one fragment, from a Call."""
         if fragment < len(self._copies):
             self._note_version(self._copies[fragment], version, now)
 
@@ -249,7 +249,7 @@ class PublicModel:
         return moved
 
     def decode(self, held: PublicFragment, update: Update, payload: memoryview) -> Tensor:
-        """The public vector after a complete update. Malformed if it has other bits than the syncer's."""
+        """Apply a complete update. Raise Malformed if the result is not bit-identical to the syncer's."""
         vector = self._copies[update.fragment].codec.apply_step(held.vector, payload)
         if vector.is_cuda:
             torch.cuda.current_stream(vector.device).synchronize()
@@ -309,11 +309,11 @@ class FetchWindow:
     def __init__(self) -> None:
         self.round_trip_seconds = 0.0
         self._rate = 0.0
-        """Bytes a second; 0 = not measured yet."""
+        """Bytes per second; 0 = not measured yet."""
         self._since, self._bytes = 0.0, 0
         """Start of the present sample, and the bytes received since."""
         self._quiet_since = 0.0
-        """When a requested chunk last came, or the first one under way was requested."""
+        """When a requested chunk last arrived, or when the first chunk in flight was requested."""
         self._patience = 1.0
 
     def room(self, under_way: int) -> int:
@@ -322,13 +322,13 @@ class FetchWindow:
         return min(MOST_BYTES, int(self._rate * seconds) or CHUNK_BYTES) - under_way
 
     def request(self, under_way: int, now: float) -> None:
-        """Chunks are requested, in addition to those under way."""
+        """Record a request that is made while `under_way` bytes are in flight."""
         if not under_way:
             self._quiet_since = self._since = now
             self._bytes = 0
 
     def receive(self, size: int, now: float, *, is_requested: bool) -> None:
-        """A chunk of `size` bytes has arrived, requested or not."""
+        """Record the arrival of a chunk of `size` bytes, requested or not."""
         self._bytes += size
         if not is_requested:
             return
@@ -340,7 +340,7 @@ class FetchWindow:
             self._since, self._bytes = now, 0
 
     def expires(self, under_way: int, now: float) -> bool:
-        """Whether the chunks under way count as lost. The next ones get twice the time."""
+        """Return whether the chunks in flight count as lost. If so, the timeout doubles."""
         usual = max(RETRY_SECONDS, SLACK * under_way / self._rate if self._rate else under_way / FIRST_RATE)
         if not under_way or now - self._quiet_since < self.round_trip_seconds + usual * self._patience:
             return False

@@ -15,7 +15,7 @@ LOG_SECONDS = 10.0
 MIN_RATE_SECONDS, RATE_SECONDS = 1.0, 20.0
 """Shortest and usual period over which a learner compares its download rate with the run's updates."""
 BACKLOG_BEATS = 3
-"""A backlog that lasts through chunks at this many different beats is due to the link, not to a pause."""
+"""A backlog that lasts through chunks at this many different heartbeats is due to the link, not to a pause."""
 
 
 class TransferLog:

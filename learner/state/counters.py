@@ -1,4 +1,4 @@
-"""Counters of a learner: inner steps and tokens, the adopted version of each fragment, and which calls it may answer.
+"""A learner's counters: inner steps, tokens, adopted versions, and which calls it may answer. No I/O.
 
 Pure.
 """
@@ -15,7 +15,7 @@ from ...common.net.messages import LAST_DELTA, MAX_COUNT, Call, Who
 
 
 class Counts(NamedTuple):
-    """Inner steps and tokens since join, at one moment."""
+    """A snapshot of the inner steps and tokens since the join."""
 
     steps: int = 0
     tokens: int = 0
@@ -46,11 +46,11 @@ class Counters:
         """The adopted version of each fragment."""
 
     def count(self, tokens: int) -> None:
-        """One inner step was made, on `tokens` tokens."""
+        """Count one inner step on `tokens` tokens."""
         self.now = Counts(self.now.steps + 1, self.now.tokens + tokens)
 
     def adopted(self, fragment: int, version: int, since: Counts | None = None) -> None:
-        """The fragment was written into the model. With `since`, progress from that capture on was kept."""
+        """Record an adoption. With `since`, the learner kept its progress from that capture on."""
         state = self.fragments[fragment]
         state.version = version
         state.since = self.now if since is None else since
@@ -65,7 +65,7 @@ class Counters:
         return self.now.steps - own.steps > own.steps - state.since.steps > 0
 
     def reset(self) -> None:
-        """Deltas that were not merged are dropped, so the open calls may be answered again."""
+        """Allow the open calls to be answered again, because the unmerged deltas were dropped."""
         for state in self.fragments:
             state.answered = FragmentCounters.answered
 
@@ -99,7 +99,7 @@ class Counters:
         ]
 
     def captured(self, call: Call) -> tuple[Counts, Counts]:
-        """The fragment is captured for `call`. Returns the interval [from, to) that the answer covers."""
+        """Record a capture for `call`, and return the interval [from, to) that its delta covers."""
         state = self.fragments[call.fragment]
         state.answered = (call.epoch, call.slot, call.attempt)
         state.captured_steps = self.now.steps
@@ -107,11 +107,11 @@ class Counters:
 
 
 def token_count(tokens: Any, before: int) -> int:
-    """Tokens that a training script counts in one step, after `before` earlier ones. Raises SettingError."""
+    """Validate the token count of a step that follows `before` earlier tokens. Raises SettingError."""
     try:
         count = operator.index(tokens)
     except TypeError:
-        raise SettingError(f"tokens must be a whole number, not {tokens!r}") from None
+        raise SettingError(f"tokens must be an integer, not {tokens!r}") from None
     if not 0 <= count <= MAX_COUNT - before:
-        raise SettingError(f"tokens must be a whole number from 0 on, below 2^53 in total, not {count}")
+        raise SettingError(f"tokens must be a non-negative integer, below 2^53 in total, not {count}")
     return count

@@ -35,7 +35,7 @@ class Identity:
     host: str = ""
     pid: int = 0
     public_device: torch.device = torch.device("cpu")
-    """Holds the public model."""
+    """The device that holds the public model."""
     length: ScriptLength | None = None
 
     @property
@@ -66,7 +66,7 @@ class Identity:
 
 
 def layout_to_send(entries: Sequence[Entry]) -> Layout:
-    """The layout of the model in `entries`. Raises SettingError if no Hello can carry it. Call before connecting."""
+    """Return the model's layout. Raise SettingError if it does not fit in a Hello. Call before connecting."""
     layout = Layout(tuple(entry.spec() for entry in entries))
     try:
         packed = pack_layout(layout)
@@ -75,8 +75,9 @@ def layout_to_send(entries: Sequence[Entry]) -> Layout:
         raise SettingError(f"the model cannot join a run, since the run would reject its {wrong}") from wrong
     if len(packed) > MESSAGE_BYTES - HEADER_BYTES:
         raise SettingError(
-            f"names and shapes of the model's {len(layout.tensors)} tensors take {len(packed)} bytes, and a message "
-            f"holds {MESSAGE_BYTES - HEADER_BYTES}: give the modules shorter names, or combine small tensors"
+            f"the names and shapes of the model's {len(layout.tensors)} tensors take {len(packed)} bytes, but a "
+            f"message holds at most {MESSAGE_BYTES - HEADER_BYTES}; give the modules shorter names, or combine small "
+            "tensors"
         )
     return layout
 
@@ -92,8 +93,10 @@ def identify(
     length: ScriptLength | None = None,
     public_device: torch.device | str = "cpu",
 ) -> Identity:
-    """The identity of this process, with the model in `entries`. Raises SettingError if no Hello can carry it, or if
-    `public_device` is neither the CPU nor the one CUDA device that holds all trainable tensors.
+    """Create this process's identity for the model in `entries`.
+
+    Raises SettingError if the identity does not fit in a Hello, or if `public_device` is neither the CPU nor the CUDA
+    device that holds all trainable tensors.
     """
     device = next(entry.source.device for entry in entries if entry.kind == "trainable")
     public_device = _public_device(entries, public_device)
@@ -119,7 +122,7 @@ def identify(
 
 
 def _public_device(entries: Sequence[Entry], wanted: torch.device | str) -> torch.device:
-    """`wanted`, with its number. SettingError unless it is the CPU, or the CUDA device of all trainable tensors."""
+    """Resolve `wanted` to the CPU or to the CUDA device of all trainable tensors, or raise SettingError."""
     devices = {entry.source.device for entry in entries if entry.kind == "trainable"}
     if str(wanted) == "cpu":
         return torch.device("cpu")
@@ -127,11 +130,11 @@ def _public_device(entries: Sequence[Entry], wanted: torch.device | str) -> torc
     if len(devices) == 1 and device.type == "cuda" and str(wanted) in {"cuda", str(device)}:
         return device
     raise SettingError(
-        f"public_device={wanted}, but the model is on {', '.join(sorted(map(str, devices)))}; "
-        "give the one CUDA device that holds all of it, or 'cpu'"
+        f"public_device={wanted}, but the model is on {', '.join(sorted(map(str, devices)))}; pass the one CUDA "
+        "device that holds the whole model, or 'cpu'"
     )
 
 
 def _plain(text: str, most: int) -> str:
-    """Printable ASCII of at most `most` characters: no Hello may be rejected because of a display text."""
+    """Reduce `text` to at most `most` printable ASCII characters, so that it cannot invalidate a Hello."""
     return re.sub(r"[^ -~]", "?", text)[:most]

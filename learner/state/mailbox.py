@@ -1,5 +1,6 @@
-"""Mailbox between the training thread and the network thread. No call blocks, except `wait_joined` and `idle`; in a
-mesh a boundary also waits for the other processes (mesh/mailboxes.py).
+"""The mailbox between the training thread and the network thread.
+
+Only `wait_joined` and `idle` block. In a mesh, a boundary also waits for the other ranks (mesh/mailboxes.py).
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ class PublicFragment:
     vector: Tensor
     """Flat f32, completely written: any thread and stream may read it."""
     digest: str
-    """That of the version, see `version_digest`."""
+    """The version's digest; see `version_digest`."""
     contributors: tuple[tuple[str, int, int, int], ...] = ()
     """(name, incarnation, steps_to, tokens_to) of each merged delta; empty if it came as a keyframe."""
 
     def part_of(self, who: Who) -> Counts | None:
-        """The counters up to which learner `who` is merged into it; None if it had no part in this merge."""
+        """Return the counters up to which learner `who` was merged into this version, or None if it was not."""
         marks = (Counts(steps, tokens) for *merged, steps, tokens in self.contributors if tuple(merged) == who)
         return next(marks, None)
 
@@ -48,7 +49,7 @@ class Joined:
     plan: Plan
     settings: RunSettings
     task: TaskSettings | None
-    """None where learners bring their own model."""
+    """None if the learners bring their own model."""
     epoch: int
     t: int
     """Global step at the welcome."""
@@ -70,7 +71,7 @@ class Arrival:
     own: Counts | None = None
     """Counters of the learner's own capture that was merged into it."""
     is_delayed: bool = False
-    """An outage of the syncer or its storage held it up."""
+    """Whether an outage of the syncer or its storage delayed it."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +81,7 @@ class Capture:
     call: Call
     base_version: int
     public: Tensor
-    """The public vector that was adopted last; the delta is the difference to it."""
+    """The last adopted public vector, against which the delta is computed."""
     theta: Tensor
     """Flat f32 buffer on the device of `public`; the contents of its holes are undefined."""
     since: Counts
@@ -91,7 +92,7 @@ class Capture:
 
 @dataclass(frozen=True)
 class UnmergedWork:
-    """What a leaving learner hands in. The training thread waits meanwhile, so another thread may read the model."""
+    """The work that a leaving learner uploads. The training thread waits, so another thread may read the model."""
 
     calls: Sequence[Call]
     """See `Counters.last_calls`."""
@@ -114,34 +115,34 @@ class TrainingStatus(NamedTuple):
 
 
 class Boundary(NamedTuple):
-    """Everything that waits for the training thread at a step boundary."""
+    """Everything that is pending for the training thread at a step boundary."""
 
     arrivals: tuple[Arrival, ...]
     calls: tuple[Call, ...]
     reset: bool
     """The arrivals are the whole model and overwrite all of the learner's own progress."""
     nonfinite: bool
-    """A loss or a capture held values that are not finite."""
+    """Whether a loss or a capture had non-finite values."""
     final: tuple[PublicFragment, ...] | None
     """The final model, once the run is over and its hash was verified."""
     failure: DilocoError | None
     tokens: int | None = None
-    """Of the inner step that the learner has made; None = none."""
+    """Tokens of the inner step that just completed, or None if there was no step."""
     preempted: bool = False
     """A process of this learner has received a preemption notice."""
     exhausted: tuple[int, ...] = ()
     """Ranks that have run out of data under DDP's model.join(). Their weights are stale, so nothing is exchanged."""
     is_over: bool = False
-    """The run has had its last step, so the learner waits for the final model."""
+    """Whether the run has taken its last step, so that the learner waits for the final model."""
     may_stop: bool = False
-    """This learner has the right to end the run."""
+    """Whether this learner is permitted to end the run."""
 
 
 class Mailbox:
-    """Two directions: the first group of methods is for the network thread, the second for the training thread.
+    """A two-way mailbox: one group of methods is for the network thread, and the other for the training thread.
 
-    Only these methods write the attributes. A public one is written by one of the two threads, and both may read it; a
-    private one is read and written under the lock.
+    Only these methods write the attributes. Each public attribute has one writing thread, and both threads may read it.
+    Private attributes are accessed under the lock.
     """
 
     def __init__(self) -> None:
@@ -161,11 +162,11 @@ class Mailbox:
         self.failure: DilocoError | None = None
         """Why the network thread cannot continue."""
         self.beat: Beat | None = None
-        """The newest beat."""
+        """The latest heartbeat."""
         self.waits_for = "a connection to the broker"
         """What a join is waiting for, for log lines and errors."""
         self.refusal = ""
-        """Why the connection is rejected, or who does not answer, as a sentence; '' if neither is known."""
+        """A message that says why the connection is rejected or who is not responding; '' if neither is known."""
         self.broker_refuses = False
         """The broker is reachable but rejects the connection, so a restart would not help."""
         self.slow_downlink = ""
@@ -182,7 +183,7 @@ class Mailbox:
         self.may_stop = self.wants_stop = False
         self.unmerged: UnmergedWork | None = None
         self.leaving = ""
-        """Why the session leaves; '' while it does not."""
+        """The reason why the session is leaving; '' until it does."""
 
     # --- for the network thread --------------------------------------------------------------------------------------
     def post_joined(self, joined: Joined) -> None:
@@ -191,7 +192,7 @@ class Mailbox:
             self._changed.notify_all()
 
     def fail(self, failure: DilocoError) -> None:
-        """The network thread cannot continue; the session's next call raises `failure`. The first failure counts."""
+        """Report that the network thread cannot continue. The session's next call raises the first such failure."""
         with self._changed:
             self.failure = self.failure or failure
             self._changed.notify_all()
@@ -223,7 +224,7 @@ class Mailbox:
         self.broker_refuses, self.refusal = by_broker, sentence
 
     def deliver(self, arrivals: Sequence[Arrival], *, reset: bool = False) -> None:
-        """Fragments to adopt. With `reset` they are the whole model, and nothing of the learner's own is kept."""
+        """Queue fragments to adopt. With `reset`, they are the whole model and replace all local progress."""
         newest = {arrival.fragment: arrival for arrival in arrivals}
         self.public = tuple(newest[p].public if p in newest else old for p, old in enumerate(self.public))
         with self._changed:
@@ -235,7 +236,7 @@ class Mailbox:
             self._calls = tuple(calls)
 
     def drop(self) -> None:
-        """Drop everything that waits, because the whole model will be replaced."""
+        """Drop everything that is pending, because the whole model will be replaced."""
         with self._changed:
             self.drop_calls()
             self._arrivals.clear()
@@ -268,9 +269,7 @@ class Mailbox:
 
     # --- for the training thread -------------------------------------------------------------------------------------
     def wait_joined(self, seconds: float) -> Joined | None:
-        """The result of the join, once; None if it is not there after `seconds`. Raises the failure of the network
-        thread.
-        """
+        """Return the result of the join once, or None after `seconds`. Raises the network thread's failure."""
         with self._changed:
             self._changed.wait_for(lambda: self._joined or self.failure, seconds)
             if self.failure is not None:
@@ -279,14 +278,16 @@ class Mailbox:
             return joined
 
     def refuse(self, error: DilocoError) -> DilocoError:
-        """This process cannot report a step. Returns the error to raise: in a mesh, all processes raise the same."""
+        """Report that this process cannot take a step. Returns the error to raise, which all ranks of a mesh share."""
         return error
 
     def boundary(self, tokens: int | None = None, *, finite: bool = True, leaves: bool = False) -> Boundary:  # noqa: ARG002
-        """Take everything that waits.
+        """Take everything that is pending.
 
-        tokens: of the inner step that this process has made; None = none. finite: whether its losses are.
-        leaves: the session closes. (In a mesh, the others must do so as well.)
+        Args:
+            tokens: Tokens of the inner step that this process has taken, or None if there was no step.
+            finite: Whether this process's losses are finite.
+            leaves: Whether the session is closing. In a mesh, all ranks must close together.
         """
         with self._changed:
             arrivals, nonfinite = tuple(self._arrivals.values()), self._nonfinite or not finite
@@ -297,7 +298,7 @@ class Mailbox:
             return self._counted(taken)
 
     def _counted(self, boundary: Boundary) -> Boundary:
-        """Count the boundary's step, if it has one, and add what concerns the end of the run."""
+        """Count the boundary's step, if any, and fill in `is_over` and `may_stop`."""
         with self._changed:
             if boundary.tokens is not None and (status := self.status) and self.beat:
                 self._clock.count_step(status.times.step_seconds)
@@ -308,7 +309,7 @@ class Mailbox:
         """In a mesh, wait until all ranks have stopped training. Raises SettingError if one takes another step."""
 
     def idle(self, seconds: float) -> None:
-        """Let time pass between two boundaries without a step."""
+        """Sleep between two boundaries that have no step."""
         time.sleep(seconds)
 
     def allow_stop(self, *, allowed: bool) -> None:
@@ -330,7 +331,7 @@ class Mailbox:
         self.status = status
 
     def sends(self, fragment: int) -> bool:  # noqa: ARG002
-        """Whether the values of a capture are read. (In a mesh, another process may hold the same ones.)"""
+        """Return whether this process's capture is needed. In a mesh, a different rank may hold the same values."""
         return True
 
     def put_capture(self, capture: Capture) -> None:
@@ -338,12 +339,12 @@ class Mailbox:
             self._captures.append(capture)
 
     def request_reset(self) -> None:
-        """Have every fragment fetched again."""
+        """Ask the network thread to fetch every fragment again."""
         with self._changed:
             self._wants_reset = True
 
     def offer_static(self, changes: StaticChanges) -> None:
-        """The session holds the final model; these are the static tensors that training has changed."""
+        """Offer the static tensors that training has changed. Call it once the session holds the final model."""
         self.static_changes = changes
 
     def preempt(self, now: float) -> None:
@@ -355,5 +356,5 @@ class Mailbox:
         self.unmerged = work
 
     def leave(self, reason: str) -> None:
-        """The session leaves. The first reason counts."""
+        """Mark the session as leaving. The first reason wins."""
         self.leaving = self.leaving or reason

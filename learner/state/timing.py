@@ -15,30 +15,30 @@ from ...common.numerics import Ema
 MERGES, MEASURED_STEPS = 8, 4
 """The relative speed is measured over this many merges, if they span at least this many local steps."""
 OUTLIER = 5.0
-"""A step counts as at most this many average ones, so that one pause of the machine is not taken for a slow learner."""
+"""A step time is capped at this multiple of the average, so that one pause is not mistaken for a slow learner."""
 
 
 @dataclass(frozen=True)
 class Progress:
-    """Progress of a run. `exact` is interpolated between global steps by the time since the last beat."""
+    """A run's progress. `exact` is the fractional global step, extrapolated since the last heartbeat."""
 
     exact: float
     steps: int
-    """T, in global steps."""
+    """The run's length in global steps (T)."""
 
     @property
     def step(self) -> int:
-        """Global step t."""
+        """The current global step (t)."""
         return int(self.exact)
 
     @property
     def fraction(self) -> float:
-        """From 0 at the start to 1 at the end."""
+        """The completed fraction of the run, from 0 to 1."""
         return min(1.0, self.exact / self.steps) if self.steps else 0.0
 
 
 class RunClock:
-    """The global step between two messages of the syncer. It decreases only if the model is rolled back.
+    """Estimates the global step between the syncer's messages. It decreases only if the model is rolled back.
 
     The run's pacer counts its own steps. The other learners scale theirs by their speed relative to the pacer. In a run
     that does not count steps, all learners extrapolate by time.
@@ -105,13 +105,13 @@ class RunClock:
         """Whether a run that counts steps wants no more of them."""
         if self._beat is None or not self.is_counted:
             return False
-        # After the last step, beats have no pacer but still say "running" until the end is in the syncer's log.
+        # After the last step, heartbeats have no pacer but still say "running" until the end is in the syncer's log.
         reached = self._reported if self._is_pacer else self._beat.t
         return self._beat.state in ("draining", "finished") or reached >= self._beat.steps
 
     @property
     def is_probably_over(self) -> bool:
-        """Whether the pacer should have taken the last step by now, while no syncer is there to say so."""
+        """Whether the pacer should have taken the last step by now, although no syncer is reachable to confirm it."""
         beat = self._beat
         return beat is not None and self._is_cut_off and self._t + self._trained >= beat.steps
 
@@ -134,7 +134,7 @@ class RunClock:
 
 
 class StepTimes(NamedTuple):
-    """Times of a training thread since its join."""
+    """The training thread's timings since the join."""
 
     started_at: float
     last_step_at: float
@@ -161,7 +161,7 @@ class StepTimer:
         )
 
     def enter(self, now: float, *, stepped: bool = True) -> None:
-        """A session call begins; with `stepped`, an inner step has ended."""
+        """Mark the start of a session call. With `stepped`, this also completes an inner step."""
         inner = max(0.0, now - self._left_at)
         self.inner_seconds += inner
         self._left_at = now
@@ -176,7 +176,7 @@ class StepTimer:
         self.last_step_at = now
 
     def leave(self, now: float) -> None:
-        """The session call ends, and the next inner step begins."""
+        """Mark the end of a session call, which is the start of the next inner step."""
         self.session_seconds += max(0.0, now - self._left_at)
         self._left_at = now
 

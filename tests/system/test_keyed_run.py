@@ -96,7 +96,7 @@ def test_a_client_that_has_no_good_key_is_notified_and_ends_when_the_join_times_
     without = site.learner("a", "--join-timeout", "10")
     wrong = site.learner("u", "--key", unknown, "--join-timeout", "10")
     assert without.wait(SECONDS) == wrong.wait(SECONDS) == 2
-    assert f"the broker at {site.broker} requires a key: give --key FILE" in without.output.splitlines()[-1]
+    assert f"the broker at {site.broker} requires a key: pass --key FILE" in without.output.splitlines()[-1]
     assert (
         f"the broker at {site.broker} rejects the key {unknown} (unknown or revoked)" in wrong.output.splitlines()[-1]
     )
@@ -106,7 +106,7 @@ def test_a_client_that_has_no_good_key_is_notified_and_ends_when_the_join_times_
 @pytest.mark.slow
 def test_a_syncer_that_is_refused_reports_it_while_it_waits(site: Site) -> None:
     syncer = site.start(by_hand.syncer(site.place, site.broker))
-    syncer.wait_for_output("requires a key: give --key FILE", SECONDS)
+    syncer.wait_for_output("requires a key: pass --key FILE", SECONDS)
 
 
 @pytest.mark.parametrize(

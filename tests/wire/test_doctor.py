@@ -148,7 +148,7 @@ def test_a_rejection_is_distinguished_from_silence(tmp_path: Path) -> None:
         (without,), (needless,) = diagnose(keyed, timeout_seconds=30), diagnose(keyless, key=file, timeout_seconds=30)
     (silent,) = diagnose(f"tcp://127.0.0.1:{free_port()}", timeout_seconds=0.1)
     assert [exit_code([check]) for check in (without, needless, silent)] == [2, 2, 3]
-    assert "requires a key: give --key FILE" in without.message
+    assert "requires a key: pass --key FILE" in without.message
     assert f"does not use keys: omit --key {file}" in needless.message
     assert silent.message.startswith("no broker responds at tcp://127.0.0.1:")
 

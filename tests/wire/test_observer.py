@@ -139,7 +139,7 @@ def test_a_syncer_of_another_version_is_named_as_the_reason(address: str) -> Non
     thread = threading.Thread(target=beat)
     thread.start()
     try:
-        with pytest.raises(PeerLost, match="only one of another version arrives"):
+        with pytest.raises(PeerLost, match="only a syncer of a different version was heard"):
             discover(address, "newer", timeout_seconds=1)
     finally:
         stop.set()

@@ -102,7 +102,7 @@ def test_without_a_key_one_is_asked_for(place: Place) -> None:
         wait_for_refusal(mine, Refusal.WANTS_KEY)
         said = refusal_of(mine, str(address), None)
         assert said == (
-            f"the broker at {address} requires a key: give --key FILE or DILOCO_KEY "
+            f"the broker at {address} requires a key: pass --key FILE or set DILOCO_KEY "
             "(the hub's learner.key, or see diloco keys new)"
         )
 
@@ -216,9 +216,9 @@ def cut_off(mine: list[BrokerConnection]) -> None:
 
 def test_discovery_and_syncer_say_why_they_wait(place: Place) -> None:
     with keyed(place) as address:
-        with pytest.raises(Refused, match=r"requires a key: give --key FILE .*; nothing arrived for 4 s"):
+        with pytest.raises(Refused, match=r"requires a key: pass --key FILE .*; nothing arrived for 4 s"):
             discover(str(address), timeout_seconds=4)
-        with pytest.raises(Refused, match=r"requires a key: give --key FILE .*; me waited 4 s"):
+        with pytest.raises(Refused, match=r"requires a key: pass --key FILE .*; me waited 4 s"):
             join(str(address), nn.Linear(2, 2), None, run="r", name="me", join_timeout_seconds=4)
         file = place.new(broker="elsewhere", role="syncer", name="s")
         syncer = Transport(str(address), "r", lambda *_: None, file)

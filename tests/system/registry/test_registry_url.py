@@ -258,7 +258,7 @@ def test_a_cluster_is_refused_in_one_sentence_whether_or_not_it_serves_its_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with EmbeddedRedis(tmp_path, options=("--cluster-enabled", "yes")) as store:
-        refused = pytest.raises(SettingError, match="is a cluster, and all keys of a run must be at one server")
+        refused = pytest.raises(SettingError, match="is a cluster, and all keys of a run must be on one server")
         with refused:
             check_redis(store.url, "run")
         client: Any = redis.Redis(port=store.port)

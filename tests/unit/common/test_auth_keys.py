@@ -127,7 +127,7 @@ def test_two_holders_do_not_share_a_name_either_when_both_keys_are_made_at_once(
 def test_a_key_file_is_never_overwritten(tmp_path: Path) -> None:
     first, second = bob(tmp_path), bob(tmp_path, "eve")
     first.save(tmp_path / "it.key")
-    with pytest.raises(SettingError, match="exists already"):
+    with pytest.raises(SettingError, match="already exists"):
         second.save(tmp_path / "it.key")
     assert Key.load(tmp_path / "it.key") == first
 
@@ -368,7 +368,7 @@ def test_a_key_that_cannot_be_written_is_not_granted_either(tmp_path: Path, caps
     (tmp_path / "file").touch()
     assert keys("new", *ABOUT, "--dir", str(tmp_path), "--out", str(tmp_path / "file" / "it.key")) == 2
     assert keys("new", *ABOUT, "--dir", str(tmp_path), "--out", str(tmp_path / "file")) == 2
-    assert "exists already" in capsys.readouterr().err
+    assert "already exists" in capsys.readouterr().err
     assert KeyRing(tmp_path).grants == []
 
 

@@ -109,5 +109,5 @@ def test_the_rules_do_not_change_since_runs_and_other_processes_depend_on_them()
 
 @pytest.mark.parametrize("fragments", [0, 8])
 def test_there_are_at_most_as_many_fragments_as_tensors(fragments: int) -> None:
-    with pytest.raises(SettingError, match="give --fragments between 1 and 7"):
+    with pytest.raises(SettingError, match="set --fragments between 1 and 7"):
         balanced_plan(UNEVEN_LAYOUT, fragments)

@@ -40,5 +40,5 @@ def test_a_float32_model_that_differs_from_a_bfloat16_one_only_in_that_can_be_co
     run, joiner = (Layout.from_wire([row]) for row in rows)
     assert run.difference(joiner) == (
         "the run has a [2, 3] bfloat16 trainable, yours has a [2, 3] float32 trainable "
-        "(convert the model by .to(torch.bfloat16) before you make its optimizer)"
+        "(convert the model with .to(torch.bfloat16) before you create its optimizer)"
     )

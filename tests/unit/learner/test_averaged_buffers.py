@@ -86,7 +86,7 @@ def test_a_learner_with_another_choice_is_told_so_in_one_sentence() -> None:
     local, averaged = layout_of(normalized()), layout_of(normalized(), buffers="mean")
     assert local.difference(averaged) == (
         "the run has 0.running_mean [4] float32 buffer, yours has 0.running_mean [4] float32 averaged "
-        "(another choice of buffers= in join())"
+        "(a different value of buffers= in join())"
     )
     assert local.fingerprint != averaged.fingerprint
     with pytest.raises(SettingError, match="buffers must be 'local' or 'mean', not 'sum'"):
@@ -99,7 +99,7 @@ def test_integers_stay_local_and_the_averaged_buffers_take_one_fragment() -> Non
     assert live_buffers(inventory(normalized(), buffers="mean")) == []
     last = balanced_plan(layout, 3).fragments[-1]
     assert [span.tensor.name for span in last.spans] == ["0.running_mean", "0.running_var"]
-    with pytest.raises(SettingError, match="averaged buffers, which take one; give --fragments between 2 and 5"):
+    with pytest.raises(SettingError, match="averaged buffers, which take one; set --fragments between 2 and 5"):
         balanced_plan(layout, 1)
 
 

@@ -245,7 +245,7 @@ def test_a_learner_in_training_never_gives_version_0_of_a_run_that_starts_again(
     joined.hear(beat(epoch=2, versions=()), 101.0)
     joined.welcome(101.1, epoch=2, verdict="seed")
     assert isinstance(joined.mailbox.failure, PeerLost)
-    assert "was started again from version 0" in str(joined.mailbox.failure)
+    assert "was restarted from version 0" in str(joined.mailbox.failure)
 
 
 @pytest.mark.parametrize("epoch", [1, 2])
@@ -295,7 +295,7 @@ def test_a_learner_whose_messages_are_rejected_reports_it_in_one_sentence_and_co
     joined.hear(Welcome(**{**vars(welcome), "incarnation": 8}), 101.1)
     [line] = [line for line in capsys.readouterr().err.splitlines() if "messages_rejected" in line]
     assert "WARNING" in line
-    assert "the syncer repeatedly rejects messages of me: delta norm: 3 (5 in a row)" in line
+    assert "the syncer repeatedly rejects messages from me: delta norm: 3 (5 in a row)" in line
     assert joined.core.phase is Phase.FOLLOWING
     assert joined.mailbox.failure is None
 
@@ -348,9 +348,9 @@ def test_the_silence_of_the_syncer_is_logged_soon_and_seldom_with_what_the_learn
         assert [row["seconds"] for row in said] == [8, 16, 32]
         assert said[0]["level"] == "warning"
         assert said[0]["sentence"] == (
-            "no beat of run r has arrived from tcp://127.0.0.1:5550 for 8 s; me continues training, sends once "
-            "beats arrive again, and saves its parameters and ends after 60 s; by then, restore the network, the "
-            "broker or the syncer, or run `diloco rescue` if the storage is lost"
+            "no heartbeat of run r has arrived from tcp://127.0.0.1:5550 for 8 s; me continues training and sends its "
+            "work once heartbeats resume, or saves its parameters and exits after 60 s; before then, restore the "
+            "network, the broker or the syncer, or run `diloco rescue` if the storage is lost"
         )
         joined.mailbox.note_refusal(
             "host name broker cannot be resolved (Name or service not known); is it spelled right?"
@@ -382,7 +382,7 @@ def test_a_learner_whose_messages_the_broker_does_not_take_reports_it_although_b
         train_on(joined, 105.0, 130.0, beats=True, proven=False)
         said = events("broker_accepts_nothing")
         assert [round(row["seconds"]) for row in said] == [8, 16]
-        assert "the broker at tcp://127.0.0.1:5550 has accepted no message of me for 8 s" in said[0]["sentence"]
+        assert "the broker at tcp://127.0.0.1:5550 has accepted no message from me for 8 s" in said[0]["sentence"]
         train_on(joined, 130.0, 131.0, beats=True)
         assert [round(row["seconds"]) for row in events("broker_accepts_again")] == [25]
         assert events("syncer_silent") == []
@@ -394,7 +394,7 @@ def test_an_observer_says_what_its_model_is_meanwhile_and_a_finished_run_has_no_
         watching.join()
         train_on(watching, 101.0, 112.0)
         (said,) = events("syncer_silent")
-        assert said["sentence"].endswith("stays at its newest version and is updated once beats arrive again")
+        assert said["sentence"].endswith("stays at its latest version until heartbeats resume")
         watching.hear(beat(state="finished", versions=(4,), model_hash=model_hash([VECTOR])), 112.0)
         assert watching.mailbox.final
         train_on(watching, 112.0, 200.0)

@@ -138,5 +138,5 @@ def test_a_hello_from_a_host_of_any_name_decodes(host: str, monkeypatch: pytest.
 def test_a_public_device_that_does_not_hold_the_model_is_refused() -> None:
     model = nn.Linear(2, 2)
     entries = inventory(model, torch.optim.SGD(model.parameters(), lr=0.1), None, None)
-    with pytest.raises(SettingError, match=r"public_device=cuda, but the model is on cpu; give .* or 'cpu'"):
+    with pytest.raises(SettingError, match=r"public_device=cuda, but the model is on cpu; pass .* or 'cpu'"):
         identify("r", "me", entries, layout_to_send(entries), public_device="cuda")

@@ -71,7 +71,7 @@ def test_a_call_that_is_interrupted_ends_the_learner_in_all_processes(streams: t
         signal.signal(signal.SIGALRM, before)
     with pytest.raises(DilocoError, match=r"was interrupted, .* join again in all of them"):
         mailbox.boundary(1)
-    with pytest.raises(PeerLost, match="has ended"):
+    with pytest.raises(PeerLost, match="has exited"):
         other.receive()
 
 
@@ -105,7 +105,7 @@ def test_a_signal_handler_may_close_what_is_being_read(streams: tuple[Stream, St
     before = signal.signal(signal.SIGALRM, lambda *_: streams[0].close())
     try:
         signal.setitimer(signal.ITIMER_REAL, 0.05)
-        with pytest.raises(PeerLost, match="has ended"):
+        with pytest.raises(PeerLost, match="has exited"):
             streams[0].receive()
     finally:
         signal.signal(signal.SIGALRM, before)
@@ -113,9 +113,9 @@ def test_a_signal_handler_may_close_what_is_being_read(streams: tuple[Stream, St
 
 def test_a_process_reads_why_the_first_one_has_ended(streams: tuple[Stream, Stream]) -> None:
     first, own = streams
-    first.send({"error": packed(PeerLost("rank 2 of this learner has ended"))})
+    first.send({"error": packed(PeerLost("rank 2 of this learner has exited"))})
     first.close()
-    with pytest.raises(PeerLost, match="rank 2 of this learner has ended"):
+    with pytest.raises(PeerLost, match="rank 2 of this learner has exited"):
         OtherRankMailbox(own, lambda *_: torch.zeros(0), lambda _: False).boundary(1)
 
 
@@ -123,5 +123,5 @@ def test_a_closed_stream_says_that_the_process_is_lost(streams: tuple[Stream, St
     own, other = streams
     own.close()
     for stream in (own, other):
-        with pytest.raises(PeerLost, match="has ended"):
+        with pytest.raises(PeerLost, match="has exited"):
             stream.receive(0.01)

@@ -74,7 +74,7 @@ def test_a_model_whose_names_no_message_can_carry_is_refused_before_anything_is_
     for _ in range(5000):
         name = secrets.token_hex(240)
         model.register_parameter(name, nn.Parameter(torch.zeros(1)))
-    with pytest.raises(SettingError, match=r"5000 tensors take \d+ bytes, and a message holds \d+"):
+    with pytest.raises(SettingError, match=r"5000 tensors take \d+ bytes, but a message holds at most \d+"):
         join("tcp://127.0.0.1:1", model, None)
 
 

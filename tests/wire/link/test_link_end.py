@@ -41,7 +41,7 @@ def test_a_final_model_whose_hash_never_fits_is_an_error(syncer: ScriptedSyncer,
     with syncer._lock:
         syncer.finish()
         syncer.model_hash = "f" * 64
-    with pytest.raises(DilocoError, match=r"its hash .* is not the ffff"):
+    with pytest.raises(DilocoError, match=r"its hash .* does not match the syncer's ffff"):
         wait_for(lambda: not me.step(), "the session fails")
 
 

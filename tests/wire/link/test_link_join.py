@@ -132,7 +132,7 @@ def test_a_plan_that_both_sides_cut_differently_is_refused(broker: str, syncer: 
 
 
 def test_a_join_that_nobody_answers_says_what_it_waited_for(broker: str) -> None:
-    with pytest.raises(PeerLost, match=r"me waited 0\.3 s for a beat of the syncer at tcp"):
+    with pytest.raises(PeerLost, match=r"me waited 0\.3 s for a heartbeat from the syncer at tcp"):
         trainer(broker, run="nobody", join_timeout_seconds=0.3)
 
 

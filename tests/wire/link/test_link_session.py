@@ -73,7 +73,7 @@ def test_an_optimizer_that_steps_tensors_of_its_own_is_found_after_the_join(
 
 @pytest.mark.parametrize("tokens", [-1, 1.5, "3", 2**53 + 1])
 def test_tokens_must_be_a_count(me: Trainer, tokens: Any) -> None:
-    with pytest.raises(SettingError, match="tokens must be a whole number"):
+    with pytest.raises(SettingError, match=r"tokens must be (an|a non-negative) integer"):
         me.session.step(tokens=tokens)
 
 

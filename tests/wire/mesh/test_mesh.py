@@ -136,7 +136,7 @@ def test_global_weights_are_shown_in_all_processes_and_taken_back(found: Found, 
         ("unreachable", "rank 1 of this learner cannot connect to rank 0 at 255.255.255.255:"),
         ("another-option", "rank 1 of this learner: --orphan-timeout must be above 0, not -1"),
         ("finishes-alone", "rank 1 of this learner has called finish() or stop_run() and others have not"),
-        ("bad-tokens", "rank 1 of this learner: tokens must be a whole number from 0 on"),
+        ("bad-tokens", "rank 1 of this learner: tokens must be a non-negative integer"),
         ("another-thread", "rank 1 of this learner: session of me: step() in thread"),
     ],
 )
@@ -152,7 +152,7 @@ def test_processes_of_several_hosts_reach_one_another(found: Found) -> None:
 @pytest.mark.parametrize("missing", [0, 1])
 def test_a_process_that_never_joins_is_named(found: Found, missing: int) -> None:
     waiting = found(f"rank-{missing}-missing")[1 - missing]
-    assert f"2 processes of torch.distributed are one learner, and rank {missing} did not call join()" in waiting
+    assert f"2 torch.distributed processes form one learner, but rank {missing} did not call join()" in waiting
 
 
 def test_a_process_that_stops_earlier_than_the_others_is_named(found: Found) -> None:
@@ -166,7 +166,7 @@ def test_sigterm_in_one_process_makes_all_upload_their_last_deltas(found: Found)
 def test_ctrl_c_in_one_process_ends_the_others(found: Found) -> None:
     waiting, interrupted = found("interrupted")
     assert interrupted == "no error"
-    assert "rank 1 of this learner has ended or left the run, and the others cannot train without it" in waiting
+    assert "rank 1 of this learner has exited or left the run, and the others cannot train without it" in waiting
 
 
 def test_a_loss_that_is_not_finite_in_one_process_resets_all(found: Found) -> None:
