@@ -20,11 +20,11 @@ from .transport import Transport
 
 
 def main(config: SyncerConfig) -> int:
-    """Serve the run until its end or a stop signal; returns the exit code. Raises a DilocoError on failure."""
+    """Serve the run until it finishes or a stop signal arrives, and return the exit code. Raises DilocoError."""
     stopping = threading.Event()
     is_finished = _serve(config, stopping, results_are_saved=False)
     while is_finished and config.keep_serving and not stopping.is_set():
-        handle_stop_signals(lambda *_: stopping.set())  # the previous handler holds the previous syncer
+        handle_stop_signals(lambda *_: stopping.set())  # the previous handler keeps the previous syncer alive
         # Saving the results closes a syncer, so a new one serves them, as after a restart.
         gc.collect()  # never hold two copies of the model
         is_finished = _serve(config, stopping, results_are_saved=True) or stopping.is_set()
@@ -70,7 +70,7 @@ def _serve(config: SyncerConfig, stopping: threading.Event, *, results_are_saved
     if config.stop_redis and config.redis is not None and syncer.finished:
         try:
             save_and_shut_down(config.redis)
-        except DilocoError as wrong:  # the run is saved already
+        except DilocoError as wrong:  # the run is already saved
             log.warning("redis_not_stopped", reason=str(wrong))
         else:
             log.info("redis_stopped", redis=redact_url(config.redis))

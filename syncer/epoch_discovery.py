@@ -1,4 +1,4 @@
-"""What a syncer hears from its peers before it publishes: evidence that its storage is empty or outdated."""
+"""Listen to peers before publishing, to detect that the syncer's storage is empty or outdated."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ from .transport import Transport
 
 WAIT_SECONDS = 0.1
 ABSENT_SECONDS = 5.0
-"""Time after which an absent broker is reported, and again each time that this time has doubled."""
+"""Delay before the first warning about an absent broker. The delay doubles after each warning."""
 LEAP = 2**32
-"""Maximum by which epochs and versions can exceed those on disk; larger ones are ignored: no message could hold more.
+"""Epochs and versions that exceed the stored ones by more than this are ignored, so that they cannot overflow a
+message.
 """
 SENDERS = 10_000
 """Maximum number of learners whose versions are kept."""
 DIGESTS = 32
-"""Maximum number of digests that are kept for each of them."""
+"""Maximum number of digests kept per learner."""
 
 
 def is_ahead(versions: Sequence[int], stored: Sequence[int]) -> bool:
@@ -36,11 +37,11 @@ class KnownEpochs:
     """The epochs and versions that the syncer and the learners of the run published."""
 
     is_served: bool = False
-    """Another syncer sends beats. A single one may be the last of a dead syncer, which the broker has repeated."""
+    """Whether another syncer is sending heartbeats. One is not enough: the broker replays a dead syncer's last one."""
     _reports: dict[str, tuple[int, tuple[int, ...]]] = field(default_factory=dict)
     """Sender -> (epoch, versions) of its last message; '' is the syncer."""
     _learners: dict[str, tuple[float, int, tuple[str, ...]]] = field(default_factory=dict)
-    """Name -> time, incarnation and digests of its last report. Runs can share version 0, so that is left out."""
+    """Name -> (time, incarnation, digests) of its last report. Version 0 is excluded, since runs can share it."""
 
     def take(self, message: object, now: float = 0.0) -> None:
         if isinstance(message, Beat):
@@ -53,15 +54,15 @@ class KnownEpochs:
 
     @property
     def knows_merges(self) -> bool:
-        """Whether any learner holds more than version 0."""
+        """Whether any learner holds a version after version 0."""
         return any(version for name, (_, versions) in self._reports.items() if name for version in versions)
 
     def epoch(self, known: int) -> int:
-        """The highest epoch received, at least `known`; epochs beyond it by more than LEAP are ignored."""
+        """Return the highest epoch received, and at least `known`. Epochs above `known + LEAP` are ignored."""
         return max([known, *(epoch for epoch, _ in self._reports.values() if epoch <= known + LEAP)])
 
     def learners_ahead(self, stored: Sequence[int], stored_epoch: int = 0, members: Collection[str] = ()) -> list[str]:
-        """Return the learners with newer versions than these, if they are the majority of those that hold a model.
+        """Return the learners with newer versions than `stored`, if they are the majority of those that hold a model.
 
         One key can use any number of names, so one of the stored `members` with nothing newer outweighs them all.
         Versions from before `stored_epoch` are not newer: a rescue has dropped them.
@@ -86,12 +87,13 @@ class KnownEpochs:
 
 
 class EpochDiscovery:
-    """Receives the run's messages in a thread while the syncer imports torch, waits as a spare, and recovers. The
-    transport belongs to that thread until `close` returns.
+    """Receives the run's messages in a thread while the syncer imports torch, waits as a spare, and recovers.
+
+    That thread owns the transport until `close` returns.
     """
 
     def __init__(self, transport: Transport, seconds: float, absent: Callable[[float], None]) -> None:
-        """`absent` is called with the seconds without a broker: after 5 s, and then at growing intervals."""
+        """Start listening. `absent` is called with the seconds without a broker: after 5 s, then with backoff."""
         self._transport, self._seconds, self._absent = transport, seconds, absent
         self._known = KnownEpochs()
         self._heard_seconds = 0.0
@@ -104,7 +106,7 @@ class EpochDiscovery:
         return self._connected.wait(seconds)
 
     def survey(self, stopped: Callable[[], bool], seconds: float = math.inf) -> KnownEpochs:
-        """What was received so far, once it has listened for the configured time, or for `seconds` if that is less."""
+        """Return what has been received, after listening for the configured time or `seconds`, whichever is less."""
         while self._heard_seconds < min(seconds, self._seconds) and not stopped():
             if wait([self._listening], WAIT_SECONDS).done:
                 self._listening.result()

@@ -1,4 +1,4 @@
-"""Final results of a run: exported model, summary.json, and warnings about learners and buffers that they lack."""
+"""Final results of a run: the exported model, summary.json, and warnings about missing learners and buffers."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from .transport import Transport
 
 
 def upload(core: SyncerCore, checkpoints: Checkpoints) -> None:
-    """Copy the exported files of a finished run to its --storage, if it has one. OSError if that fails."""
+    """Copy the exported files of a finished run to its --storage, if it has one. Raises OSError."""
     if core.config.storage and core.phase is Phase.FINISHED:
         folder = core.config.directory.parent
         patiently(lambda: checkpoints.write_results([folder / "model.safetensors", folder / "summary.json"]))
 
 
 def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, telemetry: Telemetry, now: float) -> None:
-    """Write model.safetensors and summary.json into the run's folder. SettingError or OSError if that fails."""
+    """Write model.safetensors and summary.json to the run's folder. Raises SettingError or OSError."""
     folder, model, rounds = core.config.directory.parent, core.store.model, coordinator.rounds
     save_model(model, folder / "model.safetensors")
     origin = model.static_origin
@@ -43,7 +43,7 @@ def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, tel
             "rejected": telemetry.rejection_counts(),
             "messages_dropped": transport.dropped,
             "unconfirmed": core.end_of_run.unconfirmed,
-            "buffers_from": origin.learner if origin else None,  # None: version 0's
+            "buffers_from": origin.learner if origin else None,  # None: the buffers of version 0
             "buffers": len(names),
             "buffers_first": names[:3],
             "buffers_failed": core.end_of_run.buffers.failed,
@@ -60,16 +60,16 @@ def warn_unconfirmed(core: SyncerCore, telemetry: Telemetry) -> None:
         return
     names, folder = describe_missing(unconfirmed), shlex.quote(str(config.directory.parent))
     sentence = (
-        f"{names} had not confirmed the final model when the syncer ended, which waits "
-        f"{config.drain_seconds:g} s after the end or a learner's last Hello or Fetch, and "
-        f"{config.drain_most_seconds:g} s at most; the model is saved, and "
-        f"`diloco syncer --broker {config.broker} --dir {folder}` sends it to learners that still train"
+        f"{names} had not confirmed the final model when the syncer exited (it waits {config.drain_seconds:g} s "
+        f"after the run ends or a learner's last request, and {config.drain_most_seconds:g} s at most); the model is "
+        f"saved, and `diloco syncer --broker {config.broker} --dir {folder}` sends it to learners that are still "
+        "training"
     )
     telemetry.warn("unconfirmed", learners=names, count=len(unconfirmed), sentence=sentence)
 
 
 def warn_buffers(core: SyncerCore, telemetry: Telemetry) -> None:
-    """Log that the exported model has the buffers of version 0, if the learners trained with others."""
+    """Warn if the exported model has the buffers of version 0 although training changed them."""
     if core.coordinator is None or core.store.model.static_origin is not None:
         return
     finished, buffers = core.phase is Phase.FINISHED, core.end_of_run.buffers
@@ -84,13 +84,13 @@ def warn_buffers(core: SyncerCore, telemetry: Telemetry) -> None:
         reason = _without_buffers(buffers) if finished else "the run was stopped"
         telemetry.warn(
             "buffers_of_version_0",
-            sentence=f"model.safetensors has the buffers of version 0, because {reason}; their values from training "
-            f"are only in the learners (first of {len(live)}: {', '.join(live[:1]) or 'frozen parameters'})",
+            sentence=f"model.safetensors has the buffers of version 0, because {reason}; only the learners have "
+            f"the trained values (first of {len(live)}: {', '.join(live[:1]) or 'frozen parameters'})",
         )
 
 
 def _without_buffers(buffers: FinalBuffers) -> str:
     if buffers.checking:
-        return f"those of {buffers.checking.last.name} were not stored in time"
+        return f"the buffers of {buffers.checking.last.name} were not stored in time"
     failed = "; ".join(buffers.failed[:3])
-    return "no learner could give its own" + (f" ({failed})" if failed else "")
+    return "no learner delivered its buffers" + (f" ({failed})" if failed else "")

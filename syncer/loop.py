@@ -1,6 +1,6 @@
-"""The syncer's loop around its core: sockets, clocks, disk and merges. Open this file first, then core.py.
+"""The syncer's I/O loop: sockets, clocks, storage and merge threads. Read this file first, then protocol/core.py.
 
-The core decides; the loop passes it messages and the time, and carries out its actions.
+The core makes all decisions. The loop feeds it messages and the time, and executes its actions.
 """
 
 from __future__ import annotations
@@ -50,17 +50,17 @@ from .telemetry import Telemetry
 from .transport import Transport
 
 SLOW_SAVE_SECONDS = 30.0
-"""Interval of the warnings that the last log entry or checkpoint is still being written."""
+"""Interval between warnings that the final log entry or checkpoint is still being written."""
 SAVED_SECONDS = 0.05
-"""Interval at which the loop checks whether a write is done that the end of the run waits for."""
+"""Polling interval while the end of the run is waiting for a write."""
 REPLAY_KERNELS_FROM = 10**8
-"""Number of parameters from which a recovery waits for the compiled kernels, which speed up the replay."""
+"""Model size, in parameters, from which recovery waits for the compiled kernels to speed up the replay."""
 PAUSE_SECONDS = 2.0
-"""A turn of the loop that took longer than this was a pause (suspended, swapped out, a very long merge)."""
+"""A loop iteration longer than this counts as a pause (suspended, swapped out, or a very long merge)."""
 
 
 class Syncer:
-    """One syncer process, from its start to the last save."""
+    """One syncer process, from startup to the final save."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class Syncer:
         *,
         results_are_saved: bool = False,
     ) -> None:
-        """With `results_are_saved`, a finished run is served until `stop`, since nothing waits for the exit."""
+        """With `results_are_saved`, a finished run is served until `stop` is called, since nothing awaits the exit."""
         self._results_are_saved = results_are_saved
         torch.set_num_threads(1)
         self.config, self.transport, self.telemetry = config, transport, telemetry
@@ -91,8 +91,12 @@ class Syncer:
         self._error: DilocoError | None = None
 
     def run(self) -> None:
-        """Serve the run until it ends or a stop is requested. SaveFailed if the end could not be saved, Diverged if
-        merges stay unusable: the last good state is saved then. Superseded if another syncer has taken over.
+        """Serve the run until it finishes or a stop is requested.
+
+        Raises:
+            SaveFailed: The final state could not be saved.
+            Diverged: Merges kept producing non-finite values. The last good state was saved.
+            Superseded: Another syncer took over.
         """
         if not self.startup.take_over():
             self._close_writer()
@@ -125,16 +129,16 @@ class Syncer:
             raise self._error
 
     def stop(self) -> None:
-        """Request a stop: open rounds are finished and the run is saved. Sets a flag only: safe in signal handlers."""
+        """Request a stop: finish the open rounds and save the run. Only sets a flag, so it is signal-safe."""
         self._stop_requested = True
 
     @property
     def finished(self) -> bool:
-        """All global steps are done; a stopped run is not finished and can be resumed."""
+        """Whether all global steps are done. A stopped run is not finished and can be resumed."""
         return self.core is not None and self.core.phase is Phase.FINISHED
 
     def _recover(self, log: Log) -> SyncerCore:
-        """The core of a new run, or of one that is resumed."""
+        """Build the core for a new or resumed run."""
         telemetry, restored, t = self.telemetry, self.startup.restore(), 0
         config = self.config = self.startup.config
         core = SyncerCore(config, log.epoch, secrets.randbits(53), time.monotonic())
@@ -155,8 +159,8 @@ class Syncer:
         telemetry.event("syncer_started", epoch=log.epoch, resumed=restored is not None, step=t)
         if core.phase is Phase.FINISHED:
             sentence = (
-                f"run {config.settings.run} has already finished its {t} steps, and learners that join get its final "
-                "model; give a higher --steps to continue it, or another --run to begin a new one"
+                f"run {config.settings.run} has already finished its {t} steps, and learners that join get its "
+                "final model; raise --steps to continue it, or use a different --run to start a new one"
             )
             telemetry.event("already_finished", sentence=sentence)
         for sentence in (*config.settings.advice(), *(redis_advice(config.redis) if config.redis is not None else ())):
@@ -170,9 +174,9 @@ class Syncer:
             try:
                 yield from ((entry.number, entry.records) for entry in log.read(core.wal.position))
             except OSError as error:
-                problem = f"the log in {log.storage} cannot be read ({error})"
+                problem = f"cannot read the log in {log.storage} ({error})"
                 if self._stop_requested:
-                    raise DilocoError(f"{problem}; start the syncer again once the storage is back") from error
+                    raise DilocoError(f"{problem}; restart the syncer once the storage is back") from error
                 if warnings.due(time.monotonic()):
                     self.telemetry.warn("log_failed", sentence=f"{problem}; retrying")
                 time.sleep(MAX_RETRY_SECONDS)
@@ -183,7 +187,8 @@ class Syncer:
         """Start serving version 0, or a recovered model with its bookkeeping. Returns the global step."""
         model, plan, task, epoch = store.model, store.model.plan, self.config.task, core.epoch
         if "int4" in (model.settings.codec_up, model.settings.codec_down):
-            # In a thread, since compiling takes seconds and learners wait for beats. Until then, torch merges.
+            # Compiling takes seconds and learners are waiting for heartbeats, so use a thread. Merges use torch
+            # meanwhile.
             threading.Thread(target=load_kernels, args=(plan.parameters,), daemon=True).start()
         sizes = [fragment.parameters for fragment in plan.fragments]
         tape = open_tape(
@@ -236,7 +241,7 @@ class Syncer:
         core.broker_problem = sentence
 
     def _take_written(self, core: SyncerCore) -> None:
-        """Take the results of the writer's thread."""
+        """Process the checkpoint writer's results."""
         core.actions.extend(self.writer.events())
         stored = self.writer.stored()
         if stored is not None:
@@ -247,7 +252,7 @@ class Syncer:
 
     # --- actions -----------------------------------------------------------------------------------------------------
     def _carry_out(self, core: SyncerCore) -> None:
-        """Carry out the core's actions, and those that follow from their results."""
+        """Execute the core's pending actions, including any that their results trigger."""
         telemetry = self.telemetry
         while core.actions:
             match core.actions.popleft():
@@ -307,7 +312,7 @@ class Syncer:
         folder.write_setup(setup)
 
     def _take_merged(self, core: SyncerCore) -> None:
-        """Take the results of the threads that merge."""
+        """Process the results of the merge threads."""
         core.spill_problem = spill.problem()
         for closed, result, seconds in self.workers.finished():
             core.merged(closed, result, self.clock.now(), seconds)
@@ -329,9 +334,10 @@ class Syncer:
 
     # --- the end -----------------------------------------------------------------------------------------------------
     def _flush_log(self, core: SyncerCore) -> str:
-        """Log and publish the remaining merges. Returns why that is not possible, or ''.
+        """Log and publish the remaining merges. Returns an error message, or '' on success.
 
-        Like the last checkpoint, a write has no deadline unless it fails. Abandoning it is safe: it is unpublished.
+        Like the final checkpoint, a write has no deadline unless it is failing. Abandoning it is safe, because it has
+        not been published.
         """
         self._take_merged(core)
         warnings = Repeats(SLOW_SAVE_SECONDS)
@@ -346,9 +352,10 @@ class Syncer:
         return ""
 
     def _close_writer(self) -> bool:
-        """Wait for the last checkpoint; returns whether it is durable.
+        """Wait for the final checkpoint and return whether it is durable.
 
-        There is no deadline: a long fsync cannot be told from a hung one, and whoever stops this process can kill it.
+        There is no deadline: a slow fsync is indistinguishable from a hung one, and the caller can always kill this
+        process.
         """
         began = time.monotonic()
         while not self.writer.close(SLOW_SAVE_SECONDS) and self.writer.running:
@@ -356,13 +363,13 @@ class Syncer:
         return self.writer.healthy
 
     def _save_end(self, core: SyncerCore) -> None:
-        """Write the last checkpoint, the model and the summary. SaveFailed if any of it cannot be written."""
+        """Write the final checkpoint, the model and the summary. Raises SaveFailed if any of them fails."""
         telemetry, outage = self.telemetry, self._flush_log(core)
-        if not self.finished:  # no call is open: a learner that leaves need not wait until its answers are accepted
+        if not self.finished:  # announce that no call is open, so that leaving learners stop waiting for receipts
             self.transport.send(core.beat(self.clock.now()), Plane.CONTROL)
         if core.coordinator is not None:
             if not outage:
-                core.save()  # with open accounts, or a learner that returns later would be counted twice
+                core.save()  # before closing the ledger, or a learner that returns later would be counted twice
             if self.finished:
                 core.coordinator.handle(CloseLedger())
             core.coordinator.close()
@@ -370,7 +377,7 @@ class Syncer:
         saved = not outage and (self._close_writer() or core.coordinator is None)
         if not outage:
             with suppress(OSError):
-                self.checkpoints.log.check()  # a successor may share this folder, and its results must stay
+                self.checkpoints.log.check()  # a successor may share this folder; do not overwrite its results
         self._take_written(core)
         self._carry_out(core)
         if core.coordinator is not None:
@@ -381,7 +388,7 @@ class Syncer:
             except (SettingError, OSError) as wrong:
                 telemetry.warn("export_failed", error=str(wrong))
                 saved = False
-        if self.finished:  # the broker repeats the last beat to newcomers, who must not wait for this run
+        if self.finished:  # the broker replays the last heartbeat to newcomers, who must not wait for this run
             self.transport.send(replace(core.beat(self.clock.now()), state="stopping"), Plane.CONTROL)
         warn_unconfirmed(core, telemetry)
         warn_buffers(core, telemetry)
@@ -395,11 +402,11 @@ class Syncer:
             )
         if not saved:
             error = self.writer.last_error or "see the log"
-            raise SaveFailed(f"the end of the run could not be saved into {self.config.storage_location}: {error}")
+            raise SaveFailed(f"cannot save the run's final state to {self.config.storage_location}: {error}")
 
 
 class SteadyClock:
-    """Monotonic seconds, without the time in which this process was paused or had no broker."""
+    """A monotonic clock that excludes the time during which this process was paused or had no broker."""
 
     def __init__(self) -> None:
         self._turned_at = time.monotonic()
@@ -407,12 +414,12 @@ class SteadyClock:
         self._last = 0.0
 
     def now(self) -> float:
-        """Seconds since an arbitrary moment; never decreases."""
+        """Return the seconds since an arbitrary origin. Never decreases."""
         self._last = max(self._last, time.monotonic() - self._forgiven)
         return self._last
 
     def turn(self, *, connected: bool) -> None:
-        """Call once in each turn of the loop."""
+        """Advance the clock. Call once per loop iteration."""
         real = time.monotonic()
         took, self._turned_at = real - self._turned_at, real
         self._forgiven += took if not connected else took - PAUSE_SECONDS / 2 if took > PAUSE_SECONDS else 0.0
@@ -427,10 +434,10 @@ class WorkerResult(NamedTuple):
 
 
 class MergeWorkers:
-    """Threads that compute merges; the results do not depend on their number."""
+    """A thread pool that computes merges. Results do not depend on the number of threads."""
 
     def __init__(self, threads: int, wake: Callable[[], object]) -> None:
-        """threads: their maximum number; 0 = one for each core. `wake` is called, in one of them, after each merge."""
+        """Create up to `threads` threads (0 = one per core). `wake` is called from a worker after each merge."""
         self._wake = wake
         self.is_closed = False
         self._threads = ThreadPoolExecutor(threads or usable_cores(), "merges")
@@ -442,15 +449,15 @@ class MergeWorkers:
         future.add_done_callback(lambda _: self._wake())
 
     def finished(self) -> list[WorkerResult]:
-        """The merges that were finished since the last call. Raises whatever a merge has raised but MergeFailed."""
+        """Return the merges completed since the last call. Re-raises any exception other than MergeFailed."""
         done = [future for future in self._in_flight if future.done()]
         self._in_flight = [future for future in self._in_flight if future not in done]
         return [result for future in done if not future.cancelled() and (result := future.result())]
 
     def close(self) -> None:
-        """Wait for the merges under way; those that have not begun are dropped."""
+        """Wait for the merges in flight, and cancel those that have not started."""
         self.is_closed = True
-        wait([future for future in self._in_flight if not future.cancel()])  # they still submit tasks
+        wait([future for future in self._in_flight if not future.cancel()])  # running merges still submit tasks
         self._threads.shutdown()
 
 
@@ -461,5 +468,5 @@ def _compute(store: FragmentStore, closed: ClosedRound, pool: Executor) -> Worke
     except spill.SpillAborted:
         return None
     except MergeFailed as failed:
-        result = failed.with_traceback(None)  # whose frame would hold it, and the deltas
+        result = failed.with_traceback(None)  # the traceback would keep the deltas alive
     return WorkerResult(closed, result, time.perf_counter() - began)

@@ -97,7 +97,8 @@ class Startup:
         epoch = bookkeeping.get("epoch", 0) if bookkeeping else 0
         members = [name for name, *_ in bookkeeping["rounds"]["members"]] if bookkeeping else []
         known = self._discovery.survey(self._stopped, 0.0)
-        if known.learners_ahead(versions, epoch, members):  # listen to all, so that one cannot block the restart
+        # listen to all learners, so that one cannot block the restart
+        if known.learners_ahead(versions, epoch, members):
             known = self._discovery.survey(self._stopped)
         # After a rescue, Redis may still list an update of an earlier epoch that no learner received.
         in_redis = self._redis_epoch >= epoch and is_ahead(self._redis_versions, versions)
@@ -110,7 +111,7 @@ class Startup:
         """Raise SettingError if the learners belong to a different run with this name, whose model they would lose."""
         members = {(name, incarnation) for name, incarnation, *_ in bookkeeping["rounds"]["members"]}
         prefixes = {digest[:16] for digest in digests}
-        for seconds in (0.0, math.inf):  # listen to all before refusing
+        for seconds in (0.0, math.inf):  # listen to all learners before refusing
             strangers = self._discovery.survey(self._stopped, seconds).strangers(members, prefixes, time.monotonic())
             if not strangers:
                 return

@@ -1,4 +1,4 @@
-"""Transport of the syncer: its four sockets behind one interface, which receives control messages first."""
+"""The syncer's transport: four sockets behind one interface that prioritizes control messages."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ QUEUE_MESSAGES = {Plane.CONTROL: sockets.CONTROL_MESSAGES, Plane.BULK: 256}
 SEND_MESSAGES = {Plane.CONTROL: sockets.CONTROL_MESSAGES, Plane.BULK: 64}
 """High-water marks for sending. An update waits behind the fetched chunks that are in the socket already."""
 CONTROL_SECONDS = 0.2
-"""Longest time for control messages in one turn, so that a flood of them cannot delay rounds and beats."""
+"""Time limit for control messages per loop iteration, so that a flood cannot delay rounds and heartbeats."""
 BULK_A_TURN = 64
 """Bulk messages received before control messages are read again."""
 OUTBOX_MESSAGES = 4096
-"""Bulk messages queued while the broker accepts no more; beyond it the oldest are dropped, and learners fetch them."""
+"""Maximum number of bulk messages queued under backpressure. The oldest are dropped, and learners fetch them."""
 RETRY_SECONDS = 0.005
 """Interval of retries while a socket is full (ZeroMQ has no event for it)."""
 
@@ -51,7 +51,7 @@ class Transport:
     def __init__(
         self, broker: str, run: str, on_malformed: Callable[[bytes, Malformed], Any], key: Path | None = None
     ) -> None:
-        """`key`: the file with the syncer's key, for a broker with keys."""
+        """`key` is the syncer's key file, for a broker that requires keys."""
         address, held = sockets.Address.parse(broker), held_key(key, "syncer")
         sockets.check_sockets(f"the syncer of run {run}", 4, threads=3, zero_copy=True)
         self.on_malformed = on_malformed
@@ -97,17 +97,17 @@ class Transport:
 
     @property
     def problem(self) -> tuple[str, str]:
-        """Why the broker does not forward messages: an event's name and a sentence; empty while it does."""
+        """The event name and message for why the broker is not forwarding; empty strings while it is."""
         if sentence := sockets.refusal_of(self._all, self._broker, self._key):
             return "broker_refuses", sentence
         if sentence := sockets.unresolved_of(self._all):
             return "host_unresolved", sentence
         if not self.proven:
-            return "broker_absent", f"the broker at {self._broker} does not answer; is it running?"
+            return "broker_absent", f"the broker at {self._broker} does not respond; is it running?"
         return "", ""
 
     def wait(self, seconds: float) -> None:
-        """Wait for messages, at most `seconds`."""
+        """Wait up to `seconds` for messages."""
         if self._outbox:
             self._flush()
             seconds = min(seconds, RETRY_SECONDS) if self._outbox else 0.0  # fetches may be waiting for room
@@ -120,13 +120,11 @@ class Transport:
                 up.read_subscriptions()
 
     def wake(self) -> None:
-        """End the present or the next `wait` at once. Thread-safe."""
+        """Interrupt the current or next `wait`. Thread-safe."""
         self._waker.wake()
 
     def receive(self) -> Iterator[Message]:
-        """The messages that had arrived when `wait` returned: control messages (all, unless they are a flood), then a
-        bounded number of bulk messages.
-        """
+        """Yield the messages that were ready when `wait` returned: control first, then a bounded number of bulk."""
         control, bulk = self._down[Plane.CONTROL], self._down[Plane.BULK]
         if control.socket in self._ready:
             until = time.monotonic() + CONTROL_SECONDS
@@ -139,7 +137,7 @@ class Transport:
             yield message
 
     def send(self, message: Message, plane: Plane | None = None) -> None:
-        """Send now. On the bulk plane, messages are queued in order while the broker accepts no more."""
+        """Send a message. Bulk messages are queued in order under backpressure."""
         plane = plane or message.PLANE
         if plane is Plane.CONTROL:
             self.dropped += not self._up[plane].send(message)
@@ -161,7 +159,7 @@ class Transport:
             self._outbox.popleft()
 
     def traffic(self) -> dict[str, int]:
-        """Figures of summary.json. Missed messages are those of learners, counted by gaps in the sequence numbers."""
+        """Return the traffic metrics for summary.json. Missed messages are gaps in learners' sequence numbers."""
         return {
             "messages_missed": sum(down.gaps for down in self._down.values()),
             "syncer_bytes_up": sum(up.bytes_sent for up in self._up.values()),

@@ -1,15 +1,13 @@
-"""Aggregation of outer gradients (arXiv 2604.21428, section 3): token weights, and Radial-Directional Averaging (RDA)
-of each tensor.
+"""Aggregate outer gradients with token weights and Radial-Directional Averaging (RDA) (arXiv 2604.21428, section 3).
 
-RDA averages directions and norms separately, so that M nearly orthogonal outer gradients of norm R give one of norm R,
-where the plain mean gives R / sqrt(M). Both are weighted sums of the outer gradients; for RDA, the factors follow from
-their inner products.
+RDA averages the directions and the norms of each tensor separately. M nearly orthogonal outer gradients of norm R
+therefore yield norm R, whereas the plain mean yields R / sqrt(M). Both are weighted sums of the outer gradients; RDA's
+coefficients follow from their inner products.
 
-The arithmetic is in f64, with each operation rounded by itself. An inner product is summed over each
-block of ALIGN elements first, and then over the blocks in their order. A weighted sum adds the outer gradients in the
-given order, and its result is rounded once. For the codecs int4 and int8 the sum over a block is exact, so that every
-path and every machine gives the same bits. Callers sort contributors by (name, incarnation), which makes the result
-independent of the order of arrival.
+All arithmetic is in f64, without fused operations. An inner product is summed within each block of ALIGN elements, then
+across blocks in order. A weighted sum adds the outer gradients in the given order and rounds once at the end. For the
+int4 and int8 codecs the sum within a block is exact, so every code path and every machine produces identical bits.
+Callers sort contributors by (name, incarnation), which makes the result independent of arrival order.
 """
 
 from __future__ import annotations
@@ -35,14 +33,17 @@ from . import spill
 from .parallel import even_cuts, run_tasks, tensor_cuts
 
 CANCELLED = 1e-6
-"""If the sum of unit vectors is shorter than this share of the sum of weights, it has no meaningful direction."""
+"""The weighted mean of the unit vectors has no meaningful direction if its norm is below this threshold."""
 MIN_STEP_SCALE, MAX_STEP_SCALE = 1.05, 1.2
 """Smaller factors only reflect where step boundaries fall. Larger ones have not been tested, and could overshoot."""
 F64 = NDArray[np.float64]
 
 
 def token_weight(tokens: int, steps: int) -> float:
-    """w = c_tokens * (c_tokens / c_steps), "quantity x quality" (arXiv 2604.21428, section 3); 0 without steps."""
+    """Return a delta's merge weight, w = c_tokens * (c_tokens / c_steps) (arXiv 2604.21428, section 3).
+
+    The paper calls this "quantity x quality". It leaves `steps` = 0 undefined; the weight is then 0.
+    """
     return tokens * tokens / steps if steps else 0.0
 
 
@@ -69,9 +70,10 @@ class Aggregate(NamedTuple):
     """The aggregate of several outer gradients."""
 
     delta: Tensor
-    """A new flat vector, zero in the holes between tensors; f64 if one of the outer gradients is, else f32."""
+    """A new flat vector, [fragment.length], with zero padding between tensors. f64 if any input is f64, otherwise f32.
+    """
     norm: float
-    """Its Euclidean norm, up to rounding."""
+    """L2 norm of `delta`, up to rounding."""
 
 
 @torch.no_grad()
@@ -82,11 +84,25 @@ def merge(
     scale: float = 1.0,
     pool: Executor | None = None,
 ) -> Aggregate:
-    """Aggregate outer gradients of one fragment, and multiply the result by `scale`.
+    """Aggregate the outer gradients of one fragment (arXiv 2604.21428, section 3).
 
-    deltas: flat f32 or f64 vectors, finite, or checked payloads of codec int4 (uint8). weights: >= 0; deltas of weight
-    0 are left out, and if one is left, the result equals it bit for bit. pool: threads that may share the work.
-    Malformed ("weights") if all weights are 0, or one is negative or not finite.
+    Each tensor is merged by weighted RDA. The weighted mean is used instead for tensors marked `mean` (embeddings), for
+    small tensors, and where the directions cancel.
+
+    Args:
+        fragment: The fragment's layout.
+        deltas: M outer gradients (anchor - theta). Each is a finite f32 or f64 vector of shape [fragment.length], or a
+            validated int4 payload (uint8).
+        weights: M non-negative weights, usually from `token_weight`. Deltas with weight 0 are ignored.
+        scale: Factor applied to the result; see `step_scale`.
+        pool: Threads that may share the work. The result does not depend on them.
+
+    Returns:
+        The merged outer gradient and its norm. With `scale` = 1, a single contributing delta is returned bit for bit.
+
+    Raises:
+        Malformed: All weights are 0, or a weight is negative or not finite.
+        ValueError: The numbers of deltas and weights differ, or a delta has the wrong length.
     """
     sizes = {torch.uint8: CODECS["int4"].most_bytes(fragment.length)}
     if len(deltas) != len(weights) or any(len(d) != sizes.get(d.dtype, fragment.length) for d in deltas):
@@ -99,7 +115,7 @@ def merge(
     if any(delta.dtype != torch.uint8 for delta in present) or kernels.int4 is None:
         for i, given in enumerate(present):
             present[i] = _decoded(given, fragment.length)
-            if given.dtype == torch.uint8 and i >= spill.MERGE_VECTORS // 2:  # more than a merge has memory for
+            if given.dtype == torch.uint8 and i >= spill.MERGE_VECTORS // 2:  # exceeds a merge's memory allowance
                 present[i] = spill.keep(present[i])
     bounds = np.array([*(span.offset for span in fragment.spans), fragment.length]) // ALIGN
     products = inner_products(present, bounds, pool)
@@ -113,10 +129,10 @@ def merge(
 
 
 def _factors(fragment: Fragment, products: F64, shares: F64) -> F64:
-    """The factor of each outer gradient in the sum for each tensor, [tensors, M].
+    """Return the coefficient of each outer gradient for each tensor: f64, [tensors, M].
 
-    Weighted RDA (arXiv 2604.21428, section 3): (sum w_i |v_i| / sum w_i) * phi(sum w_i phi(v_i) / sum w_i), where
-    phi(v) = v / |v| and phi(0) = 0. The weighted mean where the paper or a missing direction requires it.
+    Weighted RDA (arXiv 2604.21428, section 3) is (sum w_i |v_i| / sum w_i) * phi(sum w_i phi(v_i) / sum w_i), where
+    phi(v) = v / |v| and phi(0) = 0. Tensors that use the weighted mean get `shares` as their coefficients.
     """
     norms = np.sqrt(np.diagonal(products, axis1=1, axis2=2))
     units = np.divide(shares, norms, out=np.zeros_like(norms), where=norms > 0)
@@ -133,10 +149,18 @@ def _factors(fragment: Fragment, products: F64, shares: F64) -> F64:
 
 
 def inner_products(deltas: Sequence[Tensor], bounds: NDArray[np.int64], pool: Executor | None = None) -> F64:
-    """Inner products of all pairs of outer gradients for each tensor, [tensors, M, M].
+    """Compute the pairwise inner products of the outer gradients, per tensor.
 
-    deltas: flat f32 or f64 vectors; or payloads of codec int4 (uint8), where the kernels are loaded. bounds: the first
-    block of each tensor, and the number of blocks. Malformed for an invalid payload.
+    Args:
+        deltas: M flat f32 or f64 vectors, or M int4 payloads (uint8) if the kernels are loaded.
+        bounds: int64, [tensors + 1]: the first block of each tensor, then the total number of blocks.
+        pool: Threads that may share the work.
+
+    Returns:
+        An f64 array of shape [tensors, M, M].
+
+    Raises:
+        Malformed: A payload is invalid.
     """
     count = len(deltas)
     result = np.zeros((len(bounds) - 1, count, count))
@@ -158,7 +182,7 @@ def inner_products(deltas: Sequence[Tensor], bounds: NDArray[np.int64], pool: Ex
 
 
 def _combine(deltas: Sequence[Tensor], bounds: NDArray[np.int64], factors: F64, pool: Executor | None) -> Tensor:
-    """The sum of factor * outer gradient, with the factors of each tensor, [tensors, M]; otherwise as above."""
+    """Return the sum of `deltas` weighted by `factors`, [tensors, M]. Other arguments are as in `inner_products`."""
     blocks = int(bounds[-1])
     dtype = torch.float64 if any(delta.dtype == torch.float64 for delta in deltas) else torch.float32
     merged = new_vector(blocks * ALIGN, dtype)
@@ -192,8 +216,10 @@ def _addresses(payloads: Sequence[Tensor]) -> NDArray[np.int64]:
 
 
 def norm(delta: Tensor, length: int) -> float:
-    """Euclidean norm of an outer gradient of `length` elements, in any of the forms that `merge` accepts. Malformed for
-    an invalid payload.
+    """Return the L2 norm of an outer gradient of `length` elements, in any form that `merge` accepts.
+
+    Raises:
+        Malformed: The payload is invalid.
     """
     if delta.dtype != torch.uint8:
         return _norm(delta)
@@ -205,7 +231,7 @@ def norm(delta: Tensor, length: int) -> float:
 
 
 def _norm(vector: Tensor) -> float:
-    """Euclidean norm of a flat vector, correct for all finite f32 values, however large or small."""
+    """Return the L2 norm of a flat vector, without overflow or underflow for any finite f32 values."""
     length = _norm_in(vector, vector.dtype)
     if vector.dtype == torch.float32 and not 1e-12 < length < math.inf:  # the squares are out of f32's range
         length = _norm_in(vector, torch.float64)
@@ -213,12 +239,12 @@ def _norm(vector: Tensor) -> float:
 
 
 def _norm_in(vector: Tensor, dtype: torch.dtype) -> float:
-    """The norm with squares and sums in `dtype`, one slab at a time."""
+    """Return the L2 norm, accumulated in `dtype` one slab at a time."""
     return math.hypot(*(float(torch.linalg.vector_norm(vector[part], dtype=dtype)) for part in slabs(vector)))
 
 
 def _decoded(delta: Tensor, length: int) -> Tensor:
-    """The values of an outer gradient, flat f32 or f64. Malformed for an invalid payload."""
+    """Return an outer gradient as a flat f32 or f64 vector. Raises Malformed for an invalid payload."""
     if delta.dtype != torch.uint8:
         return delta
     return CODECS["int4"].decode_delta(torch.empty(length, dtype=torch.float32, device="cpu"), delta)

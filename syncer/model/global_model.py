@@ -1,7 +1,7 @@
 """The syncer's global model: public Theta, residual e (error feedback), the outer optimizer's state, versions.
 
-Theta is what every learner can reconstruct. The outer step starts from Theta + e, its result is encoded for the
-learners, Theta moves by exactly what they decode, and the quantization error becomes the new e.
+Theta is the model that every learner can reconstruct. The outer step starts from Theta + e, and its result is encoded
+for the learners. Theta moves by exactly what they decode, and the quantization error becomes the new e.
 
 Tensors are never modified: a merge replaces them. So a snapshot is a list of references, and payloads and keyframes can
 be sent without a copy while the next merge runs. Tensors that exceed the memory budget are mapped files (`spill`).
@@ -31,7 +31,7 @@ from .outer_optimizer import Replacement, State, make_outer_optimizer
 
 @dataclass(frozen=True, kw_only=True)
 class MergeResult:
-    """One merge, ready to be committed and sent. Its tensors and its payload never change."""
+    """The immutable result of one merge, ready to be committed and sent."""
 
     fragment: int
     version: int
@@ -43,7 +43,7 @@ class MergeResult:
     delta_norm: float
     """L2 norm of the merged outer gradient, before the outer step."""
     public: Tensor
-    """The fragment at `version`, flat f32, [fragment.length]; the same for residual."""
+    """The fragment at `version`: f32, [fragment.length]. `residual` has the same shape and dtype."""
     residual: Tensor
     optimizer_state: State
 
@@ -54,7 +54,7 @@ class StaticOrigin:
 
     learner: str
     names: tuple[str, ...]
-    """Tensors that this learner's training had changed."""
+    """Names of the tensors that this learner's training changed."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,14 +65,14 @@ class Snapshot:
     plan_digest: str
     versions: tuple[int, ...]
     public: tuple[Tensor, ...]
-    """One flat f32 vector per fragment, [fragment.length]; the same for residual."""
+    """One f32 vector of shape [fragment.length] per fragment, as in `residual`."""
     residual: tuple[Tensor, ...]
     optimizer_state: tuple[State, ...]
     """The outer optimizer's tensors for each fragment, by name."""
 
 
 class KeyframeContent(NamedTuple):
-    """What a keyframe of one fragment contains."""
+    """The content of one fragment's keyframe."""
 
     version: int
     payload: memoryview
@@ -83,14 +83,18 @@ class KeyframeContent(NamedTuple):
 
 
 class GlobalModel:
-    """The global model, fragment by fragment. One thread changes it; `merge` and its results may be used by any."""
+    """The global model, stored by fragment. Only one thread may modify it, but any thread may call `merge`."""
 
     def __init__(self, plan: Plan, settings: RunSettings, snapshot: Snapshot, static: bytes) -> None:
-        """Take over the snapshot's tensors, which must not be modified afterwards. SettingError if the plan differs."""
+        """Take ownership of the snapshot's tensors, which must not be modified afterwards.
+
+        Raises:
+            SettingError: The snapshot belongs to a different run or plan.
+        """
         if (snapshot.run, snapshot.plan_digest) != (settings.run, plan.digest):
             raise SettingError(
-                f"this global state belongs to run {snapshot.run!r} with another model or another number of fragments; "
-                "resume with the run's original settings, or start a new run in another directory"
+                f"this global state belongs to run {snapshot.run!r} with a different model or number of "
+                "fragments; resume with the run's original settings, or start a new run in a different directory"
             )
         self.plan = plan
         self.settings = settings
@@ -98,12 +102,12 @@ class GlobalModel:
         self.static = static
         self._static_digest = ""
         self.static_origin: StaticOrigin | None = None
-        """None: they are those of version 0."""
+        """None if the static tensors are those of version 0."""
         self.versions = list(snapshot.versions)
         self.public = list(snapshot.public)
         self.residual = list(snapshot.residual)
         self.outer_optimizer = make_outer_optimizer(settings)
-        """May be replaced between merges, by the same one with another lr or momentum."""
+        """May be replaced between merges by an optimizer of the same type with a different lr or momentum."""
         self.optimizer_state: list[State] = [
             {
                 name: kept[name] if name in kept else spill.keep(initial)
@@ -112,16 +116,24 @@ class GlobalModel:
             for vector, kept in zip(self.public, snapshot.optimizer_state, strict=True)
         ]
         self._digests, self._version_digests = [""] * plan.P, [""] * plan.P
-        """Of the public fragments' contents, and of their versions; '' where none was needed yet. Version 0 has the
-        digest of its content."""
+        """Cached digests of each fragment's content and version; '' if not computed yet. For version 0 they are equal.
+        """
         self._anchors = self._current_anchors()
 
     @classmethod
     def from_version_zero(
         cls, plan: Plan, settings: RunSettings, vectors: Sequence[Tensor], static: bytes | memoryview
     ) -> GlobalModel:
-        """Version 0 from flat f32 vectors [fragment.length], which must not be modified afterwards. Malformed if they
-        do not match the plan.
+        """Create version 0 of the global model.
+
+        Args:
+            plan: The model's fragmentation.
+            settings: The run's settings.
+            vectors: One f32 vector of shape [fragment.length] per fragment. They must not be modified afterwards.
+            static: The bytes of the static tensors.
+
+        Raises:
+            Malformed: The values do not match the plan, or are not finite.
         """
         check_model(plan, vectors, static)
         snapshot = Snapshot(
@@ -135,10 +147,14 @@ class GlobalModel:
         return cls(plan, settings, snapshot, bytes(static))
 
     def anchor(self, fragment: int, base_version: int) -> Tensor | None:
-        """The base of a learner's delta at `base_version`: Theta cast through the parameters' dtypes, flat f32.
+        """Return the point that a learner's delta at `base_version` is measured from.
 
-        None unless codec_up needs it to decode a delta; zeros for averaged buffers. Malformed if that version is not
-        available (any more, or yet).
+        Returns:
+            Theta rounded through the parameters' dtypes: f32, [fragment.length]. Zeros for averaged buffers, and None
+            if codec_up decodes without an anchor.
+
+        Raises:
+            Malformed: `base_version` is too old, or does not exist yet.
         """
         if self.plan.fragments[fragment].is_averaged:
             return torch.zeros_like(self.public[fragment])
@@ -150,10 +166,14 @@ class GlobalModel:
         return cast_through(self.plan.fragments[fragment], public)
 
     def decode(self, fragment: int, codec: str, payload: bytes | memoryview, base_version: int) -> tuple[Tensor, float]:
-        """The outer gradient (anchor - theta) of a Delta's payload, and its norm. The gradient is flat f32 or f64
-        [fragment.length], or the payload itself (uint8) for codec int4, which is merged without being decoded first.
+        """Decode a Delta's payload into an outer gradient (anchor - theta).
 
-        Malformed for a wrong codec, a wrong size, an unknown base version or a non-finite value.
+        Returns:
+            The outer gradient and its L2 norm. The gradient is f32 or f64, [fragment.length]. For int4 it is the
+            payload itself (uint8), which is merged without being decoded.
+
+        Raises:
+            Malformed: The codec or size is wrong, the base version is unknown, or a value is not finite.
         """
         part = self.plan.fragments[fragment]
         if codec != part.codec(self.settings.codec_up):
@@ -174,11 +194,19 @@ class GlobalModel:
         scale: float = 1.0,
         pool: Executor | None = None,
     ) -> MergeResult:
-        """Merge outer gradients (sorted by contributor), take the outer step and encode it (arXiv 2604.21428, section
-        3). Changes nothing: `commit` makes the result the next version. `scale` multiplies the merged outer gradient
-        of parameters, but not of averaged buffers. The idle threads of `pool` share the work.
+        """Aggregate outer gradients, take the outer step and encode it (arXiv 2604.21428, algorithm 2).
 
-        MergeFailed if the result is not finite, also after the cast to the parameters' dtypes.
+        This has no side effects; `commit` makes the result the next version.
+
+        Args:
+            fragment: Index of the fragment.
+            deltas: Outer gradients as returned by `decode`, sorted by contributor.
+            weights: One non-negative weight per delta.
+            scale: Factor for the merged outer gradient. It does not apply to averaged buffers.
+            pool: Threads that may share the work.
+
+        Raises:
+            MergeFailed: The result is not finite in f32 or in the parameters' dtypes.
         """
         part, version, old = self.plan.fragments[fragment], self.versions[fragment], self.public[fragment]
         optimizer = Replacement(lr=1.0, momentum=0.0) if part.is_averaged else self.outer_optimizer
@@ -230,7 +258,7 @@ class GlobalModel:
         )
 
     def commit(self, merged: MergeResult) -> None:
-        """Make a merge's result the fragment's current version. ValueError if that has changed since the merge."""
+        """Make a merge's result the current version. Raises ValueError if its base version is no longer current."""
         fragment = merged.fragment
         if merged.base_version != self.versions[fragment]:
             raise ValueError(f"a merge into version {merged.base_version}, but now it is {self.versions[fragment]}")
@@ -239,7 +267,7 @@ class GlobalModel:
         self._publish(fragment, merged.version, merged.public, merged.digest)
 
     def keyframe(self, fragment: int) -> KeyframeContent:
-        """The current version of a fragment; fragment P are the static tensors, with version 0."""
+        """Return the current version of a fragment. Index P selects the static tensors, whose version is 0."""
         if fragment == self.plan.static_index:
             self._static_digest = self._static_digest or digest(self.static)
             return KeyframeContent(0, memoryview(self.static), self._static_digest, self._static_digest)
@@ -250,18 +278,18 @@ class GlobalModel:
         )
 
     def version_digest(self, fragment: int) -> str:
-        """The digest that identifies the current version of a fragment."""
+        """Return the digest that identifies the current version of a fragment."""
         if not self._version_digests[fragment]:
             self._digests[fragment] = self._digests[fragment] or digest(self.public[fragment])
             self._version_digests[fragment] = self._digests[fragment]
         return self._version_digests[fragment]
 
     def restore_digests(self, digests: Sequence[str]) -> None:
-        """Take a checkpoint's version digests. They depend on each fragment's history, so they cannot be recomputed."""
+        """Restore a checkpoint's version digests, which depend on history and cannot be recomputed."""
         self._version_digests = list(digests)
 
     def unmerged(self) -> list[tuple[int, int, str]]:
-        """(fragment, version, digest) of the versions that their content alone identifies, such as version 0."""
+        """Return (fragment, version, digest) for the versions identified by content alone, such as version 0."""
         return [
             (p, version, self._digests[p])
             for p, version in enumerate(self.versions)
@@ -269,17 +297,17 @@ class GlobalModel:
         ]
 
     def replace_static(self, learner: str, moved: Iterable[int], static: bytes) -> None:
-        """Replace the static tensors by values of a learner whose training changed `moved` (indices in the layout)."""
+        """Replace the static tensors with a learner's. `moved` lists the layout indices that its training changed."""
         self.static, self._static_digest = static, ""
         names = tuple(self.plan.layout.static[index].name for index in sorted(moved))
         self.static_origin = StaticOrigin(learner=learner, names=names)
 
     def model_hash(self) -> str:
-        """sha256 (hex) over the public fragments, in order."""
+        """Return the SHA-256 (hex) of the public fragments, in order."""
         return model_hash(self.public)
 
     def snapshot(self) -> Snapshot:
-        """The current state. Copies nothing: merges replace tensors, they do not modify them."""
+        """Return the current state without copying; merges replace tensors instead of modifying them."""
         return Snapshot(
             run=self.settings.run,
             plan_digest=self.plan.digest,
@@ -305,8 +333,11 @@ class GlobalModel:
 
 
 def check_model(plan: Plan, vectors: Sequence[Tensor], static: bytes | memoryview) -> None:
-    """Malformed unless `vectors` are the plan's flat f32 vectors, finite (also after the cast to the parameters' own
-    dtypes) and zero between tensors, and `static` has the layout's size.
+    """Validate a model against `plan`.
+
+    Raises:
+        Malformed: A vector is not f32 of shape [fragment.length], is not finite in its parameters' dtypes, or has
+            nonzero padding; or `static` has the wrong size.
     """
     if len(vectors) != plan.P or len(static) != plan.layout.static_bytes:
         raise Malformed("size", f"{len(vectors)} of {plan.P} fragments, {len(static)} static bytes")
@@ -319,5 +350,5 @@ def check_model(plan: Plan, vectors: Sequence[Tensor], static: bytes | memoryvie
 
 
 def readable(tensor: Tensor) -> memoryview:
-    """The bytes of a contiguous tensor, read-only, without a copy."""
+    """Return a read-only, zero-copy view of a contiguous tensor's bytes."""
     return tensor.numpy().data.cast("B").toreadonly()

@@ -1,6 +1,6 @@
-"""Outer optimizers (arXiv 2604.21428, section 3): steps of the global model along merged outer gradients.
+"""Outer optimizers, which update the global model with merged outer gradients (arXiv 2604.21428, section 3).
 
-How to add one: docs/adding-an-outer-optimizer.md.
+To add one, see docs/adding-an-outer-optimizer.md.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from ...common.tensors.fragments import ALIGN, Fragment
 from .parallel import even_cuts, run_tasks
 
 State = Mapping[str, Tensor]
-"""An optimizer's tensors for one fragment, under the names that they have in checkpoints."""
+"""An optimizer's tensors for one fragment, keyed by their names in checkpoints."""
 
 
 class EncodedStep(NamedTuple):
-    """An outer step as learners receive it, and what follows from it. No tensor shares memory with the old ones."""
+    """An encoded outer step and the resulting state. No tensor shares memory with the previous state."""
 
     payload: Tensor
-    """1-D uint8."""
+    """The step as learners receive it: 1-D uint8."""
     public: Tensor
-    """The fragment after the step, flat f32; the same for residual."""
+    """The fragment after the step: f32, [fragment.length]. `residual` has the same shape and dtype."""
     residual: Tensor
-    """The error feedback e: what the payload could not carry."""
+    """The error feedback e: the part of the step that quantization dropped."""
     state: State
 
 
@@ -47,15 +47,22 @@ class OuterOptimizer(ABC):
 
     @abstractmethod
     def initial_state(self, public: Tensor) -> State:
-        """State of a fragment before its first step from `public`, flat f32; {} if the optimizer keeps none."""
+        """Return a fragment's initial state, or {} if the optimizer is stateless. `public` is f32, [length]."""
 
     @abstractmethod
     def step(self, start: Tensor, delta: Tensor, state: State) -> tuple[Tensor, State]:
-        """The fragment after one step from `start`, flat f32, and the new state. Modifies none of the arguments.
+        """Take one outer step without modifying the arguments.
 
-        start: flat f32, the public fragment plus the error feedback e. delta: flat f32, or f64 if learners send f32;
-        the merged anchor - theta, which points uphill like a gradient. Both are zero in the holes between tensors, and
-        the result must be, too.
+        The padding between tensors is zero in `start` and `delta`, and must be zero in the result.
+
+        Args:
+            start: The public fragment plus the error feedback e: f32, [length].
+            delta: The merged outer gradient (anchor - theta), which points uphill like a gradient: f32, or f64 if
+                learners send f32, [length].
+            state: The fragment's optimizer state.
+
+        Returns:
+            The fragment after the step (f32, [length]) and the new state.
         """
 
     def replayed_state(self, old: Tensor, new: Tensor, state: State) -> State:  # noqa: ARG002
@@ -73,8 +80,10 @@ class OuterOptimizer(ABC):
         codec: Codec,
         pool: Executor | None = None,  # noqa: ARG002 `step` need not be elementwise
     ) -> EncodedStep:
-        """`step` from public + residual, encoded by `codec`; `delta` may be overwritten. Malformed if a value is not
-        finite, also in its parameter's dtype.
+        """Take a `step` from `public + residual` and encode it with `codec`. May overwrite `delta`.
+
+        Raises:
+            Malformed: A result is not finite in f32 or in its parameter's dtype.
         """
         target, new_state = self.step(public + residual, delta, state)
         payload, new = codec.encode_step(public, target)
@@ -86,19 +95,25 @@ class OuterOptimizer(ABC):
 
 
 class Nesterov(OuterOptimizer):
-    """SGD with Nesterov momentum b: b <- mu b + d, then Theta <- Theta - lr (d + mu b). Without momentum: no state."""
+    """SGD with Nesterov momentum, the outer optimizer of arXiv 2604.21428.
+
+    For the merged outer gradient d and the momentum buffer b: b <- mu b + d, then Theta <- Theta - lr (d + mu b). With
+    mu = 0 the optimizer is stateless.
+    """
 
     def initial_state(self, public: Tensor) -> State:
         return {"momentum": torch.zeros_like(public)} if self.momentum else {}
 
     def step(self, start: Tensor, delta: Tensor, state: State) -> tuple[Tensor, State]:
-        """A f64 delta is computed in f64 and rounded once, so that lr 1 without momentum returns a lone learner's
-        parameters exactly. Each operation is rounded by itself: `alpha` arguments would be fused on some CPUs.
+        """Compute in the dtype of `delta` and round once to f32.
+
+        With an f64 delta, lr 1 and no momentum, this reproduces a single learner's parameters exactly. The `alpha`
+        arguments of torch are avoided because some CPUs would fuse them and round differently.
         """
         target, new = torch.empty_like(start), {name: torch.empty_like(old) for name, old in state.items()}
         for part in slabs(start):
             step, begin = delta[part], start[part].to(delta.dtype)
-            if self.momentum or state:  # at momentum 0, too, if it may rise later
+            if self.momentum or state:  # keep the buffer at momentum 0 too, in case momentum rises later
                 velocity = state["momentum"][part].to(delta.dtype).mul(self.momentum).add_(step)
                 new["momentum"][part] = velocity
                 step = velocity.mul_(self.momentum).add_(step)
@@ -124,12 +139,15 @@ class Nesterov(OuterOptimizer):
         codec: Codec,
         pool: Executor | None = None,
     ) -> EncodedStep:
-        """As above, to the same bit; for codec int4 in one pass on the pool's threads, once the kernels are loaded."""
+        """Bit-identical to the base method. For int4, the compiled kernels do it in one multithreaded pass."""
         int4 = kernels.int4
         if int4 is None or codec is not CODECS["int4"] or delta.dtype != torch.float32:
             return super().encoded_step(fragment, public, residual, delta, state, codec=codec)
-        if any(len(vector) != len(public) for vector in (residual, delta, *state.values())):  # the kernel checks none
-            raise ValueError(f"the fragment has {len(public)} elements, but its residual, delta or momentum has not")
+        # the kernel does no bounds checks
+        if any(len(vector) != len(public) for vector in (residual, delta, *state.values())):
+            raise ValueError(
+                f"the fragment has {len(public)} elements, but its residual, delta or momentum has a different length"
+            )
         payload = new_vector(codec.most_bytes(len(public)), torch.uint8)
         new, tops = new_vector(len(public)), torch.empty(len(public) // ALIGN, dtype=torch.int32, device="cpu")
         old_velocity = state["momentum"] if self.momentum or state else public[:0]
@@ -143,8 +161,9 @@ class Nesterov(OuterOptimizer):
 
 
 class Replacement(OuterOptimizer):
-    """The step of averaged buffers, whose deltas are measured from 0: they become the merged values. So a variance is
-    never negative, whatever the run's outer optimizer.
+    """Replaces averaged buffers with their merged values; their deltas are measured from 0.
+
+    This keeps a running variance non-negative, whichever outer optimizer the run uses.
     """
 
     def initial_state(self, public: Tensor) -> State:  # noqa: ARG002
@@ -155,11 +174,11 @@ class Replacement(OuterOptimizer):
 
 
 OUTER_OPTIMIZERS: dict[str, type[OuterOptimizer]] = {"nesterov": Nesterov}
-"""By the name that --outer-optimizer takes."""
+"""Outer optimizers by their --outer-optimizer name."""
 
 
 def make_outer_optimizer(settings: RunSettings) -> OuterOptimizer:
-    """The outer optimizer that the run's settings describe; SettingError if none has that name."""
+    """Create the outer optimizer named in `settings`. Raises SettingError for an unknown name."""
     name = settings.outer_optimizer
     if name not in OUTER_OPTIMIZERS:
         raise SettingError(f"--outer-optimizer must be one of {', '.join(OUTER_OPTIMIZERS)}, not {name!r}")

@@ -1,4 +1,4 @@
-"""Splits one merge across threads. Tasks write disjoint outputs and share no sums, so the bits never depend on them."""
+"""Split one merge across threads. Tasks write disjoint outputs and share no sums, so results are deterministic."""
 
 from __future__ import annotations
 

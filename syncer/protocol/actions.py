@@ -1,4 +1,4 @@
-"""Actions of the syncer core: what its loop, or a virtual network, carries out for it, in order."""
+"""Actions that the syncer core emits, and that its loop or a virtual network executes in order."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .final_buffers import ReceivedBuffers
 class Send:
     message: Message
     plane: Plane | None = None
-    """None = the message's own."""
+    """Defaults to the message's own plane."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ class StoreLength:
 
 @dataclass(frozen=True)
 class Save:
-    """Write a checkpoint once the disk is free. For the final one, then call SyncerCore.finish."""
+    """Write a checkpoint once the writer is idle. After the final one, call SyncerCore.finish."""
 
     snapshot: Snapshot
     bookkeeping: dict[str, Any]
@@ -98,14 +98,14 @@ class StoredBuffers:
     static: bytes = b""
     """All static tensors with those values."""
     refused: Malformed | None = None
-    """Why they cannot be used."""
+    """Why the buffers are invalid, if they are."""
     error: str = ""
-    """'' = they are durable; otherwise they are valid, but not on disk."""
+    """'' if the buffers are durable; otherwise the error that prevented writing them."""
 
 
 @dataclass(frozen=True)
 class Event:
-    """For the log and the registry's event stream."""
+    """An event for the log and the registry's event stream."""
 
     kind: str
     fields: Mapping[str, Any]
@@ -139,7 +139,7 @@ class PublishStatus:
 
 @dataclass(frozen=True)
 class End:
-    """Save, export and end; `error` is raised afterwards."""
+    """Save, export and exit; `error` is raised afterwards."""
 
     error: DilocoError | None
 
@@ -163,7 +163,7 @@ Action = (
 
 
 class Actions(deque[Action]):
-    """Actions that are still to be carried out."""
+    """The queue of pending actions."""
 
     def send(self, message: Message, plane: Plane | None = None) -> None:
         self.append(Send(message, plane))

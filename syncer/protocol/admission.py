@@ -1,9 +1,8 @@
-"""Admission of learners and observers: Hellos are answered with Welcomes, and one learner, or a file, gives version 0.
-Pure.
+"""Admission of learners and observers: answers Hellos with Welcomes, and obtains version 0. No I/O.
 
-No learner is welcome until version 0 is complete on the syncer's disk. If no file has it, ONE learner chosen here sends
-it; the choice lapses when that learner is silent for 3 beats. After that no new learner can replace the model: another
-layout is refused, and the same layout fetches the run's values.
+No learner is admitted until version 0 is durable. Unless a file supplies it, exactly one learner is chosen to send it,
+and is replaced if it misses 3 heartbeats. Afterwards no learner can replace the model: a learner with a different
+layout is refused, and one with the same layout fetches the run's weights.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ from .rejections import SENDERS
 from .start_gate import StartGate
 
 STUCK_SECONDS = 60.0
-"""A chosen learner that sends Hellos, but no chunk of version 0 for this time, is replaced for good."""
+"""A chosen learner that sends Hellos but no chunk of version 0 for this long is replaced permanently."""
 STUCK_NAMES = 1000
 COPIES = 2
-"""Least number of f32 copies of the model in the syncer: Theta and the error feedback."""
+"""Minimum number of f32 model copies in the syncer: Theta and the error feedback."""
 
 Verdict = Literal["welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice", "duplicate", "receipt"]
 
@@ -74,7 +73,7 @@ class SeedAssembly:
     def __init__(self, who: Who, plan: Plan, now: float) -> None:
         self.who, self.plan = who, plan
         self.heard_at = self.progress_at = now
-        """Time of its last message, and of its last chunk or the choice."""
+        """Times of the learner's last message, and of its last chunk (initially, of its selection)."""
         self.parts = [*(VectorAssembly(f.length * 4) for f in plan.fragments), Assembly(plan.layout.static_bytes)]
 
     @property
@@ -83,7 +82,7 @@ class SeedAssembly:
 
 
 def layout_of(hello: Hello) -> Layout:
-    """The layout in a Hello's payload; Malformed if it is invalid or does not match the Hello's fingerprint."""
+    """Decode the layout in a Hello. Raises Malformed if it is invalid or does not match the fingerprint."""
     layout = _layout_in(bytes(hello.payload))
     if layout.fingerprint != hello.fingerprint:
         raise Malformed("layout", "the fingerprint does not match the layout")
@@ -99,7 +98,7 @@ def _layout_in(payload: bytes) -> Layout:
 
 
 def plan_for(layout: Layout, settings: RunSettings) -> Plan:
-    """The run's plan; SettingError if the settings cannot cut this layout."""
+    """Return the run's plan. Raises SettingError if the layout cannot be fragmented with these settings."""
     return balanced_plan(layout, settings.fragments or default_fragments(layout, settings.sync_every))
 
 
@@ -121,10 +120,10 @@ class Admission:
         self._stuck: set[str] = set()
         """Names of learners that were chosen to send version 0 and stopped sending."""
         self.greeted: dict[str, int] = {}
-        """Name -> incarnation of the last thousand senders of a valid Hello: only these get unrequested answers."""
+        """Name -> incarnation of the last 1,000 senders of a valid Hello. Only they get unsolicited replies."""
 
     def hello(self, hello: Hello, coordinator: Coordinator | None, now: float, *, finished: bool) -> Reply | None:
-        """Take a Hello. Returns the answer that is due; None if a file has to be read first."""
+        """Handle a Hello and return the reply, or None if a file must be read first."""
         self.greeted.pop(hello.name, None)
         self.greeted[hello.name] = hello.incarnation
         if len(self.greeted) > SENDERS:
@@ -146,7 +145,7 @@ class Admission:
         return reply
 
     def welcome(self, who: Who, reply: Reply, model: GlobalModel | None = None) -> None:
-        """Send a Welcome with this answer, and with a description of `model` if the receiver is to fetch it."""
+        """Send `reply` as a Welcome. Pass `model` if the receiver should fetch it."""
         plan = self.plan or (self.seeding.plan if self.seeding else None)
         self._actions.send(
             Welcome(
@@ -176,7 +175,7 @@ class Admission:
         }
 
     def answer_stranger(self, alive: Alive, members: Membership) -> None:
-        """A learner that was silent for too long is no longer a member; without an answer it would train in vain."""
+        """Tell a learner that it is no longer a member after a long silence; otherwise it would train in vain."""
         reply, holder = Reply("wait", "you were silent for too long; repeat the Hello"), members.by_name.get(alive.name)
         if holder is not None and holder.state in ("live", "stalled"):
             reply = Reply("refused", f"another learner took the name {alive.name} while you were silent", occupied=True)
@@ -184,7 +183,7 @@ class Admission:
 
     # --- version 0 ---------------------------------------------------------------------------------------------------
     def seed(self, message: Seed, now: float) -> None:
-        """Take one chunk of version 0. Malformed if it is invalid, or completes a model that is."""
+        """Add one chunk of version 0. Raises Malformed if the chunk or the completed model is invalid."""
         seeding = self.seeding
         if seeding is None or seeding.who != message.who:
             raise Malformed("stranger", "not chosen to send version 0")
@@ -198,7 +197,7 @@ class Admission:
             raise Malformed("digest", f"version 0 of fragment {message.fragment}")
         if seeding.missing:
             return
-        self.seeding = None  # also if what follows fails
+        self.seeding = None  # even if what follows fails
         vectors = [part.vector for part in seeding.parts if isinstance(part, VectorAssembly)]
         static = seeding.parts[-1].payload
         try:
@@ -212,7 +211,7 @@ class Admission:
             self._actions.append(ReadModel(self._config.init, seeding.plan, seeding.who, bytes(static)))
 
     def model_read(self, action: ReadModel, content: tuple[list[Tensor], bytes] | SettingError) -> None:
-        """The result of a ReadModel: vectors and static bytes, or why the file does not hold the Hello's model."""
+        """Handle the result of a ReadModel: the vectors and static bytes, or the error if the file does not match."""
         self.seeding = None
         try:
             if isinstance(content, SettingError):
@@ -227,7 +226,7 @@ class Admission:
 
     # --- decisions ---------------------------------------------------------------------------------------------------
     def reply(self, hello: Hello, members: Membership, now: float, *, finished: bool = False) -> Reply:
-        """The answer to `hello`; Malformed if its layout is invalid."""
+        """Return the reply to `hello`. Raises Malformed if its layout is invalid."""
         if hello.role != "observer" and (difference := _adapter_difference(self._config.task, hello)):
             return Reply("refused", difference)
         if self.plan is None:
@@ -237,12 +236,12 @@ class Admission:
         if finished:
             return Reply("finished") if hello.role == "observer" else _admit(hello, members, now, "finished")
         if not hello.bulk_proven:
-            return Reply("wait", "your bulk uplink is not proven yet")
+            return Reply("wait", "your bulk uplink is not confirmed yet")
         if hello.role == "observer":
             return Reply("welcome")
         most = most_members(self.plan.P, self._config.settings.resolved_overlap(self.plan.P))
         if members.get(hello.who) is None and len(members.live()) >= most:
-            reason = f"the run has {most} learners, as many as its messages can name; start another run"
+            reason = f"the run has {most} learners, the most that its messages can list; start another run"
             return Reply("refused", reason, occupied=True)
         return _admit(hello, members, now, "welcome")
 
@@ -269,7 +268,7 @@ class Admission:
         return Reply("seed", missing=self.seeding.missing)
 
     def _lapses(self, seeding: SeedAssembly, now: float) -> bool:
-        """Whether the chosen learner is replaced: it is silent, or it sends Hellos but no chunk."""
+        """Whether to replace the chosen learner, because it is silent or sends Hellos but no chunks."""
         if now - seeding.progress_at >= STUCK_SECONDS and len(self._stuck) < STUCK_NAMES:
             self._stuck.add(seeding.who[0])
             return True
@@ -315,10 +314,10 @@ def model_difference(layout: Layout, hello: Hello) -> str:
 
 
 def _admit(hello: Hello, members: Membership, now: float, welcome: Verdict) -> Reply:
-    """The answer `welcome`, unless another live learner holds the name."""
+    """Return the verdict `welcome`, unless another live learner holds the name."""
     verdict = members.admit(hello.name, hello.incarnation, now)
     if verdict == "refused":
         return Reply(
-            "refused", f"the name {hello.name} is in use by a live learner; choose another --name", occupied=True
+            "refused", f"the name {hello.name} is in use by a live learner; choose a different --name", occupied=True
         )
-    return Reply("wait", "the name's former holder is not silent yet") if verdict == "wait" else Reply(welcome)
+    return Reply("wait", "the name's previous holder has not timed out yet") if verdict == "wait" else Reply(welcome)

@@ -96,7 +96,7 @@ class Coordinator:
         return self.rounds.counts(contribution)
 
     def commit(self, closed: ClosedRound, digest: str, now: float, seconds: float, log_seconds: float) -> None:
-        """Book the version `digest`, which took `seconds` to compute and `log_seconds` to become durable."""
+        """Record the version `digest`, which took `seconds` to compute and `log_seconds` to become durable."""
         self.handle(Commit(closed.call.slot, seconds, digest, log_seconds))
         self._count_merge(self.metrics, closed, now, seconds)
 

@@ -1,11 +1,11 @@
-"""Protocol core of a syncer, from its first beat to the end of the run. No socket, no clock, no disk, no thread.
+"""The syncer's protocol state machine. It uses no sockets, clocks, storage or threads.
 
-Inputs are method calls with the time; what is to be done collects in `actions`, for the caller to carry out in order.
-Two clocks are passed in: `now` stands still while no broker is connected, so that peers are not timed out for it;
-`real` never does, so that beats, a stop and the end of the run are not held up.
+Inputs are method calls that carry the time. Outputs accumulate in `actions`, which the caller executes in order. There
+are two clocks: `now` pauses while no broker is connected, so that peers do not time out during a broker outage; `real`
+never pauses, so that heartbeats, a stop and the end of the run are not delayed.
 
 A merge takes effect only once it is in the write-ahead log (`merged`, then `logged`). Everything that reads the model
-or the ledger, such as beats, keyframes and checkpoints, therefore sees durable versions only.
+or the ledger, such as heartbeats, keyframes and checkpoints, therefore sees only durable versions.
 """
 
 from __future__ import annotations
@@ -68,14 +68,14 @@ from .write_ahead import Milestone, PendingMerge, Records, WriteAhead, encode_en
 
 
 class Phase(Enum):
-    """State of the run, as beats name it."""
+    """State of the run, as published in heartbeats."""
 
     WAITING = "waiting"
     """No learner has been chosen to send version 0."""
     SEEDING = "seeding"
     RUNNING = "running"
     DRAINING = "draining"
-    """Every fragment has its last round, or the final model is being saved."""
+    """Every fragment is in its last round, or the final model is being saved."""
     FINISHED = "finished"
     STOPPING = "stopping"
 
@@ -86,7 +86,7 @@ class SyncerCore:
     def __init__(
         self, config: SyncerConfig, epoch: int, number: int, real: float, beat_seconds: float = BEAT_SECONDS
     ) -> None:
-        """number: random number of this syncer process, published in its beats."""
+        """`number` is a random identifier of this syncer process, published in its heartbeats."""
         self.config, self.settings, self.epoch = config, config.settings, epoch
         self.steps = 0 if config.open_length else config.settings.steps
         """The run's length; 0 until the first learner has determined it."""
@@ -102,8 +102,8 @@ class SyncerCore:
         self.duplicates = DuplicateWork()
         self.logged_metrics = LoggedMetrics()
         self.stall_monitor = StallMonitor()
-        self.broker_problem = "it has not answered yet"
-        """Why the broker does not forward messages, as a sentence; '' while it does. Set by the caller."""
+        self.broker_problem = "it has not responded yet"
+        """Why the broker is not forwarding messages; '' while it is. Set by the caller."""
         self.storage_problem = ""
         """Why the log cannot be written; '' while it can. Set by the caller."""
         self.spill_problem = ""
@@ -112,7 +112,7 @@ class SyncerCore:
         self.bulk_blocked = False
         """The bulk socket is full, so fetches wait and updates go first. Set by the caller."""
         self.ended = False
-        """End was requested: nothing more will happen."""
+        """Whether End has been emitted; no further actions follow."""
         self._about: dict[str, Any] = {
             "run": config.settings.run,
             "epoch": epoch,
@@ -122,10 +122,10 @@ class SyncerCore:
             "syncer": number,
             "package": __version__,
         }
-        """What all beats of this syncer have in common."""
+        """Heartbeat fields that never change."""
         self._number, self._beat_seconds = number, beat_seconds
         self._echo_at = self._beat_at = real
-        """Time of the last own beat that returned through the broker, and of the next beat."""
+        """When the syncer's own heartbeat last returned through the broker, and when the next one is due."""
         self._stop_at: float | None = None
         self._saved_step = 0
         self._published = self._announcements()
@@ -147,7 +147,7 @@ class SyncerCore:
         return self._store
 
     def serve(self, coordinator: Coordinator, store: FragmentStore) -> None:
-        """There is a model, new or resumed: from now on learners can be welcomed."""
+        """Start serving a new or resumed model. Learners can be admitted from now on."""
         self.coordinator, self._store, self._saved_step = coordinator, store, coordinator.rounds.t
         self.admission.plan, self.admission.seeding = store.model.plan, None
         self.admission.gate.is_open = coordinator.rounds.slot > 0 or coordinator.rounds.starters > 0
@@ -160,7 +160,7 @@ class SyncerCore:
             self.finish(real, is_resumed=True)
 
     def finish(self, real: float, *, is_resumed: bool = False) -> None:
-        """The final model is saved, or its saving failed, for which the end does not wait."""
+        """Finish the run once the final save has been attempted. A failed save does not delay the end."""
         assert self.coordinator is not None  # noqa: S101 only a seeded run has a final model
         model_hash = self.store.model.model_hash()
         # A run that was interrupted in its last rounds finishes before its learners have restarted.
@@ -172,7 +172,7 @@ class SyncerCore:
             self.actions.event("finished", step=self.coordinator.rounds.t, model_hash=model_hash)
 
     def stop(self, real: float) -> None:
-        """A stop is requested: open rounds are finished, and then the run ends."""
+        """Request a stop: finish the open rounds, then exit."""
         if self._stop_at is None:
             self._stop_at = real
             if self.coordinator is not None:
@@ -180,14 +180,15 @@ class SyncerCore:
 
     # --- messages ----------------------------------------------------------------------------------------------------
     def receive(self, message: Message, now: float, real: float) -> None:
-        """Take one message. An invalid one is counted and reported, and changes nothing."""
+        """Handle one message. An invalid message is counted and reported, and has no other effect."""
         try:
             self._dispatch(message, now, real)
         except Malformed as wrong:
             self._reject(message, wrong, now)
         else:
             if isinstance(message, Identified) and not isinstance(message, Delta):
-                self.rejections.accepted(message.who, message.KIND)  # of a delta, only the last chunk shows it
+                # a delta counts as accepted only after its last chunk
+                self.rejections.accepted(message.who, message.KIND)
 
     def _dispatch(self, message: Message, now: float, real: float) -> None:
         coordinator = self.coordinator
@@ -197,7 +198,7 @@ class SyncerCore:
             case Hello():
                 self._hello(message, now, real)
             case Seed():
-                if coordinator is None:  # else a repeated chunk of version 0
+                if coordinator is None:  # otherwise it is a duplicate chunk of version 0
                     self.admission.seed(message, now)
             case Alive():
                 if coordinator is not None:
@@ -249,7 +250,7 @@ class SyncerCore:
             is_settled = self._delta(delta, coordinator)
         except Malformed as error:
             is_settled = delta.chunk == delta.chunks - 1 and error.reason not in ("early", "stranger", "epoch")
-            if error.reason != "unwanted":  # no fault of the sender, which cannot know what is held or merged
+            if error.reason != "unwanted":  # not the sender's fault: it cannot know what is held or merged
                 raise
         finally:
             if is_settled:
@@ -344,7 +345,7 @@ class SyncerCore:
         self.actions.append(PublishStatus())
 
     def _other_beat(self, beat: Beat, real: float) -> None:
-        """An own beat shows that the broker forwards; one of a higher epoch supersedes this syncer.
+        """Handle a syncer heartbeat: our own confirms the broker, and one with a higher epoch supersedes us.
 
         Syncers that start at the same time can take the same epoch. Their random numbers break the tie.
         """
@@ -356,7 +357,7 @@ class SyncerCore:
 
     # --- rejections --------------------------------------------------------------------------------------------------
     def undecodable(self, topic: bytes, wrong: Malformed, now: float) -> None:
-        """A message that could not be decoded, so that only its topic names the sender."""
+        """Reject an undecodable message, identifying the sender by its topic."""
         name, kind = sender_from_topic(topic)
         self._count_rejection((name, None), wrong.reason, {"message": kind, "detail": str(wrong)[:200]}, now)
 
@@ -385,14 +386,14 @@ class SyncerCore:
                 self.admission.welcome((name, known), Reply("notice", notice))
 
     def _reset(self, member: Member, why: str, now: float) -> None:
-        """Command a learner to drop its state and fetch every fragment, unless that was done a moment ago."""
+        """Order a learner to drop its state and refetch every fragment, unless it was just reset."""
         if member.order_reset(now):
             self.actions.warn("reset", learner=member.name, reason=why)
             self.admission.welcome(member.who, Reply("reset", why))
 
     # --- results of actions ------------------------------------------------------------------------------------------
     def merged(self, closed: ClosedRound, result: MergeResult | MergeFailed, now: float, seconds: float) -> None:
-        """The result of a StartMerge, which took `seconds`."""
+        """Handle the result of a StartMerge that took `seconds`."""
         assert self.coordinator is not None  # noqa: S101 it has started the merge
         fragment = closed.call.fragment
         if isinstance(result, MergeFailed):
@@ -418,7 +419,7 @@ class SyncerCore:
         return encode_entry(self._bookkeeping(merges), [(merge.update, merge.result.payload) for merge in merges])
 
     def logged(self, number: int, now: float) -> list[PendingMerge]:
-        """The result of an AppendLog: entry `number` is durable. Publishes its merges, and returns them."""
+        """Handle a completed AppendLog: publish and return the merges in the now durable entry `number`."""
         assert self.coordinator is not None  # noqa: S101 nothing is logged before version 0
         merges = self.wal.complete(number)
         for merge in merges:
@@ -444,7 +445,7 @@ class SyncerCore:
             self._count_rejection(answer.who, "unreported", {"message": Delta.KIND, "fragment": fragment}, now)
 
     def buffers_stored(self, stored: StoredBuffers, now: float) -> None:
-        """The result of a StoreBuffers."""
+        """Handle the result of a StoreBuffers."""
         try:
             self.end_of_run.buffers_stored(stored, self.store.model, now)
         except Malformed as wrong:
@@ -453,11 +454,11 @@ class SyncerCore:
     # --- time --------------------------------------------------------------------------------------------------------
     @property
     def awaits_save(self) -> bool:
-        """The end of the last rounds is in the log, and the final model is being saved; then call `finish`."""
+        """Whether the last rounds are logged and the final model is being saved. Call `finish` afterwards."""
         return self.wal.durable.state == "drained" and self.phase is not Phase.FINISHED
 
     def idle_seconds(self, now: float, real: float) -> float:
-        """Seconds until something is due without a message."""
+        """Return the seconds until the next `tick` is due if no message arrives."""
         due = [self._beat_at - real if self._announcements() == self._published else 0.0]
         if self.coordinator is not None and self.phase is not Phase.FINISHED:
             due.append(self.coordinator.rounds.next_deadline(now) - now)
@@ -466,7 +467,7 @@ class SyncerCore:
         return max(0.0, min(due))
 
     def tick(self, now: float, real: float) -> None:
-        """Do whatever is due."""
+        """Perform all time-driven work that is due."""
         if self.ended:
             return
         if self.coordinator is not None:
@@ -510,7 +511,7 @@ class SyncerCore:
             self.save()
 
     def _end_if_over(self, now: float, real: float) -> None:
-        """End if the run has finished and all learners know it, or a stop was requested and no round is open."""
+        """Exit if all learners know that the run has finished, or if a stop was requested and no round is open."""
         coordinator = self.coordinator
         if coordinator is not None and self.phase is Phase.FINISHED:
             coordinator.handle(Tick(now))  # no round is left, but silent learners still time out
@@ -547,7 +548,7 @@ class SyncerCore:
 
     # --- beats -------------------------------------------------------------------------------------------------------
     def beat(self, now: float) -> Beat:
-        """The state of the run for all its processes."""
+        """Build the heartbeat that announces the run's state."""
         coordinator, buffers = self.coordinator, self.end_of_run.buffers
         model: dict[str, Any] = {"t": 0, "step_seconds": 0.0}
         if coordinator is not None:
@@ -575,9 +576,9 @@ class SyncerCore:
         return replace(beat, calls=()) if self.ended else beat
 
     def _announcements(self) -> tuple[object, ...]:
-        """The state whose changes cannot wait for the next regular beat."""
+        """Return the state whose changes trigger an immediate heartbeat."""
         buffers, rounds = self.end_of_run.buffers, self.coordinator.rounds if self.coordinator else None
-        # Learning-rate schedules stay at step 0 until a beat says that the clock has started.
+        # Learning-rate schedules stay at step 0 until a heartbeat says that the clock has started.
         has_started = rounds is not None and rounds.slot > 0
         counting = (rounds.pacer and rounds.pacer.who, self.wal.durable.state) if rounds and rounds.starters else None
         return buffers.source, buffers.held, self.steps, has_started, counting

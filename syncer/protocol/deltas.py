@@ -1,5 +1,6 @@
-"""Delta chunks, assembled, decoded and checked before memory is taken for them; deltas that are well formed
-and finite but far beyond the usual norm are filtered out.
+"""Assemble, decode and validate deltas.
+
+Headers are checked before memory is allocated. Well-formed deltas far beyond the usual norm are filtered out.
 """
 
 from __future__ import annotations
@@ -23,12 +24,13 @@ Key = TypeVar("Key")
 NORM_FACTOR = 100.0
 NORM_WINDOW = 32
 NORM_AFTER = 8
-"""Merged deltas before the filter judges: at the start the usual norm is unknown."""
+"""Number of merged deltas needed to establish the usual norm. The filter is inactive until then."""
 OUTAGE_FACTOR = 1000
 """After an outage, a fragment's first deltas may cover this many times the usual limit of steps."""
 PERSISTENT_AFTER = 8
-"""Consecutive rejections of one learner at one fragment after which its norms count as persistent: more than
-twice those that lead to its reset."""
+"""Consecutive rejections of a learner on one fragment after which its norms count as persistent. This is more than
+twice the number that triggers a reset.
+"""
 
 
 class NormFilter:
@@ -41,7 +43,7 @@ class NormFilter:
     """
 
     def __init__(self, fragments: int, most_steps: int) -> None:
-        """most_steps: upper bound of the steps used for a delta, since a larger claim would permit a larger norm."""
+        """`most_steps` caps the steps credited to a delta, since claiming more would permit a larger norm."""
         self._most_steps = most_steps
         self._norms: list[deque[float]] = [deque(maxlen=NORM_WINDOW) for _ in range(fragments)]
         self.usual = [0.0] * fragments
@@ -60,8 +62,14 @@ class NormFilter:
         self._after_outage = set(range(len(self.usual)))
 
     def is_implausible(self, fragment: int, norm: float, steps: int, name: str, live: Collection[str]) -> bool:
-        """Whether the norm of `name`'s delta over `steps` exceeds 100 times the median, among the `live` learners.
-        False while the median is 0.
+        """Whether a delta's norm per step exceeds 100 times the fragment's median. False until there is a median.
+
+        Args:
+            fragment: Index of the fragment.
+            norm: L2 norm of the delta.
+            steps: Inner steps that the delta covers.
+            name: The sender.
+            live: Names of the live learners, whose majority can establish a new usual norm.
         """
         norm, usual = self._per_step(fragment, norm, steps), self.usual[fragment]
         if not usual or norm <= NORM_FACTOR * usual:
@@ -138,12 +146,12 @@ class DeltaAssembler:
         self.norm_filter = NormFilter(model.plan.P, most_steps=2 * model.settings.sync_every)
         self.zero_watch = ZeroDeltaWatch([f.index for f in model.plan.fragments if not f.is_averaged])
         self._assemblies: dict[tuple[Who, int], tuple[tuple[int, int, int], Assembly]] = {}
-        """One for each learner and fragment, with the slot, attempt and size that it belongs to."""
+        """One assembly per learner and fragment, with its slot, attempt and size."""
         self._last: dict[str, tuple[tuple[int, int, int], Assembly]] = {}
         """The last delta in flight from each name, with its incarnation, fragment and size."""
 
     def take(self, delta: Delta, live: Collection[str]) -> Contribution | None:
-        """The contribution that this chunk completes; None while chunks are missing. Malformed if it is invalid."""
+        """Add a chunk, and return the contribution once it is complete. Raises Malformed."""
         self._last = {name: each for name, each in self._last.items() if name == delta.name or name in live}
         payload = self._assemble(delta)
         return None if payload is None else self._decoded(Contribution.announced(delta), delta.codec, payload, live)
@@ -164,7 +172,7 @@ class DeltaAssembler:
         )
 
     def merged(self, closed: ClosedRound) -> None:
-        """These answers were merged, and their call is closed: drop what belongs to it."""
+        """Record the norms of a merged round and drop its incomplete assemblies."""
         for answer in closed.answers:
             self.norm_filter.merged(answer.fragment, answer.norm, self._steps(answer))
         self.norm_filter.end_round(closed.call.fragment)
@@ -182,7 +190,7 @@ class DeltaAssembler:
         return _add_chunk(self._assemblies, (delta.who, delta.fragment), (delta.slot, delta.attempt, delta.size), delta)
 
     def _steps(self, answer: Contribution) -> int:
-        """The steps that the norm of its delta grows with; averaged buffers are measured from 0, so theirs does not."""
+        """Return the steps that normalize a delta's norm; 1 for averaged buffers, which do not accumulate."""
         return 1 if self._model.plan.fragments[answer.fragment].is_averaged else answer.steps
 
     def _decoded(self, announced: Contribution, codec: str, payload: memoryview, live: Collection[str]) -> Contribution:

@@ -1,4 +1,4 @@
-"""End of a run: waits until every learner holds the final model, and one of them has delivered its buffers. Pure."""
+"""End of a run: wait until every learner holds the final model and one has delivered its buffers. No I/O."""
 
 from __future__ import annotations
 
@@ -15,25 +15,26 @@ from .admission import Reply
 from .final_buffers import FinalBuffers
 
 LINGER_SECONDS = 2.0
-"""After the end, the time without a request before the syncer ends."""
+"""After the run finishes, the syncer exits once no request has arrived for this long."""
 RETURN_SECONDS, RETURN_LINGER_SECONDS = 30.0, 10.0
-"""The same for a syncer restarted on a finished run, whose learners may be starting: the wait for the first request,
-and for each further one."""
+"""How long a syncer restarted on a finished run waits for the first request, and for each later one. Its learners may
+still be starting.
+"""
 MAX_EXPECTED = 1_000
-"""Maximum number of names to wait for: more than a run has learners, so that invented names cannot fill the memory."""
+"""Maximum number of names to wait for. It exceeds any real run, and keeps invented names from exhausting memory."""
 SILENT = "no goodbye"
-OTHER_MODEL = "another final model"
+OTHER_MODEL = "different final model"
 
 
 class EndOfRun:
-    """Who still has to confirm the final model, which buffers it gets, and when the syncer may end."""
+    """Tracks confirmations of the final model and its buffers, and decides when the syncer may exit."""
 
     def __init__(self, config: SyncerConfig, epoch: int, actions: Actions) -> None:
         self._config, self._epoch, self._actions = config, epoch, actions
         self.confirmations = Confirmations()
         self.buffers = FinalBuffers()
         self.model_hash = ""
-        """Of the final model; '' before the end."""
+        """Hash of the final model; '' until the run finishes."""
         self.is_resumed = False
         """The run was finished before this syncer started."""
         self.serves_until_stopped = False
@@ -43,15 +44,15 @@ class EndOfRun:
 
     @property
     def unconfirmed(self) -> dict[str, str]:
-        """Names of learners that did not confirm the final model, with the reason; none before there is one."""
+        """Name -> reason for each learner that has not confirmed the final model. Empty until the run finishes."""
         return self.confirmations.missing if self.model_hash else {}
 
     def finish(self, model_hash: str, real: float, *, is_resumed: bool) -> None:
-        """The final model is saved."""
+        """Record that the final model is saved."""
         self.model_hash, self._finished_at, self.is_resumed = model_hash, real, is_resumed
 
     def hello(self, hello: Hello, real: float) -> Reply:
-        """The answer to a Hello after the end."""
+        """Return the reply to a Hello that arrives after the run has finished."""
         if hello.role == "learner":
             was_expected = self.confirmations.is_expected(hello.who)
             self.confirmations.expect([hello.who])
@@ -61,7 +62,7 @@ class EndOfRun:
         return Reply("finished") if self.buffers.settled else Reply("wait", "the final buffers are being received")
 
     def goodbye(self, goodbye: Goodbye, now: float, *, known: bool) -> bool:
-        """A learner leaves; returns whether it holds the final model. known: it was a member or said Hello."""
+        """Handle a Goodbye and return whether it confirms the final model. `known`: a member, or has sent a Hello."""
         self.confirmations.record_goodbye(goodbye.who, goodbye.reason, goodbye.model_hash, self.model_hash)
         confirms = goodbye.reason == "finished" and goodbye.model_hash == self.model_hash
         if self.model_hash and confirms and known:
@@ -69,7 +70,7 @@ class EndOfRun:
         return confirms
 
     def take_buffers(self, message: Buffers, model: GlobalModel, now: float) -> None:
-        """Take one chunk of the final buffers. Malformed if it is invalid."""
+        """Add one chunk of the final buffers. Raises Malformed if it is invalid."""
         if not self.model_hash:
             raise Malformed("early", "buffers are accepted once the run is finished")
         received = self.buffers.add_chunk(message, model.plan, self._epoch, now)
@@ -77,7 +78,7 @@ class EndOfRun:
             self._actions.append(StoreBuffers(model.plan, received, model.static))
 
     def buffers_stored(self, stored: StoredBuffers, model: GlobalModel, now: float) -> None:
-        """The result of a StoreBuffers. Malformed if they are invalid: another learner is then asked for its own."""
+        """Handle the result of a StoreBuffers. Raises Malformed for invalid buffers; another learner is then asked."""
         learner = stored.received.last.name
         self.buffers.record_check(stored.received, stored.refused, now)
         if stored.refused is not None:
@@ -108,8 +109,9 @@ class EndOfRun:
 
 
 class Confirmations:
-    """Learners that were live when the last calls of the run began, or joined later. A silent one stays in the list
-    until its Goodbye: it may be frozen, or disconnected together with the broker.
+    """The learners expected to confirm the final model: those live when the last rounds began, and later joiners.
+
+    A silent learner stays listed until its Goodbye, since it may be frozen or cut off with the broker.
     """
 
     def __init__(self) -> None:
@@ -120,12 +122,12 @@ class Confirmations:
 
     @property
     def pending(self) -> bool:
-        """A learner may still confirm; one that left without the final model will not."""
+        """Whether any learner may still confirm. One that left without the final model will not."""
         return any(not departed for _, departed in self._expected.values())
 
     @property
     def missing(self) -> dict[str, str]:
-        """Names that have not confirmed, sorted, and why: the reason in their Goodbye, or SILENT."""
+        """Name -> reason for each unconfirmed learner, sorted. The reason comes from its Goodbye, or is SILENT."""
         return {name: departed or SILENT for name, (_, departed) in sorted(self._expected.items())}
 
     def expect(self, learners: Iterable[Who]) -> None:
@@ -136,9 +138,7 @@ class Confirmations:
                 self._expected[name] = (incarnation, "")
 
     def record_goodbye(self, who: Who, reason: str, model_hash: str, final_hash: str) -> None:
-        """A Goodbye arrived. It confirms if the expected incarnation finished with the final model; `final_hash` is ''
-        before there is one.
-        """
+        """Record a Goodbye, which confirms if it reports `final_hash` ('' until the run finishes)."""
         if not self.is_expected(who):
             return
         if reason == "finished" and final_hash and model_hash == final_hash:
@@ -147,15 +147,13 @@ class Confirmations:
             self._expected[who[0]] = (who[1], OTHER_MODEL if reason == "finished" else reason)
 
     def record_request(self, who: Who, now: float) -> None:
-        """A Hello or Fetch arrived: a learner that still fetches the final model is not silent."""
+        """Record a Hello or Fetch, which shows that the learner is still fetching the final model."""
         if self.is_expected(who):
             self._expected[who[0]] = (who[1], "")
             self.requested_at = now
 
     def timed_out(self, finished_at: float, now: float, *, wait_seconds: float, most_seconds: float) -> bool:
-        """Whether to stop waiting: no request came for `wait_seconds`, or `most_seconds` have passed since the finish,
-        whatever was requested.
-        """
+        """Whether to stop waiting: after `wait_seconds` without a request, or `most_seconds` after the finish."""
         return now - max(finished_at, self.requested_at) >= wait_seconds or now - finished_at >= most_seconds
 
     def is_expected(self, who: Who) -> bool:
@@ -163,5 +161,5 @@ class Confirmations:
 
 
 def describe_missing(missing: Mapping[str, str]) -> str:
-    """The first few learners that have not confirmed, with reasons, and the number of others."""
+    """List the first few unconfirmed learners with their reasons, and count the rest."""
     return first_names([f"{name} ({reason})" for name, reason in missing.items()])

@@ -23,8 +23,9 @@ from ..rounds.membership import SILENCE_SECONDS
 STALL_SECONDS = 8.0
 """A selected learner that sends no new chunk for this long is replaced, even if it sends other messages."""
 UNDECIDED_SECONDS = 30.0
-"""How long to wait for a training thread to report its buffers. That of an idle notebook never does, and learners that
-join after the end wait for the buffers."""
+"""How long to wait for a training thread to report its buffers. An idle notebook never does, and learners that join
+after the end are waiting for them.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +42,7 @@ class FinalBuffers:
     """Offers of static tensors that have changed, and the transfer in progress."""
 
     source: Who | None = None
-    """The learner that is asked for them."""
+    """The learner that was asked for its buffers."""
     held: bool = False
     """The buffers of one learner are complete and checked."""
     checking: ReceivedBuffers | None = None
@@ -59,16 +60,16 @@ class FinalBuffers:
 
     @property
     def settled(self) -> bool:
-        """There is nothing left to wait for."""
+        """Whether there is nothing left to wait for."""
         return self.held or not (self._offers or self.checking)
 
     @property
     def failed(self) -> list[str]:
-        """One sentence for each selected learner that failed to deliver."""
+        """One message per selected learner that failed to deliver."""
         return [f"{name} {why}" for (name, _), why in self._failed.items()]
 
     def offer(self, who: Who, tensors: int | None, now: float) -> None:
-        """A learner that holds the final model reports how many of its static tensors have changed."""
+        """Record how many static tensors changed on a learner that holds the final model."""
         is_idle = tensors is None and now - self._undecided_since.setdefault(who, now) >= UNDECIDED_SECONDS
         if tensors == 0 or is_idle or who in self._rejected:
             self._offers.pop(who, None)
@@ -77,7 +78,7 @@ class FinalBuffers:
         self._offers[who] = (tensors, now)
 
     def select_source(self, now: float) -> None:
-        """Select the first learner that made an offer, for as long as it is not silent and sends new chunks."""
+        """Select the first learner that made an offer, and replace it if it goes silent or stalls."""
         if self.held or self.checking:
             return
         for who in [who for who, (_, heard_at) in self._offers.items() if now - heard_at >= SILENCE_SECONDS]:
@@ -91,9 +92,10 @@ class FinalBuffers:
             self.source, self._assembly, self._progress_at = next(able, None), None, now
 
     def add_chunk(self, message: Buffers, plan: Plan, epoch: int, now: float) -> ReceivedBuffers | None:
-        """Add one chunk; returns the complete payload, still to be checked, after the last one.
+        """Add one chunk, and return the unchecked payload once it is complete.
 
-        Malformed if the chunk is invalid; if it came from the selected learner, that learner is rejected.
+        Raises:
+            Malformed: The chunk is invalid. If it came from the selected learner, that learner is rejected.
         """
         who = message.who
         if self.held:
@@ -112,7 +114,7 @@ class FinalBuffers:
         return self.checking
 
     def record_check(self, received: ReceivedBuffers, refused: Malformed | None, now: float) -> None:
-        """Record the result of the check: None = accepted; otherwise why not, and another learner is asked."""
+        """Record the result of a check. If the buffers were `refused`, another learner is asked."""
         self.checking, self.held = None, refused is None
         if refused is not None:
             self._refuse(received.last.who, refused, now)
@@ -141,8 +143,10 @@ class FinalBuffers:
 
 
 def check(plan: Plan, received: ReceivedBuffers) -> dict[int, memoryview]:
-    """The changed tensors by index into the layout's static ones. Malformed if the digest differs or a value is not
-    finite.
+    """Validate received buffers, and return the changed tensors by their index in `layout.static`.
+
+    Raises:
+        Malformed: The digest differs, or a value is not finite.
     """
     if digest(received.payload) != received.last.digest:
         raise Malformed("digest", "the final buffers")

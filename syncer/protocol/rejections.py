@@ -1,4 +1,4 @@
-"""Repeated rejections: counts rejected messages per sender and decides when to notify the sender. Pure."""
+"""Count rejected messages per sender, and decide when to notify a sender that is rejected repeatedly. No I/O."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from ...common.log import Repeats
 from ...common.net.messages import MESSAGES, Who
 
 REPEATED = 3
-"""Rejections of one kind of message, with none of that kind accepted in between, that are reported as repeated."""
+"""Consecutive rejections of one message kind after which they are reported as repeated."""
 APART_SECONDS = 1.0
 """Rejections closer together than this count once: the chunks of one answer, or a flood."""
 NOTICE_SECONDS, LONGEST_NOTICE_SECONDS = 10.0, 640.0
-"""Interval between two notices to one sender, initial and longest; doubled each time."""
+"""Initial and maximum interval between notices to one sender. The interval doubles each time."""
 SETTLING_ROUND_TRIPS = 8
 """For this many round trips after a join, late deltas are expected: the learner's lead time is still being measured."""
 SENDERS = 1000
 """Maximum number of senders remembered; the one that was rejected first is dropped first."""
 MEANINGS = {
-    "attempt": "the syncer had stopped waiting for it and begun a newer attempt when it arrived",
+    "attempt": "it arrived after the syncer had started a newer attempt",
     "duplicate": "the same answer was accepted before",
     "empty": "it covers 0 tokens or 0 steps, and session.step(tokens=...) must count what was trained on",
-    "late": "its call was closed when it arrived",
+    "late": "it arrived after its call was closed",
     "overlap": "it covers work that was already merged",
     "stale": "it is based on a version that is no longer kept",
     "stranger": "its sender is not a member",
@@ -32,7 +32,7 @@ MEANINGS = {
 
 @dataclass
 class Streak:
-    """Rejections of one kind of message from one sender, since one of that kind was accepted."""
+    """Consecutive rejections of one message kind from one sender."""
 
     kind: str
     sentence: str = ""
@@ -43,7 +43,7 @@ class Streak:
 
     @property
     def repeated(self) -> bool:
-        """There were enough of them to report."""
+        """Whether the streak is long enough to report."""
         return self._apart >= REPEATED
 
     def add(self, sentence: str, now: float) -> None:
@@ -78,7 +78,7 @@ class Rejections:
         return str(streak) if streak.repeated and sender.notices.due(now) else ""
 
     def accepted(self, who: Who, kind: str) -> None:
-        """A message of this kind was accepted: its streak ends."""
+        """End the streak for this message kind."""
         self._streaks(who).pop(kind, None)
 
     def of(self, who: Who, kind: str) -> Streak | None:
@@ -86,7 +86,7 @@ class Rejections:
         return self._streaks(who).get(kind)
 
     def repeated(self, who: Who) -> str:
-        """All repeated rejections of this sender as text; '' if there are none."""
+        """Describe this sender's repeated rejections, or return '' if there are none."""
         return "; ".join(str(streak) for streak in self._streaks(who).values() if streak.repeated)
 
     def _streaks(self, who: Who) -> dict[str, Streak]:
@@ -94,13 +94,13 @@ class Rejections:
 
 
 def describe_rejection(reason: str, detail: str = "") -> str:
-    """Why a message was rejected: the reason's keyword and its detail or explanation."""
+    """Format a rejection as its keyword followed by its detail or explanation."""
     more = detail.removeprefix(reason).removeprefix(": ") or MEANINGS.get(reason, "")
     return f"{reason}: {more}" if more else reason
 
 
 def sender_from_topic(topic: bytes) -> tuple[str, str]:
-    """(name, kind) claimed by a topic; '?' where it has none or one that is not plausible."""
+    """Return the (name, kind) that a topic claims, with '?' for a missing or implausible part."""
     parts = topic.decode("ascii", "replace").split("/")
     name = parts[-2][:40] if len(parts) > 3 and parts[-2].isprintable() else "?"
     return name, parts[1] if len(parts) > 1 and parts[1] in MESSAGES else "?"

@@ -16,13 +16,13 @@ broker's queue, which is all that ZeroMQ guarantees: it frees queue space in hal
 MAX_REQUESTERS, MAX_PENDING_CHUNKS = 1024, 512
 """Limits on the names with pending requests, and on the chunks for each name. Learners repeat a dropped request."""
 BATCH_CHUNKS = 16
-"""Chunks served per turn of the syncer's loop, so that requests cannot delay rounds."""
+"""Chunks served per iteration of the syncer's loop, so that requests cannot delay rounds."""
 VERSIONS_KEPT = 8
 """Updates per fragment that can be fetched. Eight int4 updates are larger than a keyframe."""
 SUPERSEDED_BYTES, CACHE_BYTES = 64 * 2**20, 256 * 2**20
 """Cache sizes above which superseded updates, and then current ones too, are left to the log."""
 CACHE_UPDATES = 4
-"""The updates that were cached last stay whatever their size, because learners are still fetching them."""
+"""This many recent updates stay cached regardless of size, because learners are still fetching them."""
 
 _Chunk = tuple[str, int, int, int]
 """(what, fragment, version, chunk)"""
@@ -96,7 +96,7 @@ class Retransmissions:
         return entry
 
     def loaded(self, entry: int, updates: Iterable[tuple[Update, memoryview]]) -> None:
-        """Take the updates in a log entry. If it could not be read, pass none: requesters then get keyframes."""
+        """Cache the updates read from a log entry. Pass none if it was unreadable: requesters get keyframes."""
         found = {(first.fragment, first.version): (first, payload) for first, payload in updates}
         self._entries = {key: number for key, number in self._entries.items() if number != entry or key in found}
         for key in found.keys() & {chunk[1:3] for queue in self._awaiting_log.values() for chunk in queue}:

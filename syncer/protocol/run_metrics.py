@@ -1,6 +1,6 @@
-"""Run metrics, as in docs/glossary.md: uptime, merge participation, bandwidth. Pure sums, O(1) memory.
+"""Run metrics (see docs/glossary.md): uptime, merge participation and bandwidth, as running sums in O(1) memory.
 
-The figures of a run and of its learners are formed here from these sums and from the rounds.
+The metrics of a run and of its learners are derived here from these sums and from the rounds.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class RunMetrics:
     """H / P."""
     merges: int = 0
     contributions: int = 0
-    """Answers that were merged."""
+    """Number of merged deltas."""
     participation_sum: float = 0.0
     late_seconds: float = 0.0
     """Sum of max(0, gap between merges - 2 (H / P) typical steps)."""
@@ -42,7 +42,7 @@ class RunMetrics:
     _t: int = 0
 
     def record_first_step(self, now: float, since_first_step_seconds: float) -> None:
-        """A learner reports how long ago its first step began; run time starts with the earliest."""
+        """Record how long ago a learner's first step began. Run time starts at the earliest one."""
         self.now = now
         if since_first_step_seconds > 0:
             began = now - since_first_step_seconds
@@ -82,7 +82,7 @@ class RunMetrics:
         }
 
     def to_json(self) -> dict[str, Any]:
-        """Sums with which a resumed run continues (clock readings are not valid in another process)."""
+        """Return the sums for a resumed run, with elapsed time in place of process-specific clock readings."""
         rows = {name: getattr(self, name) for name in _SUMS}
         return rows | {"elapsed": self._run_seconds(self.now), "t": self._t}
 
@@ -109,7 +109,7 @@ _SUMS = (
 
 
 def learner_rows(rounds: Rounds) -> list[LearnerFigures]:
-    """The figures of each learner name, also of those that are no longer members."""
+    """Return the metrics of each learner name, including former members."""
     members = rounds.members.by_name
     return [
         learner_figures(rounds, members.get(name) or Member(name, 0, joined_at=0.0, heard_at=0.0, state="gone"))
@@ -141,7 +141,7 @@ def learner_figures(rounds: Rounds, member: Member) -> LearnerFigures:
 
 
 def run_figures(rounds: Rounds, metrics: RunMetrics, state: str, now: float) -> RunFigures:
-    """The run's figures in summary.json; `publish_status` adds those that matter only while it is up."""
+    """Return the run's metrics for summary.json. `publish_status` adds those that only apply to a live run."""
     total, settings, members, able = rounds.ledger.total(), rounds.settings, rounds.members, rounds.may_answer()
     counters = members.counters.total()
     return RunFigures(

@@ -1,4 +1,4 @@
-"""Stall diagnosis: why a run makes no progress, as a sentence for users. Pure; no decision depends on it."""
+"""Explain to users why a run is making no progress. No I/O, and no decision depends on it."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from .admission import SeedAssembly
 from .rejections import Rejections
 
 SURE_SECONDS = 5.0
-"""Minimum duration of a cause that blocks every round: learners that are started together do not join together."""
+"""How long a cause that blocks every round must last before it is reported. Learners never join simultaneously."""
 ECHO_SECONDS = 3 * BEAT_SECONDS
-"""Longest time without one of the syncer's own beats, which return through the broker."""
+"""Timeout for the syncer's own heartbeats to return through the broker."""
 STALL_SECONDS = 30.0
-"""The same if live learners take no steps: they may be inside session.global_weights(), or saving."""
+"""Reporting delay if live learners take no steps: they may be inside session.global_weights(), or saving."""
 SEED_SECONDS = 30.0
-"""The same if no part of version 0 arrives; over a slow link one takes a while."""
+"""Reporting delay if no part of version 0 arrives, which can take a while over a slow link."""
 PATIENCE_SECONDS, PATIENCE_ROUNDS = 10.0, 4
-"""The same if answers are missing that may still come: this many usual rounds, but at least this many seconds."""
+"""Reporting delay for missing deltas: this many seconds or this many typical rounds, whichever is longer."""
 REPEAT_SECONDS, LONGEST_REPEAT_SECONDS = 30.0, 600.0
-"""Interval between reports of a run that stays blocked, initial and longest; doubled each time."""
+"""Initial and maximum interval between reports of a blocked run. The interval doubles each time."""
 
 
 @dataclass(frozen=True)
@@ -41,11 +41,11 @@ class StallReason:
 
 
 def broker_stall(broker: str, problem: str, silent_seconds: float) -> StallReason | None:
-    """Why no message gets through the broker; None if it works. silent_seconds: since an own beat came back."""
+    """Return why messages do not get through the broker, or None. `silent_seconds` is the age of the last echo."""
     if not problem and silent_seconds > ECHO_SECONDS:
         problem = (
-            f"nothing returns from the broker at {broker}, not even this syncer's own beats: the connection is cut, or "
-            "the broker hangs; the run continues once it answers"
+            f"nothing returns from the broker at {broker}, not even this syncer's own heartbeats: the connection "
+            "is down, or the broker is hung; the run continues once it responds"
         )
     return StallReason("broker", problem, SURE_SECONDS) if problem else None
 
@@ -132,7 +132,7 @@ def _unanswered(rounds: Rounds, rejections: Rejections, call: OpenCall) -> str:
         f"fragment {call.fragment} has {len(counted)} of the {rounds.settings.quorum} answers that --quorum requires, "
         f"at attempt {call.attempt}"
     )
-    failed = [f"{call.failures} merges of it gave values that are not finite"] if call.failures else []
+    failed = [f"{call.failures} of its merges produced non-finite values"] if call.failures else []
     alike: dict[str, list[str]] = {}
     for member in rounds.members.awaited():
         if member.who not in counted:
@@ -159,7 +159,7 @@ def _listed(first: str, more: Iterable[str]) -> str:
 
 
 class StallMonitor:
-    """Tracks whether the run makes progress, and when to report that. Updated once per beat."""
+    """Tracks whether the run makes progress, and when to report that. Updated once per heartbeat."""
 
     def __init__(self) -> None:
         self.text = ""
@@ -170,14 +170,18 @@ class StallMonitor:
         self._progress: object = None
         self._updated_at: float | None = None
         self._reports: Repeats | None = None
-        """On the scale of `seconds`; None while the run is not blocked."""
+        """Report schedule, in terms of `seconds`; None while the run is not blocked."""
 
     def update(self, reason: StallReason | None, progress: object, real: float) -> Event | None:
-        """Update with what the run is waiting for now; returns what to report, if anything: that the run is blocked
-        (repeated while it stays so), or makes progress again.
+        """Record what the run is waiting for.
 
-        progress: any value that changes with the run's progress. real: seconds of a clock that never stops; a time in
-        which this process was suspended counts as two beats.
+        Args:
+            reason: The current stall reason, if any.
+            progress: Any value that changes when the run makes progress.
+            real: Time in seconds. A suspension of this process counts as at most two heartbeat intervals.
+
+        Returns:
+            A `blocked` event (repeated with backoff), an `unblocked` event, or None.
         """
         passed = 0.0 if self._updated_at is None else min(real - self._updated_at, 2 * BEAT_SECONDS)
         moved, known = progress != self._progress, self._reason

@@ -1,4 +1,4 @@
-"""Holds back the first learners of a run until all of them are there. Pure.
+"""Holds back the first learners of a run until all of them have arrived. No I/O.
 
 Their number determines how long an epoch over shared data is, and a short run could otherwise finish before the second
 learner has loaded its model. Only scripts that declare a length close the gate.
@@ -11,9 +11,9 @@ from ...common.net.messages import Hello
 from ..rounds.membership import REMEMBERED, SILENCE_SECONDS
 
 EXPECTED_SECONDS = 60.0
-"""Longest wait for the number of learners that --learners or --quorum announces."""
+"""Maximum wait for the number of learners given by --learners or --quorum."""
 GATHER_SECONDS = 5.0
-"""Wait for an unknown number of learners, if the length depends on it."""
+"""How long to wait for an unknown number of learners, if the run's length depends on it."""
 
 
 def length_of(hello: Hello) -> ScriptLength:
@@ -44,8 +44,8 @@ class StartGate:
         left = patience - (now - self._first_at)
         self.is_open = left <= 0
         # The countdown changes the reason, which restarts the learner's join timeout.
-        return f"the run waits another {left:.1f} s at most for more learners; it has {count}"
+        return f"waiting up to {left:.1f} s for more learners; the run has {count}"
 
     def release(self) -> list[Hello]:
-        """Once the gate is open, take the Hellos that waited, in order of arrival."""
+        """Once the gate is open, remove and return the waiting Hellos in arrival order."""
         return [self._waiting.pop(name)[0] for name in list(self._waiting)] if self.is_open else []

@@ -1,4 +1,4 @@
-"""Protocol core of a rescue: surveys the learners, then downloads and verifies the selected copies. Pure."""
+"""Protocol core of a rescue: surveys the learners, then downloads and verifies the selected copies. No I/O."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SURVEY_SECONDS = 0.5
 GATHER_SECONDS = 3.0
 """The survey lasts until no new learner has appeared for this long."""
 LIVE_SECONDS = 3 * SILENT_BEATS * BEAT_SECONDS
-"""A learner that still hears a syncer after this long is not just remembering one that has died."""
+"""A learner that still reports a syncer after this long is hearing a live one, not remembering a dead one."""
 RETRY_SECONDS = 2.0
 DEAD_SECONDS = 10.0
 """A donor without any message for this long is replaced, if another learner has the same copy."""
@@ -74,9 +74,9 @@ class RescueCore:
         return self.decision is not None and not self._missing(self.decision)
 
     def receive(self, message: Message, now: float) -> None:
-        """Raises SettingError if the run has a live syncer."""
+        """Handle one message. Raises SettingError if the run has a live syncer."""
         if isinstance(message, Beat):
-            if self._beat not in (None, message):  # the broker repeats a dead syncer's last beat
+            if self._beat not in (None, message):  # the broker replays a dead syncer's last heartbeat
                 raise self._served("its heartbeats arrive here")
             self._beat = message
         if not isinstance(message, Alive | Hello | Inventory | Seed):

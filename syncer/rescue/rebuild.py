@@ -76,7 +76,7 @@ def rebuild(config: SyncerConfig, exclude: Collection[str], timeout_seconds: flo
         for sentence in decision.warnings():
             log.warning("rescue_warning", sentence=sentence)
         old = _archive(storage, 4 * 4 * model.plan.parameters + len(model.static))
-        checkpoints = Checkpoints(storage)  # the other one has a damaged run's checkpoint on record
+        checkpoints = Checkpoints(storage)  # the old instance remembers the damaged run's checkpoint
         epoch = checkpoints.log.start_over(above=max(epoch, decision.epoch), after=watch.last)
         held = lease.Lease(checkpoints.log, config.directory, config.lease_seconds, log.warning)
         try:
@@ -103,7 +103,9 @@ def _stored_setup(checkpoints: Checkpoints, run: str) -> Setup | None:
     if stored is not None and stored.settings.run != run:
         raise SettingError(f"{storage} holds run {stored.settings.run}, not {run}; check --run, --dir and --storage")
     if stored is None and (other := [key for key in storage.list("") if not key.startswith(own)]):
-        raise SettingError(f"{storage} holds other files, such as {other[0]}; give --storage an empty folder or prefix")
+        raise SettingError(
+            f"{storage} holds other files, such as {other[0]}; set --storage to an empty folder or prefix"
+        )
     return stored if checkpoints.is_seeded() else None  # a syncer that found nothing may have written its defaults
 
 
@@ -158,8 +160,8 @@ def _collect(
         if decision is None:
             if stored is not None and stored.with_length(setup.settings.steps) != setup:
                 raise SettingError(
-                    f"{config.storage_location} holds a run with different settings than the learners have; "
-                    "give an empty --dir or --storage"
+                    f"{config.storage_location} holds a run with different settings than the learners have; use "
+                    "an empty --dir or --storage"
                 )
             spill.check_capacity(plan, COPIES + bool(setup.settings.outer_momentum), config.directory, config.memory_gb)
         decision = core.decision
@@ -173,7 +175,9 @@ def _collect(
     try:
         model = GlobalModel.from_version_zero(plan, setup.settings, [vectors[p] for p in range(plan.P)], static)
     except Malformed as error:
-        raise SettingError(f"the learners' model is unusable ({error}); try without one, with --exclude") from error
+        raise SettingError(
+            f"the learners' model is unusable ({error}); retry with --exclude to leave out a learner"
+        ) from error
     versions = tuple(copy.version for copy in decision.copies[:-1])
     return decision, GlobalModel(plan, setup.settings, replace(model.snapshot(), versions=versions), static)
 

@@ -1,6 +1,6 @@
-"""Compares the learners' inventories and selects the copy of each fragment from which the run continues. Pure.
+"""Compare the learners' inventories and select the copy of each fragment to continue from. No I/O.
 
-No single learner is believed over others: whatever learners contradict each other on needs a strict majority.
+No single learner is trusted over the others: every disagreement requires a strict majority.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Witness:
 
     @classmethod
     def of(cls, hello: Hello, inventory: Inventory) -> Witness:
-        """Raises Malformed or SettingError if the two messages are inconsistent."""
+        """Validate a learner's Hello and Inventory. Raises Malformed or SettingError if they are inconsistent."""
         settings = RunSettings.from_map(inventory.settings)
         task = TaskSettings.from_map(inventory.task) if inventory.task else None
         copies = tuple(Copy(*row) for row in inventory.copies)
@@ -73,7 +73,7 @@ class Decision:
     outvoted: Mapping[str, str]
     """Name -> what that learner disagrees on."""
     copies: Sequence[Copy]
-    """For each fragment, and last for the static tensors."""
+    """One copy per fragment, followed by one for the static tensors."""
     epoch: int
     t: int
 
@@ -94,7 +94,7 @@ class Decision:
 
 
 def decide(witnesses: Sequence[Witness]) -> Decision:
-    """Raises SettingError if the learners disagree and only the user can tell who is right."""
+    """Select the state to continue from. Raises SettingError if the learners disagree without a majority."""
     trusted, outvoted = sorted(witnesses, key=lambda witness: witness.name), dict[str, str]()
 
     def vote(voters: Sequence[Witness], key: Callable[[Witness], Hashable], what: str) -> None:

@@ -34,7 +34,7 @@ class LinkEstimate:
     def __init__(self) -> None:
         self.rtt_seconds = self.seconds_per_parameter = 0.0
         self.jitter_seconds = 0.0
-        """How much longer than predicted the second slowest recent upload took."""
+        """How much longer than predicted the second-slowest recent upload took."""
         self.bytes_per_second = 0.0
         """For display. It keeps its value while uploads are too short to time."""
         self.last_call_at = float("-inf")

@@ -1,6 +1,6 @@
-"""Journal of the rounds: every input of the round machine is an event, written to the tape with its result.
+"""The event journal: every input to the round state machine is an event, recorded on the tape with its result.
 
-A replay applies the same events to new Rounds and compares the results.
+A replay applies the same events to a new `Rounds` and compares the results.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ REPORTED = (
 
 @dataclass(frozen=True)
 class RoundEvent:
-    """One input of the rounds. A subclass with its own `what` adds one: `EVENTS` lists all."""
+    """One input to the rounds. Every direct subclass is registered in `EVENTS` under its `what`."""
 
     what: ClassVar[str]
 
     def apply(self, rounds: Rounds) -> Any:
-        """Change the rounds; returns what they answer."""
+        """Apply the event to `rounds` and return the result."""
 
     def row(self) -> Row:
-        """The event's fields in a journal."""
+        """Return the event's fields for the journal."""
         return {f.name: getattr(self, f.name) for f in fields(self)}
 
     @classmethod
@@ -56,19 +56,19 @@ class RoundEvent:
         return cls(**{f.name: row[f.name] for f in fields(cls)})
 
     def decided(self, result: Any) -> Row:
-        """What `apply` returned, as far as a replay compares it."""
+        """Return the part of `apply`'s result that a replay compares."""
         del result
         return {}
 
 
 @dataclass(frozen=True)
 class Begin(RoundEvent):
-    """State with which the rounds begin."""
+    """The initial state of the rounds."""
 
     what = "begin"
     versions: Sequence[int]
     resumed: Row | None
-    """Rounds.to_json of a run that continues."""
+    """`Rounds.to_json` of a resumed run."""
     at: float = 0.0
 
     def apply(self, rounds: Rounds) -> None:
@@ -121,7 +121,7 @@ class Leave(RoundEvent):
 
 @dataclass(frozen=True)
 class Forget(RoundEvent):
-    """Members that ended long ago are removed."""
+    """Remove members that exited long ago."""
 
     what = "forget"
 
@@ -200,7 +200,7 @@ class Commit(RoundEvent):
 
 @dataclass(frozen=True)
 class Failed(RoundEvent):
-    """The merge of this slot's call gave values that are not finite."""
+    """The merge of this slot's call produced non-finite values."""
 
     what = "failed"
     at: float
@@ -278,7 +278,7 @@ EVENTS: dict[str, type[RoundEvent]] = {event.what: event for event in RoundEvent
 
 
 def _row_of(action: Action) -> list[Any]:
-    """An action as a list in a journal: its kind and its subject."""
+    """Serialize an action for the journal as a list of its kind and subject."""
     match action:
         case Called(call):
             return [
@@ -303,7 +303,7 @@ def _row_of(action: Action) -> list[Any]:
 def open_tape(
     folder: Path | None, settings: RunSettings, parameters: Sequence[int], *, epoch: int, **head: Any
 ) -> JournalWriter | None:
-    """The syncer's file in the tape `folder`; None without a folder. TapeError if it cannot be written there."""
+    """Open the syncer's file in the tape `folder`, or return None without a folder. Raises TapeError."""
     if folder is None:
         return None
     return JournalWriter(
@@ -330,9 +330,15 @@ class ReplayedRounds:
             raise TapeError(f"{file.path} is not a tape of this version: {wrong}") from wrong
 
     def take(self, number: int, row: Row, change: Callable[[RoundEvent], RoundEvent] = lambda event: event) -> Any:
-        """Replay one event; returns its result. TapeError if it is invalid, or the decisions differ.
+        """Replay one event and return its result.
 
-        number: of the line, for messages. change: for example adds the decoded delta to an answer.
+        Args:
+            number: Line number, for error messages.
+            row: The recorded event.
+            change: Transforms the event first, for example to attach the decoded delta to an answer.
+
+        Raises:
+            TapeError: The event is invalid, or the decisions differ from the tape.
         """
         try:
             event = change(EVENTS[row["what"]].from_row(row))

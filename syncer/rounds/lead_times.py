@@ -22,10 +22,11 @@ STEP_MARGIN = 1.05
 RESOLUTION_STEPS = 0.5
 """Leads are multiples of this, so that similar learners share one call message."""
 PACE_SHARE = 0.3
-"""Rounds keep their pace as long as this share of the compute can. At one half, one of two equal learners could slow
-the run without limit; at any other simple fraction, step noise would decide."""
+"""Rounds keep their pace as long as this share of the compute can keep up. At 1/2, either of two equal learners could
+slow the run without limit; at any other simple fraction, step noise would decide.
+"""
 SIMILAR_LINKS = 2.0
-"""Uplinks at most this much slower than the needed one set the pace; only slower ones send a subset."""
+"""Uplinks up to this factor slower than the required one set the pace. Slower ones send a subset of fragments."""
 MIN_LAST_WAIT_SECONDS = 2.0
 """Lower bound of the wait in the last rounds, for runs whose cycles are shorter than the scheduling noise."""
 MISSED_CALLS = 5
@@ -44,7 +45,7 @@ class RoundPlan:
     """Deltas are expected between `transit` and `response` after the round begins."""
     leads: dict[Who, float] = field(default_factory=dict)
     horizon: float = 0.0
-    """The most that any learner needs beyond `transit`. The next round opens this long before it begins."""
+    """The most extra time that any learner needs beyond `transit`. The next round opens this long before it begins."""
     skipped: set[Who] = field(default_factory=set)
     """Learners that are not called, because their links cannot deliver this fragment in time."""
     optional: set[Who] = field(default_factory=set)

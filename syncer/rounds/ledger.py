@@ -1,8 +1,9 @@
-"""Ledger of tokens: reported = merged + pending + lost, in integers, for every fragment.
+"""The token ledger, which maintains reported = merged + pending + lost for every fragment, in integers.
 
-Kept per (learner, incarnation, fragment) from the half-open interval [from, to) of the learner's cumulative counter in
-each Delta. An interval that begins before the end of the last merged one would count progress twice and is rejected; a
-gap between them is progress that an adoption overwrote, and is lost. Totals weight fragments by their parameters.
+Entries are kept per (learner, incarnation, fragment). Each Delta covers a half-open interval [from, to) of the
+learner's cumulative token counter. An interval that overlaps the last merged one would count progress twice and is
+rejected. A gap between the two is progress that an adoption overwrote, and counts as lost. Totals weight fragments by
+their parameter counts.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any
 from ...common.net.messages import Who
 
 FORGOTTEN = "(forgotten)"
-"""Not a valid learner name: the key for the sum of all learners that ended long ago and are no longer listed."""
+"""Key for the sum over all learners that are no longer listed. It is not a valid learner name."""
 
 
 @dataclass(frozen=True)
@@ -49,10 +50,12 @@ class _TokenCounters:
 
 
 class Ledger:
-    """Token counters of all current incarnations, and one closed sum per name for those that ended.
+    """Token counters for each current incarnation, and one closed sum per name for past incarnations.
 
-    `parameters` are the fragments' sizes: the weights of the totals. Memory is O(names x fragments), whatever the
-    number of restarts; `forget` bounds the number of names.
+    Memory is O(names x fragments) regardless of the number of restarts; `forget` bounds the number of names.
+
+    Args:
+        parameters: Number of parameters in each fragment, used to weight the totals.
     """
 
     def __init__(self, parameters: Sequence[int]) -> None:
@@ -61,7 +64,7 @@ class Ledger:
         self._closed: dict[str, TokenAccount] = {}
 
     def report(self, who: Who, tokens: int) -> None:
-        """The learner reports `tokens` processed since its start; less than before changes nothing."""
+        """Record a learner's cumulative token count. A lower count than before is ignored."""
         counters = self._counters(who)
         counters.reported = max(counters.reported, tokens)
 
@@ -91,7 +94,7 @@ class Ledger:
                 counters.overwritten[fragment] = counters.reported
 
     def close(self, who: Who) -> None:
-        """This incarnation has ended: its pending tokens are lost, and its counters join its name's closed sum."""
+        """Close an incarnation: count its pending tokens as lost, and add its counters to its name's closed sum."""
         if who in self._open:
             self._closed[who[0]] = self._closed.get(who[0], TokenAccount()) + self._sum(self._open.pop(who), ended=True)
 
@@ -109,7 +112,7 @@ class Ledger:
         return self._counters(who).pending(fragment)
 
     def account(self, name: str) -> TokenAccount:
-        """All incarnations of `name` together."""
+        """Return the sum over all incarnations of `name`."""
         return sum(
             (self._sum(b) for w, b in self._open.items() if w[0] == name), self._closed.get(name, TokenAccount())
         )

@@ -1,10 +1,11 @@
-"""Membership of learners: their states, last reports, and lifetime counters. Pure: the time is an argument, in seconds
-of the syncer's steady clock.
+"""Learner membership: states, last reports and lifetime counters.
 
-hello -> (wait | refused | joined) -> live <-> stalled (alive, but no steps)
-silent for 3 beats -> lost, and live again at its next report
-goodbye -> left
-restart of the syncer -> lost, and live again at its next hello
+No I/O: the caller passes the time, in seconds on the syncer's steady clock.
+
+    hello -> (wait | refused | joined) -> live <-> stalled (alive, but no steps)
+    3 missed heartbeats -> lost, and live again at its next report
+    goodbye -> left
+    restart of the syncer -> lost, and live again at its next hello
 """
 
 from __future__ import annotations
@@ -37,15 +38,16 @@ Sums = dict[str, Any]
 
 @dataclass
 class LifetimeCounters:
-    """Counters of each name over all its incarnations: a sum of those that ended, and the present one's last report.
-    Memory: O(names).
+    """Counters per name across all incarnations: the sum for past ones, plus the current one's last report.
+
+    Memory is O(names).
     """
 
     _ended: dict[str, Sums] = field(default_factory=dict)
     _present: dict[str, tuple[int, Sums]] = field(default_factory=dict)
 
     def report(self, alive: Alive) -> None:
-        """Take the newest report of `alive.name`. If it is of another incarnation, the previous one has ended."""
+        """Record a report. A new incarnation implies that the previous one has exited."""
         incarnation, before = self._present.get(alive.name, (alive.incarnation, _NOTHING))
         row = {name: getattr(alive, name) for name in SUMMED}
         if incarnation != alive.incarnation:
@@ -55,7 +57,7 @@ class LifetimeCounters:
         self._present[alive.name] = (alive.incarnation, row)
 
     def reached(self, who: Who, local_steps: int) -> None:
-        """Take the steps stated by an answer of `who`, which may exceed its last report."""
+        """Record the step count stated by a delta, which may exceed the learner's last report."""
         incarnation, row = self._present.get(who[0], (None, _NOTHING))
         if incarnation == who[1]:
             row["local_steps"] = max(row["local_steps"], local_steps)
@@ -94,21 +96,21 @@ SILENCE_SECONDS = SILENT_BEATS * BEAT_SECONDS
 STALL_FACTOR = 10
 """A learner is stalled after this many of its usual step times without a step, but not before SILENCE_SECONDS."""
 PACE_FACTOR, SPARE_STEPS = 2, 2
-"""Since its last report a learner can credibly have worked at this factor of its pace, plus this number of steps."""
+"""Since its last report, a learner may plausibly have worked at this multiple of its pace, plus this many steps."""
 MAX_WEIGHT = 16
 """In the run's clock, a learner counts for at most this many median learners."""
 STEP_SECONDS_FLOOR, UNCONFIRMED_STEP_SECONDS, MAX_RTT_SECONDS = 1e-6, 1e-3, 30.0
-"""Limits of plausible reports."""
+"""Bounds on plausible reported values."""
 REMEMBERED = 256
 """Maximum number of names that left or were lost and are still listed; the oldest are forgotten first."""
 
 
 RESET_AFTER = 3
-"""Consecutive answers rejected for their content after which a learner is reset by keyframes."""
+"""Consecutive deltas rejected for their content after which a learner is reset from keyframes."""
 RESET_SECONDS = 5.0
-"""Time for a reset before it is commanded again."""
+"""Minimum interval between resets of one learner."""
 CONTENT_REASONS = frozenset({"nonfinite", "norm", "scale", "code", "size", "stale"})
-"""Reasons that concern the content of an answer; a late or repeated answer is no fault."""
+"""Rejection reasons that concern a delta's content. A late or duplicate delta is not the learner's fault."""
 
 
 @dataclass
@@ -170,7 +172,7 @@ class Member:
 
     @property
     def step_seconds(self) -> float:
-        """Its EMA of an inner step in seconds; 0 until one step after its join was timed."""
+        """EMA of its inner step time in seconds; 0 until it has timed a step after joining."""
         return self.alive.step_seconds if self.alive else 0.0
 
     @property
@@ -179,9 +181,7 @@ class Member:
 
     @property
     def credible_tokens(self) -> int:
-        """Upper bound of its token counter until its next report or loss: the reported tokens, and those of that time
-        at PACE_FACTOR times its pace.
-        """
+        """Upper bound on its token counter until it reports again or times out, assuming PACE_FACTOR times its pace."""
         alive = self.alive
         if alive is None or not alive.local_steps:
             return 0
@@ -204,7 +204,7 @@ def compute_weights(members: Sequence[Member]) -> list[float]:
 
 @dataclass
 class Membership:
-    """All members by name, and the incarnations that wait for a name in use."""
+    """All members by name, and the incarnations that are waiting for a name to become free."""
 
     by_name: dict[str, Member] = field(default_factory=dict)
     counters: LifetimeCounters = field(default_factory=LifetimeCounters)
@@ -216,7 +216,7 @@ class Membership:
         return member if member is not None and member.incarnation == who[1] else None
 
     def live(self) -> list[Member]:
-        """Members that sent a message within 3 beats, sorted by name, including stalled ones."""
+        """Return the members heard within 3 heartbeat intervals, including stalled ones, sorted by name."""
         return [m for _, m in sorted(self.by_name.items()) if m.state in ("live", "stalled")]
 
     def awaited(self) -> list[Member]:
@@ -224,10 +224,10 @@ class Membership:
         return [m for m in self.live() if m.state == "live" and (m.step_seconds > 0 or m.is_idle) and not m.leaving]
 
     def admit(self, name: str, incarnation: int, now: float) -> Literal["welcome", "wait", "refused"]:
-        """Whether this incarnation may use `name`. A name becomes free when its holder is silent for 3 beats.
+        """Decide whether this incarnation may use `name`, which becomes free after 3 missed heartbeats.
 
-        It is refused if the holder is heard 3 beats after the first Hello: what arrives earlier may be the last words
-        of a learner that died, on a slow path. The successor of a leaving holder waits instead.
+        The incarnation is refused only if the holder is still heard 3 heartbeat intervals after the first Hello, since
+        earlier messages may be delayed ones from a dead learner. The successor of a leaving holder waits instead.
         """
         holder = self.by_name.get(name)
         free = holder is None or holder.incarnation == incarnation or holder.state in ("left", "lost")
@@ -243,7 +243,7 @@ class Membership:
         return "refused" if holder.heard_at - since >= SILENCE_SECONDS and not holder.leaving else "wait"
 
     def join(self, name: str, incarnation: int, now: float) -> Member:
-        """Add a member, or return it if it is one. Another incarnation of the name is no longer a member."""
+        """Add a member or return the existing one, replacing any other incarnation of the name."""
         member = self.by_name.get(name)
         if member is not None and member.incarnation == incarnation:
             member.heard_at, member.state = now, "live"
@@ -254,7 +254,7 @@ class Membership:
         return member
 
     def alive(self, alive: Alive, now: float) -> Member | None:
-        """Take a report; None if the sender is not a member. A lost member that reports is live again."""
+        """Record a report and return its sender, or None for a non-member. A lost member becomes live again."""
         member = self.get(alive.who)
         if member is None or member.state == "left":
             return None
@@ -276,7 +276,7 @@ class Membership:
         return member
 
     def leave(self, who: Who, local_steps: int = 0, tokens: int = 0) -> None:
-        """A member left; its last counters."""
+        """Mark a member as left and record its final counters."""
         member = self.get(who)
         if member is not None:
             member.state = "left"
@@ -285,14 +285,14 @@ class Membership:
                 self.counters.report(member.alive)
 
     def silent(self, now: float) -> list[Member]:
-        """Mark silent members as lost; returns those that became lost now."""
+        """Mark silent members as lost, and return the newly lost ones."""
         gone = [m for m in self.live() if now - m.heard_at >= SILENCE_SECONDS]
         for member in gone:
             member.state = "lost"
         return gone
 
     def forget_oldest(self) -> list[Member]:
-        """Remove the oldest members that ended, beyond REMEMBERED; returns them."""
+        """Remove and return the oldest former members in excess of REMEMBERED."""
         ended = sorted((m for m in self.by_name.values() if m.state in ("left", "lost")), key=lambda m: m.heard_at)
         removed = ended[: max(0, len(ended) - REMEMBERED)]
         for member in removed:

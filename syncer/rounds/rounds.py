@@ -1,21 +1,22 @@
-"""Rounds: when a fragment is called, which answers count, when a round closes (arXiv 2604.21428, section 3, and its
-quorum and grace window). Pure: no socket, no clock.
+"""The round state machine: when a fragment is called, which answers count, and when a round closes.
 
-The caller (the syncer's loop, a simulator, a test) passes the time and carries out the actions:
+It implements the syncer's schedule, quorum and grace window (arXiv 2604.21428, algorithm 2 and section 3.2) without
+sockets or clocks. The caller (the syncer's loop, a simulator or a test) passes the time in seconds and executes the
+actions:
 
     join(...), alive(...), left(...), answer(...)   members join, report and leave; answers arrive
     tick(now)   -> [Called, ClosedRound, Unmet, Lost, Drained]
-    merged(...) / failed(...)   the result of a ClosedRound, which may take its time elsewhere
+    merged(...) / failed(...)   the result of a ClosedRound, which may be computed asynchronously
 
-The state is a function of these calls alone: replaying a journal of them takes the same decisions.
+The state depends only on these calls, so replaying a journal of them reproduces every decision.
 
-A round opens, calls its far and slow learners (lead_times.py), begins by calling the rest, closes, and is merged. A
-fragment has one round at a time. At the end of the run every fragment is called once more, without lead times.
+A round opens, calls its distant and slow learners (lead_times.py), begins by calling the rest, closes, and is merged. A
+fragment has one round at a time. At the end of the run, every fragment is called once more, without lead times. The
+last deltas of a leaving learner are held for each fragment's next merge, and do not count toward the quorum.
 
-The last deltas of a learner that leaves are held for each fragment's next merge. They do not count toward the quorum.
-
-Learners train through an outage of the syncer or its storage, and a merge overwrites the work of those that miss it. So
-after a restart no round opens until the learners are back, and each fragment's first round has a longer grace window.
+Learners keep training through an outage of the syncer or its storage, and a merge overwrites the work of those that
+miss it. After a restart, therefore, no round opens until the learners are back, and each fragment's first round has a
+longer grace window.
 """
 
 from __future__ import annotations
@@ -40,24 +41,26 @@ from .membership import SILENCE_SECONDS, Member, Membership
 from .types import Action, Called, ClosedRound, Contribution, Drained, Lost, OpenCall, Unmet
 
 FIRST_STEP_PATIENCE_SECONDS = 60.0
-"""How long after its join a learner may be without a timed step before that is reported."""
+"""How long a learner may go without a timed step after joining before this is reported."""
 START_SECONDS = 10.0
 """Once one learner has timed a step, the first round waits at most this long for the others to do so."""
 FAILED_MERGES = 8
-"""Consecutive unusable merges of one call after which the run has diverged."""
+"""Consecutive failed merges of one call after which the run counts as diverged."""
 GRACE_SPREAD = 2.0
-"""The grace window considers learners whose step takes at most this factor of the typical one."""
+"""The grace window only considers learners whose step time is at most this multiple of the typical one."""
 JITTER_STEPS = 0.25
 """With lead times, a round accepts deltas for at least this many steps after they are due."""
 DRAIN_SECONDS, DRAIN_ATTEMPTS = 30.0, 4
-"""Time, and number of usual attempts, for which the last calls of a run may stay below the quorum before they are given
-up: the longer of the two."""
+"""A run's last calls are abandoned after this many seconds or typical attempts below the quorum, whichever is longer.
+"""
 CLOCK_SLEW = 2.0
-"""Largest factor by which the length of a global step changes in one second, and the stretch in one round."""
+"""Maximum factor by which the global step time may change per second, and the stretch per round."""
 HORIZON_GROWTH = 0.05
 """Share of an interval by which a round may be postponed to make room for longer lead times."""
 MAX_HELD_INT4, MAX_HELD_DECODED = 16, 2
-"""Most last deltas held per fragment. Only int4 deltas stay encoded, so the other codecs need far more memory."""
+"""Maximum number of last deltas held per fragment. Only int4 deltas stay encoded, so the other codecs need far more
+memory.
+"""
 RECONNECT_SECONDS = 8.0
 """How long a restarted syncer waits for the next of the learners that were live before."""
 OUTAGE_SECONDS, OUTAGE_LATENCIES = 3.0, 3
@@ -77,7 +80,13 @@ def about_to_begin(member: Member, now: float) -> bool:
 
 
 class Rounds:
-    """State of all rounds of a run. `parameters`: elements of each fragment."""
+    """The state of all rounds of a run.
+
+    Args:
+        settings: The run's settings, which supply the paper's H, K, tau and gamma.
+        parameters: Number of parameters in each of the P fragments.
+        epoch: The syncer's epoch.
+    """
 
     def __init__(self, settings: RunSettings, parameters: Sequence[int], epoch: int) -> None:
         P = len(parameters)
@@ -96,12 +105,13 @@ class Rounds:
         self.slot = 0
         """The next slot to open."""
         self.t = 0
-        self.xi_quorum, self.xi_sync, self.xi_answer = (Ema(share=0.25) for _ in range(3))  # the paper gives no share
-        """Seconds from a call to its quorum, of a merge, and from an attempt to its quorum."""
+        # the paper does not state its EMA factor
+        self.xi_quorum, self.xi_sync, self.xi_answer = (Ema(share=0.25) for _ in range(3))
+        """EMAs in seconds: from a call to its quorum, the duration of a merge, and from an attempt to its quorum."""
         self.xi_log = Ema(share=0.25)
         """Seconds from the end of a merge until it is durable."""
         self._log_latencies: deque[float] = deque(maxlen=32)
-        """The latest of these times, without the limit of MAX_LOG_SHARE."""
+        """Recent log latencies, not capped by MAX_LOG_SHARE."""
         self.sizes = list(parameters)
         self._slot_at: float | None = None
         """When the newest round begins."""
@@ -112,15 +122,15 @@ class Rounds:
         self._step_seconds = self._clock_set_at = 0.0
         self._first_timed_at = math.inf
         self._clock_settles_at = math.inf
-        """Until then the clock may jump, because the first reports have not been checked yet."""
+        """The clock may jump until this time, because the first reports have not been verified yet."""
         self._drain_at: float | None = None
         self._drained: set[int] = set()
         self._crowded = False
-        """Some of the last calls wait because a beat cannot name more."""
+        """Whether some of the last calls are waiting because a heartbeat cannot list more."""
         self._retired: set[Who] = set()
         self._forgotten: set[str] = set()
         self.paused = False
-        """Open no more slots: the syncer is about to stop."""
+        """Whether new slots are suspended because the syncer is stopping."""
         self.starters, self.passes_per_step = 0, 0.0
         """Learners at the start of a run that counts its pacer's steps (length.py); 0 = global steps are timed."""
         self.pacer: Member | None = None
@@ -131,7 +141,7 @@ class Rounds:
         self._after_outage: set[int] = set()
         """Fragments that have not been called since an outage."""
         self._patient_until = -math.inf
-        """Until then, their rounds also wait for stalled and optional learners."""
+        """Until this time, rounds after an outage also wait for stalled and optional learners."""
         self._merged_slot = -1
 
     # --- length ------------------------------------------------------------------------------------------------------
@@ -140,7 +150,7 @@ class Rounds:
         self.starters, self.passes_per_step = starters, passes_per_step
 
     def end(self, now: float, early_because: str = "") -> None:
-        """Begin the last rounds, unless they have begun."""
+        """Start the last rounds, unless they have already started."""
         if self.state == "running":
             self.t = self.step(now) if early_because else self.settings.steps
             self.ended_early = early_because if self.t < self.settings.steps else ""
@@ -161,7 +171,7 @@ class Rounds:
 
     # --- members -----------------------------------------------------------------------------------------------------
     def join(self, name: str, incarnation: int, now: float) -> Member:
-        """Add a learner, or return it if it is a member. All other incarnations of its name have ended."""
+        """Add a learner or return the existing member, and retire all other incarnations of its name."""
         if self.members.get((name, incarnation)) is None:
             self.returning.discard(name)
         elif name in self.returning and self.members.by_name[name].is_restored:
@@ -173,7 +183,7 @@ class Rounds:
         return member
 
     def alive(self, alive: Alive, now: float) -> Member | None:
-        """Take a report; None if the sender is not a member."""
+        """Record a report and return its sender, or None if the sender is not a member."""
         member = self.members.alive(alive, now)
         if member is not None:
             if member.name in self.returning:
@@ -187,7 +197,7 @@ class Rounds:
         return member
 
     def left(self, who: Who, local_steps: int, tokens: int) -> None:
-        """A learner left; its last counters."""
+        """Record that a learner left, with its final counters."""
         self.ledger.report(who, tokens)
         self.members.leave(who, local_steps, tokens)
         self._retired.add(who)
@@ -200,7 +210,7 @@ class Rounds:
             call.follows_outage = True
 
     def forget_oldest(self) -> list[Member]:
-        """Remove the oldest members that ended, beyond the limit; only their share of the totals is kept."""
+        """Remove and return the oldest former members beyond the limit, keeping only their share of the totals."""
         gone = [] if self.returning else self.members.forget_oldest()
         self._retired |= {member.who for member in gone}
         self._forgotten |= {member.name for member in gone}
@@ -208,7 +218,7 @@ class Rounds:
 
     # --- answers -----------------------------------------------------------------------------------------------------
     def refusal(self, answer: Contribution) -> str:
-        """Why the answer would be rejected now, as one word; '' if it would be accepted. Changes nothing."""
+        """Return the keyword for why `answer` would be rejected, or '' if it would be accepted. No side effects."""
         call, member = self.calls.get(answer.fragment), self.members.get(answer.who)
         if member is None or member.state == "left":
             return "stranger"
@@ -218,7 +228,7 @@ class Rounds:
             return "late"
         if answer.attempt != call.attempt:
             return "attempt"
-        known = call.answers.get(answer.who)  # a credible answer replaces a forged one, which could block it otherwise
+        known = call.answers.get(answer.who)  # a credible answer replaces a forged one, which could otherwise block it
         if known is not None and (self.counts(known) or not self.counts(answer)):
             return "duplicate"
         if not call.version - MAX_LAG <= answer.base_version <= call.version:
@@ -251,8 +261,10 @@ class Rounds:
         return is_new and p not in self._drained and self.ledger.accepts(delta.who, p, delta.tokens_from)
 
     def answer(self, answer: Contribution) -> str:
-        """Accept a complete answer; returns '' or why it is rejected. It counts unless it covers more work than its
-        learner's reports allow; an answer that counts is itself a report of that work.
+        """Add a complete answer to its round, and return '' or the keyword for its rejection.
+
+        An accepted answer counts unless it claims more work than its learner's reports allow. An answer that counts
+        also serves as a report of that work.
         """
         reason = self.refusal(answer)
         if not reason:
@@ -267,14 +279,14 @@ class Rounds:
         return reason
 
     def counts(self, answer: Contribution) -> bool:
-        """Whether the learner can have done the work that the answer covers, by its last report."""
+        """Whether the work that `answer` claims is plausible given the learner's last report."""
         member = self.members.get(answer.who)
         credible = 0 if member is None else member.credible_tokens
         return answer.tokens_to <= max(credible, self.ledger.reported(answer.who))
 
     # --- time --------------------------------------------------------------------------------------------------------
     def tick(self, now: float) -> list[Action]:
-        """All actions due at `now`, in the order in which they must be carried out."""
+        """Advance to `now` and return the actions that are due, in execution order."""
         actions: list[Action] = [Lost(member) for member in self.members.silent(now)]
         if self.returning and now >= self._return_by:
             actions += [Lost(self.members.by_name[name]) for name in sorted(self.returning)]
@@ -297,7 +309,7 @@ class Rounds:
 
     @property
     def step_seconds(self) -> float:
-        """Length of a global step; 0 while no learner is training."""
+        """Duration of a global step in seconds; 0 while no learner is training."""
         return self._step_seconds if self.may_answer() else 0.0
 
     def _set_clock(self, now: float) -> None:
@@ -310,7 +322,7 @@ class Rounds:
         self._step_seconds, self._clock_set_at = target or current, now
 
     def next_deadline(self, now: float) -> float:
-        """The latest time for the next tick() if no message arrives; now + 1 s at most."""
+        """Return when the next `tick` is due if no message arrives; at most 1 s after `now`."""
         usual = self.attempt_seconds()
         calls = [call for call in self.calls.values() if call.merge is None]
         times = [c.retry_at(usual) if c.closes_at is None else c.closes_at for c in calls]
@@ -322,7 +334,7 @@ class Rounds:
         return max(now, min(times))
 
     def step(self, now: float) -> int:
-        """The global step t at `now`. Between two slots it follows the typical learner; it never decreases."""
+        """Return the global step t at `now`. It follows the typical learner between slots and never decreases."""
         if self.state == "running" and not self.starters and self.slot and self._slot_at is not None:
             base, interval = self.schedule.step_of(self.slot - 1), self._interval()
             ahead = (now - self._slot_at) / interval * self.schedule.steps_between
@@ -331,7 +343,7 @@ class Rounds:
         return self.t
 
     def may_answer(self) -> int:
-        """Number of learners that can answer now; below the quorum nothing is merged."""
+        """Return the number of learners that can answer. Nothing is merged while this is below the quorum K."""
         return len(self.members.awaited())
 
     def hopeless(self) -> bool:
@@ -340,7 +352,7 @@ class Rounds:
 
     # --- results of merges -------------------------------------------------------------------------------------------
     def merge_of(self, slot: int) -> ClosedRound:
-        """The merge under way for this slot's call. LookupError if there is none."""
+        """Return the merge in flight for this slot's call. Raises LookupError if there is none."""
         return {call.slot: call.merge for call in self.calls.values() if call.merge is not None}[slot]
 
     @property
@@ -349,7 +361,13 @@ class Rounds:
         return max(OUTAGE_SECONDS, OUTAGE_LATENCIES * median_low(self._log_latencies or [0.0]))
 
     def merged(self, slot: int, seconds: float, log_seconds: float = 0.0) -> None:
-        """The merge of this slot's call is durable: book its intervals and close the call."""
+        """Record that this slot's merge is durable: enter its intervals in the ledger and close the call.
+
+        Args:
+            slot: The call's slot.
+            seconds: Time taken to compute the merge, which feeds xi_sync in equation 3.
+            log_seconds: Time from the end of the merge until it was durable.
+        """
         merge = self.merge_of(slot)
         call = merge.call
         self._book(merge)
@@ -365,7 +383,7 @@ class Rounds:
             self._drain_at = None
         self._log_latencies.append(log_seconds)
         del self.calls[call.fragment]
-        call.merge = None  # else both would hold each other, and the deltas, until the next garbage collection
+        call.merge = None  # break the reference cycle, which would keep the deltas alive
         self.held[call.fragment] = {name: a for name, a in self.held[call.fragment].items() if self._is_mergeable(a)}
 
     def _book(self, merge: ClosedRound) -> None:
@@ -379,20 +397,20 @@ class Rounds:
             self._drained.add(call.fragment)
 
     def failed(self, slot: int, now: float) -> Called:
-        """The merge was unusable: repeat the call with new captures. Diverged after FAILED_MERGES in a row."""
+        """Repeat a call whose merge failed. Raises Diverged after FAILED_MERGES consecutive failures."""
         call = self.merge_of(slot).call
         call.failures += 1
         self.held[call.fragment].clear()  # one of them may be the cause
         if call.failures >= FAILED_MERGES:
             raise Diverged(
-                f"run {self.settings.run} has diverged: merging fragment {call.fragment} gave values that are "
-                f"not finite {FAILED_MERGES} times in a row; the last good state is saved; begin a new run (--init "
+                f"run {self.settings.run} has diverged: merging fragment {call.fragment} produced non-finite "
+                f"values {FAILED_MERGES} times in a row; the last good state is saved; start a new run (--init "
                 "continues from its model) with a lower --outer-lr or --outer-momentum"
             )
         return self._attempt_again(call, now, call.patience)
 
     def wire_calls(self) -> tuple[Call, ...]:
-        """All calls that accept answers, as messages, by slot."""
+        """Return the calls that accept answers, as messages ordered by slot."""
         calls = sorted(self.calls.values(), key=lambda c: c.slot)
         return tuple(self.wire_call(call) for call in calls if call.merge is None)
 
@@ -498,8 +516,10 @@ class Rounds:
         return Called(call)
 
     def attempt_seconds(self) -> float:
-        """Duration of an attempt: H / P typical steps, but enough for each awaited learner to reach a step boundary,
-        and twice the usual time of answers: on a slow path all answers would otherwise arrive after the next attempt
+        """Return the timeout of one attempt, in seconds.
+
+        It is H / P typical steps, but long enough for every awaited learner to reach a step boundary, and at least
+        twice the usual response time. Otherwise, on a slow link, every answer would arrive after the next attempt
         began.
         """
         typical = self.step_seconds
@@ -508,11 +528,11 @@ class Rounds:
         return max(self.schedule.steps_between * typical, 2 * slowest, usual, 0.05) if typical else 1.0
 
     def _interval(self) -> float:
-        """Seconds between the beginnings of two rounds: H / P global steps, stretched if most uplinks are too thin."""
+        """Seconds between the beginnings of two rounds: H / P global steps, stretched if most uplinks are too slow."""
         return self.schedule.steps_between * self._step_seconds * self._plan.stretch
 
     def _opens_at(self, now: float) -> float | None:
-        """Time at which the next slot opens; None while it waits for anything but time."""
+        """Return when the next slot opens, or None while it is waiting for something other than time."""
         if self.state != "running" or self.paused or self.returning or self.may_answer() < self.settings.quorum:
             return None
         horizon, interval = self._plan.horizon, self._interval()
@@ -582,7 +602,7 @@ class Rounds:
 
     def _drain(self, now: float) -> Iterator[Action]:
         waiting = [p for p in range(self.schedule.P) if p not in self._drained and p not in self.calls]
-        most = max(self.tau, most_calls(self.schedule.P, len(self.members.by_name)))  # the limit of one beat
+        most = max(self.tau, most_calls(self.schedule.P, len(self.members.by_name)))  # what one heartbeat can list
         room = max(0, most - len(self.calls))
         if self._drain_at is None or (waiting and room and self._crowded):
             self._drain_at = now  # calls that waited for room get as much time as the first ones
@@ -684,9 +704,18 @@ class Schedule:
 def grace_seconds(
     *, tau: int, step: float, quorum: float | None, sync: float | None, gamma: float, limit: float
 ) -> float:
-    """Seconds that a round waits for further answers after its quorum (arXiv 2604.21428, equation 3).
+    """Return how many seconds a round waits for more answers after its quorum (arXiv 2604.21428, equation 3).
 
-    gamma (tau xi_step - xi_quorum - xi_sync), at least 0 and at most `limit`; `limit` until all three are known.
+    Args:
+        tau: Overlap, in steps.
+        step: xi_step, the step time in seconds; 0 if unknown.
+        quorum: xi_quorum, the seconds needed to reach the quorum; None if unknown.
+        sync: xi_sync, the seconds needed to synchronize a fragment; None if unknown.
+        gamma: Fraction of the slack to use.
+        limit: Maximum result, in seconds.
+
+    Returns:
+        gamma * (tau * xi_step - xi_quorum - xi_sync), clamped to [0, limit]; `limit` while any term is unknown.
     """
     if quorum is None or sync is None or step <= 0:
         return limit

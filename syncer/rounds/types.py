@@ -30,7 +30,7 @@ class Contribution:
 
     @classmethod
     def announced(cls, delta: Delta) -> Contribution:
-        """What the header of a Delta says, without its payload."""
+        """Create a contribution from a Delta's header, without its payload."""
         return cls(who=delta.who, **{name: getattr(delta, name) for name in COVERED})
 
     @property
@@ -53,7 +53,7 @@ COVERED = tuple(f.name for f in fields(Contribution) if f.name not in ("who", "o
 
 @dataclass
 class OpenCall:
-    """A call from its opening until its merge is done, with the answers to its present attempt."""
+    """A call from its opening until it is merged, with the answers to its current attempt."""
 
     slot: int
     t: int
@@ -67,7 +67,8 @@ class OpenCall:
     attempt: int = 1
     attempt_at: float = 0.0
     patience: float = 1.0
-    """Duration of this attempt, as a multiple of the usual one. Doubled at each attempt: answers may only be late."""
+    """Timeout of this attempt as a multiple of the usual one. It doubles per attempt, since answers may just be late.
+    """
     answers: dict[Who, Contribution] = field(default_factory=dict)
     quorum_at: float | None = None
     closes_at: float | None = None
@@ -76,9 +77,9 @@ class OpenCall:
     follows_outage: bool = False
     """The fragment's first round after an outage. A learner that misses it loses all its work of that time."""
     failures: int = 0
-    """Unusable merges of it."""
+    """Number of failed merges."""
     merge: ClosedRound | None = None
-    """The merge under way; the call accepts no answers meanwhile."""
+    """The merge in flight; the call accepts no answers meanwhile."""
 
     def release(self, now: float) -> bool:
         """Stop deferring the learners whose turn has come, and return whether there were any."""
@@ -100,8 +101,9 @@ class Called:
 
 @dataclass(frozen=True)
 class ClosedRound:
-    """Merge these answers, sorted by (name, incarnation), then call merged() or failed(). `unreported` answers are left
-    out: they cover more work than their learners' reports allow.
+    """Merge these answers, sorted by (name, incarnation), then call merged() or failed().
+
+    The `unreported` answers are excluded, because they claim more work than their learners' reports allow.
     """
 
     call: OpenCall
@@ -116,14 +118,14 @@ class ClosedRound:
 
 @dataclass(frozen=True)
 class Unmet:
-    """One of the last calls was given up below the quorum: the fragment keeps its version."""
+    """One of the last calls was abandoned below the quorum, so the fragment keeps its version."""
 
     call: OpenCall
 
 
 @dataclass(frozen=True)
 class Lost:
-    """This member has been silent for 3 beats."""
+    """This member has missed 3 heartbeats."""
 
     member: Member
 

@@ -189,8 +189,8 @@ class FolderStorage(Storage):
         super().probe()
         if is_shared and self._lacks_links:
             raise SettingError(
-                f"{self} is on a file system without hard links, which conditional writes need; give --storage a "
-                "folder on a different one, or for a mounted bucket its URL"
+                f"{self} is on a file system without hard links, which conditional writes need; set --storage to "
+                "a folder on a different file system, or to the bucket's URL if this is a mounted bucket"
             )
 
     def _link(self, source: Path, target: Path) -> None:
@@ -218,7 +218,7 @@ class FolderStorage(Storage):
     def _write_whole(self, key: str, parts: Sequence[Bytes], commit: Callable[[Path, Path], None]) -> None:
         try:
             self._write(key, parts, commit)
-        except FileNotFoundError:  # a new leader has taken a spare's temporary file for a leftover
+        except FileNotFoundError:  # a new leader mistook a spare's temporary file for a leftover
             self._write(key, parts, commit)
 
     def _write(self, key: str, parts: Iterable[Bytes], commit: Callable[[Path, Path], None]) -> None:

@@ -62,7 +62,7 @@ class Checkpoint:
     snapshot: Snapshot
     bookkeeping: dict[str, Any]
     warnings: tuple[str, ...]
-    """One sentence for each newer checkpoint that was skipped because it was damaged."""
+    """One warning per newer checkpoint that was skipped as damaged."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +71,7 @@ class Restored:
 
     state: GlobalModel
     bookkeeping: dict[str, Any] | None = None
-    """None: there is no intact checkpoint, the state is version 0."""
+    """None if there is no intact checkpoint and the state is version 0."""
     warnings: tuple[str, ...] = ()
 
 
@@ -195,11 +195,12 @@ class Checkpoints:
         return Checkpoint(number=number, snapshot=snapshot, bookkeeping=bookkeeping, warnings=warnings)
 
     def restore(self, settings: RunSettings) -> Restored | None:
-        """The newest state of this run, None if it was never seeded.
+        """Return the run's newest stored state, or None if it was never seeded.
 
-        SettingError if version 0 is damaged, or missing although there are checkpoints; if `newest` raises it;
-        if they belong to another run or plan than `settings` describe; or if they have a different format.
-        OSError if the storage fails.
+        Raises:
+            SettingError: Version 0 is damaged or missing, no checkpoint is usable, the stored run or plan differs from
+                `settings`, or the format is different.
+            OSError: The storage failed.
         """
         if not self.is_seeded():
             return None
@@ -217,9 +218,9 @@ class Checkpoints:
         plan = plan_for(layout, settings)
         if (run, plan_digest) != (settings.run, plan.digest):
             raise SettingError(
-                f"{self.storage} holds run {run!r} with {state['P']} fragments, but "
-                f"the settings say run {settings.run!r} with {plan.P} fragments (or another model); "
-                "resume with the run's own settings, or give another directory"
+                f"{self.storage} holds run {run!r} with {state['P']} fragments, but the settings say run "
+                f"{settings.run!r} with {plan.P} fragments (or a different model); resume with the run's own "
+                "settings, or use a different directory"
             )
         if newest is None:
             model = GlobalModel.from_version_zero(plan, settings, vectors, static)
@@ -231,14 +232,14 @@ class Checkpoints:
 
     # --- buffers -----------------------------------------------------------------------------------------------------
     def write_buffers(self, layout: Layout, learner: str, moved: Mapping[int, bytes | memoryview]) -> None:
-        """Make durable the static tensors that a learner's training changed, by index into the layout's; OSError."""
+        """Store the static tensors that a learner's training changed, keyed by layout index. Raises OSError."""
         tensors = {layout.static[index].name: _raw(values) for index, values in moved.items() if len(values)}
         state = {"learner": learner, "layout": layout.fingerprint}
         _, older, _ = self._write(BUFFERS, self.log.position, tensors, state)
         self._prune(older)
 
     def _restore_buffers(self, model: GlobalModel) -> tuple[str, ...]:
-        """Put the newest stored static tensors into `model`; returns a warning if they cannot be used."""
+        """Load the newest stored static tensors into `model`. Returns a warning if they are unusable."""
         layout, names = model.plan.layout, self._list(BUFFERS)[0]
         if not names:
             return ()
@@ -247,7 +248,7 @@ class Checkpoints:
             indices = {spec.name: index for index, spec in enumerate(layout.static)}
             moved = {indices[name]: tensor.numpy().tobytes() for name, tensor in tensors.items()}
             if rows["layout"] != layout.fingerprint or any(len(v) != layout.static[i].bytes for i, v in moved.items()):
-                raise Malformed("damaged", "they belong to another model")
+                raise Malformed("damaged", "they belong to a different model")
             model.replace_static(str(rows["learner"]), moved, replaced(layout, model.static, moved))
         except (Malformed, KeyError) as error:
             return (f"the final buffers cannot be used ({error}); those of version 0 are used instead",)
@@ -295,7 +296,7 @@ class Checkpoints:
             raise
 
     def _remove_leftovers(self, incomplete: Iterable[_Name] = ()) -> None:
-        """Confirm the leadership, and delete unfinished writes that were listed earlier: none is a successor's."""
+        """Confirm leadership, then delete unfinished writes. They were listed earlier, so none is a successor's."""
         if not self.log.epoch:
             raise ValueError("only the leader can write; call log.take_over() first")
         leftovers = () if self._has_cleaned else self.storage.leftovers()

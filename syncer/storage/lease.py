@@ -90,7 +90,7 @@ class Lease:
         self._thread.start()
 
     def turn(self, *, connected: bool) -> None:
-        """Call in each turn of the loop: renewals pause if it hangs or has no broker for long. Raises Superseded."""
+        """Call once per loop iteration. Renewals pause if the loop hangs or has no broker. Raises Superseded."""
         if self.superseded is not None:
             raise self.superseded
         if connected:
@@ -98,7 +98,7 @@ class Lease:
         self._renew_until = self._connected_at + PATIENCE * self._seconds
 
     def busy(self) -> None:
-        """Keep renewing until the next turn, although that may take long."""
+        """Keep renewing through a long blocking operation, until the next call of `turn`."""
         self._renew_until = time.monotonic() + BUSY_SECONDS
 
     def release(self, *, finished: bool = False, steps: int = 0) -> None:
@@ -238,7 +238,9 @@ def _lock(directory: Path, epoch: int) -> IO[bytes]:
     except OSError as error:
         if file is not None:
             file.close()
-        raise SettingError(f"cannot write into {directory}: {error.strerror}; give a directory with space") from error
+        raise SettingError(
+            f"cannot write to {directory}: {error.strerror}; use a writable directory with free space"
+        ) from error
     return file
 
 

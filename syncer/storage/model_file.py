@@ -39,14 +39,18 @@ _PROVENANCE = ("base", "base_revision", "adapter_config", "model_config")
 
 
 def save_model(model: GlobalModel, path: Path) -> None:
-    """Write all but the base tensors, in their own dtypes and shapes, to `path` atomically. SettingError, naming the
-    path, if that fails.
+    """Atomically write the model, except its base tensors, to `path` in the original dtypes and shapes.
 
-    Trained tensors come from public Theta, static ones from version 0 or the final buffers. Tied tensors are written
-    under each of their names, so that `load_state_dict` accepts the result of `load_file`; safetensors' `load_model`
-    needs strict=False then (it expects each group under one name). The metadata entry `tied` is a JSON list of the
-    groups. `missing` is a JSON list of the base tensors' names, and `base_tensors` has their digests. `base`,
-    `base_revision`, `adapter_config` and `model_config` are the model's Provenance. These six are omitted if empty.
+    Trained tensors come from the public Theta, and static tensors from version 0 or the final buffers. Tied tensors are
+    written under each of their names, so that `load_state_dict` accepts the result of `load_file`. (safetensors'
+    `load_model` then needs strict=False, since it expects one name per group.)
+
+    The metadata entry `tied` is a JSON list of the tied groups. `missing` is a JSON list of the base tensors' names,
+    and `base_tensors` has their digests. `base`, `base_revision`, `adapter_config` and `model_config` record the
+    model's Provenance. The last six entries are omitted if empty.
+
+    Raises:
+        SettingError: The file cannot be written.
     """
     layout = model.plan.layout
     static, trained = dict(static_tensors(layout, model.static)), defaultdict(list)
@@ -79,7 +83,8 @@ def save_model(model: GlobalModel, path: Path) -> None:
 
 
 def read_base(path: Path) -> Layout:
-    """The base tensors that a model file lacks (none if it is complete), with its provenance. Raises SettingError.
+    """Return the base tensors that a model file lacks (none if it is complete), with its provenance. Raises
+    SettingError.
 
     The provenance is a learner's claim: do not use it with the user's credentials, or to import code.
     """
@@ -93,20 +98,27 @@ def read_base(path: Path) -> Layout:
 
 
 def check_model_file(path: Path) -> None:
-    """SettingError unless `path` is a readable model file or folder; does not check which model it holds."""
+    """Raise SettingError unless `path` is a readable model file or folder. Does not check which model it holds."""
     _places_of(path / WEIGHTS if is_adapter_folder(path) else path)
 
 
 def read_model(plan: Plan, path: Path, learners_static: bytes = b"") -> tuple[list[Tensor], bytes]:
-    """Flat f32 vectors and static bytes for version 0 from a safetensors file with the layout's names, or from a folder
-    with model.safetensors or its shards, as `save_pretrained` writes it.
+    """Read version 0 from a model file, one fragment at a time and within the memory budget.
 
-    A tied tensor may have any of its names, a trained one any floating dtype. Names that the layout does not have and
-    the prefixes of a wrapper in which the model was saved are ignored. SettingError names the file and the first wrong
-    tensor. Fragments are read one at a time, within the budget. Base tensors may be absent; if the file has them or
-    their digests, they must match the learner's.
+    A tied tensor may have any of its names, and a trained tensor any floating-point dtype. Unknown names and wrapper
+    prefixes are ignored. Base tensors may be absent; if the file has them or their digests, they must match the
+    learner's.
 
-    `path` may also be a peft adapter folder. That has no static tensors, so `learners_static` is returned for them.
+    Args:
+        plan: The learner's layout and its fragmentation.
+        path: A safetensors file, a folder written by `save_pretrained`, or a peft adapter folder.
+        learners_static: Returned as the static bytes for an adapter folder, which has no static tensors.
+
+    Returns:
+        One f32 vector of shape [fragment.length] per fragment, and the bytes of the static tensors.
+
+    Raises:
+        SettingError: The file is unreadable or does not match. The message names the first mismatched tensor.
     """
     if is_adapter_folder(path):
         return read_adapter(plan, path), learners_static
@@ -117,7 +129,7 @@ def read_model(plan: Plan, path: Path, learners_static: bytes = b"") -> tuple[li
         if name is not None:
             members[places[name]].append((spec, name))
         elif spec.kind != "base":
-            raise SettingError(f"{path} has no {spec.describe()}; give a file of the same model")
+            raise SettingError(f"{path} has no {spec.describe()}; use a file saved from the same model")
     _check_base(plan.layout, members, path)
     sources = {spec.name: (place, name) for place, wanted in members.items() for spec, name in wanted}
 
@@ -158,7 +170,7 @@ def _differs(spec: TensorSpec, place: Path, name: str) -> bool:
 
 
 def _places_of(path: Path) -> dict[str, Path]:
-    """Name of each tensor -> its file. SettingError if a file is missing or cannot be read."""
+    """Map each tensor name to its file. Raises SettingError if a file is missing or unreadable."""
     places: dict[str, Path] = {}
     for each in _files_of(path):
         try:
@@ -167,14 +179,14 @@ def _places_of(path: Path) -> dict[str, Path]:
         except (OSError, SafetensorError) as error:
             reason = str(error).removesuffix(f": {each}")
             raise SettingError(
-                f"cannot read {each}: {reason}; give --init a safetensors file, or a folder with model.safetensors or "
-                "all its shards, or omit it to train a new model"
+                f"cannot read {each}: {reason}; set --init to a safetensors file, or a folder with "
+                "model.safetensors or all its shards, or omit it to train a new model"
             ) from error
     return places
 
 
 def _files_of(path: Path) -> list[Path]:
-    """The file `path`, or those of the folder `path`. SettingError if its index cannot be read."""
+    """Return the safetensors files that make up `path`. Raises SettingError if the index is unreadable."""
     index = path / "model.safetensors.index.json"
     if not index.exists():
         if pickled := next(path.glob("*.bin"), None) if not (path / "model.safetensors").exists() else None:
@@ -187,13 +199,15 @@ def _files_of(path: Path) -> list[Path]:
     try:
         return sorted({path / name for name in json.loads(index.read_text("utf-8"))["weight_map"].values()})
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-        raise SettingError(f"cannot read {index}: {error}; copy it again from where the model is") from error
+        raise SettingError(f"cannot read {index}: {error}; copy it again from the original model") from error
 
 
 def _names_in_file(plan: Plan, names: Sequence[str]) -> dict[str, str]:
-    """Name in the layout -> name in the file. As little as possible is stripped as a wrapper's prefix, since the
-    model's own modules may have such names: first nothing, then a prefix common to all, then each wrapper's name. Last,
-    names without that of the model's body, as in files of Hugging Face models that were saved without their head.
+    """Map layout names to the names in the file.
+
+    As little as possible is stripped as a wrapper prefix, since the model's own modules may have such names: first
+    nothing, then a prefix common to all names, then each wrapper's name. The last candidate prepends the name of the
+    model's body, for Hugging Face models that were saved without their head.
     """
     wanted = [(spec.name, *spec.tied) for spec in plan.layout.tensors]
     readings, shorter = [{name: name for name in names}], {name: name for name in names}
@@ -207,13 +221,14 @@ def _names_in_file(plan: Plan, names: Sequence[str]) -> dict[str, str]:
 
 
 def _checked(spec: TensorSpec, tensor: Tensor, path: Path) -> Tensor:
-    """`tensor` in the layout's dtype. SettingError if it does not match the layout, or is not finite."""
+    """Return `tensor` in the layout's dtype. Raises SettingError if it does not match or is not finite."""
     actual = f"{list(tensor.shape)} {str(tensor.dtype).removeprefix('torch.')}"
     is_merged = spec.kind in MERGED_KINDS
     fits = tensor.dtype.is_floating_point if spec.dtype in DTYPE_LETTERS else tensor.dtype == DTYPE_OF[spec.dtype]
     if tuple(tensor.shape) != spec.shape or not fits:
         raise SettingError(
-            f"{path} has {spec.name} {actual}, the model {spec.describe()}; give a file of the same model"
+            f"{path} has {spec.name} {actual}, but the model has {spec.describe()}; use a file saved from the "
+            "same model"
         )
     tensor = tensor.to(DTYPE_OF[spec.dtype])
     if is_merged and spec.numel and not all(end.isfinite() for end in torch.aminmax(tensor)):  # needs no temporary

@@ -37,12 +37,14 @@ def claim(storage: Storage, setup: Setup) -> None:
     """
     keys = [key for key in storage.list("") if not key.startswith(PROBE)]
     if keys and KEY not in keys:
-        raise SettingError(f"{storage} holds other files, such as {keys[0]}; give --storage an empty folder or prefix")
+        raise SettingError(
+            f"{storage} holds other files, such as {keys[0]}; set --storage to an empty folder or prefix"
+        )
     try:
         storage.create(KEY, [_encoded(setup)])
     except FileExistsError:
         if read_setup(storage) != _portable(setup):
-            raise SettingError(f"{storage} holds a different run; give --storage an empty folder or prefix") from None
+            raise SettingError(f"{storage} holds a different run; set --storage to an empty folder or prefix") from None
 
 
 def _portable(setup: Setup) -> Setup:

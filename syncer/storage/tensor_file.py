@@ -1,5 +1,7 @@
-"""Safetensors files, written and read one tensor at a time. The safetensors library writes a file from tensors that are
-all in memory (some versions copy them), and reads one through a map of the whole file, which counts as memory, too.
+"""Write and read safetensors files one tensor at a time.
+
+The safetensors library needs all tensors in memory to write a file (some versions also copy them), and maps the whole
+file to read it, which also counts as memory.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ NAME_OF = {
 }
 """The format's name of each dtype."""
 PART_BYTES = 2**20
-"""Written at once, so that it is hashed and copied in the cache."""
+"""Write size: small enough to be hashed and copied within the CPU cache."""
 Form = tuple[torch.dtype, Sequence[int]]
 """Dtype and shape of a tensor."""
 
@@ -40,7 +42,7 @@ def tensor_chunks(
 ) -> Iterator[Bytes]:
     """Yield the content of a file with the tensors named in `forms`.
 
-    tensor: returns the values for a name. It is called once for each, after the previous result has been yielded.
+    `tensor` returns the values for a name. It is called once per name, after the previous result has been yielded.
     """
     names = sorted(forms, key=lambda name: -forms[name][0].itemsize)  # so that each tensor is aligned
     header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
@@ -62,7 +64,7 @@ def tensor_chunks(
 def read_tensors(chunks: Iterator[Bytes], size: int) -> dict[str, Tensor]:
     """Read a file of `size` bytes that `tensor_chunks` produced, and exhaust `chunks`.
 
-    The checksum is known only at the end, so the header may be corrupt: ValueError, LookupError or TypeError.
+    The checksum is known only at the end, so a corrupt header may raise ValueError, LookupError or TypeError.
     """
     dtypes, tensors, current = {kind: DTYPE_OF[name] for name, kind in NAME_OF.items()}, {}, io.BytesIO()
 

@@ -33,7 +33,7 @@ class CheckpointWriter:
         self.saved = 0
         self.failures = 0
         self.last_error = ""
-        """Of the latest write; '' if it succeeded."""
+        """Error from the latest write; '' if it succeeded."""
         self._checkpoints = checkpoints
         self._retry_seconds = retry_seconds
         self._failures_in_a_row = 0
@@ -71,9 +71,9 @@ class CheckpointWriter:
         return self._untried is None
 
     def submit(self, snapshot: Snapshot, bookkeeping: dict[str, Any], *, t: int = 0) -> None:
-        """Write this as soon as the disk is free; an older pending snapshot is dropped. Returns at once.
+        """Queue a snapshot without blocking, replacing any older pending one.
 
-        bookkeeping: JSON data; copied, so that the caller may keep changing it.
+        `bookkeeping` is JSON data. It is copied, so the caller may keep modifying it.
         """
         job = Save(snapshot, copy.deepcopy(bookkeeping), t)
         with self._changed:
@@ -82,31 +82,33 @@ class CheckpointWriter:
             self._changed.notify()
 
     def store_buffers(self, job: StoreBuffers) -> None:
-        """Check a learner's buffers, put them into a copy of `static` and write them; see `stored`. Returns at once.
+        """Queue a learner's buffers to be validated and written, without blocking. `stored` returns the result.
 
-        The write is attempted once: a failing disk must not delay the end of the run.
+        The write is attempted only once, so that a failing disk cannot delay the end of the run.
         """
         with self._changed:
             self._buffers = job
             self._changed.notify()
 
     def stored(self) -> StoredBuffers | None:
-        """The result of the latest `store_buffers`, returned once; None before."""
+        """Return the result of the latest `store_buffers` once, or None if it is not ready."""
         with self._changed:
             stored, self._stored = self._stored, None
             return stored
 
     def events(self) -> list[Event]:
-        """Written checkpoints, first failures and recoveries since the last call, oldest first."""
+        """Return the checkpoint, first-failure and recovery events since the last call, oldest first."""
         with self._changed:
             events = list(self._events)
             self._events.clear()
         return events
 
     def close(self, wait_seconds: float) -> bool:
-        """Write what is pending, retry a failed write once, and end. True if the last submitted snapshot is durable.
+        """Write what is pending, retrying a failed write once, and stop the thread.
 
-        False after `wait_seconds`: the write continues (see `running`), and `close` may be called again.
+        Returns:
+            Whether the last submitted snapshot is durable. False if `wait_seconds` expire first; the write then
+            continues (see `running`), and `close` may be called again.
         """
         with self._changed:
             self._closing = True

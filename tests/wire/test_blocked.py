@@ -192,7 +192,7 @@ def test_a_broker_that_is_away_is_reported_and_its_return(tmp_path: Path) -> Non
         [a], block = joined(run, "a"), run.core.stall_monitor
         broker.stop()
         broker.join()
-        wait_for(lambda: f"the broker at tcp://127.0.0.1:{port} does not answer" in block.text, "it says so")
+        wait_for(lambda: f"the broker at tcp://127.0.0.1:{port} does not respond" in block.text, "it says so")
         broker = Broker(BrokerConfig(port=port))
         broker.start()
         wait_for(trains([a], {}, lambda: not block.text), "it moves again")
@@ -212,7 +212,7 @@ def test_a_broker_that_does_not_move_is_named_by_the_syncer_although_its_connect
             [learner] = joined(run, "a")
             block = run.core.stall_monitor
             broker.stop_in_its_tracks()
-            wait_for(lambda: "not even this syncer's own beats" in block.text, "the syncer says what it waits for")
+            wait_for(lambda: "not even this syncer's own heartbeats" in block.text, "the syncer says what it waits for")
             assert run.syncer.transport.proven
             assert f"nothing returns from the broker at {run.address}" in block.text
             broker.go_on()

@@ -77,7 +77,7 @@ def test_no_more_learners_are_let_in_than_messages_can_name_and_those_who_are_in
         members.join(f"n{number}", 1, 0.0)
     reply = joining.reply(hello("late", model), members, 0.0)
     assert reply.verdict == "refused"
-    assert f"the run has {most} learners, as many as its messages can name" in reply.reason
+    assert f"the run has {most} learners, the most that its messages can list" in reply.reason
     assert joining.reply(hello("n0", model), members, 0.0).verdict == "welcome"
     members.leave(("n1", 1))
     assert joining.reply(hello("late", model), members, 0.0).verdict == "welcome"

@@ -57,7 +57,7 @@ def test_a_rejection_without_a_detail_is_logged_with_the_meaning_of_its_reason(t
     with logged(tmp_path) as events:
         log = get_logger("syncer")
         Telemetry(Registry(None, "it", log), log, "it").reject("a", "late", message="delta", detail="late")
-        assert events("rejected")[0]["detail"] == "its call was closed when it arrived"
+        assert events("rejected")[0]["detail"] == "it arrived after its call was closed"
 
 
 def test_one_that_is_taken_ends_the_row_of_its_kind_and_of_no_other() -> None:
@@ -85,7 +85,7 @@ def test_invented_senders_cost_bounded_memory() -> None:
     [
         ("norm", "norm: 3, too long", "norm: 3, too long"),
         ("checksum", "checksum", "checksum"),
-        ("late", "late", "late: its call was closed when it arrived"),
+        ("late", "late", "late: it arrived after its call was closed"),
         ("unreported", "", "unreported: it covers more tokens than its sender has reported"),
     ],
 )

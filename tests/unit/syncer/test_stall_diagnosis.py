@@ -174,7 +174,7 @@ def test_merges_that_give_nothing_usable_are_reported() -> None:
     [merge] = [action for action in scenario.tick() if isinstance(action, ClosedRound)]
     assert scenario.reason() is None, "the quorum is met"
     scenario.rounds.failed(merge.call.slot, scenario.now)
-    assert "1 merges of it gave values that are not finite" in scenario.text()
+    assert "1 of its merges produced non-finite values" in scenario.text()
 
 
 def test_a_round_that_only_waits_for_its_grace_or_the_next_slot_is_not_blocked() -> None:

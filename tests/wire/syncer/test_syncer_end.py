@@ -240,7 +240,7 @@ def test_only_a_member_that_has_finished_with_the_final_model_confirms_it_by_its
             run.learner("b", incarnation=2).goodbye("finished", beat.model_hash)
         a.goodbye("finished", beat.model_hash)
         wait_for(lambda: not run._thread.is_alive(), "the syncer goes")
-        why = {"failed": "failed", "other final model": "another final model", "other process": "no goodbye"}[reason]
+        why = {"failed": "failed", "other final model": "different final model", "other process": "no goodbye"}[reason]
         assert json.loads((tmp_path / "run" / "summary.json").read_text())["unconfirmed"] == {"b": why}
         (said,) = events("unconfirmed")
         assert said["learners"] == f"b ({why})"

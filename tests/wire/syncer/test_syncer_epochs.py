@@ -114,7 +114,7 @@ def test_a_syncer_that_comes_back_to_a_finished_run_waits_for_somebody_who_asks_
             run.start(drain_seconds=1000.0)
             late = run.learner("late")
             late.wait(Beat, lambda beat: beat.state == "finished" and beat.epoch > a.epoch)
-            assert "give a higher --steps to continue it" in events("already_finished")[0]["sentence"]
+            assert "raise --steps to continue it" in events("already_finished")[0]["sentence"]
         assert late.hello().verdict == "finished"
         late.goodbye("finished", beat.model_hash)
         wait_for(lambda: not run._thread.is_alive(), "the syncer goes")

@@ -152,7 +152,7 @@ def test_a_run_whose_merges_are_never_finite_keeps_what_was_good_and_says_why_it
             wait_for(ended, "the syncer gives up")
         failure = run.failure.pop()
         assert isinstance(failure, Diverged)
-        assert "has diverged: merging fragment 0 gave values that are not finite" in str(failure)
+        assert "has diverged: merging fragment 0 produced non-finite values" in str(failure)
         assert len(sent) == FAILED_MERGES
         assert all_finite(run)
         assert reader(run.directory / "global").newest() is not None
