@@ -1,7 +1,7 @@
-"""Benchmark of the broker beside zmq.proxy, which neither inspects nor encrypts messages.
+"""Benchmark the broker against zmq.proxy, which neither inspects nor encrypts messages.
 
-All brokers are processes with the same socket options. They are measured in turns, so that other load disturbs all
-equally. One publisher keeps a fixed number of messages in flight to each subscriber.
+All brokers are processes with the same socket options. Their measurements are interleaved, so that other load affects
+them equally. One publisher keeps a fixed number of messages in flight to each subscriber.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ ROUNDS = 3
 SUBSCRIBERS = (1, 16)
 SIZES = {"1 MiB": 2**20, "200 B": 200}
 IN_FLIGHT = {"1 MiB": 8, "200 B": 64}
-"""Messages on their way; ZeroMQ drops some from half of the queue on, since it counts those received with a delay."""
+"""Messages in flight. ZeroMQ counts received messages with a delay, so it drops some once the queue is half full."""
 
 LOST_SECONDS = 60.0
-"""A message that has not arrived by then is lost."""
+"""A message that has not arrived within this time counts as lost."""
 
 
 class RunningBroker(NamedTuple):
@@ -51,7 +51,7 @@ class RunningBroker(NamedTuple):
 
 
 def bench_broker(plan: BrokerBench) -> Result:
-    """Measure messages a second and CPU time. DilocoError if a broker ends early."""
+    """Measure messages per second and CPU time. Raises DilocoError if a broker exits early."""
     with Processes() as processes:
         brokers = _start(processes)
         cells = [(name, count, size) for size in SIZES for count in SUBSCRIBERS for name in brokers]
@@ -88,9 +88,9 @@ def bench_broker(plan: BrokerBench) -> Result:
         title="broker: messages from one publisher",
         figures={"rows": figures},
         rows=rows,
-        columns=("broker", "subscribers", "message", "messages/s", "CPU us each", "of zmq.proxy"),
-        note="Each message goes to all subscribers. keyed: with --keys, encrypted and checked. zmq.proxy, the floor, "
-        "does neither.",
+        columns=("broker", "subscribers", "message", "messages/s", "CPU us/message", "vs zmq.proxy"),
+        note="Each message goes to all subscribers. keyed: with --keys, so encrypted and authorized. The "
+        "baseline, zmq.proxy, does neither.",
     )
 
 
@@ -109,7 +109,7 @@ def _start(processes: Processes) -> dict[str, RunningBroker]:
 def _measure(
     processes: Processes, broker: RunningBroker, subscribers: int, size: str, seconds: float
 ) -> tuple[float, float]:
-    """Messages a second, and seconds of the broker's CPU time for each."""
+    """Return messages per second, and the broker's CPU seconds per message."""
     context: Context = zmq.Context()
     source = Address("127.0.0.1", broker.port).bulk_in
     sink = Address("127.0.0.1", broker.out_port or broker.port).bulk_out
@@ -156,7 +156,7 @@ def _message(size: int, version: int = 2) -> Update:
 
 
 def _subscribe_all(processes: Processes, up: PublishSocket, downs: list[SubscribeSocket]) -> None:
-    """Wait until each subscriber receives what is sent from now on, and nothing else is on its way."""
+    """Wait until each subscriber receives what is sent from now on, and nothing else is in flight."""
     reached, first, last = set[int](), _message(1), _message(1, version=3)
 
     def reach() -> bool:
@@ -171,7 +171,7 @@ def _subscribe_all(processes: Processes, up: PublishSocket, downs: list[Subscrib
 
 
 def _is_last(down: SubscribeSocket, version: int) -> bool:
-    """Receive all that is here, up to this version."""
+    """Drain the pending messages, and return whether this version was among them."""
     while isinstance(message := down.receive(), Update):
         if message.version == version:
             return True

@@ -19,7 +19,11 @@ from .timing import COPY_BYTES, medians
 
 
 def bench_codec(plan: CodecBench) -> Result:
-    """Measure all codecs on one thread, int4 also without the compiled kernels. SettingError without that device."""
+    """Measure all codecs on one thread, and int4 without the compiled kernels too.
+
+    Raises:
+        SettingError: The device is unavailable.
+    """
     device, length = _device(plan.device), max(1, round(plan.million * 1e6 / ALIGN)) * ALIGN
     torch.set_num_threads(1)
     kernels.load_kernels(length)
@@ -29,7 +33,7 @@ def bench_codec(plan: CodecBench) -> Result:
     room = torch.empty_like(public)
     calls: dict[str, Callable[[], object]] = {"copy": lambda: room.copy_(public), "digest": lambda: digest(public)}
     moved = {"copy": COPY_BYTES, "digest": 4.0}
-    """Bytes that each call must at least read and write for a parameter."""
+    """Minimum bytes that each call must read and write per parameter."""
     for name, codec in CODECS.items():
         work = _calls(codec, public, target)
         size = codec.most_bytes(length) / length
@@ -52,15 +56,15 @@ def bench_codec(plan: CodecBench) -> Result:
         bench="codec",
         title=f"codecs: {length / 1e6:.3g} million parameters, {device}, one thread",
         figures={"parameters": length, "device": str(device), "work": rows},
-        columns=("work", "ns a parameter", "copies", "floor"),
+        columns=("work", "ns/parameter", "copies", "floor"),
         rows=[(name, *(f"{value:.2f}" for value in row.values())) for name, row in rows.items()],
-        note="copies: the time over that of a plain copy of the f32 vector. floor: the bytes that must be read and "
-        "written, over those of the copy.",
+        note="copies: time relative to a plain copy of the f32 vector. floor: bytes that must be read and "
+        "written, relative to that copy.",
     )
 
 
 def _calls(codec: Codec, public: torch.Tensor, target: torch.Tensor) -> dict[str, Callable[[], object]]:
-    """What a learner and the syncer do with deltas, and a learner with an update."""
+    """Return the calls to time: encoding a delta, decoding a delta, and applying an update."""
     delta, step = codec.encode_delta(public, target), codec.encode_step(public, target)[0]
     return {
         "encode": lambda: codec.encode_delta(public, target),
@@ -70,7 +74,7 @@ def _calls(codec: Codec, public: torch.Tensor, target: torch.Tensor) -> dict[str
 
 
 def without_kernels(call: Callable[[], object]) -> None:
-    """Call it as on a machine without the compiled kernels."""
+    """Run `call` with the compiled kernels disabled."""
     loaded, kernels.int4 = kernels.int4, None
     try:
         call()
@@ -82,4 +86,4 @@ def _device(name: str) -> torch.device:
     try:
         return torch.empty(1, device=name).device
     except (RuntimeError, AssertionError) as error:
-        raise SettingError(f"--device {name} cannot be used: {str(error).splitlines()[0]}") from error
+        raise SettingError(f"cannot use --device {name}: {str(error).splitlines()[0]}") from error

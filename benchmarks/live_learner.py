@@ -21,9 +21,9 @@ from .timing import thread_cpu_seconds
 
 BATCH = 64
 SYNC_PAUSE_SECONDS = 0.002
-"""Between two calls of session.step() by a learner that does not train."""
+"""Pause between calls of session.step() for a learner that does not train."""
 DEVICE_STEP_SECONDS = 0.05
-"""Step of a learner beside which another one joins: as if it trained on a device of its own."""
+"""Step time of the running learners in the join benchmark. They sleep, as if training on their own devices."""
 WARM_UP_SECONDS = 3.0
 LEAST_STEPS = 5
 PATIENCE_SECONDS = 60.0
@@ -32,7 +32,7 @@ JOINS = 3
 
 
 class Window:
-    """A time of measuring: some seconds, and in a run at least one synchronization of the whole model."""
+    """A measurement window: a minimum duration and, in a run, at least one full synchronization."""
 
     def __init__(self, seconds: float, session: Session | None = None) -> None:
         self._session, self._first = session, sum(session.versions) if session else 0
@@ -49,16 +49,16 @@ class Window:
         return time.perf_counter() - self._began
 
     def syncs(self) -> float:
-        """Synchronizations of the whole model so far."""
+        """Return the number of full synchronizations so far."""
         return (sum(self._session.versions) - self._first) / len(self._session.versions) if self._session else 0.0
 
 
 class TimedSession:
-    """Seconds in session.step(), and those of plain copies of the model's fragments out and in.
+    """Times session.step() against plain copies of the model's fragments out and in.
 
-    The copies are timed in every third step and session.step() in the others, right after training: there both take
-    twice as long as by themselves, since their code and data are no longer in the cache. (In every other step, all
-    captures might fall into those that are not timed, since the syncer calls for a fragment each fourth step.)
+    Copies are timed in every third step and session.step() in the others. Both run right after training, where cold
+    caches make them twice as slow. Alternating steps would not work: the syncer calls for a fragment every fourth step,
+    so all captures might fall into untimed steps.
     """
 
     def __init__(self, session: Session, model: nn.Module, fragments: int) -> None:
@@ -70,7 +70,7 @@ class TimedSession:
         self._number = 0
 
     def step(self) -> float:
-        """Call session.step(); returns the seconds in it."""
+        """Call session.step() and return its duration in seconds."""
         self._number += 1
         if is_copied := self._number % 3 == 0:
             self._copy()
@@ -93,7 +93,7 @@ class TimedSession:
         return fmean(self._steps)
 
     def mean_copy(self) -> float:
-        """Seconds in which the whole model is copied out and in."""
+        """Return the seconds needed to copy the whole model out and in."""
         return 2 * len(self._fragments) * fmean(self._copies)
 
 
@@ -114,7 +114,7 @@ class LiveLearner:
 
     # --- loops -------------------------------------------------------------------------------------------------------
     def sync(self) -> None:
-        """Call step() all the time, so that merges follow one another as fast as the pipeline allows."""
+        """Call step() continuously, so that merges follow one another as fast as the pipeline allows."""
         with self.join() as session:
             link = next(thread for thread in threading.enumerate() if thread.name.startswith("diloco-link"))
             self.reporter.meet("joined")
@@ -166,7 +166,7 @@ class LiveLearner:
             self._step_with_pauses(session, DEVICE_STEP_SECONDS, Window(math.inf))
 
     def late(self) -> None:
-        """Join a run in progress several times, each time as another learner."""
+        """Join a run in progress several times, each time under a new name."""
         seconds = []
         for turn in range(JOINS):
             began = time.perf_counter()
@@ -176,7 +176,7 @@ class LiveLearner:
 
     # --- steps -------------------------------------------------------------------------------------------------------
     def _step_with_pauses(self, session: Session, pause_seconds: float, window: Window) -> float:
-        """Change the first matrix, which takes little time, and call step(); returns the seconds inside."""
+        """Update only the first matrix, which is cheap, and call step(). Returns the seconds spent in step()."""
         first = next(self.model.parameters())
         first.grad = torch.full_like(first, 1e-3)
         inside = 0.0
@@ -189,7 +189,7 @@ class LiveLearner:
         return inside
 
     def _train(self, window: Window, session: TimedSession | None = None) -> list[float]:
-        """Train, at least a few steps; returns the seconds of each."""
+        """Train for at least a few steps, and return the duration of each."""
         times: list[float] = []
         while window.is_open() or len(times) < LEAST_STEPS:
             began = time.perf_counter()
@@ -209,4 +209,4 @@ if __name__ == "__main__":
     die_with(int(parent))
     learner = LiveLearner(Reporter(Path(folder), own_name), LiveBench.of(json.loads(options)), broker, own_name)
     getattr(learner, loop)()
-    time.sleep(math.inf)  # the benchmark ends it
+    time.sleep(math.inf)  # the benchmark kills this process

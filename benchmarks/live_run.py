@@ -1,4 +1,4 @@
-"""Benchmarks of a live run: broker, syncer and learners are processes of this machine, as `diloco` starts them."""
+"""Benchmarks of a live run, with the broker, the syncer and the learners as local processes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .timing import cpu_seconds, loopback_bytes, loopback_seconds
 CYCLE_STEPS = 20
 """H: steps in which the whole model is synchronized once."""
 LOOPBACK_BYTES = 2**28
-"""Size of the transfer from which the bandwidth of loopback follows."""
+"""Size of the transfer that measures the loopback bandwidth."""
 INT4_BYTES = CODECS["int4"].most_bytes(2 * ALIGN) / (2 * ALIGN)
 
 
@@ -64,7 +64,7 @@ class LiveRun(Processes):
 
 
 def bench_sync(plan: LiveBench) -> Result:
-    """Measure full synchronizations by learners that do nothing else. DilocoError if a process ends early."""
+    """Measure full synchronizations by learners that do not train. Raises DilocoError if a process exits early."""
     parameters = plan.million * WIDTH**2
     carried = INT4_BYTES * parameters * (3 * plan.learners + 1)  # each delta and each update to and from the broker
     floor = loopback_seconds(LOOPBACK_BYTES) * carried / LOOPBACK_BYTES
@@ -100,18 +100,22 @@ def bench_sync(plan: LiveBench) -> Result:
         figures=figures,
         columns=("figure", "value", "meaning"),
         rows=[
-            ("seconds", f"{figures['seconds_per_sync']:.3f}", f"floor: {floor:.3f}, its bytes over one connection"),
-            ("MB over loopback", f"{figures['loopback_mb_per_sync']}", f"of all programs. floor: {carried / 1e6:.1f}"),
-            ("syncer", f"{ns['syncer']}", "ns of CPU time a parameter: checks, merges, encodes"),
-            ("broker", f"{ns['broker']}", "the same: forwards"),
-            ("network thread", f"{ns['learner_network_thread']}", "the same, of one learner: encodes, decodes"),
-            ("session.step()", f"{ns['session_step']}", "ns a parameter in which one learner's training stands still"),
+            (
+                "seconds",
+                f"{figures['seconds_per_sync']:.3f}",
+                f"floor: {floor:.3f}, the same bytes over one connection",
+            ),
+            ("MB over loopback", f"{figures['loopback_mb_per_sync']}", f"all processes. floor: {carried / 1e6:.1f}"),
+            ("syncer", f"{ns['syncer']}", "CPU ns per parameter: validate, merge, encode"),
+            ("broker", f"{ns['broker']}", "CPU ns per parameter: forward"),
+            ("network thread", f"{ns['learner_network_thread']}", "CPU ns per parameter, per learner: encode, decode"),
+            ("session.step()", f"{ns['session_step']}", "ns per parameter for which a learner's training is stalled"),
         ],
     )
 
 
 def bench_stall(plan: LiveBench) -> Result:
-    """Measure what a run costs learners that train, beside the same loops alone. DilocoError as above."""
+    """Measure how much a run slows training, relative to training alone. Raises DilocoError."""
     with LiveRun(plan, "stall") as run:
         run.start_all()
         run.stages("built", "alone", "joined", "together", "left")
@@ -138,13 +142,13 @@ def bench_stall(plan: LiveBench) -> Result:
         "tokens_per_second_share": round(_speed(rows, "together") / _speed(rows, "alone"), 4),
     }
     meanings = {
-        "step_seconds_alone": "mean step of the loops without a run, side by side",
-        "step_seconds": "mean step of the same loops in a run",
-        "slower_s_per_cycle": f"the difference in {CYCLE_STEPS} steps: what a run costs. floor: 0",
-        "session_s_per_cycle": f"seconds in session.step() in {CYCLE_STEPS} steps",
-        "syncs_per_cycle": f"synchronizations of the whole model in {CYCLE_STEPS} steps; planned: 1",
-        "session_copies": "session.step() for each synchronization, over a copy of the model out and in. floor: 1",
-        "tokens_per_second_share": "tokens a second of all learners, over those of the same loops alone. floor: 1",
+        "step_seconds_alone": "mean step time of the concurrent loops without a run",
+        "step_seconds": "mean step time of the same loops in a run",
+        "slower_s_per_cycle": f"extra seconds per {CYCLE_STEPS} steps: the cost of the run. floor: 0",
+        "session_s_per_cycle": f"seconds in session.step() per {CYCLE_STEPS} steps",
+        "syncs_per_cycle": f"full synchronizations per {CYCLE_STEPS} steps; planned: 1",
+        "session_copies": "session.step() time per synchronization, relative to copying the model out and in. floor: 1",
+        "tokens_per_second_share": "total tokens per second, relative to the same loops alone. floor: 1",
     }
     return Result(
         bench="stall",
@@ -156,7 +160,7 @@ def bench_stall(plan: LiveBench) -> Result:
 
 
 def bench_join(plan: LiveBench) -> Result:
-    """Measure how long another learner takes to join a run in progress. DilocoError as above."""
+    """Measure how long a new learner takes to join a run in progress. Raises DilocoError."""
     size = 4 * plan.million * WIDTH**2
     floor = loopback_seconds(size)
     with LiveRun(plan, "run") as run:
@@ -174,11 +178,11 @@ def bench_join(plan: LiveBench) -> Result:
     }
     return Result(
         bench="join",
-        title=f"joining a run of {plan.million} million parameters beside {plan.learners} learners",
+        title=f"joining a run of {plan.million} million parameters with {plan.learners} learners",
         figures=figures,
         columns=("figure", "value", "meaning"),
         rows=[
-            ("seconds", f"{seconds:.2f}", "from join() with the broker's address to the whole model; median of 3"),
+            ("seconds", f"{seconds:.2f}", "from calling join() until the full model has arrived; median of 3"),
             ("floor", f"{floor:.3f}", f"{size / 1e6:.0f} MB over one connection on loopback"),
         ],
     )
@@ -186,13 +190,11 @@ def bench_join(plan: LiveBench) -> Result:
 
 def _check_syncs(syncs: float, plan: LiveBench) -> None:
     if not syncs or math.isnan(syncs):
-        raise DilocoError(
-            f"no fragment was merged in {plan.seconds:g} seconds of measuring; give more --seconds or fewer --million"
-        )
+        raise DilocoError(f"no fragment was merged in {plan.seconds:g} s; raise --seconds or lower --million")
 
 
 def _speed(rows: list[dict[str, float]], name: str) -> float:
-    """Steps a second of all learners together."""
+    """Return the combined steps per second of all learners."""
     return sum(1 / row[name] for row in rows)
 
 

@@ -32,7 +32,7 @@ def bench_merge(plan: MergeBench) -> Result:
     room = torch.empty_like(public)
     calls: dict[str, Callable[[], object]] = {"copy": lambda: room.copy_(public)}
     least = {}
-    """Bytes that a merge must at least read and write for a parameter."""
+    """Minimum bytes that a merge must read and write per parameter."""
     for count in LEARNERS:
         merge = partial(model.merge, 0, payloads[:count], [1.0] * count)
         calls[f"{count}"], least[f"{count}"] = merge, 16 + (count + 1) * len(payloads[0]) / len(public)
@@ -51,15 +51,15 @@ def bench_merge(plan: MergeBench) -> Result:
         bench="merge",
         title=f"merge, outer step and encoding: {len(public) / 1e6:.3g} million parameters, int4, one thread",
         figures={"parameters": len(public), "learners": rows},
-        columns=("learners", "ns a parameter", "copies", "floor"),
+        columns=("learners", "ns/parameter", "copies", "floor"),
         rows=[(name, *(f"{value:.2f}" for value in row.values())) for name, row in rows.items()],
-        note="copies: the time over that of a plain copy of the f32 fragment. floor: the bytes that must be read and "
-        "written, over those of the copy. torch: without the compiled kernels.",
+        note="copies: time relative to a plain copy of the f32 fragment. floor: bytes that must be read and "
+        "written, relative to that copy. torch: without the compiled kernels.",
     )
 
 
 def _fragment(parameters: int) -> tuple[GlobalModel, list[Tensor]]:
-    """A model of one fragment, and the int4 payloads of as many learners as are measured."""
+    """Return a single-fragment model and int4 payloads for the largest learner count."""
     generator, width = torch.Generator().manual_seed(0), min(WIDTH, max(1, round(parameters**0.5)))
     tensors = [TensorSpec(name=f"{i}", shape=(width, width), dtype="float32") for i in range(parameters // width**2)]
     fragments = balanced_plan(Layout(tuple(tensors)), 1)

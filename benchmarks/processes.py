@@ -1,7 +1,4 @@
-"""Child processes of a benchmark: started in a temporary folder, watched while it waits for them, and ended with it.
-
-They report through files in that folder.
-"""
+"""Start, monitor and stop a benchmark's child processes, which report through files in a temporary folder."""
 
 from __future__ import annotations
 
@@ -28,7 +25,7 @@ PACKAGE = __name__.partition(".")[0]
 
 
 class Processes:
-    """The children, inside a `with` block. They also end if this process is killed."""
+    """A context manager that owns the children. They also exit if this process is killed."""
 
     def __init__(self) -> None:
         self._children = ChildProcesses()
@@ -37,7 +34,7 @@ class Processes:
         """Children that are expected to exit successfully."""
 
     def __enter__(self) -> Self:
-        self._handlers = handle_stop_signals(signal.default_int_handler)  # SIGTERM, too, ends the block
+        self._handlers = handle_stop_signals(signal.default_int_handler)  # so that SIGTERM also unwinds the block
         self.folder = Path(tempfile.mkdtemp(prefix="diloco-bench-"))
         return self
 
@@ -68,31 +65,31 @@ class Processes:
         del self._children.children[name]
 
     def wait(self, is_done: Callable[[], object], seconds: float = math.inf) -> None:
-        """Wait until `is_done`. DilocoError if a child ends before, or after so many seconds."""
+        """Wait until `is_done` returns true. Raises DilocoError on timeout, or if a child exits unexpectedly."""
         deadline = time.monotonic() + seconds
         while not is_done():
             self.check()
             if time.monotonic() > deadline:
-                raise DilocoError(f"the benchmark's processes run, but gave nothing for {seconds:g} s; try again")
+                raise DilocoError(f"the benchmark's processes produced no result for {seconds:g} s; try again")
             time.sleep(POLL_SECONDS)
 
     def check(self) -> None:
-        """DilocoError if a child has ended."""
+        """Raise DilocoError if a child has exited unexpectedly."""
         for name, child in self._children.children.items():
             code = None if child.process is None else child.process.poll()
             if code is not None and (code or name not in self.may_finish):
-                how = f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
+                how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
                 said = last_line(self._output(name))
                 raise DilocoError(f"the benchmark's process {name} {how}" + (f": {said}" if said else ""))
 
     def gather(self, stage: str, names: Iterable[str]) -> list[dict[str, Any]]:
-        """Wait until all these children have reported for `stage`; returns their figures."""
+        """Wait until these children have reported for `stage`, and return their results."""
         files = [self.folder / f"{stage}-{name}" for name in names]
         self.wait(lambda: all(file.exists() for file in files))
         return [json.loads(file.read_text("utf-8")) for file in files]
 
     def meet(self, stage: str, names: Iterable[str]) -> None:
-        """Wait until all these children have reported for `stage`, and let them go on."""
+        """Wait until these children have reported for `stage`, then release them."""
         self.gather(stage, names)
         (self.folder / stage).touch()
 
@@ -101,17 +98,17 @@ class Processes:
 
 
 class Reporter:
-    """The child's side."""
+    """The child's side of `Processes.gather` and `Processes.meet`."""
 
     def __init__(self, folder: Path, name: str) -> None:
         self._folder, self._name = folder, name
 
     def report(self, stage: str, **figures: Any) -> None:
-        """Report figures for `stage`."""
+        """Report results for `stage`."""
         write_json(self._folder / f"{stage}-{self._name}", figures)
 
     def meet(self, stage: str) -> None:
-        """Report for `stage`, and wait until the benchmark lets all children go on."""
+        """Report for `stage`, and wait until the benchmark releases all children."""
         self.report(stage)
         while not (self._folder / stage).exists():
             time.sleep(POLL_SECONDS)

@@ -1,4 +1,4 @@
-"""Result of one benchmark: figures for programs, and a table for people; and the machine that they are of."""
+"""The result of one benchmark, as JSON and as a table, and a description of the machine."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ..common.process.limits import usable_cores
 
 @dataclass(frozen=True, kw_only=True)
 class Result:
-    """Figures by name, as `--json` prints them, and rows for a table that explains them."""
+    """Named measurements for `--json`, and the rows of a table that explains them."""
 
     bench: str
     title: str
@@ -22,14 +22,14 @@ class Result:
     columns: tuple[str, ...]
     rows: list[tuple[str, ...]]
     note: str = ""
-    """What a reader of the table needs to know."""
+    """The table's caption."""
 
     def to_json(self) -> dict[str, Any]:
         return {"bench": self.bench, "machine": machine(), **self.figures}
 
 
 def machine() -> dict[str, Any]:
-    """What figures depend on: usable cores, versions, and the load average of the last minute."""
+    """Describe what the results depend on: usable cores, versions and the one-minute load average."""
     return {
         "cores": usable_cores(),
         "torch": version("torch"),

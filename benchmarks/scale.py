@@ -1,4 +1,4 @@
-"""Benchmark of scaling: seconds and memory of the syncer for each number of parameters N and of learners M."""
+"""Scaling benchmark: the syncer's time and memory by number of parameters N and learners M."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from .timing import cpu_seconds
 
 FRAGMENTS = 10
 LARGE = 1000
-"""Million parameters from which on only the first number of learners is measured."""
+"""From this size on, in millions of parameters, only the first learner count is measured."""
 WARM_UP_SLOTS = FRAGMENTS + 2
 """Merges before the measured ones. A fragment's first merge also allocates its error feedback."""
 MEASURED_SECONDS = 2.0
-"""Least time of measuring; at least one synchronization of the whole model is measured."""
+"""Minimum measurement time. At least one full synchronization is measured."""
 PATIENCE_SECONDS = 600.0
 CHECKPOINT_SLOT = WARM_UP_SLOTS + FRAGMENTS + 3
 """Shortly after the measured synchronization."""
@@ -45,7 +45,7 @@ TMPFS_BYTES = 16
 
 
 def bench_scale(plan: ScaleBench, on_progress: Callable[[str], object]) -> Result:
-    """Measure a real broker and syncer with scripted learners. DilocoError if one of the two ends early."""
+    """Measure a real broker and syncer with scripted learners. Raises DilocoError if either exits early."""
     sizes, learners = _numbers("--sizes", plan.sizes), [int(count) for count in _numbers("--learners", plan.learners)]
     if min(learners) < 2:
         raise SettingError("--learners must be 2 or more for this benchmark")
@@ -63,7 +63,7 @@ def bench_scale(plan: ScaleBench, on_progress: Callable[[str], object]) -> Resul
     note += " RAM is the sampled peak of what the kernel cannot reclaim. Recovery: from a kill to the next merge."
     if left_out:
         names = ", ".join(f"{size:g}" for size in left_out)
-        note += f" Left out, since they would not fit in the free memory or disk space: {names} million parameters."
+        note += f" Skipped for lack of free memory or disk space: {names} million parameters."
     return Result(
         bench="scale",
         title="one synchronization of a whole model, by number of parameters and learners (M)",
@@ -208,7 +208,7 @@ def plan_of(parameters: int) -> Plan:
 
 
 def write_zeros(path: Path, layout: Layout) -> None:
-    """Write a safetensors file with zeros, which take no room on most file systems."""
+    """Write a safetensors file with zeros, which take no space on most file systems."""
     header, offset = {}, 0
     for tensor in layout.tensors:
         end = offset + tensor.bytes
@@ -221,7 +221,7 @@ def write_zeros(path: Path, layout: Layout) -> None:
 
 
 def _free_bytes() -> float:
-    """Memory that programs can still take, by Linux's estimate, and at most this process's limit."""
+    """Return Linux's estimate of the available memory, capped at this process's limit."""
     return min(proc_bytes(Path("/proc/meminfo"), "MemAvailable") or math.inf, usable_memory_bytes())
 
 
@@ -233,11 +233,11 @@ def _fits(parameters: float, *, recover: bool) -> bool:
 
 
 def draw(rows: list[dict[str, Any]], path: Path) -> None:
-    """Plot seconds and memory over the number of parameters, a line for each number of learners."""
+    """Plot seconds and memory over the number of parameters, with one line per learner count."""
     from matplotlib.figure import Figure  # noqa: PLC0415 only here
 
     figure = Figure(figsize=(10, 4), layout="constrained")
-    panels = (("seconds", "seconds for each synchronization", 1.0), ("syncer_bytes", "memory of the syncer, GB", 1e9))
+    panels = (("seconds", "seconds per synchronization", 1.0), ("syncer_bytes", "syncer memory, GB", 1e9))
     for axes, (name, label, unit) in zip(figure.subplots(1, len(panels)), panels, strict=True):
         for count in sorted({row["learners"] for row in rows}):
             own = sorted((row["parameters"] / 1e6, row[name] / unit) for row in rows if row["learners"] == count)
@@ -248,4 +248,4 @@ def draw(rows: list[dict[str, Any]], path: Path) -> None:
     try:
         figure.savefig(path, format="png", dpi=120)
     except OSError as error:
-        raise SettingError(f"--plot {path} cannot be written: {error.strerror}") from error
+        raise SettingError(f"cannot write --plot {path}: {error.strerror}") from error

@@ -20,7 +20,7 @@ from ..common.tensors.fragments import Plan
 
 BULK_MESSAGES = 16
 REPORT_SECONDS = 0.5
-"""Between two Hellos, and between two reports."""
+"""Interval between Hellos, and between reports."""
 STEP_SECONDS, SLOWEST_STEP_SECONDS = 1e-4, 30.0
 """Reported durations of an inner step. The typical one is so short that the syncer never waits before the next call.
 One learner reports a long one, since a call is repeated after twice the slowest learner's step."""
@@ -61,7 +61,7 @@ class ScriptedLearner:
         self._answers[call.fragment] = (Delta(**fields, **chunk) for chunk in chunks)
 
     def send(self, epoch: int) -> bool:
-        """Send what is due, and one chunk of an answer; returns whether more could be sent at once."""
+        """Send any due report and one chunk of an answer. Returns whether more could be sent immediately."""
         if time.monotonic() >= self._due:
             self._due = time.monotonic() + REPORT_SECONDS
             self._report(epoch)
@@ -100,9 +100,9 @@ class ScriptedLearners:
     """All learners of a run, in one thread, inside a `with` block."""
 
     def __init__(self, address: Address, run: str, plan: Plan, count: int) -> None:
-        """plan: of equal fragments, since all answers have the same payload. count: at least 2."""
+        """`plan` must have equal fragments, since all answers share one payload. `count` must be at least 2."""
         self.newest_slot = -1
-        """Of the calls so far: all earlier slots but the open ones are merged."""
+        """Newest slot called so far. All earlier slots are merged, except the open ones."""
         self.last_slot = math.inf
         """Later calls are not answered."""
         self._epoch, self._called = 0, dict[int, tuple[int, int]]()
@@ -136,7 +136,7 @@ class ScriptedLearners:
         self._closing.close()
 
     def take_turn(self) -> None:
-        """Receive all that has arrived, and send what is possible; waits a few milliseconds if there is nothing."""
+        """Receive all pending messages and send what is possible, or wait a few milliseconds if idle."""
         while (message := self._down.receive()) is not None:
             if isinstance(message, Beat) and message.epoch > self._epoch:
                 self._epoch, self._called = message.epoch, {}

@@ -1,4 +1,4 @@
-"""Settings of `diloco bench`. They import nothing heavy, so that `--help` is fast."""
+"""Settings of `diloco bench`. This module avoids heavy imports, so that `--help` is fast."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from ..common.config import RunSettings, Settings, check_schedule, setting
 from ..common.errors import SettingError
 
 WIDTH = 1000
-"""Of the square linear layers that models of the live benchmarks consist of: a million parameters each."""
+"""Width of the live benchmarks' square linear layers, which have a million parameters each."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class CodecBench(Settings):
-    """Size and device of the codecs' benchmark."""
+    """Settings of the codec benchmark."""
 
     million: float = setting(8.0, above=0, at_most=100_000)
     """Number of parameters, in millions."""
@@ -24,7 +24,7 @@ class CodecBench(Settings):
 
 @dataclass(frozen=True, kw_only=True)
 class MergeBench(Settings):
-    """Size of the merge's benchmark."""
+    """Settings of the merge benchmark."""
 
     million: float = setting(8.0, above=0, at_most=100_000)
     """Number of parameters of the merged fragment, in millions."""
@@ -32,10 +32,10 @@ class MergeBench(Settings):
 
 @dataclass(frozen=True, kw_only=True)
 class BrokerBench(Settings):
-    """Length of the broker's benchmark."""
+    """Settings of the broker benchmark."""
 
     seconds: float = setting(0.5, above=0, at_most=1000)
-    """Seconds of each measurement; there are 36."""
+    """Duration of each of the 36 measurements, in seconds."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,30 +49,31 @@ class LiveBench(Settings):
     fragments: int = setting(5, at_least=1, at_most=1000)
     """P: number of fragments of the model."""
     seconds: float = setting(20.0, above=0, at_most=86_400)
-    """Seconds of measuring."""
+    """Measurement time in seconds."""
     slow_ms: float = setting(0.0, at_least=0, at_most=10**6)
-    """Milliseconds by which each step of the last learner takes longer. Figures are those of the others."""
+    """Extra milliseconds per step for the last learner. The results then cover only the other learners."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.fragments > self.million:
             raise SettingError(
-                f"--fragments {self.fragments} is more than the model has tensors, one for each of --million "
+                f"--fragments {self.fragments} exceeds the model's number of tensors, which equals --million "
                 f"{self.million}; lower --fragments"
             )
         if self.slow_ms and self.learners == 1:
-            raise SettingError("--slow-ms slows the last of several learners; give --learners 2 or more")
+            raise SettingError("--slow-ms slows the last of several learners; set --learners to 2 or more")
 
 
 @dataclass(frozen=True, kw_only=True)
 class WanBench(Settings):
-    """A run of far and slow learners on this machine."""
+    """A run with simulated distant and slow learners on this machine."""
 
     learners: int = setting(3, at_least=1, at_most=64)
     """M: number of learners."""
     machines: str = "3:rtt_ms=200,up_mbit=10,down_mbit=50"
-    """Speeds and links of learners by number, such as "2:slowdown=3 3:rtt_ms=150". The other learners are near.
-    The keys are slowdown, rtt_ms, up_mbit, down_mbit and life_steps (steps between preemptions)."""
+    """Speeds and links of learners by number, such as "2:slowdown=3 3:rtt_ms=150". Unlisted learners are local. The
+    keys are slowdown, rtt_ms, up_mbit, down_mbit and life_steps (steps between preemptions).
+    """
     million: float = setting(10.0, at_least=0.01, at_most=100_000)
     """Number of parameters, in millions."""
     step_seconds: float = setting(0.2, at_least=0.001, at_most=3600)
@@ -85,7 +86,7 @@ class WanBench(Settings):
 
 @dataclass(frozen=True, kw_only=True)
 class ChaosBench(Settings):
-    """A run on this machine, and the faults that it suffers."""
+    """A run on this machine, and the faults to inject."""
 
     seed: int = setting(0, at_least=0)
     """Random seed of the faults' order, targets and timing."""
@@ -116,11 +117,11 @@ class ScaleBench(Settings):
     """Sizes of the scaling benchmark."""
 
     sizes: str = "1,10,100,500,1000"
-    """Numbers of parameters, in millions, separated by commas."""
+    """Comma-separated model sizes, in millions of parameters."""
     learners: str = "2,4,8,16"
-    """Numbers of learners, separated by commas. For 1000 million parameters and more: only the first."""
+    """Comma-separated learner counts. Sizes of 1000 million parameters or more use only the first."""
     memory_gb: float = setting(0.0, at_least=0, at_most=10**6)
-    """Memory budget of the syncer in GB. 0 = three quarters of the free memory."""
+    """Syncer memory budget in GB. 0 = 75% of the free memory."""
     recover_from: float = setting(1000.0, at_least=0)
     """Smallest size, in millions of parameters, at which the syncer is also checkpointed, killed and recovered."""
     plot: Path | None = None

@@ -1,4 +1,4 @@
-"""Clocks of the benchmarks: medians of calls taken in turns, CPU time of processes, and bytes over loopback."""
+"""Timing helpers: interleaved medians, CPU time of processes, and loopback traffic."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ COPY_BYTES = 8
 
 
 def medians(calls: Mapping[str, Callable[[], object]], device: torch.device, rounds: int = ROUNDS) -> dict[str, float]:
-    """Median seconds of each call. They are called in turns, so that other load disturbs all equally.
+    """Return the median seconds of each call. Calls are interleaved, so that other load affects them equally.
 
-    On a CPU the seconds are CPU time of this thread.
+    On a CPU device, this is the CPU time of the calling thread.
     """
     seconds: dict[str, list[float]] = {name: [] for name in calls}
     clock = time.thread_time if device.type == "cpu" else time.perf_counter
@@ -31,7 +31,7 @@ def medians(calls: Mapping[str, Callable[[], object]], device: torch.device, rou
             began = clock()
             call()
             _settle(device)
-            if turn:  # the first call loads code and takes memory
+            if turn:  # the first call is a warm-up
                 seconds[name].append(clock() - began)
     return {name: median(each) for name, each in seconds.items()}
 
@@ -42,7 +42,7 @@ def _settle(device: torch.device) -> None:
 
 
 def cpu_seconds(pid: int) -> float:
-    """CPU time of a process so far; nan where the system is not Linux."""
+    """Return a process's CPU time so far; nan except on Linux."""
     return time.clock_gettime((~pid << 3) | 2) if sys.platform == "linux" else math.nan  # the kernel's CPU clock of pid
 
 
@@ -53,7 +53,7 @@ def thread_cpu_seconds(thread: threading.Thread) -> float:
 
 
 def loopback_bytes() -> float:
-    """Bytes that were sent over loopback so far, by all programs; nan where the system does not count them."""
+    """Return the bytes sent over loopback by all processes so far; nan if the system does not count them."""
     try:
         lines = Path("/proc/net/dev").read_text("ascii").splitlines()
     except OSError:
@@ -62,7 +62,7 @@ def loopback_bytes() -> float:
 
 
 def loopback_seconds(size: int) -> float:
-    """Seconds in which one TCP connection over loopback carries `size` bytes; the median of three tries."""
+    """Return the seconds that one loopback TCP connection needs for `size` bytes; median of three."""
     return median(_carry(size) for _ in range(3))
 
 

@@ -1,4 +1,4 @@
-"""Far and slow learners on real processes. Learners sleep instead of computing, and a TCP proxy shapes their links."""
+"""Distant and slow learners as real processes that sleep instead of computing. A TCP proxy shapes their links."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The broker: forwards frames, so that every process needs one address. It imports no torch and opens no payload."""
+"""The broker forwards frames, so that each process needs only one address. It never imports torch or reads payloads."""

@@ -19,8 +19,11 @@ STATS_SECONDS = 10.0
 
 
 def main(config: BrokerConfig) -> int:
-    """Forward messages until a stop signal; returns the exit code. Raises SettingError if the port is taken, and
-    LimitReached if the system has too few open files or threads left.
+    """Forward messages until a stop signal arrives, and return the exit code.
+
+    Raises:
+        SettingError: The port is in use.
+        LimitReached: The system limit on open files or threads is too low.
     """
     raise_file_limit()
     stop = Waker()  # a signal handler may write to a socket, but must not take the lock inside an Event
@@ -48,10 +51,10 @@ def main(config: BrokerConfig) -> int:
 
 
 class IdleTimeout:
-    """Time since the last client left. It starts with the first client: a broker without any yet waits for ever."""
+    """Tracks the time since the last client left. It never expires before the first client has connected."""
 
     def __init__(self, seconds: float) -> None:
-        """0 = the broker never ends by itself."""
+        """`seconds` = 0 disables the timeout."""
         self._seconds = seconds
         self._used_at: float | None = None
 

@@ -1,7 +1,6 @@
-"""Access control list: which messages and subscriptions each key permits. Pure decisions, no sockets; the table is in
-docs/protocol.md.
+"""Access control: which messages and subscriptions each key permits. No I/O; see the table in docs/protocol.md.
 
-A denied message or subscription is dropped and counted; its sender receives no answer.
+A denied message or subscription is dropped and counted, without a reply to its sender.
 """
 
 from __future__ import annotations
@@ -32,8 +31,9 @@ SUBSCRIPTIONS = 10_000
 does not say which connection cancelled one, so those of closed connections count as well. The few prefixes
 in `Rule.readable` are exempt: the connection limit bounds them, and every health check subscribes to them again."""
 SUBSCRIPTIONS_SECONDS = 3600.0
-"""A key that used up the limit in a longer time may be honest, such as one for many spot learners. All connections are
-then cut and the count starts again."""
+"""A key that takes longer than this to reach the limit may be legitimate, such as one shared by many spot learners. All
+connections are then closed and the count is reset.
+"""
 REFUSALS = 1000
 """Denied subscriptions after which a key is barred: libzmq keeps every requested one in memory."""
 PREFIX_BYTES = 128
@@ -41,8 +41,8 @@ PREFIX_BYTES = 128
 HELLO_HEADER_BYTES = 8192
 """The largest header of an observer's Hello that is parsed."""
 CONTROL_A_SECOND, CONTROL_AT_ONCE = 500, 2000
-"""Control messages forwarded for one key, except the syncer's. A learner sends one a second, and a few dozen when it
-fetches. Without a limit one key could fill the syncer's queue, and the other learners' messages would be lost.
+"""Sustained rate and burst of control messages per key, except the syncer's. A learner sends one per second, or a few
+dozen while it fetches. Without a limit, one key could fill the syncer's queue and displace the others.
 """
 NAME = "[a-z0-9][a-z0-9-]{0,39}"
 PROBE = re.compile(f"{NAME}/probe/".encode())
@@ -55,21 +55,21 @@ SAYS: Mapping[Role, frozenset[str]] = {
     "learner": frozenset({"hello", "alive", "metrics", "goodbye", "fetch", "delta", "seed", "buffers", "inventory"}),
     "observer": frozenset({"hello", "fetch"}),
 }
-"""Kinds that each role publishes, of its own run, in addition to the diagnostic ones."""
+"""Kinds that each role may publish in its own run, in addition to the diagnostic ones."""
 HEARS: Mapping[Role, tuple[str, ...]] = {
     "syncer": ("hello", "alive", "metrics", "goodbye", "stop", "fetch", "delta", "seed", "buffers", "inventory"),
     "learner": ("call", "fragment", "survey"),
     "observer": ("call", "fragment"),
 }
-"""Kinds that each role receives from its whole run, in addition to beats and messages addressed to its own name."""
+"""Kinds that each role may receive from its whole run, in addition to heartbeats and messages addressed to it."""
 
 
 def topic_pattern(
     plane: Plane, run: str = NAME, kinds: Mapping[str, str] = dict.fromkeys(MESSAGES, NAME)
 ) -> re.Pattern[bytes]:
-    """Pattern of the topics permitted on `plane`: RUN/KIND/[FRAGMENT/][NAME/], and _/beat/RUN/ for beats.
+    """Compile the pattern of topics permitted on `plane`: RUN/KIND/[FRAGMENT/][NAME/], or _/beat/RUN/.
 
-    `run` and the values of `kinds` are patterns themselves: for the run, and for the name in each kind's topic.
+    `run` and the values of `kinds` are regular expressions, for the run and for the name in each kind's topic.
     """
     allowed = [
         f"{run}/{kind}"
@@ -88,7 +88,7 @@ class Rule:
 
     grant: Grant
     fits: Callable[[bytes], object]
-    """Whether a complete topic may be published: truthy or falsy."""
+    """Returns a truthy value if a complete topic may be published."""
     readable: tuple[bytes, ...]
     """A permitted subscription begins with one of these prefixes."""
 
@@ -107,19 +107,19 @@ class Rule:
 
 
 class AccessControl:
-    """Decisions for one plane, based on the grants that `grant_of` returns."""
+    """Access decisions for one plane, based on the grants that `grant_of` returns."""
 
     def __init__(self, plane: Plane, grant_of: Callable[[str], Grant | None]) -> None:
         self._plane, self._grant_of = plane, grant_of
         self._is_topic = topic_pattern(plane).fullmatch
 
     def rule(self, user: str | None) -> Rule | None:
-        """The rule for the key with public half `user`; None if the key is unknown or revoked."""
+        """Return the rule for the public key `user`, or None if the key is unknown or revoked."""
         grant = None if user is None else self._grant_of(user)
         return None if grant is None else Rule.of(grant, self._plane)
 
     def refusal(self, rule: Rule | None, topic: bytes, header: bytes) -> str:
-        """The reason a message is dropped, as one word for the counters; "" if it is forwarded."""
+        """Return the keyword for why a message is dropped, or "" if it is forwarded."""
         if rule is None:
             return "revoked"
         if not rule.fits(topic):
@@ -130,7 +130,7 @@ class AccessControl:
 
 
 def _announces_observer(header: bytes) -> bool:
-    """Whether a Hello's header names the role observer. A Hello as a learner would make every round wait for it."""
+    """Whether a Hello declares the observer role. An observer posing as a learner would delay every round."""
     if len(header) > HELLO_HEADER_BYTES:
         return False
     try:
@@ -141,7 +141,7 @@ def _announces_observer(header: bytes) -> bool:
 
 
 class RateLimit:
-    """Token bucket for each key: `at_once` messages in a burst, `a_second` on average."""
+    """A token bucket per key, with a burst of `at_once` and a sustained rate of `a_second` per second."""
 
     def __init__(self, a_second: float = CONTROL_A_SECOND, at_once: float = CONTROL_AT_ONCE) -> None:
         self._a_second, self._at_once = a_second, at_once
@@ -149,7 +149,7 @@ class RateLimit:
         """For each key: tokens left, and the time of that count."""
 
     def take(self, user: str, now: float, cost: int = 1) -> bool:
-        """Count one message of this key, which takes `cost` tokens; returns whether it may pass."""
+        """Take `cost` tokens from this key's bucket, and return whether the message may pass."""
         left, since = self._left.get(user, (self._at_once, now))
         left = min(self._at_once, left + (now - since) * self._a_second)
         self._left[user] = (left - cost if left >= cost else left, now)

@@ -1,4 +1,4 @@
-"""Authenticator of connections: answers each CURVE handshake from the key directory, which it rereads each second."""
+"""Authenticate CURVE handshakes against the key folder, which is reloaded every second."""
 
 from __future__ import annotations
 
@@ -19,14 +19,13 @@ log = get_logger("broker")
 DOMAIN = "diloco"
 LOOK_SECONDS = 1.0
 HASTY_SECONDS = 0.05
-"""For an unknown key the directory is reread at once, but not more often than this: the key may be new, and libzmq does
-not retry after a rejected handshake."""
+"""An unknown key triggers an immediate reload, at most this often. The key may be new, and libzmq does not retry a
+rejected handshake.
+"""
 
 
 class Authenticator(threading.Thread):
-    """Accepts connections of known keys until `stop`. When a key is revoked or barred, `reconnect` cuts all
-    connections.
-    """
+    """Accepts connections from known keys until `stop`. Revoking or barring a key closes all connections."""
 
     def __init__(
         self, context: Context, ring: KeyRing, on_failure: Callable[[], object], reconnect: Callable[[], object]
@@ -46,7 +45,7 @@ class Authenticator(threading.Thread):
         self._authenticator.configure_curve_callback(domain=DOMAIN, credentials_provider=self)
 
     def callback(self, _domain: str, key: bytes) -> bool:
-        """Whether a client that proved the key with this public half is accepted. Called by zmq.auth in its thread."""
+        """Whether to accept a client that has proven this public key. Called from zmq.auth's thread."""
         public = key.decode("ascii", "replace")
         if self.grant_of(public) is None and public not in self._barred:
             with self._looking:
@@ -65,7 +64,7 @@ class Authenticator(threading.Thread):
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # without an authenticator, libzmq rejects
 
     def bar(self, public: str, why: str) -> None:
-        """Reject a key until this broker ends, and cut all connections. Thread-safe."""
+        """Reject a key until the broker restarts, and close all connections. Thread-safe."""
         with self._looking:
             if public in self._barred:  # by the other plane
                 return
@@ -75,7 +74,7 @@ class Authenticator(threading.Thread):
             self._reconnect()
 
     def stop(self) -> None:
-        """Accept no more connections, and end the thread."""
+        """Stop accepting connections, and join the thread."""
         self._stopping = True
         self._wake.set()
         if self.is_alive():
@@ -83,7 +82,7 @@ class Authenticator(threading.Thread):
         self._end_authenticator()
 
     def _end_authenticator(self) -> None:
-        """Replaces the authenticator's own `stop`, which blocks for ever if its thread has died."""
+        """Replace the authenticator's own `stop`, which blocks forever if its thread has died."""
         pipe, thread = self._authenticator.pipe, self._authenticator.thread
         if pipe is not None:
             with suppress(zmq.Again):  # the thread has died
@@ -101,8 +100,8 @@ class Authenticator(threading.Thread):
                 with self._looking:
                     self._look()
                 if not self._authenticator.is_alive():
-                    raise RuntimeError("the thread that answers handshakes has ended")
-        except BaseException as failure:  # the broker ends too: it must not run with unchecked keys
+                    raise RuntimeError("the authentication thread has exited")
+        except BaseException as failure:  # stop the broker, which must not run without checking keys
             self.failure = failure
             log.exception("authenticator_failed")
             self._on_failure()

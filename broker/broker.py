@@ -1,10 +1,10 @@
-"""The broker: two planes, so that bulk never starves control; each is one pair of sockets and one thread.
+"""The broker. It has two planes, each with a socket pair and a thread, so that bulk traffic never starves control.
 
-Publishers connect to `source` (XSUB), receivers to `sink` (XPUB). The broker itself subscribes to everything, and a
-publisher that reads this subscription knows that its path is open. Receivers' subscriptions are not passed on. The
-queue for a receiver that does not read is bounded by the high-water mark of `sink`; messages beyond it are dropped, and
-the receiver sees the gap in their sequence numbers. With keys, only key holders can connect, and each may send and
-receive only what its role needs.
+Publishers connect to `source` (XSUB) and receivers to `sink` (XPUB). The broker subscribes to everything, and a
+publisher that reads this subscription knows that its path is open. Receivers' subscriptions are not propagated. A slow
+receiver's queue is bounded by the high-water mark of `sink`; further messages are dropped, and the receiver sees a gap
+in the sequence numbers. With keys, only key holders can connect, and each may send and receive only what its role
+needs.
 """
 
 from __future__ import annotations
@@ -35,10 +35,11 @@ log = get_logger("broker")
 SUBSCRIPTION_BYTES = 1024
 """The largest frame a receiver may send: a subscription is one byte and a prefix of a topic. Handshakes need 500."""
 BULK_IO_THREADS = min(8, usable_cores())
-"""libzmq's threads that copy and encrypt bulk, for each subscriber anew; it gives a new connection to the least used
-one. The control plane has one of its own."""
+"""libzmq I/O threads that copy and encrypt bulk messages, once per subscriber. New connections go to the least loaded
+thread. The control plane has its own thread.
+"""
 RESERVED_FILES, FILES_PER_CONNECTION = 64, 4
-"""A connection takes three files. The fourth is for closed connections whose end libzmq has not closed yet."""
+"""A connection uses three file descriptors. The fourth covers closed connections that libzmq has not released yet."""
 
 
 class Broker:
@@ -57,7 +58,7 @@ class Broker:
         self._backends: dict[Channel, str] = {}
 
     def start(self) -> None:
-        """Open the port and forward. Raises SettingError if the port is taken or a key cannot be read."""
+        """Open the port and start forwarding. Raises SettingError if the port is in use or a key is unreadable."""
         ring = None if self.config.keys is None else KeyRing(self.config.keys)
         io_threads = 1 + BULK_IO_THREADS
         check_sockets("the broker", 10, io_threads=io_threads, threads=5)
@@ -82,18 +83,18 @@ class Broker:
             thread.start()
 
     def reconnect(self) -> None:
-        """Cut all connections and listen again. ZeroMQ has no way to cut a single one."""
+        """Close all connections and listen again. ZeroMQ cannot close a single connection."""
         for plane in self._planes:
             plane.reopen()
 
     def stop(self) -> None:
-        """End both planes and free the port. Messages still queued for receivers are sent during the linger time."""
+        """Stop both planes and release the port. Queued messages are still sent during the linger time."""
         for plane in self._planes:
             plane.stop()
         self.join()
 
     def join(self, timeout_seconds: float | None = None) -> None:
-        """Wait until both planes have ended, after `stop` or a failure."""
+        """Wait until both planes have exited, after `stop` or a failure."""
         for plane in self._planes:
             plane.join(timeout_seconds)
         if not any(plane.is_alive() for plane in self._planes):
@@ -114,7 +115,7 @@ class Broker:
 
     @property
     def failure(self) -> BaseException | None:
-        """The error of a thread that failed; None if all run."""
+        """The exception of a failed thread, or None."""
         threads = (*self._planes, self._authenticator, self._relay)
         return next((each.failure for each in threads if each is not None and each.failure is not None), None)
 
@@ -138,7 +139,7 @@ class Broker:
     def _max_connections(self) -> int:
         possible = max(len(Channel), (file_limit() - RESERVED_FILES) // FILES_PER_CONNECTION)
         if possible < self.config.max_connections:
-            log.info("connections_limited", max_connections=possible, why="the limit of open files (ulimit -n)")
+            log.info("connections_limited", max_connections=possible, why="the open file limit (ulimit -n)")
         return min(possible, self.config.max_connections)
 
     def _plane(self, plane: Plane) -> Forwarder:

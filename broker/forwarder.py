@@ -22,7 +22,7 @@ log = get_logger("broker")
 
 BEATS = beat_topic()
 RUNS_KEPT = 16
-"""Runs whose newest beat is kept; each takes at most 1 MiB."""
+"""Number of runs whose newest heartbeat is kept. Each takes at most 1 MiB."""
 BATCH = 256
 """Messages forwarded before the other sockets of the plane are polled again."""
 DROPS_LOGGED_SECONDS = 1.0
@@ -31,14 +31,14 @@ REOPEN_SECONDS = 5.0
 """How long reopening waits for file descriptors: libzmq closes the old sockets in a thread of its own."""
 
 REPEAT_SECONDS = 0.05
-"""Shortest time between two repetitions of beats, which all subscribers receive, not only the new one."""
+"""Minimum interval between heartbeat replays, which reach all subscribers and not only the new one."""
 
 OpenPair = Callable[[], tuple[Socket, Socket]]
 """Opens and binds `source` and `sink` of a plane."""
 
 
 class NewestBeats:
-    """The newest beat of each run, repeated for new subscribers, so that a join need not wait for the next one."""
+    """The newest heartbeat of each run, replayed to new subscribers so that a join need not wait for the next one."""
 
     def __init__(self) -> None:
         self.wanted: set[bytes] = set()
@@ -53,7 +53,7 @@ class NewestBeats:
             del self._beats[next(iter(self._beats))]
 
     def due(self, now: float) -> list[tuple[bytes, bytes]]:
-        """The beats to repeat now, as topic and header. One that should have a successor may be of a dead syncer."""
+        """Return the (topic, header) pairs to replay now. Overdue heartbeats are skipped: their syncer may be dead."""
         if not self.wanted or now - self._repeated_at < REPEAT_SECONDS:
             return []
         prefixes, self.wanted, self._repeated_at = tuple(self.wanted), set(), now
@@ -65,7 +65,7 @@ class NewestBeats:
 
 
 class Forwarder(threading.Thread):
-    """Forwards the messages of one plane until `stop`. No message from a peer can end it."""
+    """Forwards the messages of one plane until `stop`. No message from a peer can crash it."""
 
     def __init__(self, plane: Plane, open_pair: OpenPair, on_failure: Callable[[], object]) -> None:
         super().__init__(name=f"broker-{plane.name.lower()}", daemon=True)
@@ -78,7 +78,7 @@ class Forwarder(threading.Thread):
         """Denied messages and subscriptions, by key; empty without keys."""
         self.subscriptions = Subscriptions()
         self.visited = False
-        """Whether there was such a subscription, or a message other than a ping, since the last call of `in_use`."""
+        """Whether a non-diagnostic subscription or message has arrived since the last call of `in_use`."""
         self.failure: BaseException | None = None
         self._open_pair, self._on_failure = open_pair, on_failure
         self._source, self._sink = open_pair()
@@ -99,7 +99,7 @@ class Forwarder(threading.Thread):
         self._waker.wake()
 
     def close(self) -> None:
-        """Close the sockets at once. For a thread that was never started."""
+        """Close the sockets of a forwarder that was never started."""
         self._source.close(0)
         self._sink.close(0)
         self._waker.close()
@@ -116,7 +116,7 @@ class Forwarder(threading.Thread):
                 self._loop()
                 if self._reopening:
                     self._reopen()
-        except BaseException as failure:  # the broker ends too: with one plane it would only look alive
+        except BaseException as failure:  # stop the broker, which would only look alive with one plane
             self.failure = failure
             log.exception("plane_failed", plane=self.plane.name.lower())
             self._on_failure()
@@ -162,14 +162,14 @@ class Forwarder(threading.Thread):
             for _ in range(BATCH):
                 frame = self._sink.recv(zmq.NOBLOCK)
                 if frame[:1] == SUBSCRIBE:
-                    self.subscriptions.live[frame[1:]] = 1  # its end is reported once, when the last receiver leaves
+                    self.subscriptions.live[frame[1:]] = 1  # libzmq reports only the last unsubscription
                     self._beats.wanted.add(frame[1:])
                     self.visited = self.visited or not DIAGNOSTIC.match(frame, 1)
                 elif frame[:1] == UNSUBSCRIBE:
                     self.subscriptions.cancel(frame[1:])
 
     def _forward_some(self) -> None:
-        """Forward waiting messages, BATCH at most. The hot path: it runs thousands of times a second."""
+        """Forward up to BATCH waiting messages. This hot path runs thousands of times per second."""
         receive = self._source.recv
         with contextlib.suppress(zmq.Again):  # no more are waiting
             for _ in range(BATCH):
@@ -211,7 +211,7 @@ class Forwarder(threading.Thread):
             send(payload, copy=False)
 
     def _refusal(self, _first: zmq.Frame, topic: bytes, _header: bytes) -> str:
-        """The reason a message is dropped, as one word for the counters; "" if it is forwarded."""
+        """Return the keyword for why a message is dropped, or "" if it is forwarded."""
         return "" if self._topic.fullmatch(topic) else "topic"
 
     def _drop(self, reason: str, _first: zmq.Frame) -> None:

@@ -97,7 +97,7 @@ class Relay(threading.Thread):
         self.failure: BaseException | None = None
         self.connections: set[_Connection] = set()
         self.dropped: Counter[str] = Counter()
-        """Connections that the relay or the authenticator has ended, by reason."""
+        """Connections that the relay or the authenticator has closed, by reason."""
         self._listener = _listen(host, port)
         self._backends, self._max_connections, self._on_failure = backends, max_connections, on_failure
         self._unauthenticated = EvictionQueue[_Connection]()
@@ -320,7 +320,7 @@ class Relay(threading.Thread):
             log.warning(
                 "broker_full",
                 sentence=f"all {self._max_connections} connections are in use, and each learner needs four; raise "
-                "--max-connections and the limit of open files (ulimit -n)",
+                "--max-connections and the open file limit (ulimit -n)",
             )
         self._logged_at = now
         self._unlogged_reasons.clear()
@@ -340,8 +340,8 @@ def _listen(host: str, port: int) -> socket.socket:
     except OSError as cause:
         if cause.errno == errno.EADDRINUSE:
             raise SettingError(
-                f"port {port} is taken on {host}; choose another --port, or use the broker that listens there, since "
-                "a broker serves any number of runs"
+                f"port {port} is in use on {host}; choose a different --port, or use the broker that is listening "
+                "there, since one broker can serve any number of runs"
             ) from cause
         raise SettingError(f"cannot listen on {host} port {port}: {cause}; check --host and --port") from cause
     listener.setblocking(False)

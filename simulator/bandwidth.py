@@ -1,8 +1,8 @@
-"""Bandwidth model: the Gbit/s between sites at which chips compute a given share of the time.
+"""Bandwidth model: the Gbit/s between sites needed for a target compute utilization.
 
-Two forms, which answer different questions. `published`: closed forms that reproduce arXiv 2604.21428, Table 13 (a ring
-all-reduce among sites; its figures for the decoupled system behave like H = 100, whatever the text says of H).
-`this system`: the size of our own messages, header for header, through our own broker, broadcast included.
+`published` has closed forms that reproduce Table 13 of arXiv 2604.21428, assuming a ring all-reduce among sites. The
+paper's values for the decoupled system behave like H = 100, although its text uses H = 24. `this_system` uses the exact
+sizes of this project's messages, including headers and broadcasts.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from .settings import LinkModel
 Method = Literal["data-parallel", "diloco", "streaming", "decoupled"]
 METHODS: tuple[Method, ...] = ("data-parallel", "diloco", "streaming", "decoupled")
 PUBLISHED_SYNC_EVERY, PUBLISHED_HIDDEN_STEPS = 100.0, 36.5
-"""What the paper's decoupled figures imply: one model in a number of steps, of which a part hides its transfer."""
+"""Implied by the paper's decoupled results: one model transfer per this many steps, of which this many hide it."""
 BACKWARD_SHARE = 2 / 3
-"""Of a step: the backward pass, behind which data-parallel hides its all-reduce."""
+"""The backward pass's share of a step, behind which data-parallel training hides its all-reduce."""
 
 TABLE_13: dict[tuple[int, int, str], tuple[float, ...]] = {
     (1, 2, "data-parallel"): (49, 81, 104, 113),
@@ -44,7 +44,7 @@ UTILIZATIONS = (0.50, 0.75, 0.90, 0.95)
 
 
 def bits_of(codec: str) -> int:
-    """Bits per parameter as the paper counts them: a codec's scales are left out."""
+    """Return bits per parameter as the paper counts them, excluding a codec's scales."""
     return 8 * CODECS[codec].most_bytes(ALIGN**2) // ALIGN**2
 
 
@@ -54,10 +54,14 @@ def _ring_bits(params: float, bits: float, sites: int) -> float:
 
 
 def published(link: LinkModel, method: Method, bits: float) -> float:
-    """Gbit/s by the paper's model, for gradients of `bits` bits (data-parallel always sends bf16).
+    """Return the Gbit/s that the paper's model requires for gradients of `bits` bits.
 
-    data-parallel: V / (e + 2/3 T). diloco: all at once every H steps, nothing hidden: V / (H e). streaming: a fragment
-    at a time, tau steps hidden: V / (H (e + min(1, tau P / H) T)). decoupled: as the paper's figures imply.
+    With V the bits per all-reduce, T the step time and e the exposed time per step:
+
+    * data-parallel: V / (e + 2/3 T), always in bf16.
+    * diloco: V / (H e); the whole model every H steps, with nothing hidden.
+    * streaming: V / (H (e + min(1, tau P / H) T)); one fragment at a time, with tau steps hidden.
+    * decoupled: V / (100 e + 36.5 T), fitted to the paper's table.
     """
     e, T, H = link.exposed_seconds, link.step_seconds, link.sync_every
     volume = _ring_bits(link.params, 16 if method == "data-parallel" else bits, link.sites)
@@ -79,9 +83,9 @@ class Traffic:
     down_a_round: float
     """The call, and the merged fragment."""
     up_a_second: float
-    """Alives."""
+    """The learner's heartbeats."""
     down_a_second: float
-    """Beats, on both planes."""
+    """The syncer's heartbeats, on both planes."""
     keyframes: float
     """The whole model in f32, sent at a join."""
 
@@ -93,7 +97,7 @@ class Traffic:
 
 
 def traffic(settings: RunSettings, lengths: Sequence[int], learners: int, task: TaskSettings | None = None) -> Traffic:
-    """Message sizes of a run. lengths: elements of each fragment's flat vector; learners: number of contributors."""
+    """Compute a run's message sizes from each fragment's length in elements and the number of contributors."""
     P = len(lengths)
     codec_up, codec_down = CODECS[settings.codec_up], CODECS[settings.codec_down]
     counter = 2**20  # a typical counter in a long run
@@ -198,10 +202,10 @@ def traffic(settings: RunSettings, lengths: Sequence[int], learners: int, task: 
 
 
 def this_system(link: LinkModel) -> dict[str, float]:
-    """Gbit/s needed in each direction of a learner's link and of the syncer's: one learner per site, all contribute.
+    """Return the Gbit/s needed in each direction by a learner, the syncer and the broker, with one learner per site.
 
-    A fragment's transfer may overlap with `overlap` steps and use the waiting time that utilization allows; links are
-    full duplex, so the larger direction counts. Never less than the average traffic.
+    A fragment's transfer may overlap with `overlap` steps and use the idle time that the utilization allows. The result
+    is never less than the average traffic.
     """
     P, H = link.parts, link.sync_every
     length = -(-int(link.params / P) // ALIGN) * ALIGN
@@ -250,6 +254,6 @@ def table_13() -> list[dict[str, Any]]:
 
 
 def agrees(ours: float, paper: float) -> bool:
-    """Whether they are within 5 %, or equal in the digits that the paper prints."""
+    """Whether the values agree within 5%, or to the digits that the paper prints."""
     digits = len(f"{paper:g}".partition(".")[2])
     return abs(ours / paper - 1) <= 0.05 or round(ours, digits) == paper

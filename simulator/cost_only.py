@@ -1,4 +1,4 @@
-"""Counting instead of training: a learner's counters, and messages and merges without values, for runs of any size."""
+"""Cost-only simulation: counters, messages and merges without tensor values, for runs of any size."""
 
 from __future__ import annotations
 

@@ -1,10 +1,9 @@
-"""Failure model: failures and returns of one group of chips that steps together, in virtual time (arXiv 2604.21428,
-section 3.3).
+"""Failure model for a group of chips that step together, in virtual time (arXiv 2604.21428, section 3.3).
 
 A group is the unit that fails and resizes: the whole cluster of a data-parallel run, or one learner of a decoupled run.
-Chips fail as a Poisson process of rate chips / MTBI (equation 4); a failed chip takes its whole slice down; the slice
-returns after an exponentiated-Weibull time. Losing slices and taking them back cost a fixed pause each. The paper
-names these mechanisms but not their parameters; the defaults here are fitted to its Table 1.
+Chips fail as a Poisson process with rate chips / MTBI (equation 4). A failed chip takes down its whole slice, which
+returns after an exponentiated-Weibull delay. Scaling down and scaling up each cost a fixed pause. The paper names these
+mechanisms but not their parameters; the defaults are fitted to its Table 1.
 """
 
 from __future__ import annotations

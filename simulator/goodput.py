@@ -1,7 +1,7 @@
-"""Goodput and uptime of a whole cluster under failures, without a model, for three systems.
+"""Goodput and uptime of three training systems under chip failures (arXiv 2604.21428, section 3.3 and Table 1).
 
-goodput: share of the allocated time of all slices spent in useful steps. uptime: share of the time in which at least
-one slice made useful steps. (arXiv 2604.21428, section 3.3 and Table 1.)
+Goodput is the share of allocated slice time spent in useful steps. Uptime is the share of time in which at least one
+slice takes useful steps. No model is trained.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def _covered_seconds(groups_busy: Iterable[list[tuple[float, float]]]) -> float:
 
 
 def absences_of(model: FailureModel, number: int, groups: int, seconds: float, seed: int) -> Iterator[Absence]:
-    """Absences of many slices of group `number` together. A single group spans all sites; else each has one."""
+    """Yield the correlated absences of group `number`. A single group spans all sites; otherwise each has one."""
     sites = range(model.sites) if groups == 1 else [number % model.sites]
     for site in sites:
         for start, end in site_outages(model, site, seconds, seed):
@@ -141,7 +141,7 @@ def largest_difference(cells: Iterable[dict[str, Any]]) -> float:
 def sensitivity(
     model: FailureModel, *, steps: int, seed: int, by: float = 0.25, on_progress: Callable[[str], None] = lambda _: None
 ) -> list[dict[str, Any]]:
-    """Mean goodput over Table 1's cells with each parameter a fourth lower and higher, as shares."""
+    """Return the mean goodput over Table 1's cells with each parameter lowered and raised by the fraction `by`."""
     idle = {"sites", *([] if model.slowdowns_a_chip_year else ["slowdown_seconds", "slowdown_factor"])}
     idle |= {
         *([] if model.site_failures_a_year else ["site_seconds"]),

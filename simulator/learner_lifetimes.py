@@ -42,9 +42,13 @@ def steady(step_seconds: float, *, begins: float = 0.0) -> StepStream:
 
 
 def members_of(plan: ClusterPlan, failures: FailureModel, seed: int, horizon_seconds: float) -> list[VirtualMember]:
-    """Learners of `plan`, for a run that ends within `horizon_seconds`. With chips, each has its share of them, which
-    fail by the failure model; without, each has its own step time and the plan's absences. SettingError for settings
-    that conflict.
+    """Create the learners of `plan` for a run that ends within `horizon_seconds`.
+
+    With chips, each learner gets an equal share, which fails according to `failures`. Otherwise each learner has its
+    own step time and the plan's absences.
+
+    Raises:
+        SettingError: The settings conflict.
     """
     _check(plan, failures)
     return [
@@ -61,8 +65,10 @@ def members_of(plan: ClusterPlan, failures: FailureModel, seed: int, horizon_sec
 
 
 def members_of_tape(tape: RunJournal) -> list[VirtualMember]:
-    """Learners of a taped run: each incarnation at its recorded step time, from its join to its last report.
-    SettingError if the tape has no reports.
+    """Create the learners of a recorded run: each incarnation at its step time, from its join to its last report.
+
+    Raises:
+        SettingError: The tape has no reports.
     """
     incarnations: dict[Who, list[float]] = {}
     ended = 0.0
@@ -118,7 +124,9 @@ def _check(plan: ClusterPlan, failures: FailureModel) -> None:
         if plan.stragglers and plan.slowest == 1:
             raise SettingError("--stragglers has no effect without --slowest, which sets how slow they are")
         if plan.absence_seconds != ours["absence_seconds"] and not plan.absent:
-            raise SettingError("--absence-seconds has no effect without --absent, the share of time in absences")
+            raise SettingError(
+                "--absence-seconds has no effect without --absent, the share of time that learners are absent"
+            )
         if plan.late_seconds and not plan.late:
             raise SettingError("--late-seconds has no effect without --late, the number of learners that join then")
         idle = [n for n, default in theirs.items() if n != "step_seconds" and getattr(failures, n) != default]

@@ -1,4 +1,4 @@
-"""Virtual learners: each steps a real session on a real model, or only counts, at the times of its life."""
+"""Virtual learners, which step a real session on a real model, or only count tokens, on a simulated timeline."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class TaskTrainee:
         self._left_over = 0.0
         """Examples omitted by rounding so far; carried over so that the share is exact on average."""
         self._step: tuple[int, float] = 0, 0.0
-        """Tokens and loss of the inner step under way."""
+        """Tokens and loss of the current inner step."""
 
     def restore(self, state: dict[str, Any]) -> None:
         """Continue from the state that a built-in learner saved."""
@@ -127,7 +127,7 @@ class Population:
         self.worked_seconds = 0.0
         """Real seconds spent in inner steps."""
         self._present: dict[VirtualLink, Trainee | None] = {}
-        """Learners that are here; None until they have joined."""
+        """The learners that are present; None until they have joined."""
         self._life_steps = {member.name: member.life_steps or math.inf for member in members}
         self._dies_at: dict[str, float] = {}
         for member in members:
@@ -172,7 +172,7 @@ class Population:
         link.start()
 
     def _live(self, first: Stretch, life: StepStream, link: VirtualLink, joined: Joined) -> None:
-        """Step from the join on. What the join has taken delays all steps."""
+        """Start stepping after the join, whose duration delays all steps."""
         late = math.ceil((self._network.now - first.start) / EXACT_SECONDS) * EXACT_SECONDS
         self._began_at = min(self._began_at, self._network.now)
         self._present[link] = self._trainee_of(link, joined)
@@ -210,7 +210,7 @@ class Population:
         return done
 
     def end(self) -> None:
-        """End all learners."""
+        """Stop all learners."""
         for link in list(self._present):
             self._die(link)
 

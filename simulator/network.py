@@ -1,7 +1,7 @@
-"""Virtual network: one syncer core and the cores of its learners exchange messages in virtual time, in one process.
+"""A virtual network on which the syncer core and the learner cores exchange messages in virtual time.
 
-Both sides are production code; only what lies between them is virtual. Events happen in order of their time, and at
-equal times in the order in which they were scheduled: the same seed gives the same run, tape and bits.
+Both sides are production code; only the network between them is simulated. Events run in time order, and ties in the
+order in which they were scheduled, so the same seed gives a bit-identical run and tape.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ EPOCH = 1
 LEAST_MERGE_SECONDS = 0.001
 """Assumed duration of the merge of a small fragment: virtual time does not depend on this machine's speed."""
 POLL_SECONDS = 0.1
-"""Interval at which a link that joins looks for what is due, as a real one does."""
+"""Polling interval of a joining learner, as in the real link."""
 VECTORS_KEPT = 4
-"""Versions of each fragment that are kept for learners on slow lines."""
+"""Versions of each fragment that are kept for learners on slow links."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +52,7 @@ class NetworkPath:
     latency_seconds: float = 0.01
     """One-way latency."""
     megabit: float = 0.0
-    """Mbit/s in each direction of a learner's line; 0 = no limit."""
+    """Mbit/s in each direction of a learner's link; 0 = no limit."""
     machines: Mapping[str, Machine] = field(default_factory=dict)
     """Learners that have a different link, by name."""
 
@@ -66,8 +66,9 @@ class NetworkPath:
         return Line(machine.up_mbit or self.megabit), Line(machine.down_mbit or self.megabit)
 
     def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
-        """Seconds until each copy of a message from or to `learner` arrives, once it has left; none = it is lost.
-        Override it to lose, repeat and reorder messages.
+        """Return the delivery delay, in seconds, of each copy of a message to or from `learner`.
+
+        Override this to drop (no delays), duplicate or reorder messages.
         """
         del message, now
         return (self.latency_of(learner),)
@@ -97,7 +98,7 @@ def payload_bytes(message: Message) -> int:
 
 
 class VirtualNetwork:
-    """Event loop in virtual time, with the syncer and the lines to all learners."""
+    """Event loop in virtual time, with the syncer and the links to all learners."""
 
     def __init__(
         self,
@@ -114,10 +115,20 @@ class VirtualNetwork:
         on_beat: Callable[[float, int], object] = lambda now, t: None,  # noqa: ARG005
         storage: VirtualStorage | None = None,
     ) -> None:
-        """store: with version 0. core: of the learners. beat_seconds: longer for long steps. merge_seconds: of each
-        merge. size_of: bytes that a message takes on a line. on_beat: called with the time and global step t.
-        poll_seconds: longer for long joins. storage: None = writes take no time and are discarded, so the syncer
-        cannot be killed.
+        """Create the network and its syncer.
+
+        Args:
+            config: The syncer's configuration.
+            coordinator: The syncer's bookkeeping.
+            store: Holds version 0.
+            path: Latency and bandwidth of the learners' links.
+            core: Factory for the learners' cores.
+            beat_seconds: Heartbeat interval; raise it for long steps.
+            poll_seconds: Polling interval during a join; raise it for long joins.
+            merge_seconds: Duration of each merge.
+            size_of: Returns a message's size on a link, in bytes.
+            on_beat: Called with the time and the global step at each heartbeat.
+            storage: If None, writes are instant and discarded, so the syncer cannot be killed.
         """
         self.now, self.poll_seconds = 0.0, poll_seconds
         self.path, self._size_of, self._on_beat = path, size_of, on_beat
@@ -131,9 +142,9 @@ class VirtualNetwork:
         self.tape_of: Callable[[int], JournalWriter | None] = lambda _: None
         """Opens the tape of a restarted syncer, given its epoch."""
         self.at_finish: Callable[[], object] = lambda: None
-        """Called when the final model is there; learners have yet to confirm it."""
+        """Called when the final model exists, before the learners have confirmed it."""
         self.vectors: OrderedDict[str, Tensor] = OrderedDict()
-        """Digest -> public vector of the newest versions: so that not each learner has to decode them."""
+        """Digest -> public vector of the newest versions, so that each learner need not decode them again."""
         self._order = count()
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._links: dict[Who, VirtualLink] = {}
@@ -142,11 +153,11 @@ class VirtualNetwork:
         self._error: DilocoError | None = None
 
     def at(self, when: float, action: Callable[[], object]) -> None:
-        """Do something at this time, or now if it has passed."""
+        """Schedule `action` at time `when`, or now if that has passed."""
         heapq.heappush(self._events, (max(when, self.now), next(self._order), action))
 
     def run(self) -> None:
-        """Run until the syncer ends. Raises its error, and any of a learner."""
+        """Run until the syncer exits. Errors of the syncer or a learner propagate."""
         self._tick_by(self.now)
         while not self.syncer.ended:
             self.now, _, action = heapq.heappop(self._events)
@@ -166,7 +177,7 @@ class VirtualNetwork:
     def _restart(self) -> None:
         old, model, storage = self.syncer, self.store.model, self.storage
         if storage is None or storage.checkpoint is None:
-            raise ValueError("a syncer cannot restart without a storage")
+            raise ValueError("a syncer cannot restart without storage")
         epoch, saved = old.epoch + 1, storage.checkpoint
         config = replace(old.config, settings=old.settings, open_length=not old.steps)
         core = self.syncer = SyncerCore(config, epoch, number=epoch, real=self.now, beat_seconds=self.beat_seconds)
@@ -299,9 +310,7 @@ class VirtualNetwork:
 
 @dataclass
 class Line:
-    """One direction of a learner's line. It carries one bulk message after the other; control messages do not wait for
-    them, as on connections of their own.
-    """
+    """One direction of a learner's link. Bulk messages are serialized; control messages bypass them."""
 
     megabit: float
     """0 = no limit."""
@@ -319,13 +328,13 @@ class Line:
 
 
 class VirtualLink:
-    """A learner's connection to the virtual network, around the learner's core: what `Link` does with sockets."""
+    """The virtual counterpart of `Link`: connects a learner's core to the virtual network."""
 
     def __init__(self, network: VirtualNetwork, config: LearnerConfig, me: Identity) -> None:
         self.config, self.me, self.mailbox = config, me, Mailbox()
         self.name, self.ended_at = me.name, math.inf
         self.on_joined: Callable[[VirtualLink, Joined], object] = lambda link, joined: None  # noqa: ARG005
-        """Called once, when the whole model is here."""
+        """Called once, when the whole model has arrived."""
         self.up, self.down = network.path.lines(me.name)
         self._network, self.has_joined = network, False
         self._core = network.core_type(network.vectors, config, me, self.mailbox)
@@ -375,7 +384,7 @@ class VirtualLink:
         self.wake()
 
     def abandon(self) -> None:
-        """End without a goodbye: what has not left by now is lost."""
+        """Exit without a goodbye, losing any data that has not been sent yet."""
         self.ended_at = min(self.ended_at, self.now())
 
     def _poll_regularly(self) -> None:
@@ -397,7 +406,7 @@ class VirtualCore(LearnerCore):
 
 
 class SharedCopy(PublicModel):
-    """Takes vectors that another learner of this process has decoded, or the syncer has encoded."""
+    """Reuses vectors that the syncer or another learner in this process has already computed."""
 
     def __init__(self, vectors: OrderedDict[str, Tensor], *arguments: Any) -> None:
         super().__init__(*arguments)

@@ -1,8 +1,8 @@
-"""Replay of a tape: repeats the decisions with the production round machine, and the training bit for bit.
+"""Replay a tape: rerun its decisions with the production round state machine, and its training bit for bit.
 
-The syncer's tape records the order of answers and the decisions; each learner's tape records at which of its steps it
-adopted which version and was captured for which call. So nothing pending and no clock is needed: each learner trains
-until the capture that a merge needs. (arXiv 2604.21428, section 7 and appendix E.1.)
+The syncer's tape records the order of answers and the decisions. Each learner's tape records at which steps it adopted
+each version and was captured for each call. No clock is therefore needed: each learner trains until the capture that a
+merge requires (arXiv 2604.21428, appendix E.1).
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ AnswerKey = tuple[str, int, int, int]
 
 @dataclass(frozen=True)
 class Verdict:
-    """Figures of a tape whose replay agrees; a difference raises instead."""
+    """Statistics of a replay that matched its tape. A mismatch raises instead."""
 
     decisions: int
     merges: int
@@ -60,7 +60,7 @@ def replay(
     on_progress: Callable[[int], None] = lambda _: None,
     local: LocalOptions = NO_OPTIONS,
 ) -> Verdict:
-    """Repeat every decision and all training. TapeError, with the line, at the first difference."""
+    """Replay every decision and all training. Raises TapeError, with the line number, at the first difference."""
     try:
         return _Replay(tape, data, on_progress, local).run()
     except BROKEN as error:
@@ -68,7 +68,7 @@ def replay(
 
 
 def replay_decisions(tape: RunJournal) -> Verdict:
-    """Repeat every decision, without a model. TapeError, with the line, at the first difference."""
+    """Replay only the decisions. Raises TapeError, with the line number, at the first difference."""
     rounds, decisions, merges = ReplayedRounds(tape.syncer), 0, 0
     for number, row in enumerate(tape.syncer.rows, 2):
         actions = rounds.take(number, row)
@@ -88,14 +88,15 @@ class _Replay:
         settings, task = self._replayed.settings, make_task(_task(tape.syncer), data, local)
         if tape.syncer["data_hash"] not in ("", task.data.sha256):
             raise SettingError(
-                f"{tape.syncer.path} is of a run on another text than {task.data.source}; give the same --data"
+                f"{tape.syncer.path} was recorded with a different corpus than {task.data.source}; pass the "
+                "original --data"
             )
         model = version_zero(settings, task)
         plan = model.plan
         if tape.syncer["plan_digest"] != plan.digest:
             raise TapeError(
-                f"{tape.syncer.path} is the tape of another model than this version builds: another version wrote it, "
-                "or it was changed"
+                f"{tape.syncer.path} was recorded with a different model than this version builds; a different "
+                "version wrote it, or it was modified"
             )
         epoch, wanted = int(tape.syncer["epoch"]), _merged_answers(tape.syncer)
         self._store = FragmentStore(model, epoch)
@@ -109,7 +110,7 @@ class _Replay:
         for number, row in enumerate(rows, 2):
             if row["what"] == "begin" and row.get("resumed") is not None:
                 raise SettingError(
-                    f"{self._tape.syncer.path} begins mid-run, so it cannot be trained again; give --decisions"
+                    f"{self._tape.syncer.path} begins mid-run, so it cannot be retrained; use --decisions"
                 )
             if row["what"] == "merged":
                 self._replay_merge(number, row)
@@ -135,7 +136,7 @@ class _Replay:
         )
 
     def _trained(self, number: int, row: Row, event: RoundEvent) -> RoundEvent:
-        """An answer with its delta, by training up to it; without one if it was not merged."""
+        """Attach the delta to an answer by training up to it. Unmerged answers are returned unchanged."""
         if not isinstance(event, Answer) or row.get("refused"):
             return event
         taped = event.contribution
@@ -157,7 +158,7 @@ class _Replay:
         if ours is None:
             return event
         if taped != replace(ours, outer_gradient=None, norm=0.0):
-            raise self._tape.syncer.error(number, f"the answer of {taped.who[0]} covers other work in the replay")
+            raise self._tape.syncer.error(number, f"the answer of {taped.who[0]} covers different work in the replay")
         return Answer(ours)
 
     def _learner(self, name: str, incarnation: int) -> _ReplayedLearner:
@@ -165,8 +166,9 @@ class _Replay:
         if who not in self._learners:
             if who not in self._tape.learners:
                 raise SettingError(
-                    f"the tape has no file {name}-{incarnation}.jsonl, but deltas of that learner were merged; "
-                    "it was started without --tape, or on another machine: put its file into the tape's folder"
+                    f"the tape has no file {name}-{incarnation}.jsonl, but deltas of that learner were merged; it "
+                    "was started without --tape, or on another machine, in which case copy its file into the tape's "
+                    "folder"
                 )
             self._learners[who] = _ReplayedLearner(self._tape.learners[who], self._context)
         return self._learners[who]
@@ -188,11 +190,11 @@ class _Replay:
             raise self._tape.syncer.error(number, "a merge that failed succeeds in the replay")
 
     def _likely_cause(self) -> str:
-        """Likely cause of different bits."""
+        """Return the likely cause of a bitwise mismatch."""
         theirs = {str(file.head.get("torch")) for file in self._tape.learners.values()} - {torch.__version__}
         if theirs:
-            return f", which was made by torch {', '.join(sorted(theirs))}; this is {torch.__version__}"
-        return "; it was made on another machine, or it was changed"
+            return f", which was recorded with torch {', '.join(sorted(theirs))}; this is {torch.__version__}"
+        return "; it was recorded on a different machine, or it was modified"
 
     def _check_end(self, number: int, row: Row) -> str:
         found = self._store.model.model_hash()
@@ -222,7 +224,7 @@ class _ReplayContext:
             self._public[fragment, public.version] = public
 
     def public(self, fragment: int, version: int) -> PublicFragment:
-        """KeyError if it does not exist yet, so no learner can have adopted it."""
+        """Return a version for one adoption. Raises KeyError if it does not exist yet."""
         found = self._public[fragment, version]
         self.uses[fragment, version] -= 1
         if not self.uses[fragment, version]:
@@ -237,7 +239,7 @@ class _ReplayedLearner:
         if file["epoch"] != context.epoch:
             raise TapeError(f"{file.path} belongs to epoch {file['epoch']}, the syncer's tape to {context.epoch}")
         if file["data_hash"] != context.task.data.sha256:
-            raise SettingError(f"{file.path} is of a learner that trained on another text; give --decisions")
+            raise SettingError(f"{file.path} is from a learner that trained on a different corpus; use --decisions")
         self.file, self._context = file, context
         self._rows = enumerate(file.rows, 2)
         self._answers: dict[AnswerKey, Any] = {}
@@ -266,8 +268,9 @@ class _ReplayedLearner:
         return self._trainee.session.local_steps
 
     def until(self, wanted: AnswerKey, steps: int, context: _ReplayContext) -> list[Any]:
-        """Train until this answer is captured, at this inner step; returns its chunks. After a reset a learner may have
-        answered the same attempt again.
+        """Train until the `wanted` answer is captured at inner step `steps`, and return its chunks.
+
+        The step matters because a learner may answer the same attempt again after a reset.
         """
         self._set_threads()
         is_there = (*wanted[2:], steps) in self._captures
@@ -302,7 +305,7 @@ class _ReplayedLearner:
     def _set_threads(self) -> None:
         threads = int(self.file["threads"])
         if not 0 < threads <= MAX_THREADS:
-            raise TapeError(f"{self.file.path} is of a learner with {threads} threads, which no machine has")
+            raise TapeError(f"{self.file.path} records an implausible number of threads, {threads}")
         torch.set_num_threads(threads)
 
     def _version(self, number: int, fragment: int, version: int) -> PublicFragment:
@@ -355,7 +358,7 @@ class _ReplayedLearner:
 
 
 class _TapedMailbox(Mailbox):
-    """The session reads the progress that it read when the tape was made."""
+    """Gives the session the progress values that were recorded on the tape."""
 
     taped_progress = Progress(0.0, 0)
 
@@ -370,9 +373,7 @@ def _complete(tape: RunJournal) -> bool:
 
 def _task(file: JournalFile) -> TaskSettings:
     if file["task"] is None:
-        raise SettingError(
-            f"{file.path} is of a run without a model, or one whose learners bring their own; give --decisions"
-        )
+        raise SettingError(f"{file.path} is from a run without a model, or with a custom model; use --decisions")
     try:
         return TaskSettings.from_map(file["task"])
     except Malformed as error:

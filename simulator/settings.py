@@ -1,4 +1,4 @@
-"""Simulator settings: frozen and checked dataclasses. They import nothing heavy, so that `--help` is fast."""
+"""Simulator settings. This module avoids heavy imports, so that `--help` is fast."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ MOST_PLANNED = 256
 RARE_SECONDS = 10 * 86_400.0
 YEAR_SECONDS = 365.25 * 86_400.0
 MERGE_NS = 7.5
-"""Nanoseconds a parameter that a merge of 4 int4 deltas takes, with outer step and encoding, as `diloco bench merge`
-measured it on one of two ordinary cores (2 learners: 6, 8: 11, 16: 21)."""
+"""Nanoseconds per parameter that a merge of 4 int4 deltas takes, with outer step and encoding, as `diloco bench merge`
+measured it on one of two ordinary cores (2 learners: 6, 8: 11, 16: 21).
+"""
 PUBLISHED_PARAMETERS = 5.03e9
-"""The paper's 5B model, as its data-parallel figures imply it."""
+"""Size of the paper's 5B model, as implied by its data-parallel results."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,7 +29,7 @@ class GoodputPlan(Settings):
     chips: int = setting(1_200_000, at_least=1, at_most=MOST_CHIPS)
     """Number of chips in the whole cluster."""
     learners: int = setting(8, at_least=1, at_most=MOST_LEARNERS)
-    """M: number of learners of the decoupled run, which share the chips."""
+    """M: number of learners that share the chips in the decoupled run."""
     simulated_steps: int = setting(0, at_least=0, at_most=MOST_STEPS)
     """Simulated time, in inner steps. 0 = 5000, or ten days if sites fail or chips are scavenged."""
     seed: int = setting(0, at_least=0)
@@ -37,7 +38,9 @@ class GoodputPlan(Settings):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.learners > self.chips:
-            raise SettingError(f"{self.learners} learners cannot share {self.chips} chips; a learner has at least one")
+            raise SettingError(
+                f"{self.learners} learners cannot share {self.chips} chips; each learner needs at least one"
+            )
 
     def steps(self, model: FailureModel) -> int:
         """Inner steps to simulate, enough to include rare and daily events."""
@@ -86,8 +89,9 @@ class ClusterPlan(Settings):
     learners: int = setting(2, at_least=1, at_most=MOST_LEARNERS)
     """M: number of learners."""
     chips: int = setting(0, at_least=0, at_most=MOST_CHIPS)
-    """Number of chips that the learners share, which fail by the failure model. 0 = learners have no chips; see
-    --slowest and --absent."""
+    """Number of chips shared by the learners, subject to the failure model. 0 = do not model chips; use --slowest and
+    --absent instead.
+    """
     step_seconds: float = setting(0.0, at_least=0, at_most=MOST_SECONDS)
     """Step time of the fastest learner, in virtual seconds. 0 = 1, or 5.5 with --chips, as in simulate goodput."""
     slowest: float = setting(1.0, at_least=1, at_most=MOST_SECONDS)
@@ -110,8 +114,9 @@ class ClusterPlan(Settings):
     """Speeds and links of learners by number, such as "3:rtt_ms=200,up_mbit=10,down_mbit=50 4:slowdown=3".
     With life_steps=100, a learner is preempted every 100 steps and rejoins at once."""
     merge_ns: float = setting(MERGE_NS, at_least=0, at_most=10**6)
-    """Time that the syncer takes to merge a fragment, in nanoseconds a parameter, but at least 1 ms. `diloco bench
-    merge` measures it; the default is one core's for 4 learners."""
+    """Syncer merge time in nanoseconds per parameter (at least 1 ms per merge), as measured by `diloco bench merge`.
+    The default is for 4 learners on one core.
+    """
     storage_seconds: float = setting(0.0, at_least=0, at_most=MOST_SECONDS)
     """Latency of a write to the syncer's log, in virtual seconds."""
     kill_seconds: float = setting(0.0, at_least=0, at_most=MOST_SECONDS)
@@ -119,19 +124,21 @@ class ClusterPlan(Settings):
     outage_seconds: float = setting(0.0, at_least=0, at_most=MOST_SECONDS)
     """Time from --kill-seconds until the syncer restarts, in virtual seconds."""
     cost_only: bool = False
-    """Train no model and read no text: simulate counters and message sizes only."""
+    """Simulate only counters and message sizes, without a model or data."""
     params: float = setting(1e9, above=0, below=MAX_COUNT)
     """Number of model parameters with --cost-only."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.chips and self.learners > self.chips:
-            raise SettingError(f"{self.learners} learners cannot share {self.chips} chips; a learner has at least one")
+            raise SettingError(
+                f"{self.learners} learners cannot share {self.chips} chips; each learner needs at least one"
+            )
         parse_machines(self.machines, self.learners + self.late)
         if self.outage_seconds and not self.kill_seconds:
             raise SettingError("--outage-seconds has no effect without --kill-seconds, the time at which it begins")
         if self.stragglers > self.learners:
-            raise SettingError(f"--stragglers {self.stragglers} are more than there are learners, {self.learners}")
+            raise SettingError(f"--stragglers {self.stragglers} exceeds the number of learners, {self.learners}")
         if self.params != ClusterPlan.params and not self.cost_only:
             raise SettingError(
                 "--params has no effect without --cost-only; --layers and --width set the size of a trained model"
@@ -209,9 +216,9 @@ class FailureModel(Settings):
     return_seconds: float = setting(1100.0, above=0, at_most=MOST_SECONDS)
     """Scale of the time until a failed slice returns, in seconds."""
     return_shape: float = setting(0.6, at_least=0.05, below=math.inf)
-    """Weibull shape of that time. 1 = exponential; below 1, some slices are away for very long."""
+    """Weibull shape of the return time. 1 = exponential; below 1, some slices are away for very long."""
     return_power: float = setting(1.5, at_least=0.05, below=math.inf)
-    """Exponent of that distribution: (1 - exp(-(x / scale)^shape))^power."""
+    """Exponent of the return time distribution: (1 - exp(-(x / scale)^shape))^power."""
     speed_spread: float = setting(0.0, at_least=0, at_most=10)
     """Relative standard deviation of a chip's constant speed; a group steps at the pace of its slowest chip."""
     slowdowns_a_chip_year: float = setting(0.0, at_least=0, at_most=MOST_SECONDS)
@@ -232,11 +239,11 @@ class FailureModel(Settings):
     """Length of the night, in hours per day."""
 
     def check_slices(self, chips: int, learners: int) -> None:
-        """SettingError if a learner's share of the chips is not even one slice."""
+        """Raise SettingError if a learner's share of the chips is less than one slice."""
         if self.slice_chips > chips / learners:
             raise SettingError(
-                f"--slice-chips {self.slice_chips} is more than each of {learners} learners has of {chips} chips; "
-                "lower --slice-chips or --learners, or raise --chips"
+                f"--slice-chips {self.slice_chips} exceeds each learner's share when {learners} learners split "
+                f"{chips} chips; lower --slice-chips or --learners, or raise --chips"
             )
 
 
@@ -249,7 +256,7 @@ class LinkModel(Settings):
     step_seconds: float = setting(1.0, above=0, at_most=MAX_COUNT)
     """T: length of an inner step, in seconds."""
     sites: int = setting(2, at_least=1, at_most=MAX_COUNT)
-    """D: number of sites connected by the network; one learner each in `this system`."""
+    """D: number of sites, with one learner each."""
     codec_up: CodecName = "int4"
     """Encoding of the deltas that learners send."""
     codec_down: CodecName = "int4"
@@ -261,18 +268,18 @@ class LinkModel(Settings):
     overlap: int = setting(2, at_least=1, at_most=MAX_COUNT)
     """tau: inner steps with which a fragment's transfer may overlap."""
     utilization: float = setting(0.95, above=0, below=1)
-    """Share of the time in which chips compute, below 1."""
+    """Target compute utilization, below 1."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.fragments > self.params:
-            raise SettingError(f"--fragments {self.fragments} is more than the model has parameters, {self.params:g}")
+            raise SettingError(f"--fragments {self.fragments} exceeds the number of parameters, {self.params:g}")
         if self.parts > 1 and self.overlap >= self.parts:
             raise SettingError(f"--overlap {self.overlap} must be smaller than the {self.parts} fragments")
 
     @property
     def parts(self) -> int:
-        """P."""
+        """P, the number of fragments."""
         return self.fragments or self.sync_every
 
     @property

@@ -27,7 +27,7 @@ def outcomes(plan: GoodputPlan, found: Mapping[System, GoodputOutcome], hours: f
         ]
         for system, outcome in found.items()
     ]
-    of_sites = "" if outages is None else f", {outages} outages of sites (if few, raise --simulated-steps)"
+    of_sites = "" if outages is None else f", {outages} site outages (if few, raise --simulated-steps)"
     return f"{plan.chips:,} chips, {hours:,.1f} hours{of_sites}\n" + table(["system", "goodput", "uptime"], rows)
 
 
@@ -85,7 +85,7 @@ def link(model: LinkModel, published: Mapping[str, float], ours: Mapping[str, fl
 
 
 def run(result: Mapping[str, Any]) -> str:
-    """Figures of a virtual run."""
+    """Format the results of a virtual run."""
     figures = [[name.replace("_", " "), _format(value)] for name, value in result.items() if name != "learners"]
     learners = [[_format(value) for value in learner.values()] for learner in result["learners"]]
     head = ["learner", "local steps", "tokens reported", "tokens merged", "merged share"]
@@ -93,9 +93,9 @@ def run(result: Mapping[str, Any]) -> str:
 
 
 def verdict(found: Verdict) -> str:
-    """Result of a replay, in a sentence or two."""
+    """Summarize the result of a replay."""
     same = f"the same {found.decisions} decisions and {found.merges} merges"
-    ends = "" if found.complete else "; the tape ends before the run did"
+    ends = "" if found.complete else "; the tape ends before the run finished"
     if not found.local_steps:
         return same + ends
     until = f"model {found.model_hash[:16]}" if found.model_hash else "up to there"

@@ -1,4 +1,4 @@
-"""Virtual run: a syncer, its learners and the network between them in virtual time, and the run's figures."""
+"""A virtual run: a syncer, its learners and their network in virtual time, and the resulting metrics."""
 
 from __future__ import annotations
 
@@ -62,14 +62,15 @@ MAX_STRETCH = 40.0
 ROUND_TRIPS = 10
 """Round trips added to that limit, for a latency longer than the run."""
 MAX_BEAT_SECONDS = 2.5
-"""Upper limit of the beat interval. Chips whose step takes many seconds report every half step instead of every second,
-but often enough not to count as lost."""
+"""Maximum heartbeat interval. Learners with long steps report every half step instead of every second, but often enough
+not to count as lost.
+"""
 TraineeOf = Callable[[SessionLink, Joined], Trainee]
 
 
 @dataclass(frozen=True)
 class RunOutcome:
-    """Result of a virtual run, as of the moment at which its final model is there."""
+    """Result of a virtual run, at the moment when its final model exists."""
 
     figures: RunFigures
     learners: list[LearnerFigures]
@@ -87,18 +88,18 @@ class VirtualRun:
     """One run, from version 0 until every learner has the final model."""
 
     store: FragmentStore
-    """With version 0."""
+    """Holds version 0."""
     trainee_of: TraineeOf
     members: Sequence[VirtualMember]
     path: NetworkPath = NetworkPath()
     tape: Path | None = None
     """Folder for the learners' tapes."""
     data_hash: str = ""
-    """Of the learners' data."""
+    """Hash of the learners' data."""
     horizon_seconds: float = math.inf
     """Virtual time after which an unfinished run fails."""
     on_progress: Callable[[int], None] = lambda _: None
-    """Called with the global step at each beat."""
+    """Called with the global step at each heartbeat."""
     on_time: Callable[[float], None] = lambda _: None
     """Called with the virtual time at each heartbeat."""
     beat_seconds: float = BEAT_SECONDS
@@ -106,7 +107,7 @@ class VirtualRun:
     merge_seconds: float = LEAST_MERGE_SECONDS
     """Duration of a merge."""
     core: Callable[..., VirtualCore] = VirtualCore
-    """Of the learners."""
+    """Factory for the learners' cores."""
     size_of: Callable[[Message], int] = payload_bytes
     syncer_tape: JournalWriter | None = None
     storage: VirtualStorage | None = None
@@ -119,7 +120,12 @@ class VirtualRun:
         self.coordinator = Coordinator(model.settings, sizes, EPOCH, self.syncer_tape, versions=model.versions)
 
     def run(self) -> RunOutcome:
-        """SettingError if the learners cannot finish the run, Diverged if a model is repeatedly not finite."""
+        """Run to completion.
+
+        Raises:
+            SettingError: The learners cannot finish the run.
+            Diverged: A model repeatedly became non-finite.
+        """
         settings, began = self.store.model.settings, time.perf_counter()
         check_quorum(settings, len(self.members))
         config = SyncerConfig(
@@ -176,7 +182,7 @@ class VirtualRun:
         return self._outcome
 
     def _check(self, now: float, t: int) -> None:
-        """At each beat: SettingError if nobody is left to finish the run, or it takes too long."""
+        """Raise SettingError if no learner is left or the run takes too long. Called at each heartbeat."""
         if self._outcome is not None:
             return
         self.on_progress(t)
@@ -203,7 +209,7 @@ def run(
     tape: Path | None = None,
     on_progress: Callable[[int], None] = lambda _: None,
 ) -> dict[str, Any]:
-    """Run a plan; returns its figures, and with a model its losses on held-out part B."""
+    """Simulate `plan` and return its metrics, including the losses on held-out part B if a model is trained."""
     torch.set_num_threads(1)
     check_quorum(settings, len(members_of(plan, failures, settings.seed, 0.0)))  # before a tape is started
     if plan.cost_only:
@@ -221,7 +227,7 @@ def run(
 
 
 def training_run(settings: RunSettings, task: Task, *, tape: Path | None = None) -> VirtualRun:
-    """A run that trains `task`; without members yet."""
+    """Create a run that trains `task`. It has no members yet."""
     model = version_zero(settings, task)
     about: dict[str, Any] = {
         "task": task.settings.to_map(),
@@ -241,8 +247,9 @@ def training_run(settings: RunSettings, task: Task, *, tape: Path | None = None)
 def counting_run(
     settings: RunSettings, parameters: int, tokens_per_step: int, *, fragments: int = 0, tape: Path | None = None
 ) -> VirtualRun:
-    """A run without a model: messages carry no payload, but take the bytes of their share of `parameters` on the
-    network. fragments: P; 0 = from the settings or the cadence.
+    """Create a run without a model. Messages have no payload, but are sized as for a model of `parameters`.
+
+    `fragments` is P; 0 takes it from the settings.
     """
     P = fragments or settings.fragments or settings.sync_every
     layout = Layout(tuple(TensorSpec(name=f"{p}", shape=(ALIGN,), dtype="float32", merge="mean") for p in range(P)))
@@ -273,7 +280,7 @@ def counting_run(
 def in_cluster(
     run: VirtualRun, plan: ClusterPlan, failures: FailureModel, *, on_progress: Callable[[int], None] = lambda _: None
 ) -> VirtualRun:
-    """`run` with the learners and the network of `plan`. SettingError for settings that conflict."""
+    """Give `run` the learners and the network of `plan`. Raises SettingError if the settings conflict."""
     settings = run.store.model.settings
     step_seconds = plan.step(failures.step_seconds) * plan.slowest
     horizon = MAX_STRETCH * (settings.steps * step_seconds + ROUND_TRIPS * 2 * plan.latency_seconds)
@@ -294,9 +301,16 @@ def in_cluster(
 def version_zero(
     settings: RunSettings, task: Task, merge: MergeKind = "rda", model: nn.Module | None = None
 ) -> GlobalModel:
-    """Initial global model of a run with these settings. SettingError if they do not fit the task's model.
+    """Create the initial global model of a run.
 
-    merge: mean = the weighted mean for all tensors. model: the initial model; None = from the seed.
+    Args:
+        settings: The run's settings.
+        task: The task that defines the model.
+        merge: "mean" uses the weighted mean for all tensors instead of RDA.
+        model: The initial model. By default it is initialized from the seed.
+
+    Raises:
+        SettingError: The settings do not fit the task's model.
     """
     model = model or task.model(settings.seed)
     layout = layout_of(model, merge=dict.fromkeys(dict(model.named_parameters()), merge) if merge == "mean" else None)
@@ -309,11 +323,11 @@ def version_zero(
 
 
 def check_quorum(settings: RunSettings, learners: int) -> None:
-    """SettingError if this number of learners can never meet the quorum."""
+    """Raise SettingError if this number of learners can never meet the quorum."""
     if settings.quorum > learners:
         raise SettingError(
-            f"--quorum {settings.quorum} is more than the {learners} learners, so nothing would ever be merged; "
-            "lower --quorum or raise --learners"
+            f"--quorum {settings.quorum} exceeds the {learners} learners, so nothing would ever be merged; lower "
+            "--quorum or raise --learners"
         )
 
 

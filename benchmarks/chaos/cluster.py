@@ -192,12 +192,12 @@ class Cluster(Processes):
             raise self._failure(names[sentinel], self._forks[names[sentinel]].exitcode)
 
     def until(self, is_done: Callable[[], object], what: str) -> None:
-        """Wait for a condition. Raises DilocoError if it does not come true."""
+        """Wait for a condition. Raises DilocoError on timeout."""
         seconds = PATIENCE_SECONDS + 4 * self.plan.sync_every * self.plan.step_seconds
         deadline = time.monotonic() + seconds
         while not is_done():
             if time.monotonic() > deadline:
-                raise DilocoError(f"waited {seconds:.0f} s in vain for {what}")
+                raise DilocoError(f"timed out after {seconds:.0f} s waiting for {what}")
             self.observe(POLL_SECONDS)
 
     def observe(self, seconds: float) -> None:

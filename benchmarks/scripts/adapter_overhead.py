@@ -1,10 +1,10 @@
-"""Cost of the callbacks of `adapters/`, beside the same trainers with bare calls of session.step().
+"""Cost of the callbacks of `adapters/`, relative to the same trainers with bare calls of session.step().
 
     .venv/bin/python -P benchmarks/scripts/adapter_overhead.py [--steps 300]
 
-A GPT-2 of 10 M parameters trains in a run, 64 tokens a step, on one thread. Blocks of two steps with the callback
-alternate with blocks in which the same trainer only calls session.step(). Prints medians of CPU time: of a step of each
-kind, and by how much the callback takes longer than session.step() alone.
+A GPT-2 of 10 M parameters trains in a run, 64 tokens per step, on one thread. Blocks of two steps with the callback
+alternate with blocks in which the same trainer only calls session.step(). Prints medians of CPU time: for each kind of
+step, and for the callback's overhead over session.step() alone.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ def with_lightning(address: str, steps: int) -> Blocks:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=300, help="with each library (default %(default)s)")
+    parser.add_argument("--steps", type=int, default=300, help="steps per library (default %(default)s)")
     given = parser.parse_args()
     torch.set_num_threads(1)
     print(f"{'':10}{'session':>12}{'callback':>12}{'added':>12}")

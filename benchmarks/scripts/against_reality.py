@@ -83,7 +83,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--learners", type=int, default=2)
     parser.add_argument("--steps", type=int, default=400)
-    parser.add_argument("--mean-life", type=float, default=25.0, help="seconds between two deaths of a learner")
+    parser.add_argument("--mean-life", type=float, default=25.0, help="mean seconds between kills of a learner")
     parser.add_argument("--seeds", type=int, default=3)
     given = parser.parse_args()
     worst = dict.fromkeys(FIGURES, 0.0)

@@ -92,7 +92,7 @@ def rebuild() -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--starts", type=int, default=3, help="how many fresh starts")
+    parser.add_argument("--starts", type=int, default=3, help="number of fresh starts")
     given = parser.parse_args()
     try:
         compose("build")

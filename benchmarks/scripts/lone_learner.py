@@ -28,9 +28,9 @@ CHOSEN = [field for field in fields(TaskSettings) if field.name not in MODEL_SET
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=RunSettings().steps, help="inner steps (default %(default)s)")
-    parser.add_argument("--seed", type=int, default=0, help="of the model and of the batches (default %(default)s)")
-    parser.add_argument("--threads", type=int, default=1, help="of torch (default %(default)s)")
-    parser.add_argument("--data", type=Path, help="file or folder; without it the standard library")
+    parser.add_argument("--seed", type=int, default=0, help="seed of the model and the batches (default %(default)s)")
+    parser.add_argument("--threads", type=int, default=1, help="torch threads (default %(default)s)")
+    parser.add_argument("--data", type=Path, help="text file or folder (default: the standard library)")
     for field in CHOSEN:
         default = getattr(TaskSettings(), field.name)
         parser.add_argument(flag(field.name), type=type(default), default=default, help="(default %(default)s)")

@@ -134,8 +134,8 @@ def main() -> None:
         Reporter(Path(folder), name).report("done", **train(argparse.Namespace(**rows), way, address))
         time.sleep(1e9)  # the benchmark ends it
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--million", type=int, default=50, help="parameters (default %(default)s)")
-    parser.add_argument("--processes", type=int, default=2, help="of a mesh (default %(default)s)")
+    parser.add_argument("--million", type=int, default=50, help="millions of parameters (default %(default)s)")
+    parser.add_argument("--processes", type=int, default=2, help="processes per mesh (default %(default)s)")
     parser.add_argument("--end", type=int, default=100, help="global steps to train (default %(default)s)")
     parser.add_argument("--ways", nargs="+", default=WAYS, choices=WAYS, help="(default: all)")
     given = parser.parse_args()

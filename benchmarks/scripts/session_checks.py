@@ -69,11 +69,11 @@ def microseconds(work: Callable[[], None], seconds: float) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tensors", type=int, default=100, metavar="N")
-    parser.add_argument("--seconds", type=float, default=5.0, help="for each figure")
+    parser.add_argument("--seconds", type=float, default=5.0, help="duration of each measurement")
     given = parser.parse_args()
     model = CheckedModel(given.tensors)
     usual, whole, hook = (microseconds(w, given.seconds) for w in (model.usual, model.whole, model.hook))
-    print(f"{given.tensors} tensors, microseconds a step:")
+    print(f"{given.tensors} tensors, microseconds per step:")
     print(f"  usual step           {usual:6.1f}")
     print(f"  with the whole model {whole:6.1f}")
     print(f"  at 10 ms a step      {usual + (whole - usual) / STEPS_A_SECOND:6.1f}")

@@ -159,7 +159,9 @@ def test_what_is_rare_or_daily_is_simulated_for_days() -> None:
 
 
 def test_slices_larger_than_a_learner_are_refused() -> None:
-    with pytest.raises(SettingError, match="--slice-chips 256 is more than each of 2 learners has of 300 chips; lower"):
+    with pytest.raises(
+        SettingError, match="--slice-chips 256 exceeds each learner's share when 2 learners split 300 chips; lower"
+    ):
         compare_systems(GoodputPlan(chips=300, learners=2), FailureModel())
 
 
@@ -188,4 +190,4 @@ def test_the_answer_says_how_many_outages_it_rests_on(capsys: pytest.CaptureFixt
         FailureModel(sites=4, site_failures_a_year=40.0), GoodputPlan(simulated_steps=20_000)
     )
     assert run_command(rare) == 0
-    assert f", {told['site_outages']} outages of sites" in capsys.readouterr().out
+    assert f", {told['site_outages']} site outages" in capsys.readouterr().out

@@ -92,7 +92,7 @@ def test_an_answer_whose_counters_were_changed_is_reported(
         if row["what"] == "answer" and not row["refused"]:
             row[what] += change
 
-    with pytest.raises(TapeError, match=rf"syncer-1\.jsonl, line \d+: .*{what}|decision|other"):
+    with pytest.raises(TapeError, match=rf"syncer-1\.jsonl, line \d+: .*{what}|decision|covers different work"):
         replay(read_journal(changed("syncer", other)), None)
 
 
@@ -168,9 +168,9 @@ def test_a_tape_of_another_model_or_text_is_refused(changed: Callable[..., Path]
     text = tmp_path / "text.txt"
     text.write_text("something else " * 1000)
     place = changed("syncer", lambda row: row.update(plan_digest="0" * 64) if row["what"] == "tape" else None)
-    with pytest.raises(TapeError, match="another model"):
+    with pytest.raises(TapeError, match="recorded with a different model"):
         replay(read_journal(place), None)
-    with pytest.raises(SettingError, match="on another text"):
+    with pytest.raises(SettingError, match="recorded with a different corpus"):
         replay(read_journal(place), text)
 
 

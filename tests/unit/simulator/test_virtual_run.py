@@ -258,7 +258,7 @@ def test_what_cannot_be_leaves_no_tape_behind(tmp_path: Path, *, cost_only: bool
 
 
 def test_a_quorum_above_the_learners_is_an_error_before_anything_runs() -> None:
-    with pytest.raises(SettingError, match="--quorum 3 is more than the 2 learners"):
+    with pytest.raises(SettingError, match="--quorum 3 exceeds the 2 learners"):
         counted(alone(1.0, 1.0), quorum=3)
 
 
@@ -289,7 +289,11 @@ def test_an_impossible_plan_is_one_sentence(changes: dict[str, Any], said: str) 
     [
         (ClusterPlan(chips=600, absent=0.5), FailureModel(), "--absent has no effect with --chips"),
         (ClusterPlan(chips=600, slowest=4.0), FailureModel(), "--slowest has no effect with --chips"),
-        (ClusterPlan(chips=300), FailureModel(), "--slice-chips 256 is more than each of 2 learners has of 300 chips"),
+        (
+            ClusterPlan(chips=300),
+            FailureModel(),
+            "--slice-chips 256 exceeds each learner's share when 2 learners split 300 chips",
+        ),
         (ClusterPlan(), FailureModel(sites=4), "--sites has no effect without --chips"),
     ],
 )

@@ -148,12 +148,12 @@ def select_reader(stream: Any) -> Any:
 
 def test_a_taken_port_is_named() -> None:
     port = free_port()
-    with network.create_server(("127.0.0.1", port)), pytest.raises(SettingError, match=f"port {port} is taken"):
+    with network.create_server(("127.0.0.1", port)), pytest.raises(SettingError, match=f"port {port} is in use"):
         Broker(BrokerConfig(port=port)).start()
 
 
 def test_a_second_broker_on_the_same_port_is_refused_and_the_first_continues(clients: BrokerClients) -> None:
-    with pytest.raises(SettingError, match="taken"):
+    with pytest.raises(SettingError, match="is in use"):
         Broker(BrokerConfig(port=clients.address.port)).start()
     clients.works()
 
