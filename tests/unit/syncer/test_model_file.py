@@ -164,7 +164,7 @@ def test_a_folder_with_pickled_weights_only_is_refused_with_the_way_to_convert_i
     [
         (
             "missing",
-            r"cannot read [^ ]*/model-2\.safetensors: No such file or directory; give --init [^\n]* omit it [^\n]*$",
+            r"cannot read [^ ]*/model-2\.safetensors: No such file or directory; set --init to [^\n]* omit it [^\n]*$",
         ),
         ("cut", r"cannot read [^ ]*/model-2\.safetensors: [^\n]*incomplete"),
         ("no index", r"cannot read [^ ]*/model\.safetensors\.index\.json: "),
