@@ -107,6 +107,7 @@ nav:
       - reference/cli.md
       - repository/examples/README.md
       - glossary.md
+      - reference/failure-modes.md
       - protocol.md
       - repository/CHANGELOG.md
       - repository/CONTRIBUTING.md
