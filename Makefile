@@ -53,10 +53,11 @@ $(DOCS): $(DONE)
 
 .PHONY: docs docs-serve
 docs: $(DOCS)    ## build the documentation site in build/docs; any warning is an error
-	$(BIN)/mkdocs build --strict
+	$(BIN)/python -P docs/generate.py
+	$(BIN)/zensical build --clean --strict
 
-docs-serve: $(DOCS) ## serve the documentation, with search, at http://127.0.0.1:8000
-	$(BIN)/mkdocs serve
+docs-serve: docs ## serve the documentation, with search, at http://127.0.0.1:8000
+	$(BIN)/python -m http.server --bind 127.0.0.1 --directory build/docs 8000
 
 test-tools: setup ## run the tests that need a C++ compiler, redis-cli or a private mount (skipped if missing)
 	$(BIN)/pytest -m tools

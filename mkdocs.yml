@@ -1,33 +1,22 @@
+# Configuration of Zensical, which `make docs` runs.
 site_name: Decoupled DiLoCo
 site_description: Train one model on machines that are far apart, unequal and unreliable.
+docs_dir: build/docs-source  # written by docs/generate.py
 site_dir: build/docs
 use_directory_urls: false  # the pages also open from the file system
-hooks: [docs/hooks.py]
-exclude_docs: |
-  /hooks.py
-  __pycache__/
-  /results/*.md
-not_in_nav: /repository/
-watch: [examples, CHANGELOG.md, CONTRIBUTING.md, SECURITY.md]
-
-validation:
-  absolute_links: warn
-  unrecognized_links: warn
-  anchors: warn
 
 theme:
-  name: material
   font: false  # no requests to other hosts
   icon:
-    logo: material/lan
+    logo: lucide/network
   features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, search.highlight]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
-      toggle: {icon: material/weather-night, name: Switch to dark mode}
+      toggle: {icon: lucide/moon, name: Switch to dark mode}
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
-      toggle: {icon: material/weather-sunny, name: Switch to light mode}
+      toggle: {icon: lucide/sun, name: Switch to light mode}
 extra_css: [site.css]
 
 markdown_extensions:
