@@ -251,9 +251,3 @@ def table_13() -> list[dict[str, Any]]:
                 }
             )
     return cells
-
-
-def agrees(ours: float, paper: float) -> bool:
-    """Whether the values agree within 5%, or to the digits that the paper prints."""
-    digits = len(f"{paper:g}".partition(".")[2])
-    return abs(ours / paper - 1) <= 0.05 or round(ours, digits) == paper

@@ -19,6 +19,7 @@ from typing import Any
 DILOCO = [sys.executable, "-P", "-m", "decoupled_diloco.cli"]
 TICK = os.sysconf("SC_CLK_TCK")
 PAGE = os.sysconf("SC_PAGE_SIZE")
+SAMPLE_SECONDS = 0.5
 
 
 @dataclass
@@ -46,9 +47,9 @@ class Measured:
         return rows[-1].cpu_seconds if rows else 0.0
 
 
-def up(*options: str, directory: Path | None = None, every_seconds: float = 0.5) -> Measured:
+def up(*options: str) -> Measured:
     """`diloco up OPTIONS --json`, sampled until it ends. RuntimeError with its last output if it fails."""
-    home = directory or Path(tempfile.mkdtemp(prefix="diloco-bench-"))
+    home = Path(tempfile.mkdtemp(prefix="diloco-bench-"))
     folder = home / "run"
     began, wall = time.time(), time.monotonic()
     with (home / "stderr").open("w") as errors:
@@ -58,7 +59,7 @@ def up(*options: str, directory: Path | None = None, every_seconds: float = 0.5)
         seen: dict[str, list[Sample]] = {}
         while child.poll() is None:
             _sample(folder, seen)
-            time.sleep(every_seconds)
+            time.sleep(SAMPLE_SECONDS)
     out = child.stdout.read() if child.stdout else ""
     if child.returncode:
         raise RuntimeError(f"diloco up ended with {child.returncode}: {(home / 'stderr').read_text()[-500:]}")

@@ -6,8 +6,14 @@ import pytest
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.codec import CODECS
-from decoupled_diloco.simulator.bandwidth import METHODS, agrees, published, table_13, this_system, traffic
+from decoupled_diloco.simulator.bandwidth import METHODS, published, table_13, this_system, traffic
 from decoupled_diloco.simulator.settings import LinkModel
+
+
+def agrees(ours: float, paper: float) -> bool:
+    """Whether the values agree within 5%, or to the digits that the paper prints."""
+    digits = len(f"{paper:g}".partition(".")[2])
+    return abs(ours / paper - 1) <= 0.05 or round(ours, digits) == paper
 
 
 @pytest.mark.parametrize(
