@@ -30,7 +30,7 @@ if TYPE_CHECKING:  # the syncer reports events before it has loaded torch
 REJECT_LOG_SECONDS = 1.0
 """Initial interval between log lines on the same rejection of the same learner; it doubles. All are counted."""
 SHORTENED = {"inner_seconds": 3, "session_seconds": 4, "since_first_step_seconds": 3}
-"""Decimal places that Redis has of these figures."""
+"""Decimal places to which these metrics are rounded in Redis."""
 
 
 class Telemetry:

@@ -4,7 +4,7 @@
 
 A real `diloco up --tape` runs, and each of its learners is killed (kill -9) after times drawn from a seed; `up`
 restarts it. From the tape a virtual run gets only when each incarnation began, its step time, and when it ended.
-Prints the figures of both side by side; differences are in percentage points.
+Prints the metrics of both side by side; differences are in percentage points.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ FIGURES = ("goodput", "merge_participation", "uptime", "useful_share")
 
 
 def real_run(place: Path, learners: int, steps: int, mean_life_seconds: float, seed: int) -> dict[str, Any]:
-    """One real run with its kills; returns its figures."""
+    """Run `diloco up` with random kills, and return its metrics."""
     command = [
         sys.executable,
         "-P",

@@ -8,7 +8,7 @@ and prints for each of them:
 * the mean milliseconds in session.step(), and of these the CPU time of the training thread, which depends less on how
   many processes compete for a core. In a mesh they count from the moment at which the last process has called it: one
   that was faster would otherwise wait for it in the next forward pass.
-* the memory in which it holds fragments, in bytes a parameter. "expected" is what the design needs: the public model
+* the memory that holds its fragments, in bytes per parameter. "expected" is what the design needs: the public model
   and two more fragments, one captured and one that arrives, as far as the process holds them; and in rank 0 of a mesh
   two whole fragments. Sockets, threads and code take 50 to 100 MB more, whatever the size of the model.
 """
@@ -139,7 +139,7 @@ def main() -> None:
     parser.add_argument("--end", type=int, default=100, help="global steps to train (default %(default)s)")
     parser.add_argument("--ways", nargs="+", default=WAYS, choices=WAYS, help="(default: all)")
     given = parser.parse_args()
-    print("way    rank  ms in session.step()  CPU time  bytes a parameter  expected")
+    print("way    rank  ms in session.step()  CPU time    bytes/parameter  expected")
     for way in given.ways:
         for rank, (ms, cpu_ms, held) in enumerate(measure(given, way)):
             print(f"{way:6} {rank:4}  {ms:20.2f}  {cpu_ms:8.2f}  {held:17.1f}  {expected(given, way, rank):8.1f}")

@@ -546,7 +546,7 @@ class SyncerCore:
             **self.coordinator.bookkeeping([(merge.closed, merge.computed_at, merge.seconds) for merge in merges]),
         }
 
-    # --- beats -------------------------------------------------------------------------------------------------------
+    # --- heartbeats --------------------------------------------------------------------------------------------------
     def beat(self, now: float) -> Beat:
         """Build the heartbeat that announces the run's state."""
         coordinator, buffers = self.coordinator, self.end_of_run.buffers

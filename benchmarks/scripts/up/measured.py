@@ -33,7 +33,7 @@ class Sample:
 
 @dataclass
 class Measured:
-    """Reported figures of one run, and samples of its processes."""
+    """Reported metrics of one run, and samples of its processes."""
 
     figures: dict[str, Any]
     folder: Path
