@@ -49,9 +49,10 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             that this learner has the permission. If False, only leave the run, which suits a job's time limit.
         **options: Keyword arguments for join(), such as `key`, or `shared_data=False` if each learner has its own data.
 
-    Example::
-
+    Examples:
+        ```python
         Trainer(model, args, train_dataset=..., callbacks=[DilocoCallback()]).train()
+        ```
     """
 
     session: Session

@@ -44,9 +44,10 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             that this learner has the permission. If False, only leave the run, which suits a job's time limit.
         **options: Keyword arguments for join(), such as `key`, or `shared_data=False` if each learner has its own data.
 
-    Example::
-
+    Examples:
+        ```python
         Trainer(max_epochs=3, callbacks=[DilocoCallback()]).fit(module, batches)
+        ```
     """
 
     _training: Training

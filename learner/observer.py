@@ -46,10 +46,11 @@ class Observer:
         PeerLost: The broker or the syncer did not respond within `join_timeout_seconds`.
         LimitReached: The process has reached its limit on sockets or threads.
 
-    Example::
-
+    Examples:
+        ```python
         with Observer("tcp://HOST:5550", model) as observer:
             versions = observer.load()  # the model now holds the latest global weights
+        ```
     """
 
     @outside_inference_mode

@@ -173,8 +173,8 @@ def join(
         PeerLost: The broker or the syncer did not respond within `join_timeout_seconds`.
         LimitReached: The process has reached its limit on sockets or threads.
 
-    Example::
-
+    Examples:
+        ```python
         with decoupled_diloco.join(model, optimizer) as session:
             for inputs, targets in batches:
                 lr = peak * decay(session.progress.fraction) * session.ramp
@@ -182,6 +182,7 @@ def join(
                 if not session.step(tokens=targets.numel(), loss=loss):
                     break
         # the model holds the final global weights
+        ```
     """
     group = learner_group(process_group)
     mesh = None if group is None else Mesh(group, join_timeout_seconds)
@@ -376,10 +377,11 @@ class Session:
                 recorded as missing. A name has up to 64 characters; any other than letters, digits and `_./@-` are
                 replaced by `_`. A run can have 64 names.
 
-        Example::
-
+        Examples:
+            ```python
             with session.global_weights():
                 session.log(eval_loss=evaluate(model))
+            ```
         """
         if not self._owner.here:  # a lock may have been held at the fork
             return

@@ -78,7 +78,7 @@ class Key(Grant):
         return cls(**_read(path, "run", "role", "name", "public", "secret", "broker"))
 
     def save(self, path: Path) -> None:
-        """Write the key file atomically, mode 0600; SettingError if `path` exists or cannot be written."""
+        """Write the key file atomically with mode 0600. Raise SettingError if `path` exists or is unwritable."""
         _write_new(path, self.text(), 0o600)
 
     def text(self) -> str:
@@ -211,7 +211,7 @@ def _locked_ring(directory: Path) -> Iterator[KeyRing]:
 
 
 def revoke(directory: Path, *, role: Role, run: str, name: str) -> Grant:
-    """Revoke a key: a running broker disconnects its clients within seconds. SettingError if there is no such key."""
+    """Revoke a key, or raise SettingError if it does not exist. A running broker disconnects it within seconds."""
     for grant in KeyRing(directory).grants:
         if (grant.run, grant.role, grant.name) == (run, role, name):
             path = directory / "grants" / grant.file_name
@@ -265,7 +265,7 @@ def _read(path: Path, *names: str) -> dict[str, Any]:
 
 
 def _write_new(path: Path, text: str, mode: int) -> None:
-    """Create a file atomically, and its folder if needed; SettingError if the name is taken."""
+    """Create a file atomically, and its folder if needed. Raise SettingError if the file exists."""
     aside = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o755)

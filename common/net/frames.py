@@ -165,7 +165,7 @@ def pack_layout(layout: Layout) -> bytes:
 
 
 def unpack_layout(payload: bytes | memoryview) -> Layout:
-    """The layout in a Hello's payload; Malformed if it is invalid. Inflates no more than LAYOUT_BYTES."""
+    """Parse the layout in a Hello's payload, inflating at most LAYOUT_BYTES. Raise Malformed if it is invalid."""
     try:
         return Layout.of_tensors(tuple(tensor_from_wire(row) for row in _layout_rows(payload)))
     except (zlib.error, ValueError, TypeError, msgpack.UnpackException, RecursionError) as wrong:
@@ -214,7 +214,7 @@ class Assembly:
         self._payload = memoryview(b"")
 
     def add(self, message: Chunked) -> bool:
-        """Add a chunk; repeated ones are ignored. Returns whether all have arrived. Malformed if the size differs."""
+        """Add a chunk, ignoring repeats, and return whether all have arrived. Raise Malformed for a wrong size."""
         if message.size != self.size:
             raise Malformed("size", f"{message.size} bytes instead of {self.size}")
         if message.chunk in self.missing:

@@ -91,7 +91,7 @@ class Address:
 
     @classmethod
     def parse_list(cls, text: str) -> list[Self]:
-        """The distinct addresses in a comma-separated list; SettingError if one is invalid.
+        """Parse a comma-separated list into distinct addresses. Raise SettingError if one is invalid.
 
         >>> [address.host for address in Address.parse_list("tcp://a:5550, tcp://b:5550")]
         ['a', 'b']

@@ -193,7 +193,7 @@ class _RedisView:
         self._client = client
 
     def read(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
-        """The replies to client commands whose first argument is a key; None if that key has another type."""
+        """Run commands whose first argument is a key. A reply is None if that key has a different type."""
         pipe = self._client.pipeline(transaction=False)
         for name, *arguments in commands:
             getattr(pipe, name)(*arguments)

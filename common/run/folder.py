@@ -154,7 +154,7 @@ class RunFolder:
     # --- settings.json -----------------------------------------------------------------------------------------------
     @staticmethod
     def create(path: Path, setup: Setup) -> RunFolder:
-        """Create the folder of a new run; SettingError if it is not empty or cannot be written."""
+        """Create the folder of a new run. Raise SettingError if it is not empty or cannot be written."""
         folder = RunFolder(path.absolute())
         if folder.holds_run:
             raise SettingError(
@@ -172,7 +172,7 @@ class RunFolder:
         return folder
 
     def setup(self) -> Setup:
-        """Read settings.json; SettingError if this version cannot read it."""
+        """Read settings.json. Raise SettingError if this version cannot read it."""
         return Setup.from_map(self._read("settings.json"), f"{self.name}/settings.json")
 
     def write_setup(self, setup: Setup) -> None:
@@ -180,7 +180,7 @@ class RunFolder:
 
     # --- state and results --------------------------------------------------------------------------------------------
     def run_map(self) -> dict[str, Any]:
-        """run.json; {} if `diloco up` never ran here. SettingError if it is invalid."""
+        """Read run.json, or return {} if `diloco up` never ran here. Raise SettingError if it is invalid."""
         rows = self._read("run.json", missing={})
         kinds = {"faults": int, "learners_asked": list, "processes": dict, "redis": str, "pid": int, "host": str}
         invalid = [name for name, kind in kinds.items() if not isinstance(rows.get(name, kind()), kind)]

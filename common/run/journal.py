@@ -78,7 +78,7 @@ class JournalFile:
     rows: tuple[Row, ...]
 
     def __getitem__(self, name: str) -> Any:
-        """A field of the first line; TapeError if it is missing."""
+        """Return a field of the first line. Raise TapeError if it is missing."""
         if name not in self.head:
             raise TapeError(f"{self.path} is not a tape of this version: its first line has no {name!r}")
         return self.head[name]

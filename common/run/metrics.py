@@ -1,4 +1,4 @@
-"""Figures of a run and of its learners: names, meanings and units, the same in Redis, summary.json and `--json`."""
+"""Metrics of a run and its learners. Names and units are the same in Redis, summary.json and `--json`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple, Self
 
 WHILE_UP = {"while_up": True}
-"""Marks a figure that matters only while the run is up: Redis has it, summary.json does not."""
+"""Marks a metric that matters only while the run is up: Redis has it, summary.json does not."""
 
 
 class LoggedValue(NamedTuple):
@@ -49,7 +49,7 @@ class _Figures:
         return cls(**{f.name: rows.get(f.name) for f in fields(cls)})
 
     def lasting(self) -> dict[str, Any]:
-        """The figures of summary.json."""
+        """Return the metrics that summary.json stores."""
         return {f.name: getattr(self, f.name) for f in fields(self) if not f.metadata}
 
 
@@ -187,7 +187,7 @@ class LearnerFigures(_Figures):
 
 
 TEXTS = {f.name for kind in (RunFigures, LearnerFigures) for f in fields(kind) if str(f.type).startswith("str")}
-"""Figures that are text; all others are numbers."""
+"""The metrics that are text; all others are numbers."""
 
 
 def perplexity(loss: float | None) -> float | None:

@@ -210,14 +210,14 @@ class Layout:
 
     @staticmethod
     def from_wire(rows: object) -> Layout:
-        """The Layout in plain lists; Malformed if any value is invalid."""
+        """Parse the result of to_wire(). Raise Malformed if any value is invalid."""
         if not isinstance(rows, list) or not rows:
             raise Malformed("layout", "not a list of tensors")
         return Layout.of_tensors(tuple(tensor_from_wire(row) for row in rows))
 
     @staticmethod
     def of_tensors(tensors: tuple[TensorSpec, ...]) -> Layout:
-        """The layout of `tensors`; Malformed if there are too many, a name is repeated, or none is trainable."""
+        """Build a layout. Raise Malformed if there are too many tensors, a name repeats, or none is trainable."""
         if len(tensors) > MAX_TENSORS:
             raise Malformed("layout", f"{len(tensors)} tensors; at most {MAX_TENSORS} are permitted")
         names = [name for t in tensors for name in (t.name, *t.tied)]
@@ -232,7 +232,7 @@ MAX_ELEMENTS = 2**40
 
 
 def tensor_from_wire(row: object) -> TensorSpec:
-    """The tensor in one row of a layout; Malformed if any value is invalid."""
+    """Parse one row of a layout. Raise Malformed if any value is invalid."""
     if not isinstance(row, list) or len(row) < 6 or (len(row) > 6 and row[3] != "base"):
         raise Malformed("layout", "a tensor is not six values")
     name, shape, dtype, kind, merge, tied, *hashes = row

@@ -43,7 +43,7 @@ def pack(layout: Layout, moved: Mapping[int, bytes]) -> bytes:
 
 
 def unpack(layout: Layout, payload: memoryview) -> dict[int, memoryview]:
-    """The values in `payload`, by index into `layout.static`; Malformed if its length does not match its bit map."""
+    """Return the values in `payload` by index into `layout.static`. Raise Malformed if its length is wrong."""
     offset, moved = _head(layout), {}
     marks = payload[:offset]
     for index, spec in enumerate(layout.static):
