@@ -316,9 +316,6 @@ class SubscribeSocket(BrokerConnection):
     def subscribe(self, prefix: bytes) -> None:
         self.socket.setsockopt(zmq.SUBSCRIBE, prefix)
 
-    def unsubscribe(self, prefix: bytes) -> None:
-        self.socket.setsockopt(zmq.UNSUBSCRIBE, prefix)
-
     def receive(self) -> Message | None:
         """The next valid message, or None if none is waiting. Never blocks.
 

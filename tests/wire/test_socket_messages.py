@@ -255,7 +255,7 @@ def test_after_unsubscribing_nothing_more_comes() -> None:
         down = downlink(made, address.bulk_out, prefix("run", "fragment"), prefix("run", "keyframe"))
         up = uplink(made, address.bulk_in)
         meet(up, down, update())
-        down.unsubscribe(prefix("run", "fragment"))
+        down.socket.setsockopt(zmq.UNSUBSCRIBE, prefix("run", "fragment"))
         assert up.send(update())
         end = update(run="run", fragment=4)
         down.subscribe(prefix("run", "fragment", 4))
