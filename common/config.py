@@ -67,7 +67,7 @@ FLAGS = {
 }
 """Settings whose option is not just their name with dashes."""
 
-CODEC_NAMES = ["f32", "bf16", "int8", "int4"]
+CODEC_NAMES = ["f32", "bf16", "int8", "int4", "int2"]
 """Names of the codecs in common/tensors/codec.py, listed here so that this module needs no torch. `register` adds to
 the list."""
 CodecName = Annotated[str, CODEC_NAMES]
@@ -217,9 +217,9 @@ class RunSettings(Settings):
     --sync-every. 0 = the published method: all learners are called together, --overlap is fixed, and merges are not
     rescaled."""
     codec_up: CodecName = "int4"
-    """Encoding of the deltas that learners send. Bytes per parameter: f32 4, bf16 2, int8 1, int4 0.5."""
+    """Encoding of the deltas that learners send. Bytes per parameter: f32 4, bf16 2, int8 1, int4 0.52, int2 0.27."""
     codec_down: CodecName = "int4"
-    """Encoding of the merged fragments that the syncer sends. Bytes per parameter: f32 4, bf16 2, int8 1, int4 0.5."""
+    """Encoding of the merged fragments that the syncer sends, with the same sizes as --codec-up."""
     outer_optimizer: str = "nesterov"
     """Outer optimizer: nesterov, or one that was added to syncer/model/outer_optimizer.py."""
     outer_lr: float = setting(1.0, above=0, at_most=100)

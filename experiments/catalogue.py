@@ -101,12 +101,37 @@ def _long_run(name: str) -> Suite:
     task = replace(SMALL, batch_sequences=2, inner_lr=0.003)
     plain = Cell(name="no momentum", method="decoupled", steps=500 * 24 + LEAD_STEPS, task=task)
     nesterov = replace(plain.with_rate(0.0015), name="outer lr 0.7, momentum 0.9", settings=NESTEROV)
+    frequent = replace(plain, name="H=12", settings={"sync_every": 12}, rate_from=plain.name)
     return Suite(
         name=name,
-        asks="Does the published Nesterov momentum pay off in a run of 500 rounds, with two learners?",
-        cells=(plain, nesterov),
-        contrasts=(Contrast(cell=nesterov.name, against=plain.name),),
-        core_hours=0.4,
+        asks="Do the published Nesterov momentum or more frequent merges pay off in a run of 500 rounds?",
+        cells=(plain, nesterov, frequent),
+        contrasts=tuple(Contrast(cell=cell.name, against=plain.name) for cell in (nesterov, frequent)),
+        core_hours=0.5,
+    )
+
+
+def _defaults(name: str) -> Suite:
+    """Change one setting at a time. Only the changes that can move the best learning rate are tuned again."""
+    base = replace(_methods(SMALL, 4, T)["Decoupled"], name="defaults")
+    often = replace(base, name="H=12", settings={"sync_every": 12})
+    int2 = {"sync_every": 12, "codec_up": "int2", "codec_down": "int2"}
+    changed = (
+        often,
+        replace(base, name="int2, H=12", settings=int2, rate_from=often.name),
+        replace(base, name="f32", settings={"codec_up": "f32", "codec_down": "f32"}, rate_from=base.name),
+        replace(base, name="rebase", settings={"adopt": "rebase"}, rate_from=base.name),
+        replace(base, name="mean instead of RDA", variant=Ablation(merge="mean")),
+        replace(base.with_rate(0.012), name="outer lr 0.7, momentum 0.9", settings=NESTEROV),
+        replace(base, name="Muon", task=replace(SMALL, inner_optimizer="muon")),
+    )
+    return Suite(
+        name=name,
+        asks="Does any other setting beat the defaults, with four learners and 20 rounds?",
+        cells=(base, *changed),
+        contrasts=tuple(Contrast(cell=cell.name, against=base.name) for cell in changed),
+        columns=("bytes_sent", "useful_share"),
+        core_hours=0.2,
     )
 
 
@@ -235,6 +260,7 @@ SUITES: dict[str, Callable[[str], Suite]] = {
     "speedup": _speedup,
     "default-model": _default_model,
     "wall-time": _wall_time,
+    "defaults": _defaults,
     "long-run": _long_run,
     "scavenging": _scavenging,
     "wan": _wan,

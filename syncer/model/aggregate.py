@@ -6,7 +6,7 @@ coefficients follow from their inner products.
 
 All arithmetic is in f64, without fused operations. An inner product is summed within each block of ALIGN elements, then
 across blocks in order. A weighted sum adds the outer gradients in the given order and rounds once at the end. For the
-int4 and int8 codecs the sum within a block is exact, so every code path and every machine produces identical bits.
+integer codecs the sum within a block is exact, so every code path and every machine produces identical bits.
 Callers sort contributors by (name, incarnation), which makes the result independent of arrival order.
 """
 

@@ -163,7 +163,7 @@ def test_counts_of_zero_and_below_are_refused(refuse: Refuse, option: str, value
         (["--run", "Bad Name"], ["--run", "Bad Name"]),
         (["--run", "名前"], ["--run"]),
         (["--width", "100"], ["--width"]),
-        (["--codec-up", "int2"], ["int2", "int4"]),
+        (["--codec-up", "int3"], ["int3", "int4"]),
         (["--steps", "many"], ["--steps", "many"]),
         (["--broker-port", "70000"], ["--broker-port"]),
         (["--redis", "redis://localhost", "--redis-port", "7000"], ["--redis-port"]),

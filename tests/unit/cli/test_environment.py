@@ -94,7 +94,7 @@ def test_empty_variables_are_as_if_they_were_not_there(monkeypatch: pytest.Monke
     [
         ("STEPS", "many", ["up"]),
         ("STEPS", "0", ["up"]),
-        ("CODEC_UP", "int2", ["up"]),
+        ("CODEC_UP", "int3", ["up"]),
         ("AS_JSON", "perhaps", ["up"]),
         ("DATA", "nowhere", ["up"]),
         ("RESUME", "nowhere", ["up"]),

@@ -72,8 +72,8 @@ def test_a_flat_vector_that_is_not_whole_blocks_is_a_mistake_of_the_caller(lengt
 
 def test_a_mistake_of_the_caller_is_named() -> None:
     flat = torch.zeros(ALIGN)
-    with pytest.raises(KeyError, match="int2"):
-        CODECS["int2"].encode_delta(flat, flat)
+    with pytest.raises(KeyError, match="int3"):
+        CODECS["int3"].encode_delta(flat, flat)
     with pytest.raises(ValueError, match=r"f32 vector, not torch\.float64"):
         CODECS["int4"].encode_delta(flat, flat.double())
     with pytest.raises(ValueError, match=r"vector, not torch.float32 \[2, 64\]"):

@@ -28,7 +28,7 @@ from decoupled_diloco.common.errors import Malformed, SettingError
         ({"gamma": 1.0}, "--gamma"),
         ({"outer_lr": 0.0}, "--outer-lr"),
         ({"outer_momentum": 1.0}, "--outer-momentum"),
-        ({"codec_up": "int2"}, "--codec-up must be one of f32, bf16, int8, int4"),
+        ({"codec_up": "int3"}, "--codec-up must be one of f32, bf16, int8, int4"),
         ({"adopt": "keep"}, "--adopt must be one of"),
         ({"run": "Läufe"}, "must match"),
         ({"run": "a/b"}, "must match"),
