@@ -63,7 +63,8 @@ def test_speedup_is_paired_by_seed_and_uses_the_cell_s_own_time() -> None:
     rows = [row(cell, seed, loss + seed) for cell, loss in ((short, 3.0), (long, 2.0)) for seed in range(3)]
     rows += [row(OURS, 0, 2.5), row(OURS, 1, 3.0) | {"virtual_seconds": 48.0}]
     (found,) = speedups(suite, rows)
-    assert (found.mean, found.seeds, found.extrapolated) == (pytest.approx(2.0), 2, False)
+    assert found.mean == pytest.approx(2.0)
+    assert (found.seeds, found.extrapolated) == (2, False)
     (found,) = speedups(suite, [*rows, row(OURS, 2, 3.5)])
     assert found.extrapolated
     assert str(found).endswith(", extrapolated")
