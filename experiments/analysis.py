@@ -245,7 +245,7 @@ def format_mean(column: str, rows: Sequence[Row]) -> str:
     found = [row[column] for row in rows if column in row]
     if not found:
         return ""
-    if column.startswith("val_"):
+    if column.startswith("val_") or column.endswith("_loss"):
         return f"{mean(found):.3f}"
     return f"{mean(found):,.0f}" if column.startswith(("tokens", "bytes", "virtual")) else f"{mean(found):.1%}"
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from ..common.config import TaskSettings
 from ..common.errors import SettingError
+from . import workloads
 from .ablations import Ablation, Moments
 from .methods import LEAD_STEPS, Cell
 from .suite_types import SMALL, Contrast, Suite, T
@@ -263,6 +264,10 @@ SUITES: dict[str, Callable[[str], Suite]] = {
     "defaults": _defaults,
     "long-run": _long_run,
     "scavenging": _scavenging,
+    "mixture-of-experts": workloads.mixture_of_experts,
+    "image-captioning": workloads.image_captioning,
+    "post-training": workloads.post_training,
+    "pretrained": workloads.pretrained,
     "wan": _wan,
     "moments": _moments,
     "syncer-outage": _syncer_outage,

@@ -79,6 +79,15 @@ def _hashed(settings: Settings) -> dict[str, Any]:
     return {name: value for name, value in rows if name not in _HASHED_IF_SET or value != getattr(type(settings), name)}
 
 
+class Workload(Task):
+    """A task that exists only for a suite (workloads.py)."""
+
+    def metrics(self, model: nn.Module, seed: int) -> Mapping[str, float]:
+        """Return further results of the final model."""
+        del model, seed
+        return {}
+
+
 @dataclass(frozen=True, kw_only=True)
 class Cell:
     """One training run of a comparison. Its result is a function of these fields and the seed."""
@@ -107,6 +116,10 @@ class Cell:
     """Also record the held-out loss of the global model over time."""
     rate_from: str = ""
     """Name of the cell whose tuned learning rate this cell uses. Without it, the cell is tuned itself."""
+    tuning_steps: int = 0
+    """Length of the runs that tune the learning rate. 0 = `steps`."""
+    workload: type[Workload] | None = None
+    """What to train, in place of the task that `task` names."""
 
     def __post_init__(self) -> None:
         if self.method not in METHODS:
@@ -120,7 +133,13 @@ class Cell:
     @property
     def identity(self) -> str:
         """Hash of everything that determines this cell's result, defaults included: 16 hex digits."""
-        own = {f.name: getattr(self, f.name) for f in fields(self) if f.name != "rate_from"}
+        own = {
+            f.name: getattr(self, f.name)
+            for f in fields(self)
+            if f.name not in ("rate_from", "tuning_steps", "workload")
+        }
+        own |= {"tuning_steps": self.tuning_steps} if self.tuning_steps else {}
+        own |= {"workload": self.workload.__name__} if self.workload else {}
         made = {
             "settings": _hashed(self.run_settings(0)) if self.method in ("synchronous", "decoupled") else {},
             "task": _hashed(self.task),
@@ -130,6 +149,11 @@ class Cell:
         }
         whole = own | made | {"revision": REVISION}
         return hashlib.sha256(json.dumps(whole, sort_keys=True).encode()).hexdigest()[:16]
+
+    def make_task(self, data: Path | None) -> Task:
+        task = self.workload(self.task, data) if self.workload else make_task(self.task, data)
+        task.check()
+        return task
 
     def with_rate(self, inner_lr: float) -> Cell:
         return replace(self, task=replace(self.task, inner_lr=inner_lr))
@@ -172,7 +196,7 @@ def train(cell: Cell, seed: int, data: Path | None = None, *, compiled: bool = F
     """
     torch.set_num_threads(1)
     kinds = {"data-parallel": _data_parallel, "lone": _lone, "synchronous": _synchronous, "decoupled": _decoupled}
-    task = make_task(cell.task, data)
+    task = cell.make_task(data)
     if compiled:
         task = _compiled(type(task))(task.settings, task.path)
     curve = _Curve(cell, seed, task)
@@ -181,6 +205,8 @@ def train(cell: Cell, seed: int, data: Path | None = None, *, compiled: bool = F
     if not math.isfinite(a + b):
         raise Diverged(f"{cell.name}, seed {seed}: the model's loss is not finite; lower the inner learning rate")
     metrics = dict(trial.metrics)
+    if isinstance(task, Workload):
+        metrics |= {name: round(value, 6) for name, value in task.metrics(trial.model, seed).items()}
     if cell.has_curve:
         metrics["curve"] = [*curve.points, (metrics["virtual_seconds"], round(b, 4))]
     return Result(round(a, 6), round(b, 6), trial.tokens, int(metrics.get("tokens_merged", trial.tokens)), metrics)

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -31,7 +32,6 @@ from ..common.files import replacing, write_text
 from ..common.log import configure
 from ..common.process.signals import die_with
 from ..common.process.stdio import protect
-from ..learner.task.catalogue import make_task
 from . import plots
 from .analysis import markdown
 from .methods import NETWORK_REVISION, Cell, train
@@ -165,7 +165,7 @@ def run(
     a result, not a failure.
     """
     ends_at = time.monotonic() + 60 * minutes
-    task = make_task(max((cell.task for cell in suite.cells), key=lambda task: task.sequence_length), data)
+    task = max(suite.cells, key=lambda cell: cell.task.sequence_length).make_task(data)
     task.optimizers(task.model(0))  # fails once here, instead of in every cell
     data_set = task.data
     if not data_set.holds_out:
@@ -253,6 +253,8 @@ def _init_worker(parent: int) -> None:
 def _train_one(cell: Cell, seed: int, data: Path | None, *, compiled: bool) -> Row:
     cpu = time.process_time()
     row: Row = {"cell": cell.identity, "name": cell.name, "seed": seed, "inner_lr": cell.task.inner_lr}
+    if seed == TUNING_SEED and cell.tuning_steps:
+        cell = replace(cell, steps=cell.tuning_steps)
     try:
         result = vars(train(cell, seed, data, compiled=compiled)).copy()
         row |= result.pop("metrics") | result

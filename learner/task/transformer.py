@@ -88,10 +88,11 @@ class Transformer(nn.Module):
         # not persistent: computed from the settings, so neither sent nor exported
         self.register_buffer("cos", angles.cos(), persistent=False)
         self.register_buffer("sin", angles.sin(), persistent=False)
-        self._initialise(torch.Generator().manual_seed(seed))
+        self.initialize(seed)
 
-    def _initialise(self, random: torch.Generator) -> None:
+    def initialize(self, seed: int) -> None:
         """Initialize head and branches to zero, so that the first loss is that of a uniform guess: log 256."""
+        random = torch.Generator().manual_seed(seed)
         with torch.no_grad():
             for name, parameter in self.named_parameters():
                 if name.startswith("embeddings."):
@@ -102,10 +103,18 @@ class Transformer(nn.Module):
                     parameter.normal_(std=0.7 / math.sqrt(parameter.shape[1]), generator=random)
 
     def forward(self, tokens: Tensor) -> Tensor:
+        return self.predict(self.embed(tokens))
+
+    def embed(self, tokens: Tensor) -> Tensor:
         length = tokens.shape[1]
         x = self.embeddings[0](tokens)
         for back, embedding in enumerate(self.embeddings[1:], start=1):
             x = x + embedding(pad(tokens, (back, 0))[:, :length])
+        return x  # type: ignore[no-any-return]
+
+    def predict(self, x: Tensor) -> Tensor:
+        """Return the logits for the embeddings `x` [sequences, length, width]."""
+        length = x.shape[1]
         x = self.embedding_norm(x)
         for block in self.blocks:
             x = block(x, (self.cos[:length], self.sin[:length]))

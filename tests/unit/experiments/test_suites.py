@@ -7,18 +7,17 @@ from pathlib import Path
 import pytest
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.experiments.catalogue import SUITES, suite
-from decoupled_diloco.learner.task.catalogue import make_task
 from decoupled_diloco.simulator.learner_lifetimes import members_of
 from decoupled_diloco.simulator.settings import FailureModel
 from decoupled_diloco.simulator.virtual_run import version_zero
 
 
-@pytest.mark.parametrize("name", SUITES)
+@pytest.mark.parametrize("name", sorted(SUITES.keys() - {"pretrained"}))  # that one needs transformers
 def test_every_cell_of_a_suite_can_be_planned(name: str) -> None:
     made = suite(name)
     assert made.asks.endswith("?")
     for cell in made.cells:
-        version_zero(cell.run_settings(seed=0), make_task(cell.task))
+        version_zero(cell.run_settings(seed=0), cell.make_task(None))
         plan, failures = cell.cluster_plan(), FailureModel(**cell.failures)
         assert len(members_of(plan, failures, 0, 10.0)) == plan.learners + plan.late
 

@@ -1,0 +1,63 @@
+"""The tasks of the workload suites."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.experiments import workloads
+from decoupled_diloco.experiments.catalogue import suite
+from decoupled_diloco.experiments.runner import _train_one
+from decoupled_diloco.experiments.tuning import TUNING_SEED
+from decoupled_diloco.experiments.workloads import EXPERTS, TEXT, Experts, MixtureOfExperts, PostTraining
+from decoupled_diloco.learner.task.text_task import TextTask
+from torch.nn.functional import silu
+
+TINY = replace(TEXT, layers=1, sequence_length=32)
+
+
+def test_a_token_gets_the_weighted_output_of_its_two_best_experts() -> None:
+    layer, x = Experts(8), torch.randn(8)
+    best, chosen = layer.router(x).topk(2)
+    gate, up = layer.gate.weight.chunk(EXPERTS), layer.up.weight.chunk(EXPERTS)
+    down = layer.down.weight.chunk(EXPERTS, dim=1)
+    outputs = torch.stack([down[n] @ (silu(gate[n] @ x) * (up[n] @ x)) for n in chosen.tolist()])
+    torch.testing.assert_close(layer(x[None, None])[0, 0], best.softmax(0) @ outputs)
+    assert layer.shares[chosen].tolist() == [0.5, 0.5]
+
+
+def test_the_balancing_loss_trains_the_router_but_is_not_reported() -> None:
+    task = MixtureOfExperts(TINY)
+    model, batch = task.model(0), next(task.batches(0, "a", 1))
+    assert task.backward(model, batch) == TextTask.loss(task, model, batch)
+    gradient = model.get_parameter("blocks.0.mlp.router.weight").grad  # a new model's head passes on no other gradient
+    assert gradient is not None
+    assert gradient.any()
+
+
+def test_post_training_fine_tunes_a_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(workloads, "FINE_TUNING_STEPS", 10)
+    task = PostTraining(TINY)
+    model = task.model(0)
+    before = copy.deepcopy(model.state_dict())
+    assert task.evaluate(model, "B", "full", 0) < task.metrics(model, 0)["untuned_loss"] - 0.5
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+
+def test_post_training_rejects_a_corpus_without_docstrings(tmp_path: Path) -> None:
+    (tmp_path / "prose.txt").write_text("No functions here. " * 200)
+    task = PostTraining(TINY, tmp_path)
+    with pytest.raises(SettingError, match="too few Python functions with docstrings"):
+        task.evaluate(task.model(0), "B", "full", 0)
+
+
+def test_only_the_tuning_runs_are_shortened() -> None:
+    cell = replace(suite("mixture-of-experts").cells[0], task=TINY, steps=4, tuning_steps=2)
+    tuning, reported = (_train_one(cell, seed, None, compiled=False) for seed in (TUNING_SEED, 1))
+    assert (tuning["tokens"], reported["tokens"]) == (2 * TINY.tokens_per_step, 4 * TINY.tokens_per_step)
+    assert tuning["cell"] == reported["cell"] == cell.identity
+    assert reported["lowest_load"] < 1 < reported["highest_load"]
