@@ -7,6 +7,7 @@ EXTRAS := $(VENV)/.extras-installed
 DOCS := $(VENV)/.docs-installed
 S3 := $(VENV)/.s3-installed
 HELM := $(VENV)/.helm-installed
+PROMETHEUS := $(VENV)/.prometheus-installed
 WITH_HELM := PATH="$$PATH:$(abspath $(VENV))/helm/bin"
 CONDA_TOOL ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 INSTALL := pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -16,7 +17,7 @@ SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Without bytecode caches, each of the hundreds of test processes would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-helm test-kubernetes test-slurm test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
+.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-alerts test-helm test-kubernetes test-slurm test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -73,7 +74,7 @@ test-storage: $(S3) ## install an S3 server (MinIO, from conda-forge), and test 
 	$(BIN)/pytest -m storage tests/storage
 
 $(EXTRAS): $(DONE)
-	$(BIN)/$(INSTALL) --editable '.[huggingface,lightning,test-extras]'
+	$(BIN)/$(INSTALL) --editable '.[huggingface,lightning,tensorboard,test-extras]'
 	@touch $(EXTRAS)
 
 test-extras: $(EXTRAS) ## install the supported training libraries and test the adapters
@@ -87,6 +88,20 @@ test-compose: setup ## run the tests that need a Docker Engine (skipped if missi
 
 test-compose-smoke: setup ## like test-compose, but only the README's commands, the overlays and the images
 	$(BIN)/pytest -m compose tests/compose/test_readme_section.py tests/compose/test_overlays.py tests/compose/test_images.py
+
+# Debian's package, unpacked without root. conda-forge's has no promtool.
+$(PROMETHEUS): $(DONE)
+	@command -v prometheus >/dev/null && command -v promtool >/dev/null || test -x $(VENV)/prometheus/usr/bin/promtool || { \
+		command -v apt-get >/dev/null || { echo "put prometheus and promtool on the PATH" >&2; exit 1; }; \
+		set -e; scratch=$$(mktemp -d); trap 'rm -rf "$$scratch"' EXIT; mkdir -p "$$scratch/lists/partial"; \
+		apt="apt-get -qq -o Dir::State::Lists=$$scratch/lists -o Dir::Cache=$$scratch -o APT::Sandbox::User=$$(id -un)"; \
+		(cd "$$scratch"; $$apt update; $$apt download $$(apt-cache -o Dir::State::Lists="$$scratch/lists" \
+			-o Dir::Cache="$$scratch" search --names-only '^(prometheus|promtool)$$' | cut -d' ' -f1)); \
+		for package in "$$scratch"/*.deb; do dpkg-deb --extract "$$package" $(VENV)/prometheus; done; }
+	@touch $(PROMETHEUS)
+
+test-alerts: $(PROMETHEUS) ## install Prometheus (from Debian), and test that each alert fires on its fault
+	PATH="$$PATH:$(abspath $(VENV))/prometheus/usr/bin" $(BIN)/pytest -m alerts tests/alerts
 
 $(HELM): $(DONE)
 	$(BIN)/$(INSTALL) pyyaml

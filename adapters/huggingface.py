@@ -33,6 +33,9 @@ import transformers
 from transformers import DefaultFlowCallback, Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint, has_length
 
+_TIMINGS = ("_runtime", "_per_second", "_model_preparation_time")
+"""Suffixes of evaluation metrics that describe the machine instead of the model."""
+
 
 class DilocoCallback(TrainerCallback):  # type: ignore[misc]
     """Turns a Hugging Face Trainer into a learner.
@@ -124,6 +127,9 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         for name, wrapper in wrappers.items():
             training.wrap(trainer, name, wrapper)
         training.wrap(handler, "on_train_end", self._end)
+        training.wrap(trainer, "log", self._log)
+        if args.eval_strategy != "no":
+            self.session.log()  # makes the syncer wait for the final evaluation
         for callback in handler.callbacks:
             if isinstance(callback, DefaultFlowCallback):
                 training.wrap(callback, "on_step_end", _without_step_limit)
@@ -147,6 +153,13 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_log(self, *_: Any, logs: dict[str, float], **__: Any) -> None:
         self._loss = logs.get("loss", self._loss)
+        if hasattr(self, "_training"):  # evaluate() may be called before train()
+            names = [name for name in logs if name.startswith("eval_") and not name.endswith(_TIMINGS)]
+            if names:
+                self._training.log({name: logs[name] for name in names})
+
+    def _log(self, log: Callable[..., None], logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        log(logs | self.session.run_metrics if "loss" in logs else logs, *args, **kwargs)
 
     def _claim_directory(self, wanted: str) -> str:
         """Claim one directory for all ranks of this learner."""

@@ -104,6 +104,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             self._loaders.reset()  # workers are seeded when they start, and persistent ones would never restart
             iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001 - it has already begun to read in the old order
         self._claim_directories(trainer)
+        if trainer.enable_validation:
+            self.session.log()  # makes the syncer wait for the final validation
         training.wrap(trainer.fit_loop, "on_run_end", partial(self._end, trainer))
         if trainer.progress_bar_callback is not None:
             training.wrap(trainer.progress_bar_callback, "on_train_batch_end", self._show_run_progress)
@@ -126,6 +128,7 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         if trainer.global_step != self._steps:
             self._steps = trainer.global_step
             self._training.step(self._pending.take(), loss, batch)
+            self._log_run_metrics(trainer)
         elif not pl_module.automatic_optimization:
             self._pending.watch_gradients()
         self._continue_or_stop(trainer)
@@ -144,6 +147,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._shown.close()
+        if self.session is not None:  # unlike callback_metrics, these exclude the training metrics
+            self._training.log(trainer._logger_connector.metrics["callback"])  # noqa: SLF001
         if self._validates:
             self._limits.restore()
             self._training.set_rates()
@@ -169,6 +174,13 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         self._leave(None)
+
+    def _log_run_metrics(self, trainer: Trainer) -> None:
+        """Log at the steps at which Lightning does. LightningModule.log() would copy each value to the device."""
+        if trainer.loggers and trainer._logger_connector.should_update_logs:  # noqa: SLF001
+            step = trainer.fit_loop.epoch_loop._batches_that_stepped  # noqa: SLF001
+            for logger in trainer.loggers:
+                logger.log_metrics(self._training.session.run_metrics, step=step)
 
     def _continue_or_stop(self, trainer: Trainer) -> None:
         if self._training.active:

@@ -6,7 +6,7 @@ import fcntl
 import itertools
 import os
 import signal
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -23,6 +23,7 @@ from ..learner.arguments import address_text
 from ..learner.checks.training_checks import sample_of
 from ..learner.model.optimizer_groups import Optimizers
 from ..learner.session import join
+from ..learner.state.logged_metrics import as_number
 from .batches import main_input, reseed_process
 from .learning_rate import follow_run
 
@@ -97,6 +98,13 @@ class Training:
         self.set_rates()
         if self.session.preempted:  # now, because a checkpoint could use up the notice
             self.leave()
+
+    def log(self, metrics: Mapping[str, Any]) -> None:
+        """Forward the numbers among a trainer's evaluation results to the run."""
+        if not self._left:
+            self.session.log(
+                {name: number for name, each in metrics.items() if (number := as_number(each)) is not None}
+            )
 
     def conclude(self, *, stopped_early: bool) -> None:
         """Get the final model after the trainer's last step: end the run, or wait for its end. Leave if that fails."""

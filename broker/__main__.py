@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import select
 import time
+from contextlib import AbstractContextManager, closing, nullcontext
 
 from ..common.config import BrokerConfig
 from ..common.log import get_logger
@@ -29,6 +30,21 @@ def main(config: BrokerConfig) -> int:
     stop = Waker()  # a signal handler may write to a socket, but must not take the lock inside an Event
     handle_stop_signals(lambda *_: stop.wake())
     broker = Broker(config, on_failure=stop.wake)
+    with _serve_metrics(broker):
+        return _forward(broker, stop)
+
+
+def _serve_metrics(broker: Broker) -> AbstractContextManager[object]:
+    if not broker.config.metrics_address:
+        return nullcontext()
+    from ..common.net.metrics_server import MetricsServer  # noqa: PLC0415
+    from .prometheus import broker_metrics  # noqa: PLC0415
+
+    return closing(MetricsServer(broker.config.metrics_address, lambda: broker_metrics(broker)))
+
+
+def _forward(broker: Broker, stop: Waker) -> int:
+    config = broker.config
     broker.start()
     log.info(
         "broker_ready", host=config.host, port=config.port, queue_mib=config.queue_mib, keyed=config.keys is not None

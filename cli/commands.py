@@ -153,7 +153,7 @@ def broker(context: click.Context, /, **options: Any) -> int:
 
 @group.command()
 @options_of(SyncerConfig, "broker", "redis", "init", "key", "threads", "memory_gb", "tape", "stop_redis", "learners")
-@options_of(SyncerConfig, "lease_seconds", "keep_serving")
+@options_of(SyncerConfig, "lease_seconds", "keep_serving", "metrics_address", "tensorboard")
 @options_of(UpConfig, "directory", "storage", "data", "preset")
 @click.option(
     "--own-model",
@@ -190,6 +190,7 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
 @group.command()
 @click.option("--run", default="", help="Name of the run. Defaults to the name in the key, the storage or the folder.")
 @options_of(SyncerConfig, "broker", "redis", "key", "threads", "memory_gb", "lease_seconds", "stop_redis")
+@options_of(SyncerConfig, "metrics_address", "tensorboard")
 @options_of(UpConfig, "directory", "storage")
 @click.option(
     "--exclude", multiple=True, metavar="NAME", help="Ignore this learner's copy of the model. Can be repeated."

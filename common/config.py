@@ -104,6 +104,19 @@ def check_name(what: str, name: str) -> str:
     return name
 
 
+def parse_metrics_address(address: str) -> tuple[str, int]:
+    """Return the host and the port of a --metrics-address. Raise SettingError if it is invalid.
+
+    >>> parse_metrics_address("9551"), parse_metrics_address(":9551"), parse_metrics_address("[::1]:9551")
+    (('127.0.0.1', 9551), ('0.0.0.0', 9551), ('::1', 9551))
+    """
+    match = re.fullmatch(r"(?:([\w.-]*|\[[0-9a-fA-F:.]+\]):)?([0-9]{1,5})", address)
+    if match is None or not 0 < int(match[2]) < 2**16:
+        raise SettingError(f"--metrics-address must be PORT or HOST:PORT, such as 0.0.0.0:9551, not {address[:80]!r}")
+    host = "127.0.0.1" if match[1] is None else match[1].strip("[]") or "0.0.0.0"  # noqa: S104 as in Prometheus
+    return host, int(match[2])
+
+
 def flag(name: str) -> str:
     """Return the command-line option of a setting: `sync_every` -> `--sync-every`."""
     return FLAGS.get(name, "--" + name.replace("_", "-"))
@@ -431,6 +444,9 @@ class BrokerConfig(Settings):
     """Accept clients from other machines without authentication. Use only on a trusted network."""
     exit_when_idle_seconds: float = setting(0.0, at_least=0, at_most=10**9)
     """Exit after this many seconds without a subscribed client, once the first client has connected. 0 = never."""
+    metrics_address: str = ""
+    """Serve the broker's metrics for Prometheus at http://ADDRESS/metrics, without authentication. ADDRESS is PORT (on
+    127.0.0.1) or HOST:PORT, such as 0.0.0.0:9552."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -493,6 +509,11 @@ class SyncerConfig(Settings):
     """Tell Redis to save and shut down once the run has finished and is saved."""
     keep_serving: bool = False
     """Keep running after the run has finished and is saved, and send the final model to late learners until stopped."""
+    metrics_address: str = ""
+    """Serve the run's metrics for Prometheus at http://ADDRESS/metrics, without authentication. ADDRESS is PORT (on
+    127.0.0.1) or HOST:PORT, such as 0.0.0.0:9551."""
+    tensorboard: bool = False
+    """Write TensorBoard events to the folder `tensorboard` in the run's folder."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Self, cast
 
 import torch
@@ -486,6 +487,22 @@ class Session:
     def versions(self) -> tuple[int, ...]:
         """The adopted version of each fragment."""
         return tuple(public.version for public in self._exchange.public)
+
+    @property
+    def run_metrics(self) -> dict[str, float]:
+        """What this learner knows about the run, to pass to a logger such as W&B or MLflow.
+
+        The keys are `diloco/step` (the global step), `diloco/merges` and `diloco/tokens` (this learner's). Once a merge
+        has arrived, `diloco/contributors` is the mean number of learners in each fragment's last merge, and
+        `diloco/participation` is the share of those merges that include this learner.
+        """
+        self._owner.check("run_metrics")
+        step = self._mailbox.progress(self._link.now()).step
+        metrics: dict[str, float] = {"step": step, "merges": sum(self.versions), "tokens": self.tokens}
+        if merges := [public for public in self._exchange.public if public.contributors]:
+            metrics["contributors"] = fmean(len(each.contributors) for each in merges)
+            metrics["participation"] = fmean(each.part_of(self._link.me.who) is not None for each in merges)
+        return {f"diloco/{name}": value for name, value in metrics.items()}
 
     def should_checkpoint(self) -> bool:
         """Return True once each time the run passes a multiple of `--checkpoint-every`.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import signal
 import threading
+from contextlib import closing
 
 from ..common.config import SyncerConfig
 from ..common.errors import DilocoError, Malformed
@@ -14,6 +15,7 @@ from ..common.process.signals import handle_stop_signals, stop_exit_code
 from ..common.registry.client import redact_url, save_and_shut_down
 from ..common.registry.registry import Registry
 from .epoch_discovery import EpochDiscovery
+from .exporters import Exporters
 from .protocol.rejections import sender_from_topic
 from .telemetry import Telemetry
 from .transport import Transport
@@ -22,20 +24,23 @@ from .transport import Transport
 def main(config: SyncerConfig) -> int:
     """Serve the run until it finishes or a stop signal arrives, and return the exit code. Raises DilocoError."""
     stopping = threading.Event()
-    is_finished = _serve(config, stopping, results_are_saved=False)
-    while is_finished and config.keep_serving and not stopping.is_set():
-        handle_stop_signals(lambda *_: stopping.set())  # the previous handler keeps the previous syncer alive
-        # Saving the results closes a syncer, so a new one serves them, as after a restart.
-        gc.collect()  # never hold two copies of the model
-        is_finished = _serve(config, stopping, results_are_saved=True) or stopping.is_set()
+    with closing(Exporters(config)) as exporters:
+        is_finished = _serve(config, exporters, stopping, results_are_saved=False)
+        while is_finished and config.keep_serving and not stopping.is_set():
+            handle_stop_signals(lambda *_: stopping.set())  # the previous handler keeps the previous syncer alive
+            # Saving the results closes a syncer, so a new one serves them, as after a restart.
+            gc.collect()  # never hold two copies of the model
+            is_finished = _serve(config, exporters, stopping, results_are_saved=True) or stopping.is_set()
+        if is_finished:
+            exporters.await_scrape(stopping)
     return 0 if is_finished else stop_exit_code()
 
 
-def _serve(config: SyncerConfig, stopping: threading.Event, *, results_are_saved: bool) -> bool:
+def _serve(config: SyncerConfig, exporters: Exporters, stopping: threading.Event, *, results_are_saved: bool) -> bool:
     """Run one syncer, and return whether the run has finished. A stop signal sets `stopping`."""
     log = get_logger("syncer")
     run = config.settings.run
-    telemetry = Telemetry(Registry(config.redis, run, log), log, run)
+    telemetry = Telemetry(Registry(config.redis, run, log), log, run, exporters)
 
     def malformed(topic: bytes, wrong: Malformed) -> None:
         name, kind = sender_from_topic(topic)

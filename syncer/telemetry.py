@@ -14,7 +14,8 @@ from ..common.files import append_lines
 from ..common.log import Repeats
 from ..common.registry.registry import Registry
 from ..common.run.folder import RunFolder
-from ..common.run.metrics import LoggedValue, logged_fields
+from ..common.run.metrics import LearnerFigures, LoggedValue, RunFigures, Status, logged_fields
+from .exporters import Exporters
 from .protocol.rejections import MEANINGS
 from .protocol.run_metrics import learner_figures, run_figures
 from .rounds.membership import Member
@@ -36,12 +37,12 @@ SHORTENED = {"inner_seconds": 3, "session_seconds": 4, "since_first_step_seconds
 class Telemetry:
     """Writes to the registry and the log, with the same fields."""
 
-    def __init__(self, registry: Registry, log: Any, run: str) -> None:
-        self.registry, self.log, self._run = registry, log, run
+    def __init__(self, registry: Registry, log: Any, run: str, exporters: Exporters | None = None) -> None:
+        self.registry, self.log, self._run, self._exporters = registry, log, run, exporters
         self.rejected: Counter[tuple[str, str]] = Counter()
         self._reports: defaultdict[tuple[str, str], Repeats] = defaultdict(lambda: Repeats(REJECT_LOG_SECONDS))
         self._write_failures = Repeats(60.0)
-        self._began_at = round(time.time(), 3)
+        self._began_at = self._merged_at = round(time.time(), 3)
 
     def event(self, kind: str, /, **fields: Any) -> None:
         """One event: a log line and an entry of the Redis stream."""
@@ -67,7 +68,7 @@ class Telemetry:
     def report_merge(
         self, model: GlobalModel, closed: ClosedRound, merged: MergeResult, t: int, seconds: float
     ) -> None:
-        fragment = model.plan.fragments[closed.call.fragment]
+        fragment, self._merged_at = model.plan.fragments[closed.call.fragment], round(time.time(), 3)
         names, tokens = [a.who[0] for a in closed.answers], sum(a.tokens for a in closed.answers)
         self.event(
             "merged",
@@ -89,12 +90,14 @@ class Telemetry:
             tokens=tokens,
             delta_norm=merged.delta_norm,
             bytes=len(merged.payload),
-            merged_at=round(time.time(), 3),
+            merged_at=self._merged_at,
             parameters=fragment.parameters,
         )
 
     def record_logged(self, folder: Path, learner: str, values: Mapping[str, LoggedValue]) -> None:
         """Append a learner's values to the history in the run's folder. A full disk only loses them."""
+        if self._exporters is not None:
+            self._exporters.record_logged(learner, values)
         about = {"at": round(time.time(), 3), "learner": learner}
         lines = [json.dumps(about | {"name": name, **value._asdict()}) for name, value in values.items()]
         try:
@@ -105,6 +108,7 @@ class Telemetry:
 
     def publish_fragments(self, model: GlobalModel, t: int) -> None:
         """All fragments, after a start or a resume."""
+        self._merged_at = round(time.time(), 3)
         for f in model.plan.fragments:
             self.registry.publish_fragment(
                 f.index,
@@ -131,7 +135,7 @@ class Telemetry:
         }
         if coordinator is None:
             settings = core.settings
-            self.registry.publish_run(
+            figures = RunFigures(
                 run=settings.run,
                 state=state,
                 epoch=core.epoch,
@@ -141,6 +145,7 @@ class Telemetry:
                 learners_live=0,
                 **more,
             )
+            self._publish(figures, [])
             return
         figures = replace(
             run_figures(coordinator.rounds, coordinator.metrics, state, now),
@@ -149,30 +154,43 @@ class Telemetry:
             model_hash=core.end_of_run.model_hash,
             saved_at=writer.saved_at and round(writer.saved_at, 3),
             save_error=writer.last_error,
+            log_error=core.storage_problem or stall.storage_problem,
+            merged_at=self._merged_at,
+            merge_interval_seconds=round(
+                coordinator.rounds.schedule.steps_between * coordinator.rounds.step_seconds, 6
+            ),
             **more,
         )
-        self.registry.publish_run(**vars(figures))
+        learners = []
         for member in coordinator.members.by_name.values():
             reason = "" if member.state == "left" else core.rejections.repeated(member.who)
-            self.publish_learner(
+            row = self.publish_learner(
                 member,
                 coordinator.rounds,
                 now,
-                **logged_fields(core.logged_metrics.of(member.name)),
+                logged=core.logged_metrics.of(member.name),
                 rejected_reason=reason,
                 lost_reason=core.lost_work.warnings.get(member.name) or core.duplicates.warnings.get(member.who, ""),
             )
+            learners.append(row)
+        self._publish(figures, learners)
+
+    def _publish(self, run: RunFigures, learners: list[LearnerFigures]) -> None:
+        self.registry.publish_run(**vars(run))
+        if self._exporters is not None:
+            self._exporters.publish(Status(time.time(), run, learners))
 
     def rejection_counts(self) -> dict[str, int]:
         """Number of rejected messages, by `learner:reason`."""
         return {f"{name}:{reason}": times for (name, reason), times in sorted(self.rejected.items())}
 
-    def publish_learner(self, member: Member, rounds: Rounds, now: float, **more: object) -> None:
+    def publish_learner(self, member: Member, rounds: Rounds, now: float, **more: Any) -> LearnerFigures:
         """One learner's hash and its entry in the sorted set of learners."""
         clock_began_at = time.time() - now
         joined_at = round(clock_began_at + member.joined_at, 3)
-        row = vars(learner_figures(rounds, member)) | {"joined_at": joined_at, **more}
-        row |= {name: round(row[name], digits) for name, digits in SHORTENED.items()}
-        del row["logged"]  # `more` has it as flat fields
+        figures = replace(learner_figures(rounds, member), joined_at=joined_at, **more)
+        row = vars(figures) | {name: round(getattr(figures, name), digits) for name, digits in SHORTENED.items()}
+        row |= logged_fields(row.pop("logged"))
         seen = clock_began_at + member.heard_at
         self.registry.publish_learner(last_seen_unix=seen, local_step=row.pop("local_steps"), **row)
+        return figures

@@ -10,6 +10,7 @@ global/              the syncer's directory; without --storage, it holds version
 logs/NAME.jsonl      one JSON line per event; logs/NAME.err: the process's stderr
 evaluations.jsonl    written by the evaluator: one line per evaluation
 logged.jsonl         written by the syncer: one line per value that a learner has passed to session.log()
+tensorboard/         event files, with --tensorboard
 summary.json         the syncer's metrics when it finished or stopped
 model.safetensors, metrics.csv, loss.png     the results
 """
@@ -109,6 +110,10 @@ class RunFolder:
     @property
     def logged_file(self) -> Path:
         return self.path / "logged.jsonl"
+
+    @property
+    def tensorboard(self) -> Path:
+        return self.path / "tensorboard"
 
     @property
     def keys(self) -> Path:

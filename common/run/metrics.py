@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple, Self
 
@@ -115,6 +115,12 @@ class RunFigures(_Figures):
     """Unix seconds of the newest checkpoint."""
     save_error: str | None = field(default=None, metadata=WHILE_UP)
     """Why the last attempt to write a checkpoint failed; empty if it did not."""
+    log_error: str | None = field(default=None, metadata=WHILE_UP)
+    """Why merges cannot be written to storage; empty if they can."""
+    merged_at: float | None = field(default=None, metadata=WHILE_UP)
+    """Unix time of this syncer's last merge; before its first one, of loading the model."""
+    merge_interval_seconds: float | None = field(default=None, metadata=WHILE_UP)
+    """Expected time between two merges."""
     started_at: float | None = field(default=None, metadata=WHILE_UP)
     """Unix seconds of this syncer's start."""
 
@@ -184,6 +190,25 @@ class LearnerFigures(_Figures):
     def work(self) -> dict[str, Any]:
         """What `--json` says of each learner."""
         return {name: getattr(self, name) or 0 for name in ("name", "local_steps", "tokens_reported", "tokens_merged")}
+
+
+class Status(NamedTuple):
+    """What a syncer publishes with each heartbeat."""
+
+    at: float
+    """Unix time."""
+    run: RunFigures
+    learners: Sequence[LearnerFigures] = ()
+
+
+def newest_logged(learners: Iterable[LearnerFigures]) -> dict[str, LoggedValue]:
+    """Return each logged metric's value at the highest step, from whichever learner has logged it."""
+    newest: dict[str, LoggedValue] = {}
+    for learner in learners:
+        for name, logged in learner.logged.items():
+            if name not in newest or logged.step > newest[name].step:
+                newest[name] = logged
+    return newest
 
 
 TEXTS = {f.name for kind in (RunFigures, LearnerFigures) for f in fields(kind) if str(f.type).startswith("str")}

@@ -65,6 +65,11 @@ class UpConfig(LocalOptions):
     """TCP port of the broker. 0 = 5550, or the next free port."""
     tape: bool = False
     """Write an event tape (every decision and step boundary) to the run's folder, for `diloco replay`."""
+    metrics_address: str = ""
+    """Serve the run's metrics for Prometheus at http://ADDRESS/metrics, without authentication. ADDRESS is PORT (on
+    127.0.0.1) or HOST:PORT, such as 0.0.0.0:9551."""
+    tensorboard: bool = False
+    """Write TensorBoard events to the folder `tensorboard` in the run's folder."""
     as_json: bool = False
     """Print only the run's results to standard output, as one line of JSON. Progress goes to standard error."""
 
@@ -97,4 +102,6 @@ class UpConfig(LocalOptions):
         absolute = {
             name: path and str(path if is_hub_dataset(path) else path.absolute()) for name, path in paths.items()
         }
-        return {name: getattr(self, name) for name in (*names, "save_state")} | absolute
+        return {
+            name: getattr(self, name) for name in (*names, "save_state", "metrics_address", "tensorboard")
+        } | absolute

@@ -16,6 +16,7 @@ from ...common.net.auth_keys import held_key, run_of
 from ...common.process.stdio import echo
 from ...common.registry.client import check_redis
 from ...common.run.folder import RUNS, RunFolder, Setup, find_run
+from ...common.run.tensorboard import check_installed
 from ...common.tensors.fragmentation import balanced_plan
 from ...learner.task.hub import full_name, model_folder, new_task_settings
 from .command import Command
@@ -107,6 +108,7 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
     learners = given.get("quorum") if config.is_hub else config.learners
     setup = new_setup({"run": new_name(), **given, "own_model": own_model}, learners, config.remembered())
     config.check(setup.settings)
+    _check_exporters(config)
     _check_task(setup, config)
     config = _with_ports(config, setup.settings.run, {})
     folder = create_run(config.directory or RUNS / setup.settings.run, setup, config.storage)
@@ -174,6 +176,7 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
             check_text(folder, setup, config.data)
             _check_task(setup, config)
             setup = replace(setup, local=setup.local or config.remembered())
+        _check_exporters(config)
         config = _with_ports(config, setup.settings.run, folder.run_map())
         save_setup(folder, setup, may_extend="steps" in given)
         stack.pop_all()
@@ -317,6 +320,16 @@ def new_name(now: datetime | None = None) -> str:
     name = f"run-{now or datetime.now().astimezone():%Y%m%d-%H%M%S}"
     numbered = (name if number == 1 else f"{name}-{number}" for number in count(1))
     return next(candidate for candidate in numbered if not (RUNS / candidate).exists())
+
+
+def _check_exporters(config: UpConfig) -> None:
+    """Raise the errors with which the syncer's exporters would fail to start."""
+    if config.tensorboard:
+        check_installed()
+    if config.metrics_address:
+        from ...common.net.metrics_server import listen
+
+        listen(config.metrics_address).close()
 
 
 def _with_ports(config: UpConfig, run: str, former: Mapping[str, Any]) -> UpConfig:

@@ -120,6 +120,7 @@ class Supervisor:
         self._add("broker", ["--port", str(config.broker_port), *public])
         init = [] if config.init is None else ["--init", str(config.init)]
         options = ["--learners", str(config.learners), "--memory-gb", str(config.memory_gb), *init, *self._tape_options]
+        options += _options(metrics_address=config.metrics_address) + ["--tensorboard"] * config.tensorboard
         self._add("syncer", ["--dir", str(self.folder.path), "--broker", self.broker, *options])
         if self.learners:
             self._start_learners()

@@ -25,6 +25,7 @@ from ...common.log import get_logger
 from ...common.process.signals import stop_exit_code
 from ...common.run.folder import REPORTED_PART, STATE, TENSORS, Part, RunFolder
 from ...common.run.metrics import perplexity
+from ...common.run.tensorboard import EventWriter, is_installed
 from ...common.tensors.fragmentation import balanced_plan
 from ...common.tensors.fragments import Layout
 from ..model.local_model import LocalModel
@@ -119,6 +120,8 @@ class Evaluator:
             os.truncate(self._path, self._path.read_bytes().rfind(b"\n") + 1)
         earlier = RunFolder(folder).evaluations()
         self.has_version_zero = any(row["t"] == 0 and row["size"] == "full" for row in earlier)
+        events = RunFolder(folder).tensorboard  # a syncer with --tensorboard has created it
+        self._events = EventWriter(events) if events.is_dir() and is_installed() else None
         self._clock = clock
         self._start = clock() - max((row["seconds"] for row in earlier), default=0.0)
 
@@ -155,5 +158,7 @@ class Evaluator:
             row["perplexity"] = perplexity(loss)
         with self._path.open("ab", buffering=0) as file:
             file.write(json.dumps(row).encode() + b"\n")
+        if self._events is not None and part == REPORTED_PART:
+            self._events.write(f"evaluator/{size}", t, {"loss/validation": loss})
         del row["part"]  # the log uses this key for the component that writes
         log.info("evaluated", held_out=part, **row)

@@ -172,6 +172,11 @@ class StallMonitor:
         self._reports: Repeats | None = None
         """Report schedule, in terms of `seconds`; None while the run is not blocked."""
 
+    @property
+    def storage_problem(self) -> str:
+        """`text`, if the storage is the cause; otherwise ''."""
+        return self.text if self._reason is not None and self._reason.kind == "storage" else ""
+
     def update(self, reason: StallReason | None, progress: object, real: float) -> Event | None:
         """Record what the run is waiting for.
 
