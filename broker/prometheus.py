@@ -14,13 +14,15 @@ def broker_metrics(broker: Broker) -> Iterator[Metric]:
     planes = broker.counters()
     connections = planes.pop("connections")
     yield GaugeMetricFamily("diloco_broker_connections", "Open connections.", connections.get("open", 0))
-    closed = CounterMetricFamily("diloco_broker_dropped_connections", "Connections that it closed.", labels=["reason"])
+    closed = CounterMetricFamily(
+        "diloco_broker_dropped_connections_total", "Connections that it closed.", labels=["reason"]
+    )
     for reason, count in connections.get("dropped", {}).items():
         closed.add_metric([reason], count)
-    messages = CounterMetricFamily("diloco_broker_forwarded_messages", "Messages forwarded.", labels=["plane"])
-    size = CounterMetricFamily("diloco_broker_forwarded_bytes", "Bytes of those, counted once.", labels=["plane"])
+    messages = CounterMetricFamily("diloco_broker_forwarded_messages_total", "Messages forwarded.", labels=["plane"])
+    size = CounterMetricFamily("diloco_broker_forwarded_bytes_total", "Bytes of those, counted once.", labels=["plane"])
     dropped = CounterMetricFamily(
-        "diloco_broker_dropped_messages", "Invalid or unauthorized messages.", labels=["plane", "reason"]
+        "diloco_broker_dropped_messages_total", "Invalid or unauthorized messages.", labels=["plane", "reason"]
     )
     for plane, counters in planes.items():
         messages.add_metric([plane], counters["messages"])

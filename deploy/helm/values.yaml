@@ -113,6 +113,15 @@ redis:
   tolerations: []
   affinity: {}
 
+# Prometheus metrics of the syncer and the broker, without authentication. See docs/monitoring.md.
+metrics:
+  # Serve them, and add prometheus.io annotations to the pods.
+  enabled: false
+  # Serve them, and create a PodMonitor for the Prometheus Operator.
+  podMonitor: false
+  # Labels by which your Prometheus selects PodMonitors, such as {release: kube-prometheus-stack}.
+  podMonitorLabels: {}
+
 # With the containers' fixed settings, this meets the restricted Pod Security Standard.
 podSecurityContext:
   runAsNonRoot: true

@@ -1,6 +1,6 @@
 """The shipped alert rules, evaluated by a real Prometheus that scrapes real runs with injected faults.
 
-Only the rules' `for` delays are shortened. rules.yaml tests the shipped delays.
+Only the rules' `for` delays are shortened. tests/alerts/rules.yaml tests the shipped delays.
 """
 
 from __future__ import annotations

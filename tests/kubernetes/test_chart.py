@@ -118,3 +118,22 @@ def test_large_numbers_in_a_command_stay_integers() -> None:
 def test_each_run_of_a_release_has_its_own_keys() -> None:
     volumes = [pod(render(*settings)["Deployment/broker"])["volumes"][0] for settings in ((), ("run=second",))]
     assert [volume["secret"]["secretName"] for volume in volumes] == ["demo-keys", "demo-second-keys"]
+
+
+def test_metrics_are_optional_and_served_on_the_port_that_is_scraped() -> None:
+    plain, annotated = render(), render("metrics.enabled=true", "syncer.podAnnotations.own=kept")
+    monitored = render("metrics.podMonitor=true", "metrics.podMonitorLabels.release=stack")
+    monitor = monitored.pop("PodMonitor/metrics")
+    assert monitor["metadata"]["labels"]["release"] == "stack"
+    assert plain.keys() == annotated.keys() == monitored.keys()
+    assert plain["Job/learner"] == annotated["Job/learner"], "the learners are not restarted"
+    assert annotated["Deployment/syncer"]["spec"]["template"]["metadata"]["annotations"]["own"] == "kept"
+    for name in ("Deployment/syncer", "Deployment/broker"):
+        assert not options(plain[name])["metrics_address"]
+        annotations = annotated[name]["spec"]["template"]["metadata"]["annotations"]
+        assert options(annotated[name])["metrics_address"] == f"0.0.0.0:{annotations['prometheus.io/port']}"
+        ports = {port["name"]: port["containerPort"] for port in pod(monitored[name])["containers"][0]["ports"]}
+        port = ports[monitor["spec"]["podMetricsEndpoints"][0]["port"]]
+        assert options(monitored[name])["metrics_address"] == f"0.0.0.0:{port}"
+        labels = monitored[name]["spec"]["template"]["metadata"]["labels"]
+        assert labels.items() >= monitor["spec"]["selector"]["matchLabels"].items()

@@ -18,6 +18,7 @@ from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, Plan
 from decoupled_diloco.syncer.epoch_discovery import EpochDiscovery
+from decoupled_diloco.syncer.exporters import Exporters
 from decoupled_diloco.syncer.loop import Syncer
 from decoupled_diloco.syncer.protocol.coordinator import Coordinator
 from decoupled_diloco.syncer.protocol.core import SyncerCore
@@ -98,7 +99,8 @@ class SyncerRun:
         }
         config = SyncerConfig(**(fields | more))
         log = get_logger("syncer")
-        teller = Telemetry(Registry(self.redis, self.settings.run, log), log, self.settings.run)
+        self._exporters = Exporters(config)
+        teller = Telemetry(Registry(self.redis, self.settings.run, log), log, self.settings.run, self._exporters)
         lines = Transport(self.address, self.settings.run, lambda _, wrong: teller.reject("?", wrong.reason))
         self._discovery = EpochDiscovery(lines, config.listen_seconds, lambda _: None)
         self.syncer = Syncer(config, lines, self._discovery, teller)
@@ -114,6 +116,7 @@ class SyncerRun:
         finally:
             syncer.writer.close(5)
             self._discovery.close()
+            self._exporters.close()
             syncer.telemetry.registry.close()
             syncer.transport.close()
 

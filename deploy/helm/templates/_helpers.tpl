@@ -31,10 +31,14 @@ labels: {{- include "diloco.labels" . | nindent 2 }}
 {{/* The start of a pod template, up to the common fields of its spec. Takes (list $ COMPONENT). */}}
 {{- define "diloco.pod" -}}
 {{- $values := (first .).Values }}
-{{- $own := get $values (last .) -}}
+{{- $own := get $values (last .) }}
+{{- $annotations := deepCopy $own.podAnnotations }}
+{{- if and $values.metrics.enabled (has (last .) (list "broker" "syncer")) }}
+{{- $annotations = merge $annotations (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9551") }}
+{{- end -}}
 metadata:
   labels: {{- include "diloco.labels" . | nindent 4 }}
-  annotations: {{ toJson $own.podAnnotations }}
+  annotations: {{ toJson $annotations }}
 spec:
   enableServiceLinks: false
   automountServiceAccountToken: false

@@ -34,8 +34,18 @@ spec:
         - name: broker
           {{- include "diloco.container" (list . .Values.image) | nindent 10 }}
           {{- include "diloco.command" . | nindent 10 }}
-          args: [broker, --host=0.0.0.0, {{ ternary "--keys=/keys" "--insecure" .Values.keys.enabled }}]
-          ports: [{name: broker, containerPort: 5550}]
+          args:
+            - broker
+            - --host=0.0.0.0
+            - {{ ternary "--keys=/keys" "--insecure" .Values.keys.enabled }}
+            {{- if or .Values.metrics.enabled .Values.metrics.podMonitor }}
+            - --metrics-address=0.0.0.0:9551
+            {{- end }}
+          ports:
+            - {name: broker, containerPort: 5550}
+            {{- if or .Values.metrics.enabled .Values.metrics.podMonitor }}
+            - {name: metrics, containerPort: 9551}
+            {{- end }}
           resources: {{ toJson .Values.broker.resources }}
           startupProbe:
             tcpSocket: {port: broker}

@@ -55,6 +55,10 @@ spec:
             - --keep-serving
             - --dir=/tmp/run
             {{- include "diloco.syncerOptions" . | nindent 12 }}
+          {{- if or .Values.metrics.enabled .Values.metrics.podMonitor }}
+            - --metrics-address=0.0.0.0:9551
+          ports: [{name: metrics, containerPort: 9551}]
+          {{- end }}
           workingDir: /tmp
           envFrom: {{ prepend $syncer.envFrom (dict "configMapRef" (dict "name" (print .Release.Name "-syncer"))) | toJson }}
           # As variables, these also apply to `diloco status`, `export` and `stop` under `kubectl exec`.

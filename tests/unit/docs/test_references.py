@@ -49,6 +49,8 @@ OTHERS_OPTIONS = {
     "--env",  # SkyPilot
     "--build-arg",  # docker build
     "--reuse-values",  # helm
+    "--config",  # prometheus
+    "--logdir",  # tensorboard
     "--help",
     "--strict",
     "--scan",

@@ -1,0 +1,107 @@
+"""/metrics of a real syncer and broker, and the server under hostile clients. tests/alerts has a real Prometheus."""
+
+from __future__ import annotations
+
+import math
+import re
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+import pytest
+from decoupled_diloco.broker.prometheus import broker_metrics
+from decoupled_diloco.common.config import parse_metrics_address
+from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.net.messages import Metrics
+from decoupled_diloco.common.net.metrics_server import MAX_CONNECTIONS, MetricsServer
+from logged import logged
+from prometheus_client import Metric
+from run import Process
+from scraping import get, samples
+from scripted_learner import TOKENS
+from syncer_run import syncer_run
+from transport import free_port
+from waiting import wait_for
+
+PAGE = (Path(__file__).parents[2] / "docs" / "monitoring.md").read_text("utf-8")
+
+
+def test_syncer_and_broker_serve_the_documented_metrics_with_the_run_s_values(tmp_path: Path) -> None:
+    port, broker_port = free_port(), free_port()
+    with (
+        syncer_run(tmp_path) as run,
+        closing(MetricsServer(str(broker_port), lambda: broker_metrics(run.broker))),
+    ):
+        run.stop()
+        run.start(metrics_address=str(port))
+        learner = run.learner("a")
+        learner.join()
+        learner.answer(learner.call())
+        learner.alive(loss=2.5)
+        learner.control.send(Metrics(run="run", name="a", incarnation=1, values=(("acc", 1, 0.5), ("odd", 1, None))))
+        found = wait_for(lambda: "diloco_run_logged acc" in (now := samples(port)) and now, "the status is published")
+        assert found
+        assert found["diloco_run_state running"] == found["diloco_syncer_leader"] == 1
+        assert (found["diloco_run_logged acc"], found["diloco_learner_loss a"]) == (0.5, 2.5)
+        assert math.isnan(found["diloco_run_logged odd"])
+        assert found["diloco_run_merges_total"] == sum(run.store.model.versions) > 0
+        assert found["diloco_learner_trained_tokens_total a"] == learner.steps * TOKENS
+        assert found["diloco_run_storage_failing log"] == found["diloco_run_storage_failing checkpoint"] == 0
+        assert samples(broker_port)["diloco_broker_forwarded_bytes_total bulk"] > 0
+        served = set(re.findall(r"# TYPE (diloco_\w+)", get(port) + get(broker_port)))
+        assert served == set(re.findall(r"`(diloco_\w+)`", PAGE))
+
+
+@pytest.mark.parametrize("command", [["broker"], ["syncer", "--own-model"], ["up", "--learners", "0"]], ids=" ".join)
+def test_a_busy_port_is_a_clear_error(command: list[str], tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        port = str(busy.getsockname()[1])
+        with Process(tmp_path, *command, "--metrics-address", port) as process:
+            assert process.wait() == 2
+            assert f"port {port} is in use; change --metrics-address" in process.output
+            assert "Traceback" not in process.output
+
+
+@pytest.mark.parametrize("address", ["http://host:1", "host", "host:0", "65536", "::1:80"])
+def test_an_invalid_address_is_rejected(address: str) -> None:
+    with pytest.raises(SettingError, match="must be PORT or HOST:PORT"):
+        parse_metrics_address(address)
+
+
+def test_idle_clients_garbage_and_a_failing_collector_take_neither_the_server_nor_its_process_down(
+    tmp_path: Path,
+) -> None:
+    port, errors = free_port(), [RuntimeError("broken")]
+
+    def collect() -> Iterator[Metric]:
+        if errors:
+            raise errors.pop()
+        yield from ()
+
+    with logged(tmp_path) as events, closing(MetricsServer(str(port), collect)), ExitStack() as stack:
+        with pytest.raises(ConnectionError):
+            get(port)
+        assert "broken" in events("metrics_failed")[0]["sentence"]
+        idle = [stack.enter_context(socket.create_connection(("127.0.0.1", port), 5)) for _ in range(MAX_CONNECTIONS)]
+        with socket.create_connection(("127.0.0.1", port)) as garbage, suppress(ConnectionError):
+            garbage.sendall(b"\xff" * 100_000)
+        assert idle[0].recv(1) == b"", "the oldest connection has made room"
+        assert "diloco_build_info" in get(port)
+
+
+def test_only_a_prometheus_server_is_awaited_at_the_end(tmp_path: Path) -> None:
+    port = free_port()
+    with logged(tmp_path) as events, closing(MetricsServer(str(port), tuple)) as server:
+        get(port)
+        server.await_scrape(threading.Event())
+        assert not events("waiting_for_scrape")
+
+        get(port, as_prometheus=True)
+        stop = threading.Event()
+        waiting = threading.Thread(target=server.await_scrape, args=(stop,), daemon=True)
+        waiting.start()
+        wait_for(lambda: events("waiting_for_scrape"), "it waits")
+        assert waiting.is_alive()
+        wait_for(lambda: get(port, as_prometheus=True) and not waiting.is_alive(), "a scrape ends the wait")
