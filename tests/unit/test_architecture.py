@@ -44,7 +44,15 @@ def test_type_checkers_see_every_part() -> None:
 
 
 @pytest.mark.parametrize(
-    "module", ["broker.__main__", "broker.broker", "common.net.sockets", "common.net.frames", "cli.commands"]
+    "module",
+    [
+        "broker.__main__",
+        "broker.prometheus",
+        "common.net.metrics_server",
+        "common.net.sockets",
+        "common.net.frames",
+        "cli.commands",
+    ],
 )
 def test_what_needs_no_torch_does_not_load_it(module: str) -> None:
     heavy = ("torch", "numpy", "matplotlib", "redis", "safetensors")
