@@ -22,14 +22,16 @@ class TensorBoardExport:
     def __init__(self, folder: Path) -> None:
         self._writer = EventWriter(folder)
         self._names: set[str] = set()
+        self._is_complete = False
         self._step, self._due_at = 0, -math.inf
         self._writer.write("run", 0, {})  # the evaluator writes events only if the folder exists
 
     def write_status(self, status: Status) -> None:
         now, run, learners = status
-        step = run.step or 0
-        if step <= self._step or (now < self._due_at and run.state not in ("finished", "stopped")):
+        step, is_over = run.step or 0, run.state in ("finished", "stopped")
+        if self._is_complete or not (is_over or (step > self._step and now >= self._due_at)):
             return
+        self._is_complete = is_over
         self._step, self._due_at = step, now + max(MIN_SAMPLE_SECONDS, (run.seconds or 0) / RESOLUTION)
         live = [learner for learner in learners if learner.state == "live"]
         scalars = {f"run/{name}": value for name in _RUN if (value := getattr(run, name)) is not None}

@@ -418,7 +418,8 @@ class Metrics(Identified, kind="metrics"):
     values: tuple[MetricRow, ...] = _f(
         _list(_tuple(_metric_name, _count, _or_none(_real(-MAX_METRIC_VALUE, MAX_METRIC_VALUE))), MAX_METRIC_NAMES)
     )
-    """May be empty after the end of the run, to ask the syncer to wait for a final evaluation."""
+    leaving: bool = _f(_flag, default=False)
+    """No more values will follow. Once the run has finished, the syncer waits for a sender until it says so."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -438,7 +438,7 @@ class LearnerCore:
             self.over |= bool(self.mailbox.leaving)
             return
         goodbye = self._departure.due_goodbye(self._final_hash, now)
-        is_last = goodbye is not None and bool(self.mailbox.leaving)
+        is_last = bool(self.mailbox.leaving) and (goodbye is not None or self.phase is Phase.FINISHED)
         if is_last or self.phase is not Phase.JOINING:
             yield from self._heartbeats.metrics(now, is_finished=self.phase is Phase.FINISHED, is_last=is_last)
         if goodbye is not None:
@@ -536,4 +536,4 @@ class LearnerCore:
         elif isinstance(message, Seed | Buffers):
             self.mailbox.note_progress(now)
         elif isinstance(message, Goodbye) and self.mailbox.leaving:
-            self.over = not (self._departure.awaits_buffers(now) or self.mailbox.metrics.has_values)
+            self.over = not (self._departure.awaits_buffers(now) or self._heartbeats.owes_metrics)

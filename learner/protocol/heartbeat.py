@@ -50,7 +50,7 @@ ABSENT_SECONDS = 1.0
 BUFFERS_SECONDS = 30.0
 """How long a learner that leaves after the end waits until the final model has the buffers of one learner."""
 _TOO_LATE = (
-    "the last values of session.log() were not recorded, because the run had ended or its syncer was unreachable; the "
+    "the last values of session.log() were probably lost, because the run had ended or its syncer was unreachable; the "
     "syncer waits for a final evaluation only if log() was called before the end, and for 30 s at most"
 )
 
@@ -74,6 +74,8 @@ class Heartbeats:
         self._is_member, self._due = False, 0.0
         self._has_reported_speed = self._has_reported_leaving = self._has_reported_end = False
         self._metrics_due = 0.0
+        self._is_awaited = False
+        """The syncer of the finished run waits for this learner's last metrics."""
         self._remaining: tuple[int, ...] | None = None
 
     def begin(self, *, is_member: bool) -> None:
@@ -101,20 +103,29 @@ class Heartbeats:
             if self._mailbox.wants_stop:
                 yield Stop(run=self._me.run, name=self._me.name)
 
-    def metrics(self, now: float, *, is_finished: bool, is_last: bool = False) -> Iterator[Metrics]:
+    @property
+    def owes_metrics(self) -> bool:
+        """Whether a last Metrics message must precede the goodbye."""
+        return self._mailbox.metrics.has_values or self._is_awaited
+
+    def metrics(self, now: float, *, is_finished: bool, is_last: bool) -> Iterator[Metrics]:
         """Yield the logged values, if any are due. They are kept while the syncer is silent."""
         pending, beat = self._mailbox.metrics, self._contact.beat
         has_exited = is_finished and beat is not None and beat.state == "stopping"
         is_heard = self._is_member and self._contact.is_live(now) and not has_exited
-        if not (pending.is_used and (is_last or (is_heard and now >= self._metrics_due))):
+        if is_last:
+            is_due = self.owes_metrics
+        else:
+            asks_to_wait = is_finished and pending.is_used and not self._is_awaited
+            is_due = is_heard and (asks_to_wait or (pending.has_values and now >= self._metrics_due))
+        if not is_due:
             return
         values = pending.take()
-        if not is_heard:
-            if values:
-                log.warning("metrics_not_sent", learner=self._me.name, first=values[0][0], sentence=_TOO_LATE)
-        elif values or (is_finished and not self._mailbox.leaving):
-            self._metrics_due = now + METRICS_SECONDS
-            yield Metrics(**self._me.sender, values=values)
+        self._metrics_due, self._is_awaited = now + METRICS_SECONDS, is_finished and not is_last
+        if values and not is_heard:
+            log.warning("metrics_not_sent", learner=self._me.name, first=values[0][0], sentence=_TOO_LATE)
+        if self._is_member:
+            yield Metrics(**self._me.sender, values=values, leaving=is_last)
 
     def current(self, model: PublicModel, traffic: ByteCounts, now: float) -> Alive | None:
         """Return a member's report, whether or not one is due. Changes no state."""

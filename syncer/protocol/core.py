@@ -325,8 +325,10 @@ class SyncerCore:
         values = self.logged_metrics.accept(message, self.steps or self.settings.steps, now)
         if values:
             self.actions.append(RecordMetrics(message.name, values))
-        if self.phase is Phase.FINISHED:  # its session is still open, and it may be evaluating the final model
-            self.end_of_run.requested_at = now
+        if message.leaving:
+            self.end_of_run.evaluating.discard(message.name)
+        elif self.phase is Phase.FINISHED:
+            self.end_of_run.evaluating.add(message.name)
         if dropped := [name for name, *_ in message.values if name not in values]:
             raise Malformed("names", f"the run already has {MAX_METRIC_NAMES} metric names, so {dropped[0]} is ignored")
 

@@ -39,7 +39,9 @@ class EndOfRun:
         """The run was finished before this syncer started."""
         self.serves_until_stopped = False
         self.requested_at = -math.inf
-        """Time of the last Hello, Fetch or Metrics of any process, on the steady clock, which needs a broker."""
+        """Time of the last Hello or Fetch of any process, on the steady clock, which needs a broker."""
+        self.evaluating: set[str] = set()
+        """Members that may still log an evaluation of the final model."""
         self._finished_at = 0.0
 
     @property
@@ -102,7 +104,7 @@ class EndOfRun:
         if self.is_resumed:
             linger = RETURN_SECONDS if math.isinf(self.requested_at) else RETURN_LINGER_SECONDS
         quiet = real - self._finished_at >= linger and now - self.requested_at >= linger
-        settled = not self.confirmations.pending and self.buffers.settled
+        settled = not (self.confirmations.pending or self.evaluating) and self.buffers.settled
         return (quiet and settled) or self.confirmations.timed_out(
             self._finished_at, real, wait_seconds=config.drain_seconds, most_seconds=config.drain_most_seconds
         )

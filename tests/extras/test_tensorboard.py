@@ -35,7 +35,7 @@ def test_up_writes_the_run_its_learners_and_its_evaluations(tmp_path: Path) -> N
         assert run.wait(2 * START_SECONDS) == 0, run.output
     folder = RunFolder(tmp_path / "runs" / "it")
     whole, summary = scalars(folder.tensorboard / "run"), folder.summary()
-    assert max(whole["run/merges"].items()) == (summary["t"], summary["merges"])
+    assert whole["run/merges"][summary["t"]] == summary["merges"]
     own = scalars(folder.tensorboard / "learners" / "learner-1")
     assert own["loss/train"] == whole["loss/train"]
     assert own["learner/step_seconds"]
@@ -115,7 +115,7 @@ def test_a_callback_forwards_evaluations_to_the_run_and_the_run_s_metrics_to_the
     model, folder = Evaluated(), RunFolder(tmp_path / "run")
     with syncer_run(folder.path, steps=STEPS) as run:
         run.stop()
-        run.start(tensorboard=True)
+        run.start(tensorboard=True, drain_seconds=120.0)
         events, prefix = train(run.address, model, tmp_path / "trainer")
         wait_for(lambda: any(row["step"] == STEPS for row in folder.logged()), "the final evaluation is recorded")
     assert {row["name"] for row in folder.logged()} == {"eval_loss"}

@@ -57,18 +57,17 @@ def test_values_reach_the_folder_and_redis_and_invalid_ones_are_only_warnings(tm
 
 def test_the_syncer_waits_for_an_evaluation_of_the_final_model(tmp_path: Path) -> None:
     model = nn.Linear(4, 4)
-    with (
-        syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run,
-        join(run.address, model, None, run="run", steps=6) as session,
-    ):
-        session.log()
-        while session.step(1):
-            model.weight.data += 1
-        finished_at = run.syncer.clock.now()
-        wait_for(lambda: run.core.end_of_run.requested_at > finished_at + LINGER_SECONDS, "it would have exited")
-        session.log(eval_loss=1.5)
-        session.close()
-        wait_for(lambda: newest(tmp_path), "the value has arrived")
+    with syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
+        run.stop()
+        run.start(drain_seconds=600.0)
+        with join(run.address, model, None, run="run", steps=6) as session:
+            session.log()
+            while session.step(1):
+                model.weight.data += 1
+            finished_at = run.syncer.clock.now()
+            wait_for(lambda: run.syncer.clock.now() > finished_at + LINGER_SECONDS + 0.5, "it would have exited")
+            session.log(eval_loss=1.5)
+        wait_for(lambda: run.core.ended, "the syncer exits without waiting for its timeout")
     assert [(row["step"], row["value"]) for row in RunFolder(tmp_path).logged()] == [(6, 1.5)]
 
 
