@@ -40,14 +40,14 @@ def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
     """
     machines = parse_machines(plan.machines, plan.learners)
     report("planning the run")
-    planned = _planned_shares(plan)
+    predicted = forecast(PlanRequest.of(vars(plan)), round(plan.million * 1e6), LAYERS)
+    planned = {machine.name: machine.merged_share for machine in predicted.machines}
     names = [f"learner-{number}" for number in range(1, plan.learners + 1)]
     with Processes() as run:
         _, port = run.start_broker()
         options = f"--broker tcp://127.0.0.1:{port} --own-model --run wan --steps {plan.steps}"
-        run.start_diloco(
-            "syncer", "syncer", *options.split(), "--sync-every", plan.sync_every, "--dir", run.folder / "run"
-        )
+        options += f" --sync-every {plan.sync_every or 'auto'} --measure-learners {plan.learners}"
+        run.start_diloco("syncer", "syncer", *options.split(), "--dir", run.folder / "run")
         run.may_finish.add("syncer")
         for number, name in enumerate(names, 1):
             machine, own_port = machines.get(number, Machine()), port
@@ -67,7 +67,10 @@ def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
             run.wait(partial(_any_exists, summary, run.folder / f"quarter-{quarter}"))
             report(f"step {plan.steps * quarter // 4} of {plan.steps}")
         run.wait(summary.exists)
-        rows = {row["name"]: row for row in json.loads(summary.read_text("utf-8"))["learners"]}
+        metrics = json.loads(summary.read_text("utf-8"))
+    rows = {row["name"]: row for row in metrics["learners"]}
+    if metrics["sync_choice"]:
+        report(f"{metrics['sync_choice']}; the plan predicted {predicted.sync_every}")
     forms = {
         "name": "",
         "local_steps": "",
@@ -80,7 +83,7 @@ def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
     return Result(
         bench="wan",
         title=f"{plan.million:g} million parameters, {plan.step_seconds:g} s per step; {plan.machines or 'all near'}",
-        figures={"machines": plan.machines, "learners": learners},
+        figures={"machines": plan.machines, "sync_every": metrics["sync_every"], "learners": learners},
         columns=("learner", "steps", "merged share", "planned", "RTT ms", "uplink Mbit/s"),
         rows=[
             tuple("-" if row[key] is None else format(row[key], form) for key, form in forms.items())
@@ -91,11 +94,6 @@ def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
 
 def _any_exists(*paths: Path) -> bool:
     return any(path.exists() for path in paths)
-
-
-def _planned_shares(plan: WanBench) -> dict[str, float | None]:
-    predicted = forecast(PlanRequest.of(vars(plan)), round(plan.million * 1e6), LAYERS)
-    return {machine.name: machine.merged_share for machine in predicted.machines}
 
 
 class _Direction:

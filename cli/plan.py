@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..common.config import LocalOptions, TaskSettings
+from ..common.config import LocalOptions, RunSettings, TaskSettings, flag
 from ..common.errors import SettingError
 from ..common.printable import json_line
 from ..common.process.loading import loading
@@ -22,9 +22,24 @@ if TYPE_CHECKING:
     from ..simulator.plan import Forecast
 
 
+def _parameter_count(_context: click.Context, _option: click.Parameter, text: str | None) -> float:
+    text = text or "0"
+    exponent = {"K": "e3", "M": "e6", "B": "e9", "T": "e12"}.get(text[-1].upper())
+    try:
+        return float(text[:-1] + exponent if exponent else text)
+    except ValueError:
+        raise click.BadParameter(f"{text!r} is not a number such as 1e9, 135M or 7B.") from None
+
+
 @click.command(cls=EnvironmentCommand)
 @options_of(TaskSettings, "model", "revision", "lora", "lora_targets")
-@options_of(PlanRequest)
+@click.option(
+    "--params",
+    metavar="NUMBER",
+    callback=_parameter_count,
+    help="Number of trainable parameters, such as 1e9, 135M or 7B, in place of --model.",
+)
+@options_of(PlanRequest, leave_out=("params",))
 @AS_JSON
 def plan(*, as_json: bool, **options: Any) -> None:
     """Recommend settings for your machines, and predict the run.
@@ -44,7 +59,7 @@ def plan(*, as_json: bool, **options: Any) -> None:
     configure("plan", level="error")  # the warnings of simulated learners would repeat the plan's own
     size = _trainable_size() if task.model else (round(request.params), ASSUMED_TENSORS)
     result = forecast(request, *size, on_progress=progress_printer("simulating step"))
-    echo(json_line(asdict(result)) if as_json else _describe(result))
+    echo(json_line(asdict(result)) if as_json else _describe(result, request))
 
 
 def _trainable_size() -> tuple[int, int]:
@@ -59,7 +74,7 @@ def _trainable_size() -> tuple[int, int]:
     return sum(sizes), len(sizes)
 
 
-def _describe(run: Forecast) -> str:
+def _describe(run: Forecast, request: PlanRequest) -> str:
     from ..monitor.watch import duration, size
     from ..simulator.tables import table
 
@@ -75,16 +90,26 @@ def _describe(run: Forecast) -> str:
         for m in run.machines
     ]
     received, sent = sum(m.bytes_up or 0 for m in run.machines), sum(m.bytes_down or 0 for m in run.machines)
-    broker_mbit = math.ceil(len(run.machines) * max(run.needed_up_mbit, run.needed_down_mbit))
+    joining = sum(m.merged_share is not None for m in run.machines)
+    broker_mbit = math.ceil(joining * max(run.needed_up_mbit, run.needed_down_mbit))
     memory = f"{size(run.syncer_memory_bytes)} of memory ({size(run.syncer_min_memory_bytes)} if it spills to disk)"
+    codecs = "".join(
+        f" {flag(name)} {codec}"
+        for name in ("codec_up", "codec_down")
+        if (codec := getattr(request, name)) != getattr(RunSettings, name)
+    )
+    interval = request.sync_every or f"auto --measure-learners {max(2, joining)}"
+    hourly_up, hourly_down = (size(rate * 1e6 / 8 * 3600) for rate in (run.needed_up_mbit, run.needed_down_mbit))
     is_extrapolated = run.simulated_steps < run.steps
     return "\n".join(
         [
             f"model     {run.parameters:,} trainable parameters in {run.fragments} fragments",
-            f"settings  --steps {run.steps} --sync-every {run.sync_every} ({run.reason})",
+            f"settings  --steps {run.steps} --sync-every {interval}{codecs}",
+            f"interval  --sync-every auto would choose {run.auto_sync_every} ({run.auto_reason})",
             f"duration  {duration(run.seconds)}, including {duration(run.startup_seconds)} to start"
             + is_extrapolated * f" (extrapolated from {run.simulated_steps} steps)",
             f"links     each machine needs {run.needed_up_mbit:g} Mbit/s up and {run.needed_down_mbit:g} Mbit/s down",
+            f"traffic   each machine sends {hourly_up} and receives {hourly_down} per hour",
             f"broker    needs {broker_mbit:,} Mbit/s plus joins; receives {size(received)} and sends {size(sent)}",
             f"syncer    {memory}, {size(run.syncer_disk_bytes)} of storage",
             "",

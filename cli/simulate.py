@@ -12,7 +12,16 @@ from typing import Any
 
 import click
 
-from ..common.config import InnerOptimizerName, LocalOptions, RunSettings, Settings, SyncerConfig, TaskSettings, setting
+from ..common.config import (
+    InnerOptimizerName,
+    LocalOptions,
+    RunSettings,
+    Settings,
+    SyncerConfig,
+    TaskSettings,
+    auto_defaults,
+    setting,
+)
 from ..common.errors import DilocoError, SettingError
 from ..common.printable import json_line
 from ..common.process.limits import usable_cores
@@ -142,7 +151,8 @@ def run_cluster(*, data: Path | None, tape: Path | None, as_json: bool, **option
         reject_options(("data", *unused), "has no effect with --cost-only, which trains no model")
     failures = FailureModel.of({**options, "step_seconds": FailureModel.step_seconds})
     local = LocalOptions.of(options)
-    settings, task = RunSettings.of(options), new_task_settings(explicit_options(click.get_current_context()))
+    given = explicit_options(click.get_current_context())
+    settings, task = RunSettings.of(options | auto_defaults(given)), new_task_settings(given)
     result = virtual_run.run(
         plan,
         settings,

@@ -28,6 +28,12 @@ MESSAGE_BYTES = CHUNK_BYTES + 2**16
 MAX_FRAGMENTS = 16_384
 """Maximum number of fragments in a plan. An Alive must fit in one message, and takes 35 bytes per fragment."""
 MAX_STEPS = 2**40
+MAX_SYNC_EVERY = 1_000_000
+AUTO = 0
+"""The value of `sync_every` that --sync-every auto stands for."""
+AUTO_START, AUTO_FRAGMENTS = 24, 12
+"""H of such a run until the syncer has chosen, and its default P. More fragments would cost too many rounds per step
+at a short interval; fewer would delay each delta on a thin link."""
 MAX_TENSORS = 100_000
 """Maximum number of tensors in a model."""
 BEAT_SECONDS = 1.0
@@ -132,6 +138,15 @@ def preset(name: PresetName, learners: int | None) -> dict[str, Any]:
     return changes
 
 
+def auto_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the defaults that --sync-every auto changes, if it is among the `given` options.
+
+    Overwriting loses at least one step in H, which would cancel half of the gain of a short interval.
+    """
+    applies = given.get("sync_every") == AUTO and given.get("preset", "decoupled") == "decoupled"
+    return {"adopt": "rebase"} if applies and "adopt" not in given else {}
+
+
 _COMPARISONS = {"at_least": operator.ge, "above": operator.gt, "at_most": operator.le, "below": operator.lt}
 Number = TypeVar("Number", int, float)
 
@@ -218,10 +233,11 @@ class RunSettings(Settings):
     times, a round also waits for deltas that are not due yet. 0 = merge at the quorum."""
     gamma: float = setting(0.8, above=0, below=1)
     """Fraction of the slack that the grace window may use (arXiv 2604.21428, equation 3): above 0, below 1."""
-    sync_every: int = setting(24, at_least=1, at_most=1_000_000)
-    """Global steps between two merges of the same fragment (H)."""
+    sync_every: int = setting(24, at_least=AUTO, at_most=MAX_SYNC_EVERY)
+    """Global steps between two merges of the same fragment (H). auto = choose H once, at the start, from the measured
+    links and step times, and default to --adopt rebase. On fast links, auto uses up to 8 times the default traffic."""
     fragments: int = setting(0, at_least=0, at_most=MAX_FRAGMENTS)
-    """Number of fragments to split the model into (P). 0 = --sync-every, but at most one per tensor."""
+    """Number of fragments to split the model into (P). 0 = --sync-every (12 with auto), but at most one per tensor."""
     overlap: int = setting(2, at_least=1)
     """Number of rounds that may be open at once (tau), in addition to those that the measured latency and lead times
     require. Must be less than --fragments, or 1 with a single fragment."""
@@ -252,11 +268,21 @@ class RunSettings(Settings):
         super().__post_init__()
         check_name("--run", self.run)
         if self.fragments:
-            check_schedule(self.sync_every, self.fragments, self.overlap)
+            check_schedule(self.initial_sync_every, self.fragments, self.overlap)
+
+    @property
+    def initial_sync_every(self) -> int:
+        """H at the start of the run. Only --sync-every auto changes it later."""
+        return self.sync_every or max(AUTO_START, self.fragments)
+
+    @property
+    def default_fragments(self) -> int:
+        """P without --fragments, for a model with enough tensors."""
+        return self.sync_every or AUTO_FRAGMENTS
 
     def advice(self) -> list[str]:
         """Return warnings about settings that are valid but rarely a good choice."""
-        rounds = self.steps // self.sync_every
+        rounds = self.steps // self.initial_sync_every
         if self.outer_optimizer == "nesterov" and self.outer_momentum > 0 and rounds <= MOMENTUM_ROUNDS:
             sentence = (
                 f"--outer-momentum {self.outer_momentum} with {rounds} rounds per fragment is unlikely to help: in "
@@ -485,6 +511,9 @@ class SyncerConfig(Settings):
     learners: int = setting(0, at_least=0, at_most=10_000)
     """Number of learners to wait for (up to 60 s) before scripts that declare a length start training. Epochs over
     shared data are divided among the learners that have joined by then. 0 = unknown."""
+    measure_learners: int = setting(0, at_least=0, at_most=10_000)
+    """Number of learners that must have joined before --sync-every auto chooses. Training starts without waiting for
+    them. 0 = two, or all of --learners if they join soon."""
     lease_seconds: float = setting(5.0, at_least=0.5, at_most=3600)
     """Seconds after which a spare syncer on the same storage takes over if this one stops responding."""
     listen_seconds: float = 3.0

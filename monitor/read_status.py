@@ -105,6 +105,11 @@ class RunStatus:
         return f"{printable(figures.leader)} (epoch {figures.epoch}){durable}"
 
     @property
+    def sync_choice(self) -> str:
+        """What --sync-every auto has chosen, or that it is still measuring; '' with a fixed interval."""
+        return printable(self.figures.sync_choice or "")
+
+    @property
     def troubles(self) -> list[str]:
         """Problems to show: why nothing new could be read, the run is blocked, nothing is saved, or work is lost."""
         failing = self.saving if self.figures.save_error else ""
@@ -163,6 +168,7 @@ class RunStatus:
             | trouble
             | {
                 "state": figures.state,
+                "sync_every": figures.sync_every,
                 "steps_total": figures.steps_total,
                 "processes": dict(self.processes),
                 "leader": figures.leader,

@@ -164,6 +164,8 @@ def table(status: RunStatus) -> RenderableType:
     for name, value in status.results().items():
         if name not in IN_DASHBOARD and value not in (None, ""):
             figures.add_row(styled(name, "dim"), styled(f"{value:,}" if isinstance(value, int) else str(value)))
+    if status.sync_choice:
+        figures.add_row(styled("sync_every", "dim"), status.sync_choice)
     if status.leader:
         figures.add_row(styled("leader", "dim"), status.leader)
     if status.saving and status.saving not in status.troubles:

@@ -3,30 +3,32 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
-from ..common.config import LearnerConfig, RunSettings
+from ..common.config import AUTO, AUTO_FRAGMENTS, AUTO_START, MAX_FRAGMENTS, LearnerConfig, RunSettings, auto_defaults
 from ..common.errors import SettingError
-from ..common.net.capacity import HEADROOM, LOW_MERGED_SHARE, join_seconds, mbit, sync_every_for_uplink
+from ..common.net.capacity import LOW_MERGED_SHARE, join_seconds, mbit, sync_every_for_uplink
 from ..common.numerics import weighted_quantile
 from ..common.tensors.codec import CODECS
 from ..common.tensors.fragments import ALIGN
 from ..syncer.model.spill import MERGE_VECTORS, RESERVED_BYTES
 from ..syncer.protocol.admission import COPIES
+from ..syncer.rounds.interval import MIN_CYCLES, Choice, LearnerCost, choose_sync_every, syncer_steps
 from .bandwidth import this_system
 from .settings import ClusterPlan, FailureModel, LinkModel, PlanRequest
 from .virtual_run import RunOutcome, counting_run, in_cluster
 
 ASSUMED_TENSORS = 96
 """Number of trainable tensors of a model of which only the size is known. It limits the number of fragments."""
-MIN_CYCLES = 10
-"""One machine may not lengthen the sync interval so much that the run has fewer synchronizations than this."""
 SIMULATED_STEPS, SIMULATED_CYCLES, MAX_JOIN_CYCLES = 500, 8, 30
 """A long run is simulated for at least this many steps and cycles after the slowest join, and then extrapolated."""
 RECEIVED_PARAMETERS_PER_SECOND = 1e9
 """The limit of the syncer's receiving thread (docs/performance.md)."""
 JOIN_ROUND_TRIPS = 2.5
+STALL_SECONDS, STALL_TRANSFERS = 25.0, 5
+"""A run is stalled if its step does not advance for this long, plus this many of the slowest join and upload."""
 NOTABLE_STRETCH = 1.2
 TOKENS_PER_STEP = 1000
 
@@ -66,8 +68,9 @@ class Forecast:
     steps: int
     sync_every: int
     fragments: int
-    reason: str
-    """Why `sync_every` has this value."""
+    auto_sync_every: int
+    auto_reason: str
+    """What --sync-every auto would choose, and why."""
     seconds: float
     """Time from the start of the first learner to the final model."""
     startup_seconds: float
@@ -103,11 +106,13 @@ def forecast(
         SettingError: No machine can join with the requested sync interval, or no interval fits into the run.
     """
     setup = _Setup(request, parameters, tensors)
-    H, reason = (request.sync_every, "as given") if request.sync_every else setup.recommend_sync_every()
-    if not request.sync_every and max(request.steps, RunSettings.sync_every) < H:
+    auto = setup.auto_choice()
+    H = request.sync_every or auto.sync_every
+    if not request.sync_every and max(request.steps, AUTO_START) < H:
+        cause = "the syncer needs" if setup.sync_every_for_syncer() >= H else "these links need"
         raise SettingError(
-            f"this setup needs --sync-every {H}, which is longer than the run's {request.steps} --steps; plan a longer "
-            "run, or use faster links or fewer trainable parameters, as with --lora"
+            f"{cause} --sync-every {H} or more, which is longer than the run's {request.steps} --steps; plan a longer "
+            "run, train fewer parameters, as with --lora, or use larger batches"
         )
     run = _Prediction(setup, H, on_progress)
     state_bytes = COPIES * setup.model_bytes
@@ -118,7 +123,8 @@ def forecast(
         steps=request.steps,
         sync_every=H,
         fragments=run.P,
-        reason=reason,
+        auto_sync_every=auto.sync_every,
+        auto_reason=auto.reason,
         seconds=round(run.startup_seconds + run.training_seconds, 1),
         startup_seconds=round(run.startup_seconds, 1),
         simulated_steps=run.simulated_steps,
@@ -145,42 +151,62 @@ class _Setup:
         self.model_bytes = 4 * length
         self.delta_bytes = CODECS[request.codec_up].most_bytes(length)
         self.update_bytes = CODECS[request.codec_down].most_bytes(length)
+        self.auto_fragments = min(AUTO_FRAGMENTS, tensors)
+        self._merge_seconds = self.cluster.merge_ns * 1e-9 * parameters / self.auto_fragments
 
-    def recommend_sync_every(self) -> tuple[int, str]:
-        """Return H and the reason for it: the default, unless a link or the syncer needs a longer interval."""
-        links = {f"the link of {machine.name}": self.sync_every_for(machine) for machine in self.machines}
-        longest = max(self.request.steps // MIN_CYCLES, min(links.values()))
-        needs = {"": RunSettings.sync_every, "the syncer's throughput": self.sync_every_for_syncer()}
-        needs |= {cause: H for cause, H in links.items() if longest >= H}
-        cause, runner_up = sorted(needs, key=lambda cause: -needs[cause])[:2]
-        if not cause:
-            return RunSettings.sync_every, "the default"
-        if needs[runner_up] == needs[cause]:
-            return needs[cause], "for the slowest links"
-        return needs[cause], f"for {cause}; otherwise {needs[runner_up]} would do"
+    def auto_choice(self) -> Choice:
+        """Return what --sync-every auto would choose if it measured exactly what the user has described."""
+        if len(self.machines) == 1:
+            return Choice(AUTO_START, "its initial value, because it needs two learners")
+        costs = [self.cost_of(machine) for machine in self.machines]
+        return choose_sync_every(
+            costs,
+            fragments=self.auto_fragments,
+            steps=self.request.steps,
+            **auto_defaults({"sync_every": AUTO}),
+            syncer_steps=self.sync_every_for_syncer(),
+        )
+
+    def cost_of(self, machine: _Machine) -> LearnerCost:
+        step = self.step_seconds
+        return LearnerCost(
+            name=machine.name,
+            weight=step / machine.step_seconds,
+            step=machine.step_seconds / step,
+            latency=(machine.rtt_seconds + self._merge_seconds) / step,
+            upload=self.delta_bytes / machine.up / step,
+            download=self.update_bytes / machine.down / step,
+        )
 
     def sync_every_for(self, machine: _Machine) -> int:
         """Return the H that a machine's link needs, by the rules of `diloco doctor`."""
-        upload, download = self.delta_bytes / machine.up, self.update_bytes / machine.down
-        delay = machine.rtt_seconds + (upload + download) / min(RunSettings.sync_every, self.tensors)
-        step = self.step_seconds
-        return max(sync_every_for_uplink(upload / step, delay / step + 1), math.ceil(HEADROOM * download / step))
+        cost = self.cost_of(machine)
+        delay = cost.latency + (cost.upload + cost.download) / min(RunSettings.sync_every, self.tensors)
+        return max(sync_every_for_uplink(cost.upload, delay + 1), math.ceil(cost.min_sync_every))
 
     def sync_every_for_syncer(self) -> int:
-        return math.ceil(len(self.machines) * self.parameters / RECEIVED_PARAMETERS_PER_SECOND / self.step_seconds)
+        return math.ceil(
+            max(self.receiving_steps, syncer_steps(self.auto_fragments, self._merge_seconds, 0, self.step_seconds))
+        )
+
+    @property
+    def receiving_steps(self) -> float:
+        """Global steps that the syncer takes to receive one delta of every fragment from every machine."""
+        return len(self.machines) * self.parameters / RECEIVED_PARAMETERS_PER_SECOND / self.step_seconds
 
 
 class _Prediction:
     """Simulates a run of `setup` with the sync interval H, and extrapolates it to the requested length."""
 
     def __init__(self, setup: _Setup, H: int, on_progress: Callable[[int, int], None]) -> None:
-        self._setup, self.H, self.P = setup, H, min(H, setup.tensors)
+        self._setup, self.H = setup, H
+        self.P = min(H, setup.tensors, MAX_FRAGMENTS) if setup.request.sync_every else setup.auto_fragments
         self.needed_up, self.needed_down = self._needed_rates()
         present = [m for m in setup.machines if m.down > self.needed_down]
         if not present:
             raise SettingError(
                 f"with --sync-every {H}, the run's updates need {mbit(self.needed_down):g} Mbit/s, which no machine's "
-                "downlink delivers; omit --sync-every to get a recommendation"
+                "downlink delivers; omit --sync-every to see what auto would choose"
             )
         self._joins = {
             m.name: join_seconds(setup.model_bytes, m.down, self.needed_down) + JOIN_ROUND_TRIPS * m.rtt_seconds
@@ -222,11 +248,27 @@ class _Prediction:
         """Return the outcome, and the seconds per global step, measured without the run's start and end."""
         setup, steps, request = self._setup, self.simulated_steps, self._setup.request
         settings = RunSettings(steps=steps, sync_every=self.H, codec_up=request.codec_up, codec_down=request.codec_down)
+        settings = replace(settings, **auto_defaults({"sync_every": request.sync_every}))
         run = counting_run(settings, setup.parameters, TOKENS_PER_STEP, fragments=self.P)
         beats: list[int] = []
 
+        beats_at_step = Counter[int]()
+        transfers = (
+            self._joins[m.name] + setup.delta_bytes / m.up + m.step_seconds
+            for m in setup.machines
+            if m.name in self._joins
+        )
+        all_leave = all(m.life_seconds for m in setup.machines if m.name in self._joins)
+        stall_seconds = STALL_SECONDS + STALL_TRANSFERS * max(transfers)
+
         def on_beat(step: int) -> None:
             on_progress(step, steps)
+            beats_at_step[step] += 1
+            if all_leave and step < steps and beats_at_step[step] * run.beat_seconds > stall_seconds:
+                raise SettingError(
+                    f"the run would stall at step {step}, because no machine stays long enough to finish a round; "
+                    "raise life_steps, or add a machine that is not preempted"
+                )
             if steps / 2 <= step < steps - self.H:
                 beats.append(step)
 
@@ -262,7 +304,8 @@ class _Prediction:
                 f"--steps {setup.request.steps} allows fewer than {MIN_CYCLES} synchronizations at --sync-every {H}, "
                 "so the machines rarely share their progress; plan a longer run, or use faster links"
             )
-        if (enough := setup.sync_every_for_syncer()) > H:
+        if setup.receiving_steps > H:
+            enough = setup.sync_every_for_syncer()
             yield f"the syncer cannot receive deltas this fast, so expect a longer run; use --sync-every {enough}"
         if (stretch := self._pace_seconds / setup.step_seconds) > NOTABLE_STRETCH:
             yield (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from ..common.config import MAX_STEPS, CodecName, Settings, setting
+from ..common.config import AUTO, MAX_STEPS, MAX_SYNC_EVERY, CodecName, Settings, setting
 from ..common.errors import SettingError
 from ..common.net.messages import MAX_COUNT
 
@@ -158,7 +158,7 @@ class PlanRequest(Settings):
     """The model size, machines and run that `diloco plan` is asked about."""
 
     params: float = setting(0.0, at_least=0, at_most=1e13)
-    """Number of trainable parameters, such as 1e9, in place of --model."""
+    """Number of trainable parameters, or 0 if the model is given by name."""
     step_seconds: float = setting(0.0, at_least=0, at_most=3600)
     """Measured time of one optimizer step on a machine without a slowdown. Required."""
     learners: int = setting(0, at_least=0, at_most=MOST_PLANNED)
@@ -170,8 +170,8 @@ class PlanRequest(Settings):
     """Mbit/s in each direction of a link that --machines does not describe. 0 = no limit."""
     steps: int = setting(10_000, at_least=1, at_most=MAX_STEPS)
     """Length of the run in global steps."""
-    sync_every: int = setting(0, at_least=0, at_most=1_000_000)
-    """Global steps between two merges of the same fragment. 0 = recommend a value."""
+    sync_every: int = setting(AUTO, at_least=AUTO, at_most=MAX_SYNC_EVERY)
+    """Global steps between two merges of the same fragment. auto = what a run with --sync-every auto would choose."""
     codec_up: CodecName = "int4"
     """Encoding of the deltas that learners send."""
     codec_down: CodecName = "int4"
@@ -182,7 +182,7 @@ class PlanRequest(Settings):
         if self.step_seconds < 1e-3:
             raise SettingError("give --step-seconds, at least 0.001: the measured time of one optimizer step")
         if 0 < self.params < 1000:
-            raise SettingError(f"--params {self.params:g} is too small; give the whole number, such as 7e9 for 7B")
+            raise SettingError(f"--params {self.params:g} is too small; give the whole number, such as 7e9 or 7B")
         self.cluster()
 
     def cluster(self) -> ClusterPlan:

@@ -86,10 +86,12 @@ def link(model: LinkModel, published: Mapping[str, float], ours: Mapping[str, fl
 
 def run(result: Mapping[str, Any]) -> str:
     """Format the results of a virtual run."""
-    figures = [[name.replace("_", " "), _format(value)] for name, value in result.items() if name != "learners"]
+    apart = ("learners", "sync_choice")
+    figures = [[name.replace("_", " "), _format(value)] for name, value in result.items() if name not in apart]
     learners = [[_format(value) for value in learner.values()] for learner in result["learners"]]
     head = ["learner", "local steps", "tokens reported", "tokens merged", "merged share"]
-    return table(["figure", "value"], [row for row in figures if row[1]]) + "\n\n" + table(head, learners)
+    tables = [table(["figure", "value"], [row for row in figures if row[1]]), table(head, learners)]
+    return "\n\n".join(filter(None, [*tables, result.get("sync_choice")]))
 
 
 def verdict(found: Verdict) -> str:

@@ -251,7 +251,7 @@ def counting_run(
 
     `fragments` is P; 0 takes it from the settings.
     """
-    P = fragments or settings.fragments or settings.sync_every
+    P = fragments or settings.fragments or settings.default_fragments
     layout = Layout(tuple(TensorSpec(name=f"{p}", shape=(ALIGN,), dtype="float32", merge="mean") for p in range(P)))
     plan, length = balanced_plan(layout, P), ALIGN * max(1, parameters // P // ALIGN)
     vectors = [torch.zeros(ALIGN, dtype=torch.float32, device="cpu") for _ in range(P)]
@@ -266,9 +266,15 @@ def counting_run(
     def size_of(message: Message) -> int:
         return sizes.get(type(message), 0)
 
+    store = CountingStore(model, EPOCH)
+    store.payload_bytes = {
+        "delta_bytes": P * sizes[Delta],
+        "update_bytes": P * sizes[Update],
+        "model_bytes": P * sizes[Keyframe],
+    }
     trainee_of = partial(CountingTrainee, tokens_per_step=tokens_per_step)
     return VirtualRun(
-        CountingStore(model, EPOCH),
+        store,
         trainee_of,
         (),
         core=partial(CountingCore, sizes),
@@ -337,7 +343,7 @@ def _syncer_tape(model: GlobalModel, tape: Path | None, **about: Any) -> Journal
 
 
 def _figures(outcome: RunOutcome) -> dict[str, Any]:
-    names = (
+    names: tuple[str, ...] = (
         "run",
         "steps_total",
         "cycles",
@@ -351,6 +357,7 @@ def _figures(outcome: RunOutcome) -> dict[str, Any]:
         "bytes_up",
         "bytes_down",
     )
+    names += ("sync_every", "sync_choice") if outcome.figures.sync_choice else ()
     share = outcome.worked_seconds / outcome.real_seconds if outcome.real_seconds else 0.0
     return {name: getattr(outcome.figures, name) for name in names} | {
         "learners": [learner.work() | {"merged_share": learner.merged_share} for learner in outcome.learners],

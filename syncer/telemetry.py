@@ -151,6 +151,7 @@ class Telemetry:
             run_figures(coordinator.rounds, coordinator.metrics, state, now),
             step=coordinator.rounds.t if core.ended else core.wal.durable.t,  # so that a restart cannot lower it
             steps_total=core.steps,
+            sync_choice=core.sync_choice,
             model_hash=core.end_of_run.model_hash,
             saved_at=writer.saved_at and round(writer.saved_at, 3),
             save_error=writer.last_error,

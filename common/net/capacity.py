@@ -6,6 +6,8 @@ import math
 
 HEADROOM = 2.0
 """The suggested sync interval leaves half of the downlink for fetching the model."""
+UPLINK_HEADROOM = 1.25
+"""Deltas take at most 80% of the uplink."""
 LOW_MERGED_SHARE = 0.5
 """A learner with a lower merged share does not keep up with its run."""
 UTILIZATION = 0.95
@@ -33,7 +35,7 @@ def sync_every_for_uplink(upload_steps: float, response_steps: float) -> int:
         upload_steps: Global steps that it takes to upload one delta of every fragment.
         response_steps: Global steps that it takes to answer one call.
     """
-    return math.ceil(max(1.25 * upload_steps, 4 * response_steps))
+    return math.ceil(max(UPLINK_HEADROOM * upload_steps, 4 * response_steps))
 
 
 def join_seconds(model_bytes: int, rate: float, needed: float) -> float:

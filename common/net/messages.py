@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, fields
 from enum import Enum
 from typing import Any, ClassVar
 
-from ..config import CODEC_NAMES, MAX_FRAGMENTS, MAX_STEPS, MAX_TENSORS, NAME_PATTERN
+from ..config import CODEC_NAMES, MAX_FRAGMENTS, MAX_STEPS, MAX_SYNC_EVERY, MAX_TENSORS, NAME_PATTERN
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
@@ -270,6 +270,8 @@ class Beat(Message, kind="beat"):
     """The learner whose optimizer steps are the global steps."""
     ended_early: str = _f(_text(200), default="")
     """Why the run ends before step T."""
+    chosen_sync_every: int = _f(_whole(0, MAX_SYNC_EVERY), default=0)
+    """The H that --sync-every auto has chosen; 0 before that, and with a fixed interval."""
     step_seconds: float = _f(_seconds)
     """Seconds per global step: the learners' median step time, weighted by token rate; 0 = not known yet."""
     versions: tuple[int, ...] = _f(_list(_version, MAX_FRAGMENTS), default=())
@@ -401,6 +403,8 @@ class Alive(Identified, kind="alive"):
     """`sent_at` of the newest Beat, plus the seconds since it arrived."""
     downlink: tuple[int, int] = _f(_tuple(_count, _count), default=(0, 0))
     """While its downlink is saturated: the bytes per second that arrive, and that the run's updates need."""
+    download_seconds: float = _f(_seconds, default=0.0)
+    """Time that its downlink takes for one update of every fragment; 0 = not measured yet."""
     leaving: bool = _f(_flag, default=False)
     """The learner has stopped training, so rounds must not wait for it."""
     t: int = _f(_count, default=0)
@@ -505,6 +509,8 @@ class Update(Chunked, kind="fragment"):
     """Number of trailing chunks that are not broadcast. Each learner fetches them at its own rate."""
     delayed: bool = _f(_flag, default=False)
     """Whether a storage outage delayed its publication."""
+    sent_at: float = _f(_seconds, default=0.0)
+    """The syncer's clock at the broadcast. Learners use it to time their downlinks."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -572,7 +578,8 @@ class Inventory(Identified, kind="inventory"):
     starters: int = _f(_count, default=0)
     pacer: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
     ended_early: str = _f(_text(200), default="")
-    """These six are from the last Beat."""
+    chosen_sync_every: int = _f(_whole(0, MAX_SYNC_EVERY), default=0)
+    """These seven are from the last Beat."""
     plan_digest: str = _f(_digest, default="")
     static_dtypes: str = _f(_text(MAX_TENSORS), default="")
     weights_id: str = _f(_digest, default="")

@@ -69,6 +69,10 @@ class RunFigures(_Figures):
     """Passes over the data in T steps, if the first learner's script has declared the size of an epoch."""
     ended_early: str | None = None
     """Why the run ended before step T; otherwise empty."""
+    sync_every: int | None = None
+    """Global steps between two merges of the same fragment, H."""
+    sync_choice: str | None = None
+    """With --sync-every auto: the choice, its reason and the traffic per hour, or what it waits for. Else empty."""
     cycles: int | None = None
     """Number of times that every fragment was merged."""
     quorum: int | None = None

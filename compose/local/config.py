@@ -34,6 +34,10 @@ class UpConfig(LocalOptions):
     """Syncer memory budget in GB. State beyond the budget spills to temporary files in the run's folder. 0 = 75% of the
     machine's or container's memory.
     """
+    measure_learners: int = setting(0, at_least=0, at_most=10_000)
+    """Number of learners that must have joined before --sync-every auto chooses. Training starts without waiting for
+    them. 0 = --learners, plus one with --host, but at least two.
+    """
     save_state: bool = True
     """Save the built-in learners' optimizer state and data position, and restore them after a restart."""
     eval_every: float = setting(15.0, above=0)
@@ -103,5 +107,6 @@ class UpConfig(LocalOptions):
             name: path and str(path if is_hub_dataset(path) else path.absolute()) for name, path in paths.items()
         }
         return {
-            name: getattr(self, name) for name in (*names, "save_state", "metrics_address", "tensorboard")
+            name: getattr(self, name)
+            for name in (*names, "save_state", "measure_learners", "metrics_address", "tensorboard")
         } | absolute

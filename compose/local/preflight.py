@@ -10,7 +10,16 @@ from itertools import count
 from pathlib import Path
 from typing import IO, Any
 
-from ...common.config import LocalOptions, RunSettings, SyncerConfig, TaskSettings, check_name, flag, preset
+from ...common.config import (
+    LocalOptions,
+    RunSettings,
+    SyncerConfig,
+    TaskSettings,
+    auto_defaults,
+    check_name,
+    flag,
+    preset,
+)
 from ...common.errors import DilocoError, SettingError
 from ...common.net.auth_keys import held_key, run_of
 from ...common.process.stdio import echo
@@ -241,7 +250,7 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
         SettingError: An option is invalid, a file or the data is unusable, or the model has too few tensors for
             --fragments.
     """
-    options = {**preset(given.get("preset", "decoupled"), learners), **given}
+    options = {**preset(given.get("preset", "decoupled"), learners), **auto_defaults(given), **given}
     for name in ("init", "own_model"):
         if given.get("model") and given.get(name):
             raise SettingError(f"--model and {flag(name)} both choose the run's model; omit one of them")
@@ -289,7 +298,8 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup
                     f", or keep the weights: `diloco export {where} --to model.safetensors`, "
                     "then start a new run with --init model.safetensors"
                 )
-            raise SettingError(f"{option} {given[name]} cannot change {where}, which has {has}; {remedy}")
+            new, old = ((value or "auto") if name == "sync_every" else value for value in (given[name], has))
+            raise SettingError(f"{option} {new} cannot change {where}, which has {old}; {remedy}")
     before = setup.settings.steps
     steps = given.get("steps", before)
     if setup.open_length:

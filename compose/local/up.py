@@ -156,13 +156,15 @@ def join_inputs(task: TaskSettings, config: UpConfig) -> list[str]:
 def _supervise(supervisor: Supervisor, stop_request: StopRequest, display: Display) -> None:
     """Restart processes and show progress until the run finishes or a stop is requested."""
     source = RunSource(supervisor.prepared.setup.settings.run, supervisor.redis, supervisor.folder)
-    now, shown_at = source.read(), 0.0
+    now, shown_at, sync_choice = source.read(), 0.0, ""
     while not (supervisor.is_done or stop_request.requested):
         for sentence in supervisor.check_processes(merged=bool(now.figures.merges)):
             display.note(sentence)
         if time.monotonic() - shown_at >= _DISPLAY_SECONDS:
             now, shown_at = source.read(), time.monotonic()
             display.show(now)
+            if now.sync_choice not in ("", sync_choice):
+                display.note(sync_choice := now.sync_choice)
         time.sleep(_POLL_SECONDS)
 
 

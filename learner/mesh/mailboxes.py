@@ -144,7 +144,7 @@ class RankZeroMailbox(MeshMailbox):
     def post_joined(self, joined: Joined) -> None:
         with self._changed:
             self._taken = {p: [public.digest] for p, public in enumerate(joined.public)}
-        self._shown, self._sync_every = joined.public, joined.settings.sync_every
+        self._shown, self._sync_every = joined.public, joined.settings.initial_sync_every
         joined = replace(joined, static=self._shards.hold_static(joined.plan, joined.static))
         if self.final is not None:  # it joined a finished run
             self._shards.close()

@@ -41,7 +41,7 @@ from .join import Admitted, InitialModelOf, JoinRequest, OwnParts
 from .outbox import EncodedDelta, Outbox, encode_answer
 from .public_model import PublicModel
 from .syncer_contact import SyncerContact, other_version
-from .transfers import DownlinkMeter, TransferLog
+from .transfers import DownlinkMeter, DownloadTimer, TransferLog
 
 log = get_logger("learner")
 
@@ -90,6 +90,7 @@ class LearnerCore:
         self._joined = False
         """The mailbox has the result of the join."""
         self._downlink: DownlinkMeter | None = None
+        self._download_timer = DownloadTimer()
         self._download, self._upload = TransferLog("downloading"), TransferLog("uploading")
         self._initial_model = initial_model
         self._own_parts: OwnParts | None = None
@@ -281,7 +282,7 @@ class LearnerCore:
         self.public_model.note_versions(beat.versions, now)
         self.public_model.window.round_trip_seconds = self.join_request.round_trip_seconds or 0.0
         self.public_model.drained_at = min(now, self._contact.drained_at)
-        self._downlink = DownlinkMeter(self.public_model, admitted.settings.sync_every, beat, now)
+        self._downlink = DownlinkMeter(self.public_model, admitted.settings.initial_sync_every, beat, now)
         self._weights_id = welcome.weights_id
         # Once the model trains, this thread must not read it.
         if self._initial_model is not None and not self._joined and welcome.static_digest:
@@ -337,10 +338,18 @@ class LearnerCore:
         else:
             meter.note_idle()
         self._heartbeats.downlink = (meter.rate, meter.needed) if has_backlog or meter.is_slow else (0.0, 0.0)
+        is_choosing = self._admitted is not None and not (self._admitted.settings.sync_every or beat.chosen_sync_every)
+        if is_choosing:
+            due_at = chunk.sent_at - self._contact.clock_offset if type(chunk) is Update else None
+            self._download_timer.record(public_model.size_of(chunk), due_at, now)
+            # During a join, the first update may be queued behind much of the model.
+            seconds_per_byte = self._download_timer.seconds_per_byte or (1 / meter.rate if meter.is_slow else 0.0)
+            self._heartbeats.download_seconds = seconds_per_byte * sum(public_model.update_bytes)
         if not self._joined:
-            self.mailbox.note_slow_downlink(meter.problem)
+            is_slow = meter.is_slow and not is_choosing  # the choice may yet suit this link
+            self.mailbox.note_slow_downlink(meter.problem if is_slow else "")
             # Updates count as progress only while the fetched chunks are queued behind them.
-            if not meter.is_slow and (has_backlog or isinstance(chunk, Keyframe | Repair)):
+            if not is_slow and (has_backlog or isinstance(chunk, Keyframe | Repair)):
                 self.mailbox.note_progress(now)
 
     @property

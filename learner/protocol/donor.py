@@ -115,6 +115,7 @@ class Donor:
             starters=beat.starters,
             pacer=beat.pacer,
             ended_early=beat.ended_early,
+            chosen_sync_every=beat.chosen_sync_every,
             plan_digest=model.plan.digest,
             static_dtypes=model.plan.layout.static_dtypes,
             weights_id=self._weights_id,

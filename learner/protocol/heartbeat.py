@@ -71,6 +71,7 @@ class Heartbeats:
         self._me, self._mailbox, self._contact = me, mailbox, contact
         self.downlink = (0.0, 0.0)
         """See `Alive.downlink`."""
+        self.download_seconds = 0.0
         self._is_member, self._due = False, 0.0
         self._has_reported_speed = self._has_reported_leaving = self._has_reported_end = False
         self._metrics_due = 0.0
@@ -162,6 +163,7 @@ class Heartbeats:
             gaps=_count(traffic.gaps),
             echo=_seconds(now + self._contact.clock_offset),
             downlink=(_count(round(rate)), _count(round(needed))),
+            download_seconds=_seconds(self.download_seconds),
             leaving=self._mailbox.unmerged is not None,
             t=_count(self._mailbox.counted_step(now)),
             remaining=remaining,

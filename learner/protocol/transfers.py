@@ -7,6 +7,7 @@ from collections import deque
 from ...common.log import get_logger
 from ...common.net.capacity import HEADROOM, downlink_advice, join_seconds, mbit
 from ...common.net.messages import Beat
+from ...common.numerics import weighted_quantile
 from .public_model import PublicModel
 
 log = get_logger("learner")
@@ -16,6 +17,8 @@ MIN_RATE_SECONDS, RATE_SECONDS = 1.0, 20.0
 """Shortest and usual period over which a learner compares its download rate with the run's updates."""
 BACKLOG_BEATS = 3
 """A backlog that lasts through chunks at this many different heartbeats is due to the link, not to a pause."""
+TIMED_CHUNKS = 48
+"""Number of chunks from which the download time is estimated."""
 
 
 class TransferLog:
@@ -43,12 +46,31 @@ class TransferLog:
             )
 
 
+class DownloadTimer:
+    """Times broadcast updates for --sync-every auto. Unlike `DownlinkMeter`, it also works on a mostly idle link."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, int]] = deque(maxlen=TIMED_CHUNKS)
+        self._arrived_at = float("-inf")
+
+    @property
+    def seconds_per_byte(self) -> float:
+        """The median of the recent chunks, which ignores a stall; 0 before the first one."""
+        return weighted_quantile(self._samples, 0.5)
+
+    def record(self, size: int, due_at: float | None, now: float) -> None:
+        """Record a chunk that an unlimited link would have delivered at `due_at`, or None if that is unknown."""
+        if due_at is not None and size:
+            self._samples.append((max(0.0, now - max(due_at, self._arrived_at)) / size, size))
+        self._arrived_at = now
+
+
 class DownlinkMeter:
     """Compares the download rate with the rate of the run's updates, while the link is busy.
 
     Args:
         model: The public model, before any of it is fetched.
-        sync_every: The run's H.
+        sync_every: The run's initial H.
         beat: The newest Beat when the download begins.
         now: The time at which it begins.
     """
@@ -91,6 +113,7 @@ class DownlinkMeter:
         while len(samples) > 1 and now - samples[1][0] >= RATE_SECONDS:
             samples.popleft()
         seconds, received, published = (new - old for new, old in zip(samples[-1], samples[0], strict=True))
+        self._sync_every = beat.chosen_sync_every or self._sync_every
         cycle_seconds = self._sync_every * beat.step_seconds
         self.needed = sum(self._update_bytes) / cycle_seconds if cycle_seconds > 1e-9 else 0.0
         self.rate = received / seconds if seconds >= MIN_RATE_SECONDS else 0.0

@@ -132,7 +132,7 @@ def check_capacity(link: Link, beat: Beat) -> Check:
 
 
 def _capacity(link: Link, beat: Beat, settings: RunSettings) -> Check:
-    H, P, step = settings.sync_every, len(beat.versions), beat.step_seconds
+    H, P, step = beat.chosen_sync_every or settings.initial_sync_every, len(beat.versions), beat.step_seconds
     up, down = link.up.bytes_per_second, link.down.bytes_per_second
     needed_up, needed_down = beat.delta_bytes / (H * step), beat.update_bytes / (H * step)
     upload_steps, download_steps = beat.delta_bytes / up / step, beat.update_bytes / down / step

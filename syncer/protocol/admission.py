@@ -99,7 +99,7 @@ def _layout_in(payload: bytes) -> Layout:
 
 def plan_for(layout: Layout, settings: RunSettings) -> Plan:
     """Return the run's plan. Raises SettingError if the layout cannot be fragmented with these settings."""
-    return balanced_plan(layout, settings.fragments or default_fragments(layout, settings.sync_every))
+    return balanced_plan(layout, settings.fragments or default_fragments(layout, settings.default_fragments))
 
 
 def most_members(fragments: int, calls: int) -> int:

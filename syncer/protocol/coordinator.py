@@ -102,6 +102,7 @@ class Coordinator:
 
     def _count_merge(self, metrics: RunMetrics, closed: ClosedRound, now: float, seconds: float) -> None:
         rounds, answered = self.rounds, sum(not answer.is_last for answer in closed.answers)
+        metrics.steps_between = max(1.0, rounds.schedule.steps_between)
         metrics.record_step(rounds.t, len(self.members.live()))
         metrics.record_merge(
             now, contributors=answered, live=rounds.may_answer(), typical_seconds=rounds.step_seconds, seconds=seconds

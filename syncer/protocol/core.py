@@ -37,8 +37,9 @@ from ...common.net.messages import (
 )
 from ...common.version import __version__
 from ..model.global_model import MergeResult
+from ..rounds.interval import MEASURING, IntervalChooser
 from ..rounds.journal import End as RunEnded
-from ..rounds.journal import EndEarly, Failed, Forget, Leave, Pause, Reconnect, SetLength, Tick
+from ..rounds.journal import EndEarly, Failed, Forget, Leave, Pause, Reconnect, SetInterval, SetLength, Tick
 from ..rounds.membership import RESET_AFTER, Member
 from ..rounds.types import Called, ClosedRound, Drained, Lost, Unmet
 from .actions import (
@@ -98,6 +99,7 @@ class SyncerCore:
         self.wal = WriteAhead()
         self.end_of_run = EndOfRun(config, epoch, self.actions)
         self.rejections = Rejections()
+        self._chooser = IntervalChooser(max(config.measure_learners or 2, config.settings.quorum), config.learners)
         self.lost_work = LostWorkMonitor()
         self.duplicates = DuplicateWork()
         self.logged_metrics = LoggedMetrics()
@@ -146,12 +148,19 @@ class SyncerCore:
         assert self._store is not None  # noqa: S101 `serve` sets both
         return self._store
 
+    @property
+    def sync_choice(self) -> str:
+        """The durable choice of --sync-every auto, or what it waits for; '' with a fixed interval."""
+        is_measuring = not self.settings.sync_every and self.wal.durable.state == "running"
+        return self.wal.durable.sync_choice or is_measuring * MEASURING.format(self._chooser.required)
+
     def serve(self, coordinator: Coordinator, store: FragmentStore) -> None:
         """Start serving a new or resumed model. Learners can be admitted from now on."""
         self.coordinator, self._store, self._saved_step = coordinator, store, coordinator.rounds.t
         self.admission.plan, self.admission.seeding = store.model.plan, None
         self.admission.gate.is_open = coordinator.rounds.slot > 0 or coordinator.rounds.starters > 0
         self.wal.durable = Milestone.of(coordinator.rounds)
+        store.deltas.norm_filter.most_steps = 2 * coordinator.rounds.schedule.H
 
     def resume(self, bookkeeping: dict[str, Any], real: float) -> None:
         """After `serve`: continue from the bookkeeping that `wal.replay` returned."""
@@ -295,6 +304,15 @@ class SyncerCore:
             self._about["settings"] = self.settings.to_map()
             self.actions.append(StoreLength(self.steps))
 
+    def _choose_interval(self, coordinator: Coordinator, now: float) -> None:
+        rounds, sizes = coordinator.rounds, self.store.payload_bytes
+        if self.settings.sync_every or rounds.sync_choice or (choice := self._chooser.poll(rounds, now)) is None:
+            return
+        sentence = choice.describe(rounds.step_seconds, sizes["delta_bytes"], sizes["update_bytes"])
+        coordinator.handle(SetInterval(choice.sync_every, sentence))
+        norm_filter = self.store.deltas.norm_filter
+        norm_filter.most_steps = max(norm_filter.most_steps, 2 * choice.sync_every)
+
     def _end_early(self, stop: Stop, now: float) -> None:
         if self.coordinator is not None and self.phase is Phase.RUNNING:
             self._fix_length()
@@ -423,7 +441,9 @@ class SyncerCore:
     def logged(self, number: int, now: float) -> list[PendingMerge]:
         """Handle a completed AppendLog: publish and return the merges in the now durable entry `number`."""
         assert self.coordinator is not None  # noqa: S101 nothing is logged before version 0
-        merges = self.wal.complete(number)
+        announced, merges = self.wal.durable.sync_choice, self.wal.complete(number)
+        if (sentence := self.wal.durable.sync_choice) != announced:
+            self.actions.event("sync_every_chosen", sync_every=self.coordinator.rounds.schedule.H, sentence=sentence)
         for merge in merges:
             self._commit(self.coordinator, merge, now)
         self._log_if_due(self.coordinator, now)
@@ -433,7 +453,7 @@ class SyncerCore:
         closed, fragment, log_seconds = merge.closed, merge.result.fragment, now - merge.computed_at
         was_outage = log_seconds >= coordinator.rounds.outage_seconds
         coordinator.commit(closed, merge.result.digest, now, merge.seconds, log_seconds)
-        first = replace(merge.update, delayed=was_outage)
+        first = replace(merge.update, delayed=was_outage, sent_at=now)
         for update in self.store.commit(first, merge.result, self.wal.position, now):
             self.actions.send(update)
         self.store.deltas.merged(closed)
@@ -564,6 +584,7 @@ class SyncerCore:
                 "starters": coordinator.rounds.starters,
                 "pacer": coordinator.rounds.pacer and coordinator.rounds.pacer.who,
                 "ended_early": self.wal.durable.ended_early,
+                "chosen_sync_every": coordinator.rounds.schedule.H if self.wal.durable.sync_choice else 0,
             }
         beat = Beat(
             state=self.phase.value,
@@ -583,7 +604,7 @@ class SyncerCore:
         # Learning-rate schedules stay at step 0 until a heartbeat says that the clock has started.
         has_started = rounds is not None and rounds.slot > 0
         counting = (rounds.pacer and rounds.pacer.who, self.wal.durable.state) if rounds and rounds.starters else None
-        return buffers.source, buffers.held, self.steps, has_started, counting
+        return buffers.source, buffers.held, self.steps, has_started, counting, self.wal.durable.sync_choice
 
     def _publish_beat(self, now: float, real: float) -> None:
         self._published, self._beat_at = self._announcements(), real + self._beat_seconds
@@ -611,6 +632,8 @@ class SyncerCore:
             for who, warning in self.lost_work.update(rounds, now) if rounds else ():
                 self.actions.warn("work_lost", learner=who[0], sentence=warning)
                 self.admission.welcome(who, Reply("advice", warning))
+            if self.coordinator is not None:
+                self._choose_interval(self.coordinator, now)
         forgotten = self.coordinator.handle(Forget()) if self.coordinator else ()
         for member in forgotten:
             self.logged_metrics.forget(member.name)

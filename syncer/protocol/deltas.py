@@ -44,7 +44,7 @@ class NormFilter:
 
     def __init__(self, fragments: int, most_steps: int) -> None:
         """`most_steps` caps the steps credited to a delta, since claiming more would permit a larger norm."""
-        self._most_steps = most_steps
+        self.most_steps = most_steps
         self._norms: list[deque[float]] = [deque(maxlen=NORM_WINDOW) for _ in range(fragments)]
         self.usual = [0.0] * fragments
         """The median of each fragment's norms; 0 while too few are known."""
@@ -96,7 +96,7 @@ class NormFilter:
         self._norms[fragment], self.usual[fragment] = deque([norm] * NORM_AFTER if norm else [], NORM_WINDOW), norm
 
     def _per_step(self, fragment: int, norm: float, steps: int) -> float:
-        return norm / min(max(1, steps), self._most_steps * (OUTAGE_FACTOR if fragment in self._after_outage else 1))
+        return norm / min(max(1, steps), self.most_steps * (OUTAGE_FACTOR if fragment in self._after_outage else 1))
 
 
 class ZeroDeltaWatch:
@@ -143,7 +143,7 @@ class DeltaAssembler:
 
     def __init__(self, model: GlobalModel) -> None:
         self._model = model
-        self.norm_filter = NormFilter(model.plan.P, most_steps=2 * model.settings.sync_every)
+        self.norm_filter = NormFilter(model.plan.P, most_steps=2 * model.settings.initial_sync_every)
         self.zero_watch = ZeroDeltaWatch([f.index for f in model.plan.fragments if not f.is_averaged])
         self._assemblies: dict[tuple[Who, int], tuple[tuple[int, int, int], Assembly]] = {}
         """One assembly per learner and fragment, with its slot, attempt and size."""

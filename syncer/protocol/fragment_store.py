@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection
 from concurrent.futures import Executor
+from functools import cached_property
 
 from ...common.errors import Malformed
 from ...common.net.frames import split
@@ -30,13 +31,17 @@ class FragmentStore:
         self.retransmissions = Retransmissions(model, epoch)
         self._digests = [deque[tuple[int, str]](maxlen=DIGESTS_KEPT) for _ in model.versions]
         """For each fragment: (version, digest) of the versions before the current one."""
+
+    @cached_property
+    def payload_bytes(self) -> dict[str, int]:
+        """The fields of a Beat that give the size of the run's traffic."""
+        model = self.model
         fragments, settings = model.plan.fragments, model.settings
-        self.payload_bytes = {
+        return {
             "delta_bytes": sum(CODECS[f.codec(settings.codec_up)].most_bytes(f.length) for f in fragments),
             "update_bytes": sum(CODECS[f.codec(settings.codec_down)].most_bytes(f.length) for f in fragments),
             "model_bytes": sum(4 * f.length for f in fragments) + model.plan.layout.static_bytes,
         }
-        """The fields of a Beat that give the size of the run's traffic."""
 
     def assemble(self, delta: Delta, live: Collection[str]) -> Contribution | None:
         """Add a chunk that passed `Coordinator.check_header`.

@@ -24,7 +24,7 @@ class RunMetrics:
 
     parameters: int
     steps_between: float
-    """H / P."""
+    """Usual steps between two merges: H / P, but at least 1."""
     merges: int = 0
     contributions: int = 0
     """Number of merged deltas."""
@@ -152,6 +152,8 @@ def run_figures(rounds: Rounds, metrics: RunMetrics, state: str, now: float) -> 
         steps_total=settings.steps,
         passes_total=round(settings.steps * rounds.passes_per_step, 4) or None,
         ended_early=rounds.ended_early,
+        sync_every=rounds.schedule.H,
+        sync_choice=rounds.sync_choice,
         cycles=rounds.slot // rounds.schedule.P,
         quorum=settings.quorum,
         quorum_state=f"{able} of {settings.quorum}" if able < settings.quorum else "met",

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
+from operator import attrgetter
 from typing import NamedTuple
 
 from ...common.errors import Malformed, SettingError
@@ -68,11 +69,12 @@ class Milestone(NamedTuple):
     ended_early: str = ""
     starters: int = 0
     members: tuple[tuple[int, str, int], ...] = ()
+    sync_choice: str = ""
 
     @classmethod
     def of(cls, rounds: Rounds) -> Milestone:
         members = tuple((m.incarnation, m.state, m.tokens) for m in rounds.members.by_name.values())
-        return cls(rounds.t, rounds.state, rounds.ended_early, rounds.starters, members)
+        return cls(rounds.t, rounds.state, rounds.ended_early, rounds.starters, members, rounds.sync_choice)
 
 
 class WriteAhead:
@@ -97,7 +99,8 @@ class WriteAhead:
         return self._in_flight is not None
 
     def is_due(self, rounds: Rounds) -> bool:
-        has_changed = (rounds.state, rounds.starters) != (self.durable.state, self.durable.starters)
+        urgent = attrgetter("state", "starters", "sync_choice")
+        has_changed = urgent(rounds) != urgent(self.durable)
         return not self.is_writing and (bool(self.waiting) or self.is_requested or has_changed)
 
     def begin(self, rounds: Rounds, now: float) -> None:

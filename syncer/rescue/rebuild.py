@@ -214,7 +214,9 @@ def bookkeeping(decision: Decision, alive: Mapping[str, Alive], epoch: int) -> d
             rounds.ledger.merge(who, p, mark - merged, mark)
     if starters:
         rounds.set_length(settings.steps, starters, length_of(first.hello).passes_per_step(starters))
-    else:  # the slot is the clock of a timed run, and restarts may have skipped some
+    if H := decision.chosen_sync_every:
+        rounds.set_interval(H, f"--sync-every auto chose {H} before the run was rescued")
+    elif not starters:  # the slot is the clock of a timed run, and restarts may have skipped some
         steps_between = rounds.schedule.steps_between
         rounds.slot = min(
             max(rounds.slot, int(decision.t / steps_between)), math.ceil((decision.t + 1) / steps_between)

@@ -9,6 +9,7 @@ import json
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from statistics import median_high
 from typing import NamedTuple
 
 from ...common.config import RunSettings, TaskSettings
@@ -76,6 +77,7 @@ class Decision:
     """One copy per fragment, followed by one for the static tensors."""
     epoch: int
     t: int
+    chosen_sync_every: int = 0
 
     def holders(self, part: int) -> list[Witness]:
         return [witness for witness in self.witnesses if witness.copies[part] == self.copies[part]]
@@ -121,12 +123,15 @@ def decide(witnesses: Sequence[Witness]) -> Decision:
             vote(voters, ballots.__getitem__, "the static tensors" if p == parts[-1] else f"fragment {p}")
     trusted.sort(key=lambda witness: witness.plan.layout is not layout)
     settings = trusted[0].setup.settings
+    chosen = median_high(witness.inventory.chosen_sync_every for witness in trusted)
+    cycle = settings.sync_every or chosen or settings.initial_sync_every
     decision = Decision(
         trusted,
         outvoted,
         [_select(trusted, p) for p in parts],
         _highest((witness.inventory.epoch for witness in trusted), EPOCH_SLACK),
-        min(settings.steps, _highest((witness.inventory.t for witness in trusted), 2 * settings.sync_every)),
+        min(settings.steps, _highest((witness.inventory.t for witness in trusted), 2 * cycle)),
+        0 if settings.sync_every else chosen,
     )
     if len(trusted) > 1 and len(parts) > 2 and all(len(decision.holders(p)) == 1 for p in parts[:-1]):
         raise SettingError(f"{_names(trusted)} have no version of any fragment in common; {_CHOOSE}")

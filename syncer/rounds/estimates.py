@@ -50,6 +50,10 @@ class LinkEstimate:
         """Use the previous syncer's estimates until the first new samples replace them."""
         self.rtt_seconds, self.seconds_per_parameter, self.jitter_seconds, self.bytes_per_second = row
 
+    @property
+    def has_uploads(self) -> bool:
+        return bool(self._uploads)
+
     def upload_seconds(self, parameters: float) -> float:
         return parameters * self.seconds_per_parameter
 

@@ -224,6 +224,18 @@ class SetLength(RoundEvent):
 
 
 @dataclass(frozen=True)
+class SetInterval(RoundEvent):
+    """--sync-every auto has chosen."""
+
+    what = "interval"
+    sync_every: int
+    sentence: str
+
+    def apply(self, rounds: Rounds) -> None:
+        rounds.set_interval(self.sync_every, self.sentence)
+
+
+@dataclass(frozen=True)
 class EndEarly(RoundEvent):
     what = "stop"
     at: float

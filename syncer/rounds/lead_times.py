@@ -80,7 +80,7 @@ def plan_round(
         return RoundPlan()
     weights, total, largest = compute_weights(members), sum(sizes), max(sizes)
     uploads = [member.link.upload_seconds(total) / UTILIZATION for member in members]
-    similar = SIMILAR_LINKS * _needed(uploads, weights, settings.quorum)
+    similar = SIMILAR_LINKS * covering(uploads, weights, settings.quorum)
     # If every round needs every learner, the limit on open rounds already paces the run.
     has_spares = len(members) > settings.quorum
     if has_spares:
@@ -88,7 +88,7 @@ def plan_round(
     longest, resolution = settings.max_lead * cycle, RESOLUTION_STEPS * step
     responses = [member.link.transit_seconds(size) + STEP_MARGIN * member.credible_step_seconds for member in members]
     quickest = members[responses.index(min(responses))]
-    response = max(min(responses), _needed(responses, weights, settings.quorum) - longest)
+    response = max(min(responses), covering(responses, weights, settings.quorum) - longest)
     plan = RoundPlan(
         cycle / (settings.sync_every * step), response - STEP_MARGIN * quickest.credible_step_seconds, response
     )
@@ -130,7 +130,7 @@ def plan_last_round(
             for m in members
         ]
         patience = max(MIN_LAST_WAIT_SECONDS, settings.sync_every * step)
-        expected = _needed(arrivals, compute_weights(members), settings.quorum)
+        expected = covering(arrivals, compute_weights(members), settings.quorum)
         plan.response, deadline = expected - now, expected + patience
         plan.skipped = {member.who for member, at in zip(members, arrivals, strict=True) if at > deadline}
         plan.optional = {m.who for m in members if m.link.unanswered_calls(before=now - patience) >= MISSED_CALLS}
@@ -138,7 +138,7 @@ def plan_last_round(
     return plan
 
 
-def _needed(values: Sequence[float], weights: Sequence[float], quorum: int) -> float:
+def covering(values: Sequence[float], weights: Sequence[float], quorum: int) -> float:
     """The smallest value that covers both a quorum and PACE_SHARE of the compute."""
     return max(sorted(values)[quorum - 1], weighted_quantile(zip(values, weights, strict=True), PACE_SHARE))
 

@@ -90,9 +90,12 @@ class Rounds:
 
     def __init__(self, settings: RunSettings, parameters: Sequence[int], epoch: int) -> None:
         P = len(parameters)
-        self.settings = settings
+        self.settings = replace(settings, sync_every=settings.initial_sync_every)
+        """With the current length and H."""
+        self.sync_choice = ""
+        """Describes the choice of --sync-every auto, once it is made."""
         self.epoch = epoch
-        self.schedule = Schedule(settings.sync_every, P)
+        self.schedule = Schedule(self.settings.sync_every, P)
         self.tau = settings.resolved_overlap(P)
         self.members = Membership()
         self.ledger = Ledger(parameters)
@@ -148,6 +151,14 @@ class Rounds:
     def set_length(self, steps: int, starters: int, passes_per_step: float) -> None:
         self.settings = replace(self.settings, steps=steps)
         self.starters, self.passes_per_step = starters, passes_per_step
+
+    def set_interval(self, sync_every: int, sync_choice: str) -> None:
+        """Change H from the next slot on."""
+        self._reschedule(sync_every, max(0, self.slot - 1), self.t, sync_choice)
+
+    def _reschedule(self, sync_every: int, first_slot: int, first_step: int, sync_choice: str) -> None:
+        self.settings, self.sync_choice = replace(self.settings, sync_every=sync_every), sync_choice
+        self.schedule = Schedule(sync_every, self.schedule.P, first_slot, first_step)
 
     def end(self, now: float, early_because: str = "") -> None:
         """Start the last rounds, unless they have already started."""
@@ -539,7 +550,8 @@ class Rounds:
         if not interval:  # no report has set the clock yet
             return None
         transit = max(self._plan.transit, self._plan.response - self._step_seconds)  # tau allows for one typical step
-        overlap = self.tau + round((horizon + transit + (self.xi_log.value or 0.0)) / interval)
+        tau = math.ceil(self.tau / min(1.0, self.schedule.steps_between))  # if P > H, rounds share a step
+        overlap = tau + round((horizon + transit + (self.xi_log.value or 0.0)) / interval)
         room = max(self.tau, most_calls(self.schedule.P, len(self.members.by_name)))
         if len(self.calls) >= min(overlap, room) or self.schedule.fragment_of(self.slot) in self.calls:
             return None
@@ -650,10 +662,12 @@ class Rounds:
             for merge in merges:
                 after._book(merge)  # noqa: SLF001
             return after.to_json()
+        interval = [self.schedule.H, self.schedule.first_slot, self.schedule.first_step, self.sync_choice]
         return {
             "slot": min([self.slot, *(c.slot for c in self.calls.values() if c.slot > self._merged_slot)]),
             "t": self.t,
             "length": [self.settings.steps, self.starters, self.passes_per_step, self.ended_early],
+            **({"interval": interval} if self.sync_choice else {}),
             "drained": None if self.state == "running" else sorted(self._drained),
             "versions": list(self.versions),
             "contributors": list(self.contributors),
@@ -669,6 +683,8 @@ class Rounds:
     def load_json(self, rows: dict[str, Any], now: float = 0.0) -> None:
         self.slot, self.t = rows["slot"], min(rows["t"], self.settings.steps)
         steps, self.starters, self.passes_per_step, ended_early = rows["length"]
+        if "interval" in rows:
+            self._reschedule(*rows["interval"])
         if rows["drained"] is not None and steps >= self.settings.steps:  # only a higher --steps continues the run
             self.state, self.ended_early, self._drained = "draining", ended_early, set(rows["drained"])
         self.versions = list(rows["versions"])
@@ -684,13 +700,18 @@ class Rounds:
 
 @dataclass(frozen=True)
 class Schedule:
-    """Slot k begins at global step floor(k H / P) and merges fragment k mod P (arXiv 2604.21428, algorithm 2)."""
+    """Slot k begins at global step floor(k H / P) and merges fragment k mod P (arXiv 2604.21428, algorithm 2).
+
+    After --sync-every auto has changed H, steps and slots count from that change, and H may be less than P.
+    """
 
     H: int
     P: int
+    first_slot: int = 0
+    first_step: int = 0
 
     def step_of(self, slot: int) -> int:
-        return slot * self.H // self.P
+        return self.first_step + max(0, slot - self.first_slot) * self.H // self.P
 
     def fragment_of(self, slot: int) -> int:
         return slot % self.P
