@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.common.config import RunSettings
+from decoupled_diloco.common.config import AUTO, RunSettings
 from decoupled_diloco.common.errors import PeerLost, SettingError, Superseded
 from decoupled_diloco.common.net.frames import decode, encode, split
 from decoupled_diloco.common.net.messages import Beat, Inventory, Message, Seed, Survey
@@ -199,6 +199,14 @@ def test_the_length_the_pacer_and_the_end_of_a_counted_run_survive(beat: dict[st
     rounds = Coordinator(SETTINGS, [LENGTH] * 2, 5, resumed=bookkeeping(decision, {}, 4)).rounds
     assert (rounds.state, rounds.t, rounds.starters, rounds.slot) == (state, beat.get("t", 20), 2, 10)
     assert rounds.pacer is rounds.members.by_name["b"]
+
+
+def test_the_choice_of_sync_every_auto_survives() -> None:
+    settings = replace(SETTINGS, sync_every=AUTO)
+    decision = rescue(*(Learner(name, settings=settings.to_map(), chosen_sync_every=70) for name in "ab"))[2]
+    rounds = Coordinator(settings, [LENGTH] * 2, 5, resumed=bookkeeping(decision, {}, 4)).rounds
+    assert rounds.sync_choice
+    assert (rounds.t, rounds.schedule.H, rounds.schedule.step_of(rounds.slot)) == (20, 70, 55)
 
 
 def test_a_leader_that_slept_through_a_rescue_cannot_write_into_the_new_history(tmp_path: Path) -> None:

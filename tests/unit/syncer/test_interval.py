@@ -1,0 +1,53 @@
+"""The rule by which --sync-every auto chooses H."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from decoupled_diloco.common.config import MAX_SYNC_EVERY
+from decoupled_diloco.syncer.rounds.interval import Choice, LearnerCost, choose_sync_every
+
+
+def choose(fast: int, *others: dict[str, float], **options: Any) -> Choice:
+    learners = [LearnerCost(name=f"fast-{n}") for n in range(fast)]
+    learners += [LearnerCost(name=f"other-{n}", **cost) for n, cost in enumerate(others)]
+    return choose_sync_every(learners, **{"fragments": 12, "steps": 10_000, "adopt": "rebase"} | options)
+
+
+def test_fast_links_get_the_shortest_interval_unless_merges_overwrite_work() -> None:
+    assert choose(4) == (3, "the links are fast")
+    assert choose(4, adopt="overwrite") == (6, "the links are fast")
+
+
+@pytest.mark.parametrize(
+    ("cost", "expected"), [({"upload": 80}, 100), ({"download": 80}, 160), ({"latency": 4}, 15)], ids=str
+)
+def test_equal_links_get_the_interval_that_they_need(cost: dict[str, float], expected: int) -> None:
+    assert choose(0, cost, cost) == (expected, "to suit other-0, other-1")
+
+
+def test_a_thin_link_is_served_only_if_its_work_is_worth_the_longer_interval() -> None:
+    assert choose(1, {"download": 20}) == (40, "to suit other-0")
+    assert choose(7, {"download": 20}) == (3, "the links are fast; too short for other-0")
+    assert choose(7, {"download": 20, "weight": 7}).sync_every == 40
+    assert choose(1, {"download": 2000}).sync_every == 3
+
+
+def test_a_minority_leaves_the_run_ten_cycles() -> None:
+    assert choose(1, {"download": 20}, steps=390).sync_every == 3
+
+
+def test_links_that_every_round_waits_for_are_always_served() -> None:
+    assert choose(7, {"upload": 800}, quorum=8).sync_every == 1000
+    assert choose(1, *[{"upload": 80_000}] * 3).sync_every == 100_000
+    assert choose(0, {"download": 1e18}).sync_every == MAX_SYNC_EVERY
+
+
+def test_the_syncer_limits_the_interval() -> None:
+    assert choose(4, syncer_steps=9.5) == (10, "limited by the syncer's speed")
+
+
+def test_the_message_gives_the_traffic_per_hour() -> None:
+    sentence = Choice(10, "why").describe(0.36, delta_bytes=5_000_000, update_bytes=2_345_678_901)
+    assert sentence == "--sync-every auto chose 10 (why); each learner sends 5 GB and receives 2,350 GB per hour"
