@@ -77,7 +77,9 @@ CODEC_NAMES = ["f32", "bf16", "int8", "int4", "int2"]
 """Names of the codecs in common/tensors/codec.py, listed here so that this module needs no torch. `register` adds to
 the list."""
 CodecName = Annotated[str, CODEC_NAMES]
-AdoptName = Literal["overwrite", "rebase", "mix"]
+AdoptName = Literal["overwrite", "rebase", "hybrid", "mix"]
+HYBRID_STEPS = 4
+"""--adopt hybrid keeps at most this many steps. Rebasing lowered the loss after one step, and raised it after 16."""
 InnerOptimizerName = Literal["adamw", "muon"]
 PresetName = Literal["decoupled", "paper", "streaming", "diloco"]
 ALL_LEARNERS = -1
@@ -144,7 +146,7 @@ def auto_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     Overwriting loses at least one step in H, which would cancel half of the gain of a short interval.
     """
     applies = given.get("sync_every") == AUTO and given.get("preset", "decoupled") == "decoupled"
-    return {"adopt": "rebase"} if applies and "adopt" not in given else {}
+    return {"adopt": "hybrid"} if applies and "adopt" not in given else {}
 
 
 _COMPARISONS = {"at_least": operator.ge, "above": operator.gt, "at_most": operator.le, "below": operator.lt}
@@ -235,7 +237,7 @@ class RunSettings(Settings):
     """Fraction of the slack that the grace window may use (arXiv 2604.21428, equation 3): above 0, below 1."""
     sync_every: int = setting(24, at_least=AUTO, at_most=MAX_SYNC_EVERY)
     """Global steps between two merges of the same fragment (H). auto = choose H once, at the start, from the measured
-    links and step times, and default to --adopt rebase. On fast links, auto uses up to 8 times the default traffic."""
+    links and step times, and default to --adopt hybrid. On fast links, auto uses up to 8 times the default traffic."""
     fragments: int = setting(0, at_least=0, at_most=MAX_FRAGMENTS)
     """Number of fragments to split the model into (P). 0 = --sync-every (12 with auto), but at most one per tensor."""
     overlap: int = setting(2, at_least=1)
@@ -258,7 +260,8 @@ class RunSettings(Settings):
     rounds."""
     adopt: AdoptName = "overwrite"
     """How a learner adopts a merged fragment. overwrite: replace its parameters. rebase: replace them, but a
-    contributor keeps its steps since the merged delta. mix: blend both by --mix-alpha, as in Streaming DiLoCo."""
+    contributor keeps its steps since the merged delta. hybrid: rebase if those are at most 4 steps, otherwise
+    overwrite. mix: blend both by --mix-alpha, as in Streaming DiLoCo."""
     mix_alpha: float = setting(0.5, at_least=0, at_most=1)
     """With --adopt mix: fraction of its own parameters that a learner keeps, from 0 to 1."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
@@ -279,6 +282,10 @@ class RunSettings(Settings):
     def default_fragments(self) -> int:
         """P without --fragments, for a model with enough tensors."""
         return self.sync_every or AUTO_FRAGMENTS
+
+    def rebases(self, steps: int) -> bool:
+        """Return whether a contributor keeps the `steps` that it has taken since its merged delta."""
+        return self.adopt == "rebase" or (self.adopt == "hybrid" and steps <= HYBRID_STEPS)
 
     def advice(self) -> list[str]:
         """Return warnings about settings that are valid but rarely a good choice."""

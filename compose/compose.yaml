@@ -32,7 +32,6 @@ x-settings: &settings
   DILOCO_GRACE_SECONDS:
   DILOCO_GAMMA:
   DILOCO_SYNC_EVERY:
-  DILOCO_MEASURE_LEARNERS:
   DILOCO_FRAGMENTS:
   DILOCO_OVERLAP:
   DILOCO_MAX_LEAD:
@@ -161,6 +160,7 @@ services:
     networks: [default, store]
     environment:
       <<: [*client, *settings]
+      DILOCO_MEASURE_LEARNERS:
       DILOCO_KEY: /keys/syncer/key
       DILOCO_STORAGE:
       AWS_ACCESS_KEY_ID:

@@ -53,7 +53,7 @@ class ModelExchange:
         wanted = [call for call in calls if self.counters.may_answer(call, is_idle=is_idle)]
         for call in wanted:
             capture = self._capture(call)
-            if self.settings.adopt == "rebase":
+            if self.settings.rebases(0):
                 self._captures[call.fragment] = capture
             self._mailbox.put_capture(capture)
         return wanted
@@ -78,7 +78,13 @@ class ModelExchange:
         """Write one fragment. If local progress was kept, return the counters at which that progress started."""
         fragment, vector = self.plan.fragments[arrival.fragment], arrival.public.vector
         capture = self._captures.pop(arrival.fragment, None)
-        if how == "rebase" and capture is not None and arrival.own == capture.until and not fragment.is_averaged:
+        may_rebase = how != "overwrite" and not fragment.is_averaged
+        if (
+            may_rebase
+            and capture is not None
+            and arrival.own == capture.until
+            and self.settings.rebases(self.counters.now.steps - capture.until.steps)
+        ):
             self.local_model.rebase(fragment, vector, capture.theta)
             return capture.until
         if how == "mix":
@@ -89,7 +95,7 @@ class ModelExchange:
 
     def _capture(self, call: Call) -> Capture:
         fragment, public = self.plan.fragments[call.fragment], self.public[call.fragment]
-        is_read = self._mailbox.sends(call.fragment) or self.settings.adopt == "rebase"
+        is_read = self._mailbox.sends(call.fragment) or self.settings.rebases(0)
         theta = self.local_model.new_buffer(fragment.length if is_read else 0)
         ready = self.local_model.capture(fragment, theta) if is_read else ()
         since, until = self.counters.captured(call)

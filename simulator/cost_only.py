@@ -110,7 +110,7 @@ class CountingTrainee:
 
     def __init__(self, link: SessionLink, joined: Joined, tokens_per_step: int) -> None:
         self._link, self._mailbox, self._tokens = link, link.mailbox, tokens_per_step
-        self._rebases, self._share = joined.settings.adopt == "rebase", 1.0
+        self._rebases, self._share = joined.settings.rebases, 1.0
         self._counters, self._timer = Counters(link.me.who, joined.plan.P), StepTimer(link.now())
         self._public = list(joined.public)
         self._finished = False
@@ -160,11 +160,9 @@ class CountingTrainee:
     def _adopt(self, arrival: Arrival, *, reset: bool) -> None:
         until = self._captured.pop(arrival.fragment, None)
         is_outrun = arrival.is_delayed and self._counters.has_outrun(arrival.fragment, arrival.public.version, until)
-        kept = (
-            arrival.own
-            if (self._rebases or is_outrun) and not reset and until is not None and until == arrival.own
-            else None
-        )
+        kept = None
+        if not reset and until is not None and until == arrival.own:
+            kept = until if is_outrun or self._rebases(self._counters.now.steps - until.steps) else None
         self._public[arrival.fragment] = arrival.public
         self._counters.adopted(arrival.fragment, arrival.public.version, kept)
 

@@ -343,7 +343,7 @@ class LearnerCore:
             due_at = chunk.sent_at - self._contact.clock_offset if type(chunk) is Update else None
             self._download_timer.record(public_model.size_of(chunk), due_at, now)
             # During a join, the first update may be queued behind much of the model.
-            seconds_per_byte = self._download_timer.seconds_per_byte or (1 / meter.rate if meter.is_slow else 0.0)
+            seconds_per_byte = self._download_timer.seconds_per_byte or (1 / meter.rate if meter.rate else 0.0)
             self._heartbeats.download_seconds = seconds_per_byte * sum(public_model.update_bytes)
         if not self._joined:
             is_slow = meter.is_slow and not is_choosing  # the choice may yet suit this link

@@ -152,7 +152,8 @@ class _Learner:
         exchange.adopt([Arrival(index, EPOCH, public, own=capture.until)], reset=False)
         alpha = self.settings.mix_alpha
         adopted = {"overwrite": merged, "rebase": later - theta + merged, "mix": later * alpha + merged * (1 - alpha)}
-        return "" if self._holds(fragment, adopted[self.settings.adopt]) else "adopted fragment"
+        how = "rebase" if self.settings.rebases(1) else self.settings.adopt
+        return "" if self._holds(fragment, adopted[how]) else "adopted fragment"
 
     def _random(self, fragment: Fragment) -> Tensor:
         vector = torch.randn(fragment.length, generator=self.generator, dtype=torch.float32, device="cpu")

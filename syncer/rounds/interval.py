@@ -12,7 +12,7 @@ from operator import mul
 from statistics import median_low
 from typing import NamedTuple
 
-from ...common.config import AUTO_START, MAX_SYNC_EVERY, AdoptName, RunSettings
+from ...common.config import AUTO_START, HYBRID_STEPS, MAX_SYNC_EVERY, AdoptName, RunSettings
 from ...common.net.capacity import HEADROOM, LOW_MERGED_SHARE, UPLINK_HEADROOM
 from ...common.printable import first_names
 from .lead_times import covering
@@ -25,7 +25,7 @@ STALENESS = 0.2
 """Merged work is valued in proportion to H to the power of minus this, so doubling H must merge 15% more work to pay
 off. Equal learners then get six times their delay: the steps from a call until they adopt the merge."""
 REBASED_VALUE = 0.5
-"""Value of a step during that delay with --adopt rebase, which keeps the step but merges it a cycle later. Equal
+"""Value of a step during that delay if the learner rebases, which keeps the step but merges it a cycle later. Equal
 learners then get three times their delay."""
 MIN_CYCLES = 10
 """A minority of the learners may not lengthen the interval so much that the run has fewer cycles than this."""
@@ -70,7 +70,8 @@ class LearnerCost:
         is_too_late = delay > RunSettings.max_lead * sync_every + 1
         if is_too_late or HEADROOM * self.download > sync_every:  # unlike deltas, updates cannot be skipped
             return 0.0
-        lost = delay * (1 - REBASED_VALUE if adopt == "rebase" else 1)
+        rebases = adopt == "rebase" or (adopt == "hybrid" and delay <= HYBRID_STEPS / 2)  # with a margin for jitter
+        lost = delay * (1 - REBASED_VALUE if rebases else 1)
         return (1 - lost / sync_every) / max(1.0, self.min_sync_every / sync_every)
 
 

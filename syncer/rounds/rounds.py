@@ -401,7 +401,7 @@ class Rounds:
         call, contributors = merge.call, tuple(a.who for a in merge.answers)
         for a in merge.answers:
             self.ledger.merge(a.who, a.fragment, a.tokens_from, a.tokens_to)
-        self.ledger.overwrite(call.fragment, contributors if self.settings.adopt == "rebase" else ())
+        self.ledger.overwrite(call.fragment, contributors if self.settings.rebases(0) else ())
         self.versions[call.fragment], self.contributors[call.fragment] = call.version + 1, contributors
         self._merged_slot = max(self._merged_slot, call.slot)
         if call.drains:

@@ -18,7 +18,7 @@ def test_the_choice_is_shown_everywhere_and_survives_a_killed_syncer(
         run.wait_for_output("--sync-every auto chose", 2 * START_SECONDS)
         (chosen,) = run.events("syncer", "sync_every_chosen")
         assert chosen["sentence"] in run.output
-        assert run.folder.setup().settings.adopt == "rebase"
+        assert run.folder.setup().settings.adopt == "hybrid"
         assert run_command(["status", str(run.folder.path)]) == 0
         assert f"auto chose {chosen['sync_every']} " in capsys.readouterr().out
 

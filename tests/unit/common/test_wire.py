@@ -104,6 +104,8 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "echo": st.none() | SECONDS,
     "leaving": st.booleans(),
     "starters": COUNTS,
+    "chosen_sync_every": st.integers(0, 10**6),
+    "download_seconds": SECONDS,
     "pacer": st.none() | st.tuples(NAMES, INCARNATIONS),
     "ended_early": text(200),
     "epochs_per_step": SECONDS,

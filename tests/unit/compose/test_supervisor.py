@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from decoupled_diloco.common.config import LocalOptions, TaskSettings
+from decoupled_diloco.common.config import LocalOptions, RunSettings, TaskSettings
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.compose.local.child_processes import spawn
@@ -32,7 +32,7 @@ def supervisor(tmp_path: Path) -> Iterator[Supervisor]:
     folder = RunFolder(tmp_path / "runs" / "a")
     (folder.path / "logs").mkdir(parents=True)
     config = SimpleNamespace(learners=2, host=None, broker_port=1, redis=None, data=None)
-    setup = SimpleNamespace(settings=SimpleNamespace(run="a", quorum=1), storage="")
+    setup = SimpleNamespace(settings=RunSettings(run="a"), storage="")
     supervisor = Supervisor(
         cast("Any", SimpleNamespace(folder=folder, config=config, setup=setup, local=LocalOptions(), command=None))
     )

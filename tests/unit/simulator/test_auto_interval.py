@@ -21,7 +21,7 @@ PARAMETERS, STEP_SECONDS = 10**7, 0.25
 
 
 def cluster(steps: int, tape: Path | None = None, **plan: Any) -> VirtualRun:
-    run = counting_run(RunSettings(steps=steps, sync_every=AUTO, adopt="rebase"), PARAMETERS, 1000, tape=tape)
+    run = counting_run(RunSettings(steps=steps, sync_every=AUTO, adopt="hybrid"), PARAMETERS, 1000, tape=tape)
     machines = ClusterPlan(step_seconds=STEP_SECONDS, cost_only=True, params=PARAMETERS, **plan)
     return in_cluster(run, replace(machines, latency_seconds=0.001), FailureModel())
 
@@ -29,7 +29,7 @@ def cluster(steps: int, tape: Path | None = None, **plan: Any) -> VirtualRun:
 def test_fast_links_merge_every_third_step_at_full_pace_and_the_tape_replays(tmp_path: Path) -> None:
     outcome = cluster(90, tmp_path).run()
     assert outcome.figures.sync_choice == (
-        "--sync-every auto chose 3 (the links are fast); each learner sends 24.8 GB and receives 24.8 GB per hour"
+        "--sync-every auto chose 3 (the links are fast); each learner sends 24.7 GB and receives 24.7 GB per hour"
     )
     assert (outcome.figures.cycles or 0) >= (90 - 1.5 * AUTO_START) // 3
     assert outcome.virtual_seconds < 1.1 * 90 * STEP_SECONDS
@@ -37,13 +37,22 @@ def test_fast_links_merge_every_third_step_at_full_pace_and_the_tape_replays(tmp
     assert replay_decisions(read_journal(tmp_path)).merges == outcome.figures.merges
 
 
-@pytest.mark.parametrize("machines", ["2:up_mbit=5", "2:down_mbit=7", "2:down_mbit=40", "2:rtt_ms=2000"])
-def test_a_thin_or_far_link_gets_the_planned_interval_and_keeps_its_work(machines: str) -> None:
+@pytest.mark.parametrize("machines", ["2:up_mbit=5", "2:down_mbit=20", "2:rtt_ms=1000"])
+def test_a_thin_or_far_link_gets_the_planned_interval_and_merged_share(machines: str) -> None:
     outcome = cluster(600, machines=machines).run()
     plan = forecast(PlanRequest(step_seconds=STEP_SECONDS, steps=600, machines=machines), PARAMETERS)
     assert outcome.figures.sync_every == pytest.approx(plan.sync_every, rel=0.1)
     assert "(to suit learner-2)" in (outcome.figures.sync_choice or "")
-    assert min(learner.merged_share or 0 for learner in outcome.learners) > 0.7
+    for learner, machine in zip(outcome.learners, plan.machines, strict=True):
+        assert learner.merged_share == pytest.approx(machine.merged_share, abs=0.07)
+
+
+def test_a_downlink_that_is_too_thin_for_the_initial_interval_is_measured_during_its_join() -> None:
+    run = cluster(600, machines="2:down_mbit=7")
+    chosen_at: list[int] = []
+    run.on_progress = lambda t: chosen_at.extend([t] if run.coordinator.rounds.sync_choice else [])
+    assert run.run().figures.sync_every == 48
+    assert chosen_at[0] < 3 * AUTO_START  # the join takes eight cycles
 
 
 def test_a_lone_learner_does_not_decide_for_one_that_joins_later() -> None:
@@ -73,7 +82,7 @@ def test_a_restarted_syncer_announces_only_one_choice(kill_seconds: float) -> No
 
 
 @pytest.mark.parametrize(("adopt", "expected"), [((), 3), (("--adopt", "overwrite"), 6)])
-def test_auto_rebases_unless_told_otherwise(
+def test_near_learners_rebase_unless_told_otherwise(
     adopt: tuple[str, ...], expected: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DILOCO_SYNC_EVERY", "auto")

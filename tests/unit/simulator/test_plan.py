@@ -98,5 +98,5 @@ def test_what_will_not_work_is_named(options: dict[str, Any], problem: str) -> N
 )
 def test_an_impossible_request_is_one_error(options: str, error: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command(["plan", *options.split()]) == 2
-    (line,) = capsys.readouterr().err.splitlines()
+    (line,) = (line for line in capsys.readouterr().err.splitlines() if not line.startswith("simulating step"))
     assert error in line

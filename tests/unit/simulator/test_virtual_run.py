@@ -224,6 +224,14 @@ def test_a_run_that_only_counts_merges_what_a_trained_one_does(adopt: str, apart
     assert first["useful_share"] == pytest.approx(second["useful_share"], abs=0.01)
 
 
+@pytest.mark.parametrize(("latency_seconds", "same"), [(0.01, "rebase"), (3.0, "overwrite")])
+def test_hybrid_adoption_rebases_only_after_a_short_delay(latency_seconds: float, same: str) -> None:
+    plan = ClusterPlan(latency_seconds=latency_seconds)
+    rules = ("hybrid", "rebase", "overwrite")
+    hashes = {adopt: trained(plan, adopt=adopt, steps=24, sync_every=12)["model_hash"] for adopt in rules}
+    assert [adopt for adopt in rules if hashes[adopt] == hashes["hybrid"]] == ["hybrid", same]
+
+
 def test_a_tape_of_a_run_that_only_counts_has_its_end(tmp_path: Path) -> None:
     counted(alone(1.0), tmp_path)
     assert replay_decisions(read_journal(tmp_path)).complete

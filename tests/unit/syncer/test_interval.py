@@ -12,7 +12,7 @@ from decoupled_diloco.syncer.rounds.interval import Choice, LearnerCost, choose_
 def choose(fast: int, *others: dict[str, float], **options: Any) -> Choice:
     learners = [LearnerCost(name=f"fast-{n}") for n in range(fast)]
     learners += [LearnerCost(name=f"other-{n}", **cost) for n, cost in enumerate(others)]
-    return choose_sync_every(learners, **{"fragments": 12, "steps": 10_000, "adopt": "rebase"} | options)
+    return choose_sync_every(learners, **{"fragments": 12, "steps": 10_000, "adopt": "hybrid"} | options)
 
 
 def test_fast_links_get_the_shortest_interval_unless_merges_overwrite_work() -> None:
@@ -21,7 +21,7 @@ def test_fast_links_get_the_shortest_interval_unless_merges_overwrite_work() -> 
 
 
 @pytest.mark.parametrize(
-    ("cost", "expected"), [({"upload": 80}, 100), ({"download": 80}, 160), ({"latency": 4}, 15)], ids=str
+    ("cost", "expected"), [({"upload": 80}, 100), ({"download": 80}, 160), ({"latency": 2}, 18)], ids=str
 )
 def test_equal_links_get_the_interval_that_they_need(cost: dict[str, float], expected: int) -> None:
     assert choose(0, cost, cost) == (expected, "to suit other-0, other-1")
