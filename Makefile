@@ -6,6 +6,7 @@ DONE := $(VENV)/.installed
 EXTRAS := $(VENV)/.extras-installed
 DOCS := $(VENV)/.docs-installed
 S3 := $(VENV)/.s3-installed
+BROWSER_TOOLS := $(VENV)/.browser-installed
 HELM := $(VENV)/.helm-installed
 PROMETHEUS := $(VENV)/.prometheus-installed
 WITH_HELM := PATH="$$PATH:$(abspath $(VENV))/helm/bin"
@@ -17,7 +18,7 @@ SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Without bytecode caches, each of the hundreds of test processes would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-alerts test-helm test-kubernetes test-slurm test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
+.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -27,7 +28,7 @@ setup: $(DONE)   ## create .venv and install the package; reinstalls only when d
 $(DONE): pyproject.toml constraints.txt
 	@test -x $(BIN)/python || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version)'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/$(INSTALL) --editable '.[dev]'
+	$(BIN)/$(INSTALL) --editable '.[dashboard,dev]'
 	@touch $(DONE)
 
 run: setup       ## train a small language model with 2 learners on this machine
@@ -82,6 +83,21 @@ test-extras: $(EXTRAS) ## install the supported training libraries and test the 
 
 test-extras-smoke: $(EXTRAS) ## like test-extras, but one smoke test per library
 	$(BIN)/pytest -m 'extras and smoke' tests/extras
+
+# An installed Chromium or Chrome is preferred. Otherwise root installs Debian's, and other users get Playwright's.
+$(BROWSER_TOOLS): $(DONE)
+	$(BIN)/$(INSTALL) playwright
+	@command -v chromium >/dev/null || command -v google-chrome >/dev/null \
+		|| { test "$$(id -u)" = 0 && grep -qs '^ID=debian' /etc/os-release \
+			&& apt-get -qq update && apt-get -qq install --no-install-recommends chromium fonts-inter >/dev/null; } \
+		|| $(BIN)/playwright install --only-shell chromium
+	@touch $(BROWSER_TOOLS)
+
+test-browser: $(BROWSER_TOOLS) ## install Playwright and Chromium, and test the dashboard and the report in them
+	$(BIN)/pytest -m browser tests/browser
+
+screenshots: $(BROWSER_TOOLS) ## train a small model, and replace the dashboard's screenshots in docs/images
+	$(BIN)/python benchmarks/scripts/screenshots.py
 
 test-compose: setup ## run the tests that need a Docker Engine (skipped if missing)
 	$(BIN)/pytest -m compose tests/compose

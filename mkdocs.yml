@@ -67,6 +67,7 @@ nav:
           - slurm.md
           - skypilot.md
       - Monitor and debug:
+          - dashboard.md
           - monitoring.md
           - redis.md
           - doctor.md

@@ -53,7 +53,7 @@ def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
             machine, own_port = machines.get(number, Machine()), port
             if machine.rtt_ms or machine.up_mbit or machine.down_mbit:
                 own_port = broker_port(0)
-                threading.Thread(target=asyncio.run, args=(_proxy(own_port, port, machine),), daemon=True).start()
+                threading.Thread(target=asyncio.run, args=(shaped_link(own_port, port, machine),), daemon=True).start()
             step = plan.step_seconds * (machine.slowdown or 1)
             run.start(name, MODULE, os.getpid(), run.folder, name, own_port, plan.million, step, machine.life_steps)
         for name in names:  # one at a time, so that the first learner uploads the initial model
@@ -124,7 +124,7 @@ class _Direction:
         await delivery
 
 
-async def _proxy(port: int, target: int, machine: Machine) -> None:
+async def shaped_link(port: int, target: int, machine: Machine) -> None:
     """Forward the broker's port with this machine's delay and rates, until the process exits."""
     up, down = (_Direction(mbit, machine.rtt_ms / 2000) for mbit in (machine.up_mbit, machine.down_mbit))
 

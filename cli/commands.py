@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from ..common.config import (
+    DASHBOARD_PORT,
     BrokerConfig,
     LearnerConfig,
     LocalOptions,
@@ -288,9 +289,7 @@ def learner(context: click.Context, /, command: tuple[str, ...], **options: Any)
 )
 @options_of(LocalOptions)
 @options_of(UpConfig, "data", "eval_every")
-@click.option(
-    "--report", is_flag=True, help="At the end of the run, write metrics.csv and loss.png, and print its figures."
-)
+@click.option("--report", is_flag=True, help="At the end of the run, write report.html and print a summary.")
 @click.pass_context
 def evaluator(context: click.Context, /, **options: Any) -> int:
     """Evaluate a run's global model on validation data.
@@ -527,17 +526,72 @@ def _note_missing_base(file: Path) -> None:
 
 
 @group.command()
-@_FOLDER_ARGUMENT
-def report(folder: RunFolder) -> None:
-    """Write a run's metrics.csv and loss.png, and print its figures.
+@_RUN_ARGUMENT
+@_REDIS_TO_READ
+@click.option(
+    "--host",
+    "dashboard_host",
+    default="127.0.0.1",
+    show_default=True,
+    help="Address to listen on. On any other than a loopback address, requests need the token.",
+)
+@click.option(
+    "--port",
+    "dashboard_port",
+    type=click.IntRange(0, 65_535),
+    default=0,
+    help=f"TCP port to listen on. Default: the first free one from {DASHBOARD_PORT}.",
+)
+@click.option(
+    "--token",
+    "dashboard_token",
+    default="",
+    help="Secret that requests must present. Default: none on loopback, and otherwise a random one, which is printed.",
+)
+@click.option(
+    "--allow-host", multiple=True, metavar="NAME", help="Also accept this host name in requests. May be repeated."
+)
+@click.option("--exit-when-finished", is_flag=True, help="Exit a few seconds after the run has finished.")
+def dashboard(run: str, redis: str | None, *, exit_when_finished: bool, **options: Any) -> None:
+    """Serve a run's live dashboard, a read-only web page.
 
-    RUN is its name or folder; without it, the newest run under runs/.
+    RUN is a run name or folder. Default: the active run on this machine, or else the newest one. For a run on another
+    machine, pass its Redis. `diloco up` starts a dashboard by itself.
+
+    Example: diloco dashboard my-run --redis redis://HOST:6379/0
+    """
+    from ..monitor.dashboard.server import serve
+    from ..monitor.read_status import find_source
+
+    host, port, token = (options[f"dashboard_{name}"] for name in ("host", "port", "token"))
+    source = find_source(run, redis, may_wait=True)
+    make_stdout_expendable()
+    serve(source, host, port, token, options["allow_host"], exit_when_finished=exit_when_finished)
+
+
+@group.command()
+@_RUN_ARGUMENT
+@_REDIS_TO_READ
+@click.option(
+    "--to", type=PATH, help="File to write, or - for standard output. Default: report.html in the run's folder."
+)
+def report(run: str, redis: str | None, to: Path | None) -> None:
+    """Save a run's dashboard as one self-contained HTML file.
+
+    RUN is a run name or folder. Default: the active run on this machine, or else the newest one. Also prints a summary,
+    and writes the run's evaluations to metrics.csv.
 
     Example: diloco report my-run
     """
     from ..compose.local.final_report import show_report
+    from ..monitor.dashboard.report import render_report
+    from ..monitor.read_status import find_source
 
-    show_report(folder)
+    source = find_source(run, redis)
+    if to == Path("-"):
+        sys.stdout.buffer.write(render_report(source).encode())
+    else:
+        show_report(source, to)
 
 
 def main(arguments: list[str] | None = None) -> NoReturn:

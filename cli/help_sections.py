@@ -45,7 +45,7 @@ OPTIONS = {
     "Chip failures": """--chips --mtbi-years --slice-chips --downscale-seconds --upscale-seconds --restart-seconds
         --return-seconds --return-shape --return-power --speed-spread --slowdowns-a-chip-year --slowdown-seconds
         --slowdown-factor --sites --site-failures-a-year --site-seconds --scavenged-share --night-hours""",
-    "Monitoring and output": "--metrics-address --tensorboard --json --tape",
+    "Monitoring and output": "--dashboard --dashboard-port --metrics-address --tensorboard --json --tape",
 }
 
 

@@ -21,6 +21,7 @@ from .errors import Malformed, SettingError
 NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
 DEFAULT_PORT = 5550
 DEFAULT_BROKER = f"tcp://127.0.0.1:{DEFAULT_PORT}"
+DASHBOARD_PORT = 8550
 CHUNK_BYTES = 2**20
 """Maximum payload size of one bulk message, in bytes."""
 MESSAGE_BYTES = CHUNK_BYTES + 2**16

@@ -49,6 +49,33 @@ def append_lines(path: Path, lines: Iterable[str]) -> None:
         file.write(b"\n" * is_mid_line + "".join(f"{line}\n" for line in lines).encode())
 
 
+class LineTail:
+    """Reads the complete lines of a growing file, each one once.
+
+    Attributes:
+        count: Number of lines read. It starts over if the file is replaced or truncated.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.count = 0
+        self._path, self._inode, self._offset = path, 0, 0
+
+    def read(self) -> list[bytes]:
+        """Return the new lines. A file that is missing or unreadable has none."""
+        try:
+            with self._path.open("rb") as file:
+                stat = os.fstat(file.fileno())
+                if stat.st_ino != self._inode or stat.st_size < self._offset:
+                    self._inode, self._offset, self.count = stat.st_ino, 0, 0
+                file.seek(self._offset)
+                *lines, _incomplete = file.read().split(b"\n")
+        except OSError:
+            return []
+        self._offset += sum(map(len, lines)) + len(lines)
+        self.count += len(lines)
+        return lines
+
+
 def sync(path: Path) -> None:
     """Flush a file or a folder to the disk (fsync)."""
     handle = os.open(path, os.O_RDONLY)

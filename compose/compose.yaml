@@ -1,4 +1,5 @@
-# One run: redis, broker, syncer, two learners and an evaluator. Start: docker compose -f compose/compose.yaml up --build
+# One run: redis, broker, syncer, two learners, an evaluator and the dashboard.
+# Start: docker compose -f compose/compose.yaml up --build
 # All variables, and how to join from other machines: docs/compose.md
 name: diloco
 
@@ -234,10 +235,38 @@ services:
       resources:
         limits: {memory: "${DILOCO_EVALUATOR_MEMORY:-4g}", cpus: "${DILOCO_EVALUATOR_CPUS:-0}"}
 
+  # Prints its URL, with a random token unless DILOCO_DASHBOARD_TOKEN is set.
+  dashboard:
+    <<: *part
+    build:
+      <<: *broker-image
+      target: syncer
+      args: *torch
+    command: [dashboard, "/results/${DILOCO_RUN:-run}", --host, 0.0.0.0, --exit-when-finished]
+    networks: [dashboard, store]
+    ports: ["127.0.0.1:${DILOCO_DASHBOARD_PORT:-8550}:${DILOCO_DASHBOARD_PORT:-8550}"]
+    environment:
+      DILOCO_DASHBOARD_PORT: ${DILOCO_DASHBOARD_PORT:-8550}
+      DILOCO_DASHBOARD_TOKEN:
+      DILOCO_REDIS: redis://redis:6379/0?password_file=/keys/redis-client/password
+    volumes:
+      - keys-redis-client:/keys/redis-client:ro
+      - ${DILOCO_RESULTS:-results}:/results:ro
+    depends_on:
+      syncer: {condition: service_healthy}
+    healthcheck:
+      <<: *round-trip
+      test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', ${DILOCO_DASHBOARD_PORT:-8550}))"]
+    deploy:
+      resources:
+        limits: {memory: 512m}
+
 networks:
   # The broker's network: learners, and clients that connect through the published port.
   default: {}
-  # Only Redis and the syncer: no other service can reach Redis, and Redis cannot reach any other.
+  # For the dashboard's published port, which an internal network cannot have.
+  dashboard: {}
+  # Only Redis and its clients, the syncer and the dashboard. Redis cannot reach the outside.
   store:
     internal: true
 

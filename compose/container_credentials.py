@@ -5,7 +5,7 @@ Each folder is a separate volume, so that a container sees only what it needs:
     DIR/broker/               the broker's key pair and the grants of its clients
     DIR/ROLE/key              one client key per role; its holder may be called ROLE or ROLE-*
     DIR/redis/                password, redis.conf with it, and `cli`: redis-cli with the password
-    DIR/redis-client/         password, for the syncer
+    DIR/redis-client/         password, for the syncer and the dashboard
 """
 
 from __future__ import annotations

@@ -11,11 +11,15 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from ..common.config import check_name
 from ..common.errors import DilocoError, SettingError
+from ..common.files import LineTail
 from ..common.printable import printable
+from ..common.registry.client import connect
 from ..common.registry.registry import list_runs, read_status
-from ..common.run.folder import REPORTED_PART, RunFolder, all_runs, find_run, saved_at
+from ..common.run.folder import REPORTED_PART, RunFolder, all_runs, find_run, parse_evaluations, saved_at
 from ..common.run.metrics import LearnerFigures, RunFigures, perplexity
+from .alerts import OVER, Alert, learner_alerts, run_alerts
 
 SYNCER_FIGURES = (
     "run",
@@ -51,6 +55,7 @@ NO_REDIS = (
     "the step is that of the last checkpoint, because its syncer was not started by `diloco up`; "
     "to see more, pass the syncer's --redis URL to this command too (restart the syncer with one if it has none)"
 )
+NOT_IN_REDIS = "this Redis has no run {!r} yet; check the name, and that the syncer was started with this --redis"
 NO_SUMMARY = "the step is that of the last checkpoint, because the run ended without a summary; continue it with {}"
 REMOTE_HUB = "the step is that of the last checkpoint, because the hub runs on {}; run this command there to see more"
 NOT_BEGUN = "no learner has joined yet, and its syncer is still starting or has stopped; continue it with {}"
@@ -66,6 +71,8 @@ class RunStatus:
     evaluations: Sequence[Mapping[str, Any]] = ()
     requested: Sequence[str] = ()
     """Names of the learners that `up` was asked to start; only their work counts for goodput."""
+    silent_seconds: Mapping[str, float] = field(default_factory=dict)
+    """Time since each learner was last heard; empty unless the run is up."""
     faults: int | None = None
     """Processes of `diloco up` that died; None without access to its folder."""
     processes: Mapping[str, int] = field(default_factory=dict)
@@ -110,12 +117,13 @@ class RunStatus:
         return printable(self.figures.sync_choice or "")
 
     @property
-    def troubles(self) -> list[str]:
-        """Problems to show: why nothing new could be read, the run is blocked, nothing is saved, or work is lost."""
-        failing = self.saving if self.figures.save_error else ""
-        lost = [printable(row.lost_reason) for row in self.learners if row.lost_reason and row.state == "live"]
-        early = self.figures.ended_early and f"ended early: {printable(self.figures.ended_early)}"
-        return [sentence for sentence in (self.trouble, early, self.blocked, failing, *lost[:NOTES]) if sentence]
+    def alerts(self) -> list[Alert]:
+        """The run's current problems, with their remedies."""
+        is_current = self.figures.state not in (*OVER, "unknown")
+        return [
+            *run_alerts(self.figures, self.trouble, self.blocked, self.saving),
+            *(learner_alerts(self.learners, self.silent_seconds, self.requested) if is_current else ()),
+        ]
 
     @property
     def val_loss(self) -> float | None:
@@ -145,8 +153,9 @@ class RunStatus:
         figures, learners = self.figures, self.learners
         first, last = validation(self.evaluations)
         perplexities = {"perplexity_first": perplexity(first), "perplexity_last": perplexity(last)}
-        requested = self.requested or [row.name for row in learners]
-        worked = _sum((row for row in learners if row.name in requested), "inner_seconds")
+        worked = _sum((row for row in learners if row.name in self.requested or not self.requested), "inner_seconds")
+        # Learners that join on their own come and go, so they count only while they are in the run.
+        allocated = len(self.requested) * (figures.seconds or 0) or _sum(learners, "since_first_step_seconds")
         return {name: getattr(figures, name) for name in SYNCER_FIGURES} | {
             "steps": figures.step,
             "learners": [row.work() | row.link() | {"stall_share": _stall_share([row])} for row in learners],
@@ -154,7 +163,7 @@ class RunStatus:
             "val_loss_last": last,
             **(perplexities if loss_unit(self.evaluations) == "token" else {}),
             "faults": self.faults,
-            "goodput": _share(worked, len(requested) * (figures.seconds or 0)),
+            "goodput": _share(worked, allocated),
             "stall_share": _stall_share(learners),
             "bytes_up": figures.bytes_up if learners else None,
             "bytes_down": figures.bytes_down if learners else None,
@@ -196,6 +205,13 @@ def validation(evaluations: Sequence[Mapping[str, Any]]) -> tuple[float | None, 
     return first, later[-1]["val_loss"] if later else first
 
 
+def tokens_per_second(learner: LearnerFigures) -> float | None:
+    """A learner's current speed, or its average speed once the run is over."""
+    steps = learner.local_steps or 0
+    seconds = learner.step_seconds * steps if learner.step_seconds else learner.inner_seconds
+    return (learner.tokens_reported or 0) / seconds if seconds else None
+
+
 def _sum(learners: Iterable[LearnerFigures], name: str) -> float:
     return sum(getattr(row, name) or 0 for row in learners)
 
@@ -211,31 +227,57 @@ def _share(part: float, whole: float) -> float | None:
 class RunSource:
     """The source of a run's status: Redis, the run's folder, or both. Keeps recent readings to compute rates."""
 
-    def __init__(self, run: str, url: str, folder: RunFolder | None = None) -> None:
-        self._run, self._url, self._folder = run, url, folder
+    def __init__(self, run: str, url: str, folder: RunFolder | None = None, *, is_url_given: bool = False) -> None:
+        """With `is_url_given`, Redis is read even if no `diloco up` holds the folder, as in containers."""
+        self.run, self.folder, self._url, self._is_url_given = run, folder, url, is_url_given
+        self.live_url = ""
+        """The URL of Redis if the last reading came from there, and otherwise empty."""
+        self._has_ended = False
+        self._evaluations: list[dict[str, Any]] = []
+        self._tail = folder and LineTail(folder.evaluations_file)
         self._last = RunStatus(figures=RunFigures(run=run, state="starting"))
         self._seen: deque[tuple[float, int, int]] = deque()
         """(seconds, global step, tokens reported) of recent readings."""
         self._updated: tuple[float, float] | None = None
         """The syncer's last write to Redis, in unix seconds by its clock and by this machine's."""
 
+    @classmethod
+    def of_summary(cls, folder: RunFolder) -> RunSource:
+        """The source of a run that has ended, which ignores that its `diloco up` still holds the folder."""
+        source = cls(folder.setup().settings.run, "", folder)
+        source._has_ended = True
+        return source
+
     def read(self) -> RunStatus:
         """The current status; the last one, with `trouble` set, if Redis does not answer."""
-        if self._folder is not None and not self._folder.is_up():
-            return _ended(self._folder)
-        if self._folder is not None and "//127.0.0.1:" in self._url and self._folder.remote_hub():
-            return _from_shared_folder(self._folder)
-        local = _read_files(self._folder) if self._folder is not None else {}
+        folder, self.live_url = self.folder, ""
+        local = _read_files(folder, self._read_evaluations()) if folder else {}
+        if folder and not self._is_url_given:
+            if self._has_ended or not folder.is_up():
+                return _ended(folder, local)
+            if (url := str(folder.run_map().get("redis", ""))) and "***" not in url:
+                self._url = url  # a resumed run has a new Redis
+            if "//127.0.0.1:" in self._url and folder.remote_hub():
+                return _from_shared_folder(folder, local)
         try:
-            stored = read_status(self._url, self._run)
+            stored = read_status(self._url, self.run)
         except DilocoError as error:
+            if folder and folder.holds_run and folder.has_finished(folder.setup().settings.steps):  # Redis has exited
+                return _summarized(folder, local)
             return replace(self._last, **local, trouble=str(error))
+        self.live_url = self._url
         self._last = self._from_redis(stored, local)
         return self._last
 
+    def _read_evaluations(self) -> list[dict[str, Any]]:
+        if self._tail and (lines := self._tail.read()):
+            earlier = self._evaluations if self._tail.count > len(lines) else []
+            self._evaluations = earlier + parse_evaluations(lines)
+        return self._evaluations
+
     def _from_redis(self, stored: Mapping[str, Any], local: Mapping[str, Any]) -> RunStatus:
         notes = stored["notes"]
-        figures = RunFigures.read({"state": "starting", "step": 0, "steps_total": 0, **stored["run"], "run": self._run})
+        figures = RunFigures.read({"state": "starting", "step": 0, "steps_total": 0, **stored["run"], "run": self.run})
         learners = [
             LearnerFigures.read({**row, "name": name, "local_steps": row.get("local_step")})
             for name, row in sorted(stored["learners"].items())
@@ -245,11 +287,15 @@ class RunSource:
         if age > STALE_SECONDS and figures.state != "finished":
             notes = [STALE.format(age), *notes]
             figures = replace(figures, state="stopped" if figures.state == "stopped" else "unknown")
-        tokens_per_second, seconds_left = self._pace(figures)
+        if not stored["run"] and self.folder is None:
+            notes = [NOT_IN_REDIS.format(self.run), *notes]
+        speed, seconds_left = self._pace(figures, learners)
+        written_at = stored["run"].get("updated_at") or time.time()
         return RunStatus(
             figures=figures,
             learners=learners,
-            tokens_per_second=tokens_per_second,
+            silent_seconds={name: written_at - row.get("last_seen", 0) for name, row in stored["learners"].items()},
+            tokens_per_second=speed,
             seconds_left=seconds_left,
             trouble="; ".join([*notes[:NOTES], *([f"and {len(notes) - NOTES} more"] if len(notes) > NOTES else [])]),
             **{**local, "processes": {name: pid for name, pid in pids.items() if _exists(pid)}},
@@ -265,8 +311,8 @@ class RunSource:
             self._updated = updated_at, time.time()
         return time.time() - self._updated[1]
 
-    def _pace(self, figures: RunFigures) -> tuple[float | None, float | None]:
-        """(tokens per second, seconds left) at the pace of RATE_SECONDS, or of the whole run at the first reading."""
+    def _pace(self, figures: RunFigures, learners: Sequence[LearnerFigures]) -> tuple[float | None, float | None]:
+        """(tokens per second, seconds left) over RATE_SECONDS, or from the current step times at the first reading."""
         if figures.state not in TRAINING:  # even a resumed run is at step 0, and the jump would distort the pace
             return None, None
         now, t, tokens = time.monotonic(), figures.step or 0, figures.tokens_reported or 0
@@ -276,6 +322,11 @@ class RunSource:
         began, t_then, tokens_then = self._seen[0]
         seconds = now - began
         if t <= t_then or tokens < tokens_then:
+            if figures.typical_step_seconds and figures.state == "running":
+                speed = sum(tokens_per_second(row) or 0 for row in learners if row.state == "live")
+                return speed, None if figures.blocked else (
+                    (figures.steps_total or 0) - t
+                ) * figures.typical_step_seconds
             t_then, tokens_then, seconds = 0, 0, figures.seconds or 0.0
         if t <= t_then or not seconds:
             return None, None
@@ -284,20 +335,25 @@ class RunSource:
 
 def read_summary(folder: RunFolder) -> RunStatus:
     """The status of a run that has ended, from its summary.json; without one, most is unknown."""
+    return _summarized(folder, _read_files(folder, folder.evaluations()))
+
+
+def _summarized(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
     summary, settings = folder.summary(), folder.setup().settings
+    defaults = {"state": "stopped", "steps_total": settings.steps}
     return RunStatus(
-        figures=RunFigures.read({"state": "stopped", "steps_total": settings.steps, **summary, "run": settings.run}),
+        figures=RunFigures.read({**defaults, **summary, "run": settings.run}),
         learners=[
             LearnerFigures.read({**row, "state": "lost" if row.get("state") == "lost" else "left"})
             for row in summary.get("learners", ())
         ],
-        **_read_files(folder),
+        **local,
     )
 
 
-def _ended(folder: RunFolder) -> RunStatus:
+def _ended(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
     """The status of a run that is not up: from its summary, or from its last checkpoint if it has none or goes on."""
-    status, served = read_summary(folder), folder.is_served()
+    status, served = _summarized(folder, local), folder.is_served()
     if status.figures.step is not None and not served:
         return status
     figures = _at_last_checkpoint(folder, "running" if served else "stopped")
@@ -324,29 +380,41 @@ def _at_last_checkpoint(folder: RunFolder, state: str) -> RunFigures:
     )
 
 
-def _from_shared_folder(folder: RunFolder) -> RunStatus:
+def _from_shared_folder(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
     """The status of a run whose Redis accepts only connections from the hub's machine."""
     figures = _at_last_checkpoint(folder, "running")
     trouble = REMOTE_HUB.format(printable(folder.remote_hub()))
-    return RunStatus(figures=figures, evaluations=folder.evaluations(), trouble=trouble)
+    return RunStatus(figures=figures, evaluations=local["evaluations"], trouble=trouble)
 
 
-def _read_files(folder: RunFolder) -> dict[str, Any]:
+def _read_files(folder: RunFolder, evaluations: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """What only the folder knows of a run."""
     run_map = folder.run_map()
     return {
-        "evaluations": folder.evaluations(),
+        "evaluations": evaluations,
         "requested": run_map.get("learners_asked", []),
         "faults": run_map.get("faults"),
         "processes": run_map.get("processes", {}) if folder.is_up() else {},
     }
 
 
-def find_source(run: str, redis: str | None) -> RunSource:
-    """The source for `run`: a name, a folder, or '' for the run that is up here, otherwise the newest.
+def find_source(run: str, redis: str | None, *, may_wait: bool = False) -> RunSource:
+    """Return the source of a run's status.
 
-    SettingError if there is none.
+    Args:
+        run: A name, a folder, or '' for the run that is up here and otherwise the newest.
+        redis: The Redis to read. If `run` is a path, that folder is read as well.
+        may_wait: Accept a named run that is not in `redis` yet, or whose Redis is down.
+
+    Raises:
+        SettingError: There is no such run.
     """
+    if redis is not None and "/" in run:
+        folder = find_run(run)
+        return RunSource(folder.setup().settings.run, redis, folder, is_url_given=True)
+    if redis is not None and run and may_wait:
+        connect(redis).close()  # a malformed URL never starts to work
+        return RunSource(check_name("run", run), redis)
     if redis is not None:
         names = list_runs(redis)
         name = names[0] if not run and len(names) == 1 else run

@@ -14,16 +14,16 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from ..common.process.stdio import stdout_failure
+from .alerts import OVER
 from .console_without_markup import PlainConsole, styled
 from .read_status import RunSource, RunStatus, loss_unit
 
 LINE_SECONDS = 10.0
 """Interval between two plain lines."""
 READ_SECONDS = 1.0
-OVER = ("finished", "stopped")
 NOTES = 3
-REJECTED_ROWS = 4
-"""Maximum number of lines on learners whose messages are rejected."""
+NOT_IN_LINE = ("quorum", "rejected", "down")
+"""Kinds of alerts that a plain line leaves out, to stay short."""
 IN_DASHBOARD = ("run", "steps", "learners")
 STATES = {"live": "green", "stalled": "yellow", "lost": "red", "left": "dim"}
 
@@ -112,7 +112,7 @@ def line(status: RunStatus) -> str:
         f"up {size(figures.bytes_up)} down {size(figures.bytes_down)}",
         *([] if figures.state in OVER else [f"{duration(status.seconds_left)} left"]),
     ]
-    return ", ".join(parts) + "".join(f" ({trouble})" for trouble in status.troubles)
+    return ", ".join(parts) + "".join(f" ({each.message})" for each in status.alerts if each.kind not in NOT_IN_LINE)
 
 
 def dashboard(status: RunStatus) -> RenderableType:
@@ -140,7 +140,7 @@ def dashboard(status: RunStatus) -> RenderableType:
         "   faults ",
         (_number(status.faults, ""), "bold"),
     )
-    warnings = [styled(text, "yellow") for text in _warnings(status)]
+    warnings = [styled(alert.message, "yellow") for alert in status.alerts]
     return Group(bar, row, *warnings, *([_Learners(status)] if status.learners else []))
 
 
@@ -148,14 +148,6 @@ def _unit(status: RunStatus) -> str:
     if (step := status.outdated_val_step) is not None:  # 80 columns have no room for both
         return f" at step {step}"
     return "" if status.val_loss is None else f" nats/{loss_unit(status.evaluations)}"
-
-
-def _warnings(status: RunStatus) -> list[str]:
-    """Problems, a missing quorum if it is not among them, and learners whose messages are rejected."""
-    below = "met" if status.figures.state in OVER or status.blocked else status.figures.quorum_state
-    quorum = [] if below in ("met", None) else [f"quorum: {below}"]
-    rejected = [f"repeatedly rejected: {name}'s {why}" for name, why in status.rejected.items()]
-    return [*status.troubles, *quorum, *rejected[:REJECTED_ROWS]]
 
 
 def table(status: RunStatus) -> RenderableType:
@@ -168,7 +160,7 @@ def table(status: RunStatus) -> RenderableType:
         figures.add_row(styled("sync_every", "dim"), status.sync_choice)
     if status.leader:
         figures.add_row(styled("leader", "dim"), status.leader)
-    if status.saving and status.saving not in status.troubles:
+    if status.saving and not status.figures.save_error:
         figures.add_row(styled("saved", "dim"), status.saving)
     pids = styled(", ".join(f"{name} {pid}" for name, pid in status.processes.items()), "dim")
     return Group(dashboard(status), figures, *([Text.assemble("processes: ", pids)] if status.processes else []))

@@ -14,6 +14,7 @@ from ..common.files import append_lines
 from ..common.log import Repeats
 from ..common.registry.registry import Registry
 from ..common.run.folder import RunFolder
+from ..common.run.history import HistoryRecorder
 from ..common.run.metrics import LearnerFigures, LoggedValue, RunFigures, Status, logged_fields
 from .exporters import Exporters
 from .protocol.rejections import MEANINGS
@@ -42,16 +43,19 @@ class Telemetry:
         self.rejected: Counter[tuple[str, str]] = Counter()
         self._reports: defaultdict[tuple[str, str], Repeats] = defaultdict(lambda: Repeats(REJECT_LOG_SECONDS))
         self._write_failures = Repeats(60.0)
+        self._history = HistoryRecorder()
         self._began_at = self._merged_at = round(time.time(), 3)
 
     def event(self, kind: str, /, **fields: Any) -> None:
         """One event: a log line and an entry of the Redis stream."""
         self.log.info(kind, **fields)
         self.registry.event(kind, **fields)
+        self._history.event(kind, fields)
 
     def warn(self, kind: str, /, **fields: Any) -> None:
         self.log.warning(kind, **fields)
         self.registry.event(kind, **fields)
+        self._history.event(kind, fields)
 
     def reject(self, learner: str, reason: str, **fields: Any) -> None:
         """Count a rejected message and log it, at increasing intervals for the same reason."""
@@ -82,6 +86,7 @@ class Telemetry:
             tokens=tokens,
             seconds=round(seconds, 6),
         )
+        self._history.merged(fragment.index, model.plan.P, merged.delta_norm)
         self.registry.publish_fragment(
             fragment.index,
             version=merged.version,
@@ -100,11 +105,22 @@ class Telemetry:
             self._exporters.record_logged(learner, values)
         about = {"at": round(time.time(), 3), "learner": learner}
         lines = [json.dumps(about | {"name": name, **value._asdict()}) for name, value in values.items()]
+        self._append(RunFolder(folder).logged_file, lines)
+
+    def _record_history(self, folder: Path, run: RunFigures, learners: list[LearnerFigures]) -> None:
+        records = self._history.update(time.time(), run, learners)
+        lines = [json.dumps(record, separators=(",", ":")) for record in records]
+        for line, record in zip(lines, records, strict=True):
+            self.registry.append_history(line, record["at"])
+        if lines:
+            self._append(RunFolder(folder).history_file, lines)
+
+    def _append(self, file: Path, lines: list[str]) -> None:
         try:
-            append_lines(RunFolder(folder).logged_file, lines)
+            append_lines(file, lines)
         except OSError as error:
             if self._write_failures.due(time.monotonic()):
-                self.warn("metrics_not_saved", sentence=f"logged metrics are lost until they can be written: {error}")
+                self.warn("metrics_not_saved", sentence=f"{file.name} cannot be written, and will have a gap: {error}")
 
     def publish_fragments(self, model: GlobalModel, t: int) -> None:
         """All fragments, after a start or a resume."""
@@ -175,6 +191,7 @@ class Telemetry:
             )
             learners.append(row)
         self._publish(figures, learners)
+        self._record_history(core.config.directory.parent, figures, learners)
 
     def _publish(self, run: RunFigures, learners: list[LearnerFigures]) -> None:
         self.registry.publish_run(**vars(run))
@@ -186,7 +203,7 @@ class Telemetry:
         return {f"{name}:{reason}": times for (name, reason), times in sorted(self.rejected.items())}
 
     def publish_learner(self, member: Member, rounds: Rounds, now: float, **more: Any) -> LearnerFigures:
-        """One learner's hash and its entry in the sorted set of learners."""
+        """Write one learner's hash and its entry in the sorted set of learners, and return its metrics."""
         clock_began_at = time.time() - now
         joined_at = round(clock_began_at + member.joined_at, 3)
         figures = replace(learner_figures(rounds, member), joined_at=joined_at, **more)

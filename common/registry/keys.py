@@ -23,6 +23,8 @@ class RedisKeys:
         """ZSET: fragment -> last merge, in unix seconds by the syncer's clock; 0 = not since the syncer's start."""
         self.events = self._prefix + "events"
         """STREAM, capped: what happened."""
+        self.history = self._prefix + "history"
+        """ZSET, capped: JSON records for charts -> their Unix time."""
         self.epoch = self._prefix + "epoch"
         """STRING: the epoch of the syncer that serves the run."""
 

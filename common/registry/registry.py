@@ -23,7 +23,7 @@ from ..printable import printable
 from ..run.metrics import TEXTS
 from .client import FAILURES, connect, connected, explain, foreign_key, is_wrong_type
 from .keys import PREFIX, RedisKeys
-from .writer import COUNTER, RegistryWriter, Snapshot, parse_counter
+from .writer import COUNTER, HISTORY_RECORDS, RegistryWriter, Snapshot, parse_counter
 
 Value = object
 """Text, a number, a flag, None, or a list of them; anything else is converted to text, except bytes."""
@@ -50,6 +50,7 @@ class Registry:
         self._rows: defaultdict[str, dict[str, str]] = defaultdict(dict)
         self._events: deque[dict[str, str]] = deque(maxlen=KEPT_EVENTS)
         self._event_count, self._last_event_at = 0, 0.0
+        self._history: deque[tuple[str, float]] = deque(maxlen=HISTORY_RECORDS)
         self._writer: RegistryWriter | None = None
         if url is not None:
             connect(url)  # a malformed URL is an error of the caller, not of the thread
@@ -92,6 +93,12 @@ class Registry:
             self._last_event_at = max(time.time(), self._last_event_at + 2e-6)
             self._events.append({"at": f"{self._last_event_at:.6f}", **texts, "kind": _text(kind)})
 
+    def append_history(self, line: str, at: float) -> None:
+        """Add a record of the run's history. Its Unix time `at` must be later than that of the previous one."""
+        if self._writer is not None:
+            with self._lock:
+                self._history.append((line, at))
+
     def _put(self, key: str, fields: Mapping[str, Value]) -> None:
         texts = {name: _text(value) for name, value in fields.items()}
         with self._lock:
@@ -101,9 +108,10 @@ class Registry:
         with self._lock:
             rows = {key: dict(row) for key, row in self._rows.items()}
             events, event_count = tuple(self._events), self._event_count
+            history = tuple(self._history)
         if self._keys.run in rows:
             rows[self._keys.run]["updated_at"] = f"{time.time():.3f}"
-        return Snapshot(rows=rows, events=events, event_count=event_count)
+        return Snapshot(rows=rows, events=events, event_count=event_count, history=history)
 
     def stored_epoch(self) -> int:
         """The epoch in Redis; 0 if there is none or Redis does not answer within a second."""
@@ -175,6 +183,13 @@ def read_status(url: str, run: str, events: int = 50) -> dict[str, Any]:
         "events": [_values(row) for _, row in reversed(stream or ())],
         "notes": view.notes,
     }
+
+
+def read_history(url: str, run: str, after: float) -> list[str]:
+    """Return the JSON records of a run's history that are newer than the Unix time `after`."""
+    with connected(url) as client:
+        (lines,) = _RedisView(client).read([("zrangebyscore", RedisKeys(run).history, f"({after}", "+inf")])
+    return list(lines or ())
 
 
 def list_runs(url: str) -> list[str]:

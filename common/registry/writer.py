@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any
 
 from redis import WatchError
@@ -30,6 +31,8 @@ syncer."""
 CLOSE_SECONDS = 3.0
 STREAM_EVENTS = 10_000
 """Approximate length of the stream."""
+HISTORY_RECORDS = 20_000
+"""Maximum size of the history, in Redis and in the syncer's memory."""
 WARNING_SECONDS = 60.0
 """Minimum interval between warnings about keys that vanish (for example, because Redis evicts them)."""
 COUNTER = re.compile(r"[0-9]{1,14}")
@@ -51,6 +54,8 @@ class Snapshot:
     """Key -> name -> value: the fields of a hash, the members of a sorted set with their scores, or the epoch."""
     events: tuple[Mapping[str, str], ...]
     """The newest events."""
+    history: tuple[tuple[str, float], ...]
+    """This syncer's history records and their times, oldest first."""
     event_count: int
     """Number of all events so far."""
 
@@ -78,6 +83,8 @@ class RegistryWriter(threading.Thread):
         """Number of events known to have reached Redis."""
         self._sent, self._sent_at = 0, ""
         """Number of events up to the newest one of the last write, and its time, which identifies it."""
+        self._history_at = 0.0
+        """Time of the newest history record that has reached Redis."""
         self._lost_since: float | None = None
         self._warned_at = -math.inf
         self._fenced_by = 0
@@ -122,11 +129,22 @@ class RegistryWriter(threading.Thread):
         waiting, kept = snapshot.event_count - self._arrived, len(snapshot.events)
         events = snapshot.events if is_stream_lost else snapshot.events[max(0, kept - waiting) :]
         self._sent, self._sent_at = snapshot.event_count, snapshot.events[-1]["at"] if kept else ""
+        history = self._missing_history(snapshot.history)
         with self._client.pipeline(transaction=True) as pipe:
             self._begin(pipe, snapshot.rows)
+            if history:
+                pipe.zadd(self._keys.history, history).zremrangebyrank(self._keys.history, 0, -HISTORY_RECORDS - 1)
             vanished = self._execute(pipe, snapshot.rows, events)
-        self._arrived = self._sent
+        self._arrived, self._history_at = self._sent, max(history.values(), default=self._history_at)
         return [self._keys.events] * is_stream_lost + vanished, max(0, waiting - kept)
+
+    def _missing_history(self, records: tuple[tuple[str, float], ...]) -> dict[str, float]:
+        """The records that Redis lacks: the new ones, or all if the last one written has vanished."""
+        key, at = self._keys.history, self._history_at
+        found = _unless_foreign(self._client.zcount, key, at, at) if records else None
+        if found is None:  # a key of another program must not fail the whole transaction
+            return {}
+        return dict(takewhile(lambda record: not found or record[1] > at, reversed(records)))
 
     def _newest_event_at(self) -> str | None:
         """The time of the newest event in Redis; None if there is none."""

@@ -11,8 +11,9 @@ logs/NAME.jsonl      one JSON line per event; logs/NAME.err: the process's stder
 evaluations.jsonl    written by the evaluator: one line per evaluation
 logged.jsonl         written by the syncer: one line per value that a learner has passed to session.log()
 tensorboard/         event files, with --tensorboard
+history.jsonl        written by the syncer: samples and events for the dashboard and the report
 summary.json         the syncer's metrics when it finished or stopped
-model.safetensors, metrics.csv, loss.png     the results
+model.safetensors, report.html, metrics.csv     the results
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import fcntl
 import json
 import os
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -106,6 +107,14 @@ class RunFolder:
     @property
     def model(self) -> Path:
         return self.path / "model.safetensors"
+
+    @property
+    def evaluations_file(self) -> Path:
+        return self.path / "evaluations.jsonl"
+
+    @property
+    def history_file(self) -> Path:
+        return self.path / "history.jsonl"
 
     @property
     def logged_file(self) -> Path:
@@ -236,18 +245,9 @@ class RunFolder:
         cpu_seconds   CPU time of this evaluation
         """
         try:
-            lines = (self.path / "evaluations.jsonl").read_text("utf-8", "replace").splitlines()
+            return parse_evaluations(self.evaluations_file.read_bytes().splitlines())
         except FileNotFoundError:
             return []
-        rows = []
-        for line in lines:
-            try:
-                row = json.loads(line)
-            except (ValueError, RecursionError):
-                continue  # the last line, half written; the next call returns it
-            if isinstance(row, dict) and all(isinstance(row.get(name), kind) for name, kind in _EVALUATION.items()):
-                rows.append(row)
-        return rows
 
     def logged(self) -> list[dict[str, Any]]:
         """Return all values of session.log(), oldest first, as `parse_logged` returns them."""
@@ -307,6 +307,17 @@ class RunFolder:
         except (OSError, ValueError):
             return False
         return _is_locked(lock)
+
+
+def parse_evaluations(lines: Iterable[bytes]) -> list[dict[str, Any]]:
+    """Parse lines of evaluations.jsonl, skipping those that are invalid or incomplete."""
+    rows = []
+    for line in lines:
+        with suppress(ValueError, RecursionError):
+            row = json.loads(line.decode("utf-8", "replace"))
+            if isinstance(row, dict) and all(isinstance(row.get(name), kind) for name, kind in _EVALUATION.items()):
+                rows.append(row)
+    return rows
 
 
 def parse_logged(line: str | bytes) -> dict[str, Any] | None:

@@ -5,10 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from typing import Any, NamedTuple, Self
+from typing import Any, Literal, NamedTuple, Self
 
 WHILE_UP = {"while_up": True}
 """Marks a metric that matters only while the run is up: Redis has it, summary.json does not."""
+
+Activity = Literal["joining", "training", "losing", "stalled", "down", "left"]
+"""What a learner is doing, as displays show it. `losing` means that it trains, but most of its work is wasted."""
+LOST_CAUSES = ("late", "rejected", "down", "left", "outage")
+"""Why tokens are lost. The run has a metric for each cause, and they add up to `tokens_lost`."""
 
 
 class LoggedValue(NamedTuple):
@@ -87,6 +92,16 @@ class RunFigures(_Figures):
     """Number of calls that wait for answers."""
     useful_share: float | None = None
     """tokens_merged / tokens_reported."""
+    tokens_lost_late: int | None = None
+    """Tokens lost because their deltas missed a merge."""
+    tokens_lost_rejected: int | None = None
+    """Tokens lost because their deltas were invalid."""
+    tokens_lost_down: int | None = None
+    """Tokens lost because their learner crashed, stalled or was disconnected."""
+    tokens_lost_left: int | None = None
+    """Tokens that were still unmerged when their learner left or the run finished."""
+    tokens_lost_outage: int | None = None
+    """Tokens lost during an outage of the syncer, its storage or the broker."""
     merges: int | None = None
     """Number of merges; each is of one fragment."""
     seconds: float | None = None
@@ -186,6 +201,16 @@ class LearnerFigures(_Figures):
             if kind == "logged" and isinstance(step := rows.get(f"logged_step:{name}"), int):
                 logged[name] = LoggedValue(step, value if isinstance(value, int | float) else None)
         return super().read({**rows, "logged": logged})
+
+    @property
+    def activity(self) -> Activity:
+        if self.state not in ("live", "stalled"):
+            return "down" if self.state == "lost" else "left"
+        if not self.step_seconds:
+            return "joining"
+        if self.state == "stalled":
+            return "stalled"
+        return "losing" if self.lost_reason else "training"
 
     def link(self) -> dict[str, float | None]:
         """Merged share and link measurements, for `--json`."""

@@ -67,6 +67,10 @@ class UpConfig(LocalOptions):
     """TCP port of the embedded Redis. 0 = any free port."""
     broker_port: int = setting(0, at_least=0, at_most=65_535)
     """TCP port of the broker. 0 = 5550, or the next free port."""
+    dashboard: bool = True
+    """Serve the live dashboard on this machine's loopback address."""
+    dashboard_port: int = setting(0, at_least=0, at_most=65_535)
+    """TCP port of the dashboard. 0 = 8550, or the next free port."""
     tape: bool = False
     """Write an event tape (every decision and step boundary) to the run's folder, for `diloco replay`."""
     metrics_address: str = ""

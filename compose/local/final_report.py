@@ -1,4 +1,4 @@
-"""Results of a run: summary, loss plot, metrics table, sample text and exported model."""
+"""Results of a run: summary, report, sample text and exported model."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from ...common.log import get_logger
 from ...common.process.stdio import echo
 from ...common.run.folder import REPORTED_PART, RunFolder, display_path
 from ...monitor.console_without_markup import PlainConsole
-from ...monitor.loss_report import write_report
-from ...monitor.read_status import RunStatus, find_source, read_summary
+from ...monitor.dashboard.report import write_report
+from ...monitor.read_status import RunSource, RunStatus, read_summary
 from ...monitor.watch import duration, size
 from ...syncer.storage.backend import open_storage, reported
 
 log = get_logger("evaluator")
 
-_RESULT_FILES = ("model.safetensors", "loss.png", "metrics.csv", "summary.json", "logs", "global", "tape")
+_RESULT_FILES = ("model.safetensors", "report.html", "metrics.csv", "summary.json", "logs", "global", "tape")
 _PICKLED = (".pt", ".pth", ".bin", ".ckpt")
 """Suffixes of files that users would pass to `torch.load`."""
 _SAMPLE_BYTES = 200
@@ -86,10 +86,17 @@ def show_unconfirmed(folder: RunFolder, console: PlainConsole) -> None:
         console.print(f"final model not confirmed by: {describe_missing(missing)}", soft_wrap=True)
 
 
+def save_report(folder: RunFolder, console: PlainConsole) -> None:
+    """Write the report of a run that has ended. A failure is only printed, since the run's results are saved."""
+    try:
+        write_report(RunSource.of_summary(folder))
+    except SettingError as error:
+        console.print(f"no report: {error}", soft_wrap=True)
+
+
 def show_results(folder: RunFolder, console: PlainConsole, data: Path | None) -> None:
-    """Write the plots of a finished run and print its figures and a sample of the model. `data` as in `diloco up`."""
-    if folder.setup().task is not None:
-        write_report(folder)
+    """Write the report of a finished run and print its figures and a sample of the model. `data` as in `diloco up`."""
+    save_report(folder, console)
     show_summary(read_summary(folder), console)
     show_unconfirmed(folder, console)
     if folder.local_options.model:  # a sample of a large model would take minutes
@@ -213,19 +220,14 @@ def _has_final_model(folder: RunFolder) -> bool:
     return folder.model.exists() and (is_finished(folder) if has_storage else bool(folder.summary()))
 
 
-def show_report(folder: RunFolder) -> None:
-    """`diloco report`: write the files and print the figures; of an active run, the current ones."""
+def show_report(source: RunSource, to: Path | None) -> None:
+    """`diloco report`: write the report, and print its files and the run's metrics."""
     console = PlainConsole()
-    now = read_summary(folder)
-    if folder.is_up():
-        with suppress(SettingError):  # its Redis requires a password
-            now = find_source(str(folder.path), None).read()
-    for path in write_report(folder):
+    for path in write_report(source, to):
         console.print(display_path(path), soft_wrap=True)
-    if folder.setup().task is not None and not folder.evaluations():
-        console.print("no loss.png: this run has no evaluations yet; `diloco evaluator` makes them while it runs")
-    show_summary(now, console)
-    show_unconfirmed(folder, console)
+    show_summary(source.read(), console)
+    if source.folder is not None:
+        show_unconfirmed(source.folder, console)
 
 
 # --- diloco evaluator --report ---------------------------------------------------------------------------------------

@@ -32,17 +32,21 @@ def free_port() -> int:
 
 
 def broker_port(wanted: int, host: str = LOOPBACK) -> int:
-    """Return `wanted`, or the first free port from 5550 if it is 0. Raises SettingError if `wanted` is in use."""
+    return choose_port(wanted, DEFAULT_PORT, "--broker-port", host)
+
+
+def choose_port(wanted: int, first: int, option: str, host: str = LOOPBACK) -> int:
+    """Return `wanted`, or the first free port from `first` if it is 0. Raises SettingError if `wanted` is in use."""
     if wanted:
         if is_taken(wanted, host):
             raise SettingError(
-                f"port {wanted} on {host} is in use; choose a different --broker-port, or omit it to use a free port"
+                f"port {wanted} on {host} is in use; choose a different {option}, or omit it to use a free port"
             )
         return wanted
-    for port in range(DEFAULT_PORT, DEFAULT_PORT + _TRIES):
+    for port in range(first, first + _TRIES):
         if not is_taken(port, host) and _claim(port):
             return port
-    raise SettingError(f"no free port found from {DEFAULT_PORT} upward; set --broker-port")
+    raise SettingError(f"no free port found from {first} upward; set {option}")
 
 
 def _claim(port: int) -> bool:

@@ -23,7 +23,8 @@ from ...monitor.read_status import RunSource, read_summary
 from ...monitor.watch import Display, open_display
 from .command_supervisor import CommandSupervisor
 from .config import UpConfig
-from .final_report import judge_final, show_results
+from .dashboard import Dashboard
+from .final_report import judge_final, save_report, show_results
 from .hub import REMOTE, key_file, public_address
 from .ports import port_of
 from .preflight import Prepared, prepare
@@ -53,13 +54,13 @@ def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
     console = PlainConsole(stderr=as_json)
     with StopRequest() as stop_request:
         prepared = prepare(given)
-        with prepared.lock:
+        with prepared.lock, closing(Dashboard(prepared.folder)) as dashboard:
             _begin_log(prepared, logging)
             supervisor = _supervisor_of(prepared, console)
             stop_request.on_second = supervisor.processes.kill_now
             stop_request.second_message = f"killed; {_how_to_continue(supervisor)}"
             try:
-                _serve(supervisor, stop_request, console)
+                _serve(supervisor, dashboard, stop_request, console)
             except DilocoError as error:
                 if not (isinstance(error, SettingError) and _remove_if_never_started(supervisor)):
                     supervisor.stop()
@@ -89,14 +90,14 @@ def _begin_log(prepared: Prepared, logging: Mapping[str, Any]) -> None:
         (prepared.folder.path / "summary.json").unlink()
 
 
-def _serve(supervisor: Supervisor, stop_request: StopRequest, console: PlainConsole) -> None:
+def _serve(supervisor: Supervisor, dashboard: Dashboard, stop_request: StopRequest, console: PlainConsole) -> None:
     """Start all processes, supervise them until the run finishes or is stopped, then stop them in order."""
     if stop_request.requested:
         return
     supervisor.start()
-    _print_start(supervisor, console)
+    _print_start(supervisor, dashboard, console)
     with closing(open_display(console)) as display:
-        _supervise(supervisor, stop_request, display)
+        _supervise(supervisor, dashboard, stop_request, display)
         if supervisor.is_done:
             if supervisor.prepared.config.evaluator:
                 display.note("all steps are done; evaluating the final model")
@@ -107,9 +108,11 @@ def _serve(supervisor: Supervisor, stop_request: StopRequest, console: PlainCons
             supervisor.check_saved()
 
 
-def _print_start(supervisor: Supervisor, console: PlainConsole) -> None:
+def _print_start(supervisor: Supervisor, dashboard: Dashboard, console: PlainConsole) -> None:
     settings, folder = supervisor.prepared.setup.settings, supervisor.folder
     lines = [f"run {settings.run} in {folder.name}, broker {supervisor.broker}"]
+    if (config := supervisor.prepared.config).dashboard:
+        lines += [f"  dashboard:    {dashboard.start(config.dashboard_port, supervisor.redis)}"]
     lines += _how_to_join(supervisor)
     if supervisor.prepared.config.redis is None:
         lines += [f"  inspect:      redis-cli -p {port_of(supervisor.redis)} HGETALL {RedisKeys(settings.run).run}"]
@@ -153,12 +156,12 @@ def join_inputs(task: TaskSettings, config: UpConfig) -> list[str]:
     return words
 
 
-def _supervise(supervisor: Supervisor, stop_request: StopRequest, display: Display) -> None:
+def _supervise(supervisor: Supervisor, dashboard: Dashboard, stop_request: StopRequest, display: Display) -> None:
     """Restart processes and show progress until the run finishes or a stop is requested."""
-    source = RunSource(supervisor.prepared.setup.settings.run, supervisor.redis, supervisor.folder)
+    source = RunSource(supervisor.prepared.setup.settings.run, supervisor.redis, supervisor.folder, is_url_given=True)
     now, shown_at, sync_choice = source.read(), 0.0, ""
     while not (supervisor.is_done or stop_request.requested):
-        for sentence in supervisor.check_processes(merged=bool(now.figures.merges)):
+        for sentence in (*supervisor.check_processes(merged=bool(now.figures.merges)), *dashboard.check()):
             display.note(sentence)
         if time.monotonic() - shown_at >= _DISPLAY_SECONDS:
             now, shown_at = source.read(), time.monotonic()
@@ -193,6 +196,7 @@ def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConso
     elif config.host is None and _remove_if_never_started(supervisor):  # a key may have been handed out already
         console.print("stopped before training began; the run's folder was removed")
     else:
+        save_report(folder, console)
         console.print(f"stopped at step {final.figures.step or 0}; {_how_to_continue(supervisor)}", soft_wrap=True)
     if config.as_json:
         _deliver(json_line(final.results()), folder.name)

@@ -113,6 +113,20 @@ redis:
   tolerations: []
   affinity: {}
 
+dashboard:
+  # Open it with: kubectl port-forward deployment/RELEASE-dashboard 8550
+  enabled: true
+  # A Secret with the entry `token`. If set, the dashboard requires that token, and gets a Service for your Ingress.
+  tokenSecret: ""
+  # The host names of that Ingress.
+  hosts: []
+  resources:
+    requests: {cpu: 10m, memory: 96Mi}
+  podAnnotations: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+
 # Prometheus metrics of the syncer and the broker, without authentication. See docs/monitoring.md.
 metrics:
   # Serve them, and add prometheus.io annotations to the pods.

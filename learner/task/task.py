@@ -155,7 +155,7 @@ class Task(ABC):
         """Return the mean loss over `batch` as a scalar tensor. The batch is already on the model's device."""
 
     def baselines(self, part: Part) -> Mapping[str, float]:
-        """Return the held-out losses of reference models that need no training, by name, for the loss plot."""
+        """Return the held-out losses of reference models that need no training, by name, for the loss chart."""
         del part
         return {}
 

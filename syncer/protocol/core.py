@@ -61,7 +61,7 @@ from .duplicate_work import DuplicateWork
 from .end_of_run import EndOfRun
 from .fragment_store import FragmentStore
 from .logged_metrics import LoggedMetrics
-from .lost_work import LostWorkMonitor
+from .lost_work import LostTokenCauses, LostWorkMonitor
 from .rejections import SETTLING_ROUND_TRIPS, Rejections, describe_rejection, sender_from_topic
 from .stall_diagnosis import StallMonitor, StallReason, broker_stall, seed_stall, stall_reason, storage_stall
 from .start_gate import length_of
@@ -101,6 +101,7 @@ class SyncerCore:
         self.rejections = Rejections()
         self._chooser = IntervalChooser(max(config.measure_learners or 2, config.settings.quorum), config.learners)
         self.lost_work = LostWorkMonitor()
+        self._lost_causes = LostTokenCauses()
         self.duplicates = DuplicateWork()
         self.logged_metrics = LoggedMetrics()
         self.stall_monitor = StallMonitor()
@@ -358,6 +359,7 @@ class SyncerCore:
         if coordinator is None or member is None or member.state == "left":
             return  # a repeated Goodbye
         coordinator.handle(Leave(*goodbye.who, goodbye.local_steps, goodbye.tokens))
+        self._attribute_lost_tokens(coordinator, now)  # it may rejoin before the next heartbeat
         self.wal.is_requested = True  # nobody would repeat these counters to the next syncer
         self.actions.event("left", learner=goodbye.name, reason=goodbye.reason, tokens=goodbye.tokens)
         if goodbye.reason == "finished" and not confirms:
@@ -606,6 +608,12 @@ class SyncerCore:
         counting = (rounds.pacer and rounds.pacer.who, self.wal.durable.state) if rounds and rounds.starters else None
         return buffers.source, buffers.held, self.steps, has_started, counting, self.wal.durable.sync_choice
 
+    def _attribute_lost_tokens(self, coordinator: Coordinator, now: float, *, is_outage: bool = False) -> None:
+        rounds, metrics = coordinator.rounds, coordinator.metrics
+        metrics.lost_by_cause = self._lost_causes.update(rounds, metrics.lost_by_cause, now, is_outage=is_outage)
+        if is_outage:
+            self.lost_work.skip_outage(rounds)
+
     def _publish_beat(self, now: float, real: float) -> None:
         self._published, self._beat_at = self._announcements(), real + self._beat_seconds
         beat = self.beat(now)
@@ -629,6 +637,9 @@ class SyncerCore:
             change = self.stall_monitor.update(reason, rounds and sum(rounds.versions), real)
             if change is not None:
                 self.actions.append(change)
+            if self.coordinator is not None:
+                is_outage = reason is not None and reason.kind in ("broker", "storage")
+                self._attribute_lost_tokens(self.coordinator, now, is_outage=is_outage)
             for who, warning in self.lost_work.update(rounds, now) if rounds else ():
                 self.actions.warn("work_lost", learner=who[0], sentence=warning)
                 self.admission.welcome(who, Reply("advice", warning))

@@ -16,6 +16,8 @@ WINDOW_CYCLES, WINDOW_SECONDS = 3, 15.0
 WARN_EARLY_BELOW = 0.1
 """One cycle is enough to report a share below this."""
 CHECKS_PER_CYCLE = 4
+AFTERMATH_CYCLES = 2
+"""The work that a fault has cost is counted as lost within this many cycles after it."""
 _LEAVES = "it exits before its work is merged; stop it with SIGTERM and enough notice, or use a smaller --sync-every"
 _LATE = "its deltas are late or invalid; see the syncer's `rejected` events, and check its uplink, load and pauses"
 
@@ -33,6 +35,61 @@ class _Window:
     """The newest incarnation whose link has been measured."""
 
 
+@dataclass
+class _Losses:
+    """How far the lost tokens of one name have been attributed."""
+
+    who: Who | None
+    attributed: int
+    seen: int
+    seen_at: float
+    cause: str = "late"
+    until_slot: float = 0.0
+    """The slot up to which `cause` also explains new losses."""
+
+
+class LostTokenCauses:
+    """Attributes each increase of a learner's lost tokens to its state at that time."""
+
+    def __init__(self) -> None:
+        self._names: dict[str, _Losses] | None = None
+        self._outage_until_slot = -1.0
+
+    def update(self, rounds: Rounds, known: dict[str, int], now: float, *, is_outage: bool) -> dict[str, int]:
+        """Return `known`, the lost tokens by cause, with the newest ones added."""
+        lost, totals = rounds.ledger.lost_by_name(), dict(known)
+        until_slot = rounds.slot + AFTERMATH_CYCLES * rounds.schedule.P
+        if self._names is None:
+            self._names = {name: _Losses(None, tokens, tokens, now) for name, tokens in lost.items()}
+            is_outage |= rounds.epoch > 1 and rounds.slot > 0  # this syncer has replaced another one
+        if is_outage:
+            self._outage_until_slot = until_slot
+        self._names = {name: self._names.get(name) or _Losses(None, 0, 0, now) for name in lost}
+        for name, losses in self._names.items():
+            member = rounds.members.by_name.get(name)
+            if fault := _fault(member, losses):
+                losses.cause, losses.until_slot = fault, until_slot
+            elif member is not None and member.heard_at <= losses.seen_at:
+                continue  # it may have died, which takes a few seconds to detect
+            elif rounds.slot > losses.until_slot:
+                losses.cause = "late"
+            cause = "outage" if rounds.slot <= self._outage_until_slot else losses.cause
+            settled = lost[name] if fault else min(losses.seen, lost[name])
+            totals[cause] = max(0, totals.get(cause, 0) + settled - losses.attributed)
+            losses.who, losses.attributed, losses.seen, losses.seen_at = member and member.who, settled, lost[name], now
+        return totals
+
+
+def _fault(member: Member | None, losses: _Losses) -> str:
+    if member is None or member.state == "left" or member.leaving:
+        return "left"
+    if member.state != "live":
+        return "down"
+    if losses.who not in (None, member.who):
+        return "left" if losses.cause == "left" else "down"
+    return "rejected" if member.rejected_in_a_row or member.reset_at > losses.seen_at else ""
+
+
 class LostWorkMonitor:
     """Tracks each learner's recent merged share."""
 
@@ -42,6 +99,11 @@ class LostWorkMonitor:
         self._windows: dict[str, _Window] = {}
         self._warned: set[Who] = set()
         self._next_slot = 1.0
+
+    def skip_outage(self, rounds: Rounds) -> None:
+        """Measure again after an outage of the hub, since what is lost in it says nothing about any learner's link."""
+        self._windows = {}
+        self._next_slot = rounds.slot + AFTERMATH_CYCLES * rounds.schedule.P
 
     def update(self, rounds: Rounds, now: float) -> Iterator[tuple[Who, str]]:
         """Close the windows that are over, and yield the warnings that are new to their learners."""

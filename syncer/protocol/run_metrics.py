@@ -5,11 +5,11 @@ The metrics of a run and of its learners are derived here from these sums and fr
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from ...common.net.capacity import mbit
-from ...common.run.metrics import LearnerFigures, RunFigures
+from ...common.run.metrics import LOST_CAUSES, LearnerFigures, RunFigures
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
 
@@ -34,6 +34,8 @@ class RunMetrics:
     longest_gap_seconds: float = 0.0
     merge_seconds: float = 0.0
     bytes_f32_allreduce: int = 0
+    lost_by_cause: dict[str, int] = field(default_factory=dict)
+    """Lost tokens whose cause is known. Replaced on each change, since copies of this object share it."""
     first_merge_seconds: float | None = None
     last_merge_seconds: float | None = None
     """In seconds of run time; None before the first merge."""
@@ -103,6 +105,7 @@ _SUMS = (
     "longest_gap_seconds",
     "merge_seconds",
     "bytes_f32_allreduce",
+    "lost_by_cause",
     "first_merge_seconds",
     "last_merge_seconds",
 )
@@ -164,5 +167,15 @@ def run_figures(rounds: Rounds, metrics: RunMetrics, state: str, now: float) -> 
         bytes_up=counters["bytes_up"],
         bytes_down=counters["bytes_down"],
         **total.figures(),
+        **_lost_figures(metrics.lost_by_cause, total.lost, "left" if state == "finished" else "late"),
         **metrics.to_summary(),
     )
+
+
+def _lost_figures(known: dict[str, int], total: int, newest_cause: str) -> dict[str, Any]:
+    """Split `total` by cause. It can differ from the sum of `known`, which lags by a heartbeat."""
+    figures = dict.fromkeys(LOST_CAUSES, 0)
+    for cause in reversed(LOST_CAUSES):
+        figures[cause] = min(known.get(cause, 0), total - sum(figures.values()))
+    figures[newest_cause] += total - sum(figures.values())
+    return {f"tokens_lost_{cause}": tokens for cause, tokens in figures.items()}

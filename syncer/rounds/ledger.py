@@ -120,6 +120,13 @@ class Ledger:
     def total(self) -> TokenAccount:
         return sum((*self._closed.values(), *(self._sum(counters) for counters in self._open.values())), TokenAccount())
 
+    def lost_by_name(self) -> dict[str, int]:
+        """The lost tokens of each name that is still listed, in one pass."""
+        lost = {name: account.lost for name, account in self._closed.items() if name != FORGOTTEN}
+        for (name, _), counters in self._open.items():
+            lost[name] = lost.get(name, 0) + self._sum(counters).lost
+        return lost
+
     def names(self) -> Iterator[str]:
         return iter(sorted({who[0] for who in self._open} | self._closed.keys()))
 

@@ -90,7 +90,7 @@ def test_a_run_in_a_place_of_umlauts_blanks_and_pictures_needs_no_locale(tmp_pat
             assert looked.wait() == 0, looked.output
             assert "Traceback" not in looked.output
     assert not any(is_alive(pid) for pid in run.folder.run_map()["processes"].values())
-    assert {"model.safetensors", "loss.png", "metrics.csv"} <= {path.name for path in folder.iterdir()}
+    assert {"model.safetensors", "report.html", "metrics.csv"} <= {path.name for path in folder.iterdir()}
 
 
 def test_a_learner_that_finds_no_broker_reports_it_every_few_seconds_and_gives_up_in_time(lonely: Process) -> None:

@@ -6,6 +6,7 @@ The tests share a run that would go on for ever; each leaves it running, and one
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,12 +17,13 @@ import zmq
 from composed import BUILT, FOR_EVER, START_SECONDS, Project, run
 from decoupled_diloco.common.net.messages import Plane
 from decoupled_diloco.common.net.sockets import Address
+from http_client import get
 from keyed import Insider, KeyedRun
 from run import Process
 from waiting import wait_for
 
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(600)]
-SERVICES = {"keys", "redis", "broker", "syncer", "learner", "evaluator"}
+SERVICES = {"keys", "redis", "broker", "syncer", "learner", "evaluator", "dashboard"}
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +62,7 @@ def test_training_is_seen_through_redis_cli(project: Project) -> None:
     assert all(name.startswith("learner-") for name in project.learners()), project.learners()
 
 
-def test_only_the_broker_is_reachable_and_nobody_may_more_than_it_needs(project: Project) -> None:
+def test_only_the_broker_and_the_dashboard_are_reachable_and_nobody_may_more_than_it_needs(project: Project) -> None:
     rows = project.containers()
     by_service: dict[str, list[dict[str, Any]]] = {}
     for row in rows:
@@ -76,7 +78,18 @@ def test_only_the_broker_is_reachable_and_nobody_may_more_than_it_needs(project:
             assert host["RestartPolicy"]["Name"] == "on-failure", service
             assert host["Memory"] > 0 or service == "keys", service
             published = sorted(int(port["HostPort"]) for ports in host["PortBindings"].values() for port in ports)
-            assert published == ([project.port] if service == "broker" else []), service
+            assert published == {"broker": [project.port], "dashboard": [project.dashboard_port]}.get(service, [])
+
+
+def test_the_dashboard_shows_the_run_at_the_url_that_it_prints(project: Project) -> None:
+    project.wait_for_merges()
+    printed = wait_for(lambda: re.search(r"token=(\S+)", project.compose("logs", "dashboard").stdout), "it has a URL")
+    assert printed is not None
+    status, _, body = get(project.dashboard_port, "/api/view", Authorization=f"Bearer {printed[1]}")
+    view = json.loads(body)
+    assert (status, view["run"]["state"], view["is_live"]) == (200, "running", True)
+    assert view["history"]["step"]
+    assert get(project.dashboard_port, "/api/view")[0] == 401
 
 
 def test_no_secret_is_told_to_anybody(project: Project) -> None:
@@ -223,7 +236,7 @@ def test_an_endless_message_ends_the_broker_at_its_memory_limit_and_all_continue
 def test_everybody_is_found_healthy_by_a_round_trip(project: Project) -> None:
     def ill() -> list[str]:
         rows = [row for row in project.containers() if row["State"]["Running"]]
-        assert len(rows) == 6
+        assert len(rows) == 7
         return [row["Name"] for row in rows if row["State"]["Health"]["Status"] != "healthy"]
 
     wait_for(lambda: not ill(), "all are healthy", START_SECONDS)

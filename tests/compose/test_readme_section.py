@@ -104,7 +104,7 @@ def check_results(folder: Path) -> None:
     assert summary["tokens_merged"] > 0
     assert summary["tokens_pending"] == 0
     assert (folder / "model.safetensors").stat().st_size > 10_000
-    assert (folder / "loss.png").read_bytes().startswith(b"\x89PNG")
+    assert '"state":"finished"' in (folder / "report.html").read_text()
     rows = list(csv.DictReader(io.StringIO((folder / "metrics.csv").read_text())))
     assert float(rows[-1]["val_loss"]) < float(rows[0]["val_loss"])
     assert '"merged"' in (folder / "logs" / "syncer.jsonl").read_text()

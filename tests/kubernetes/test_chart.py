@@ -137,3 +137,25 @@ def test_metrics_are_optional_and_served_on_the_port_that_is_scraped() -> None:
         assert options(monitored[name])["metrics_address"] == f"0.0.0.0:{port}"
         labels = monitored[name]["spec"]["template"]["metadata"]["labels"]
         assert labels.items() >= monitor["spec"]["selector"]["matchLabels"].items()
+
+
+def test_the_dashboard_reads_the_syncer_s_redis_and_leaves_loopback_only_with_a_token() -> None:
+    def variables(workload: Any) -> dict[str, Any]:
+        return {each["name"]: each for each in pod(workload)["containers"][0]["env"]}
+
+    private = render("syncer.env[0].name=AWS_SECRET_ACCESS_KEY,syncer.env[0].value=x")
+    dashboard = private["Deployment/dashboard"]
+    assert "Service/dashboard" not in private
+    assert (options(dashboard)["run"], options(dashboard)["dashboard_host"]) == ("demo", "127.0.0.1")
+    assert list(variables(dashboard)) == ["REDISCLI_AUTH", "DILOCO_REDIS"]
+    assert variables(dashboard)["DILOCO_REDIS"] == variables(private["Deployment/syncer"])["DILOCO_REDIS"]
+
+    public = render("dashboard.tokenSecret=mine", "dashboard.hosts={runs.example.org}")
+    dashboard = public["Deployment/dashboard"]
+    assert public["Service/dashboard"]["spec"]["ports"][0]["port"] == options(dashboard)["dashboard_port"]
+    assert "runs.example.org" in options(dashboard)["allow_host"]
+    assert variables(dashboard)["DILOCO_DASHBOARD_TOKEN"]["valueFrom"]["secretKeyRef"]["name"] == "mine"
+
+    external = render(values='{redis: {url: "redis://:$(P)@cache"}, syncer: {env: [{name: P, value: x}]}}')
+    assert "P" in variables(external["Deployment/dashboard"])
+    assert "Deployment/dashboard" not in render("dashboard.enabled=false")

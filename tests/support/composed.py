@@ -25,7 +25,7 @@ SMALL = {
 }
 FRAGMENTS = 6
 FOR_EVER = "10000000"
-BUILT = ("keys", "broker", "syncer", "learner", "evaluator")
+BUILT = ("keys", "broker", "syncer", "learner", "evaluator", "dashboard")
 IMAGES = "diloco-tests"
 """The project whose images are built once and serve all others."""
 START_SECONDS = 240.0
@@ -63,10 +63,10 @@ class Project:
     def __init__(self, *, small: bool = True, files: Sequence[str] = (FILE,), **variables: str) -> None:
         """`variables` as in `steps="48"`: DILOCO_STEPS."""
         self.name = f"diloco-test-{secrets.token_hex(3)}"
-        self.port = free_port()
+        self.port, self.dashboard_port = free_port(), free_port()
         self.files = list(files)
         given = {f"DILOCO_{name.upper()}": value for name, value in variables.items()}
-        ports = {"DILOCO_PORT": str(self.port)}
+        ports = {"DILOCO_PORT": str(self.port), "DILOCO_DASHBOARD_PORT": str(self.dashboard_port)}
         clean = {name: value for name, value in os.environ.items() if not name.startswith(("DILOCO_", "COMPOSE_"))}
         self.environment = clean | (SMALL if small else {}) | ports | given | {"COMPOSE_PROJECT_NAME": self.name}
         self._attached: list[subprocess.Popen[bytes]] = []

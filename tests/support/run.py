@@ -131,6 +131,8 @@ class Run(Process):
         resumes: bool = False,
         environment: Mapping[str, str | None] | None = None,
         display_is_closed: bool = False,
+        dashboard: bool = False,
+        around: Sequence[str] = (),
     ) -> None:
         """`resumes`: continues the run in `place` with its own settings."""
         self.run = run
@@ -145,11 +147,13 @@ class Run(Process):
             "up",
             *begun,
             "--json",
+            "--dashboard" if dashboard else "--no-dashboard",
             *watch,
             *local,
             *("--broker-port", str(free_port())),
             *arguments,
             environment=environment,
+            around=around,
             display_is_closed=display_is_closed,
         )
 

@@ -189,6 +189,7 @@ def shown(tmp_path: Path) -> Iterator[Any]:
         registry.publish_run(**vars(run_figures(rounds, RunMetrics(10, 1.0), "running", 0.0)))
         teller.publish_learner(Member(name="learner-1", incarnation=3, joined_at=0.0, heard_at=0.0), rounds, 1.0)
         teller.event("joined", learner="learner-1")
+        registry.append_history("{}", 1.0)
         registry.write_epoch(1)
         registry.close()
         wait_for(lambda: client.exists("dd:run:events"), "the run is shown")

@@ -50,7 +50,7 @@ def check_shown(place: Path, process: Process) -> None:
     assert "200 bytes written by the model" in shown
     assert "metrics.csv" in shown
     folder = place / "runs" / "it"
-    assert (folder / "loss.png").read_bytes()[1:4] == b"PNG"
+    assert '"state":"finished"' in (folder / "report.html").read_text()
     assert (folder / "metrics.csv").read_text().count("\n") > 1
 
 
@@ -62,7 +62,7 @@ def test_an_evaluator_that_starts_again_after_the_end_shows_it_again_and_ends_we
     finished: tuple[Path, Process],
 ) -> None:
     place, _ = finished
-    for name in ("loss.png", "metrics.csv"):
+    for name in ("report.html", "metrics.csv"):
         (place / "runs" / "it" / name).unlink()
     evaluations = (place / "runs" / "it" / "evaluations.jsonl").read_text()
     with evaluator(place, "tcp://127.0.0.1:1", "--report", "--join-timeout", "1") as again:

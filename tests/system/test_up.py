@@ -106,7 +106,7 @@ def test_a_run_that_was_over_before_its_evaluator_started_is_evaluated_all_the_s
 def test_a_run_leaves_its_results_in_its_folder_and_no_process(finished: Run) -> None:
     folder = finished.folder
     left = {path.name for path in folder.path.iterdir()}
-    expected = {"settings.json", "summary.json", "model.safetensors", "metrics.csv", "loss.png", "evaluations.jsonl"}
+    expected = {"settings.json", "summary.json", "model.safetensors", "metrics.csv", "report.html", "evaluations.jsonl"}
     assert expected <= left
     assert any((folder.path / "global").glob("checkpoint-*"))
     for name in ("up", "broker", "syncer", "evaluator", "learner-1", "learner-2"):
@@ -129,7 +129,7 @@ def test_a_finished_run_can_be_inspected(
     assert {name: status[name] for name in KEYS} == finished.figures
     assert status["state"] == "finished"
     assert "validation loss" in output_of("status", "it")
-    assert "loss.png" in output_of("report", "it")
+    assert "report.html" in output_of("report", "it")
     assert output_of("sample", "it", "--prompt", "import ", "--bytes", "20").startswith("import ")
     assert output_of("export", "it", "--to", "copy.safetensors").strip() == "copy.safetensors"
     model = finished.folder.path / "model.safetensors"

@@ -80,6 +80,17 @@ secret:
   items: [{key: {{ last . }}.key, path: key}]
 {{- end }}
 
+{{/* The environment variables with which a container reaches the run's Redis. */}}
+{{- define "diloco.redisVariables" -}}
+{{- if .Values.keys.enabled -}}
+- name: REDISCLI_AUTH
+  valueFrom: {secretKeyRef: {name: {{ include "diloco.secret" . }}, key: redis-password, optional: true}}
+{{ end -}}
+{{- $login := ternary ":$(REDISCLI_AUTH)@" "" .Values.keys.enabled -}}
+- name: DILOCO_REDIS
+  value: {{ .Values.redis.url | default (printf "redis://%s%s-redis:6379/0" $login .Release.Name) | quote }}
+{{- end }}
+
 {{/* A string or number as an argument. toString would turn 1000000 into 1e+06. */}}
 {{- define "diloco.word" -}}
 {{ kindIs "string" . | ternary . (toJson .) }}

@@ -68,16 +68,12 @@ spec:
             {{- end }}
             {{- if .Values.keys.enabled }}
             - {name: DILOCO_KEY, value: /keys/key}
-            - name: REDISCLI_AUTH
-              valueFrom: {secretKeyRef: {name: {{ include "diloco.secret" . }}, key: redis-password, optional: true}}
             {{- end }}
             - name: DILOCO_BROKER
               value: {{ include "diloco.address" . }}
             - name: DILOCO_STORAGE
               value: {{ .Values.storage.url | default (print "/storage/" (include "diloco.run" .)) | quote }}
-            - name: DILOCO_REDIS
-              {{- $login := ternary ":$(REDISCLI_AUTH)@" "" .Values.keys.enabled }}
-              value: {{ .Values.redis.url | default (printf "redis://%s%s-redis:6379/0" $login .Release.Name) | quote }}
+            {{- include "diloco.redisVariables" . | nindent 12 }}
           resources: {{ toJson $syncer.resources }}
           # No liveness probe: a syncer is also silent while it recovers a large model, or while the broker is down.
           readinessProbe: {{- include "diloco.runProbe" . | nindent 12 }}

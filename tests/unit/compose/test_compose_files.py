@@ -28,7 +28,7 @@ def requirements(name: str) -> set[str]:
 def declared() -> set[str]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     extras = project["optional-dependencies"]
-    return {*project["dependencies"], *extras["fast"], *extras["storage"]}
+    return {*project["dependencies"], *extras["dashboard"], *extras["fast"], *extras["storage"]}
 
 
 def test_images_get_the_versions_that_the_package_asks_for() -> None:
@@ -74,7 +74,8 @@ def test_nothing_has_a_name_or_a_place_that_a_second_project_would_want_too() ->
         assert "container_name" not in text
         assert not re.search(r"^ +(image|name): (?!redis:)", text, re.MULTILINE), path.name
     ports = re.findall(r"ports: (.*)", (COMPOSE / "compose.yaml").read_text("utf-8"))
-    assert ports == ['["${DILOCO_PORT:-5550}:5550"]']
+    dashboard = "${DILOCO_DASHBOARD_PORT:-8550}"
+    assert ports == ['["${DILOCO_PORT:-5550}:5550"]', f'["127.0.0.1:{dashboard}:{dashboard}"]']
 
 
 def test_an_image_is_made_of_the_package_alone() -> None:

@@ -56,6 +56,18 @@ def test_goodput_counts_only_the_learners_that_were_asked_for() -> None:
     assert told["faults"] == 1
 
 
+def test_a_learner_that_joined_on_its_own_counts_for_goodput_only_while_it_was_there() -> None:
+    brief = learner("brief", inner_seconds=9.0, since_first_step_seconds=10.0)
+    assert status({"seconds": 100.0}, learners=[learner("a"), brief]).results()["goodput"] == 0.9
+
+
+def test_a_learner_that_is_down_is_an_alert_for_a_while_or_for_good_if_up_started_it() -> None:
+    rows = [learner(name, state="lost") for name in ("own", "recent", "spot")]
+    silent = {"own": 5000.0, "recent": 42.0, "spot": 5000.0}
+    (alert,) = status(learners=rows, silent_seconds=silent, requested=["own"]).alerts
+    assert alert.message.startswith("no heartbeat from own, recent for 42 s")
+
+
 def test_the_stall_share_is_of_each_learner_and_of_all() -> None:
     told = status(learners=[learner("a"), learner("b", session_seconds=3.0)]).results()
     unmeasured = dict.fromkeys(("merged_share", "rtt_ms", "uplink_mbit"))
@@ -384,6 +396,17 @@ def test_values_that_no_syncer_refreshes_are_marked_as_outdated(tmp_path: Path) 
             assert (now.figures.state, now.trouble) == ("finished", "")
     finally:
         store.stop()
+
+
+def test_a_single_reading_has_the_current_pace_and_not_the_average_of_the_run(tmp_path: Path) -> None:
+    with EmbeddedRedis(tmp_path) as store, redis.Redis.from_url(store.url) as client:
+        run = {"step": 100, "steps_total": 200, "seconds": 1000, "tokens_reported": 5000, "typical_step_seconds": 2}
+        client.hset("dd:it:run", mapping={"state": "running", **run})  # type: ignore[dict-item]
+        row = {"local_step": 100, "tokens_reported": 5000, "step_seconds": 2}
+        client.hset("dd:it:learner:a", mapping={"state": "live", **row})  # type: ignore[dict-item]
+        client.zadd("dd:it:learners", {"a": time.time()})
+        now = find_source("it", store.url).read()
+    assert (now.tokens_per_second, now.seconds_left) == (25, 200)
 
 
 def test_the_step_of_a_run_with_storage_is_read_from_a_folder_and_otherwise_unknown(folder: RunFolder) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.net.messages import Beat, Keyframe, Message, Update
+from decoupled_diloco.common.run.metrics import LOST_CAUSES
 from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
 from decoupled_diloco.simulator.virtual_run import RunOutcome, VirtualRun, counting_run, in_cluster
 from decoupled_diloco.syncer.protocol import write_ahead
@@ -72,3 +73,15 @@ def test_the_log_is_bounded_without_periodic_checkpoints(monkeypatch: pytest.Mon
     run.on_progress = lambda _: lengths.append(len(run.storage.entries) if run.storage else 0)
     run.run()
     assert 10 <= max(lengths) <= 21
+
+
+def lost_by_cause(outcome: RunOutcome) -> dict[str, int]:
+    lost = {cause: getattr(outcome.figures, f"tokens_lost_{cause}") for cause in LOST_CAUSES}
+    assert sum(lost.values()) == outcome.figures.tokens_lost
+    return lost
+
+
+def test_lost_tokens_keep_their_cause_across_a_restart_of_the_syncer() -> None:
+    lost = lost_by_cause(cluster(machines="3:up_mbit=0.1", kill_seconds=20.05, outage_seconds=1).run())
+    assert lost["late"] > 3 * H > lost["outage"]
+    assert lost["down"] == lost["rejected"] == 0

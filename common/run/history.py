@@ -1,0 +1,158 @@
+"""A run's history: the records from which the dashboard and the report draw their charts.
+
+The syncer appends each record to history.jsonl and to Redis. A record is a JSON object with `at` (Unix seconds,
+unique), `seconds` (run time), and one of these values of `kind`:
+
+    sample    the `SAMPLED` metrics, the mean losses and the peak delta norm since the last sample, new logged metrics
+    state     `learner` has changed to `state`, one of `Activity`
+    event     `event` is one of `EVENTS`, with its fields
+
+The interval between samples grows with the run time, so a week takes about 2,500 samples, however often it merges.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from .metrics import LearnerFigures, RunFigures
+
+Record = dict[str, Any]
+
+SAMPLED = ("step", "merges", "tokens_reported", "tokens_merged", "tokens_lost", "bytes_up", "bytes_down")
+EVENTS = frozenset(
+    {
+        "syncer_started",
+        "syncer_stopped",
+        "finished",
+        "ended_early",
+        "blocked",
+        "unblocked",
+        "work_lost",
+        "duplicate_batches",
+        "zero_deltas",
+        "data_differs",
+        "refused",
+        "reset",
+        "merge_failed",
+        "log_failed",
+        "log_recovered",
+        "checkpoint_failed",
+        "checkpoint_recovered",
+        "checkpoint_damaged",
+        "export_failed",
+    }
+)
+"""The syncer's events that belong on a timeline."""
+MIN_SAMPLE_SECONDS = 0.9
+"""Just below the interval of the heartbeats, at which the syncer publishes its status."""
+RESOLUTION = 300
+"""The interval between two samples is the run time divided by this."""
+MAX_BETWEEN_SAMPLES = 256
+"""Limit of the other records between two samples, since learners can cause them at any rate."""
+MAX_LOSSES = 64
+"""Number of learners whose own loss a sample contains."""
+RECONNECT_SECONDS = 5.0
+"""A restarted syncer lists all learners as down until they reconnect, which is not a fault of theirs."""
+_TEXT_CHARACTERS = 600
+
+
+class HistoryRecorder:
+    """Turns a syncer's status updates and events into records. Does no I/O."""
+
+    def __init__(self) -> None:
+        self._events: deque[Record] = deque(maxlen=MAX_BETWEEN_SAMPLES)
+        self._states: dict[str, str] = {}
+        self._losses: defaultdict[str, list[float]] = defaultdict(lambda: [0.0, 0])
+        """Sum and number of each learner's losses since the last sample."""
+        self._norms: dict[int, float] = {}
+        self._peak_norm: float | None = None
+        self._logged_steps: dict[str, int] = {}
+        self._run_state = ""
+        self._allowance = MAX_BETWEEN_SAMPLES
+        self._first_at: float | None = None
+        self._sampled_at = -math.inf
+        self._last_at = 0.0
+
+    def event(self, kind: str, fields: Mapping[str, Any]) -> None:
+        """Keep an event for the next update, if it is one of `EVENTS`."""
+        if kind in EVENTS:
+            plain = {name: value for name, value in fields.items() if isinstance(value, int)}
+            texts = {name: value[:_TEXT_CHARACTERS] for name, value in fields.items() if isinstance(value, str)}
+            self._events.append(plain | texts | {"kind": "event", "event": kind})
+
+    def merged(self, fragment: int, fragments: int, delta_norm: float) -> None:
+        """Track the norm of the whole model's outer gradient, once each of the `fragments` has been merged."""
+        self._norms[fragment] = delta_norm
+        if len(self._norms) == fragments:
+            self._peak_norm = max(self._peak_norm or 0.0, math.hypot(*self._norms.values()))
+
+    def update(self, at: float, run: RunFigures, learners: Sequence[LearnerFigures]) -> list[Record]:
+        """Return the records that are due at Unix time `at`."""
+        self._first_at = at if self._first_at is None else self._first_at
+        records = [self._events.popleft() for _ in range(min(self._allowance, len(self._events)))]
+        self._states = {row.name: self._states.get(row.name, "") for row in learners}
+        for row in learners:
+            state = row.activity
+            is_reconnecting = state == "down" and at - self._first_at < RECONNECT_SECONDS
+            if state != self._states[row.name] and not is_reconnecting and len(records) < self._allowance:
+                self._states[row.name] = state
+                records.append({"kind": "state", "learner": row.name, "state": state})
+            if row.state == "live" and row.loss is not None:
+                self._losses[row.name][0] += row.loss
+                self._losses[row.name][1] += 1
+        self._allowance -= len(records)
+        if sample := self._sample(at, run, learners):
+            records.append(sample)
+        for record in records:
+            self._last_at = round(max(at, self._last_at + 0.001), 3)
+            record.update(at=self._last_at, seconds=run.seconds or 0.0)
+        return records
+
+    def _sample(self, at: float, run: RunFigures, learners: Sequence[LearnerFigures]) -> Record | None:
+        is_over = run.state in ("finished", "stopped")
+        interval = (
+            0.0 if is_over else max(MIN_SAMPLE_SECONDS, (run.seconds or at - (self._first_at or at)) / RESOLUTION)
+        )
+        if run.state == self._run_state and abs(at - self._sampled_at) < interval:
+            return None
+        logged = self._new_logged_values(learners)
+        if run.state == self._run_state and is_over and not logged:  # a finished run may be served for days
+            return None
+        losses = {name: total / count for name, (total, count) in sorted(self._losses.items())}
+        sample = {
+            "kind": "sample",
+            "state": run.state,
+            **{name: getattr(run, name) or 0 for name in SAMPLED},
+            "delta_norm": _short(self._peak_norm),
+            "loss": _short(sum(losses.values()) / len(losses)) if losses else None,
+            "losses": {name: _short(loss) for name, loss in list(losses.items())[:MAX_LOSSES]},
+            "logged": logged,
+        }
+        self._losses.clear()
+        self._run_state, self._sampled_at, self._peak_norm, self._allowance = run.state, at, None, MAX_BETWEEN_SAMPLES
+        return sample
+
+    def _new_logged_values(self, learners: Sequence[LearnerFigures]) -> dict[str, list[float | None]]:
+        new = {}
+        for name, (step, value) in newest_logged(learners).items():
+            if step != self._logged_steps.get(name):
+                self._logged_steps[name] = step
+                new[name] = [step, _short(value)]
+        return new
+
+
+def newest_logged(learners: Sequence[LearnerFigures]) -> dict[str, tuple[int, float | None]]:
+    """Return the step and the value of each logged metric, from the learner that logged it last."""
+    newest: dict[str, tuple[int, float | None]] = {}
+    for row in learners:
+        for name, logged in row.logged.items():
+            if name not in newest or logged.step > newest[name][0]:
+                newest[name] = logged
+    return newest
+
+
+def _short(value: float | None) -> float | None:
+    return float(f"{value:.5g}") if value is not None and abs(value) < 1e300 else None

@@ -1,0 +1,657 @@
+// Draws the view that view.py builds. All text goes through DOM text nodes, never through innerHTML.
+"use strict";
+(() => {
+  const POLL_MS = 2000;
+  const SHOWN_LEARNERS = 12;
+  const SHOWN_ALERTS = 4;
+  // In the order in which learners are listed: those that need attention first.
+  const ACTIVITIES = {
+    losing: { label: "Losing work", tone: "warning", fill: "amber" },
+    down: { label: "Down", tone: "critical", fill: "red" },
+    stalled: { label: "Stalled", tone: "warning", fill: "faint" },
+    joining: { label: "Joining", tone: "neutral", fill: "idle" },
+    training: { label: "Training", tone: "neutral", fill: "soft" },
+    left: { label: "Left", tone: "neutral" },
+  };
+  const STATES = {
+    starting: ["Starting", "neutral"],
+    waiting: ["Waiting for learners", "neutral"],
+    seeding: ["Receiving the model", "info"],
+    running: ["Running", "ok"],
+    draining: ["Finishing", "ok"],
+    finished: ["Finished", "info"],
+    stopping: ["Stopping", "neutral"],
+    stopped: ["Stopped", "neutral"],
+    unknown: ["No signal", "critical"],
+  };
+  const CAUSES = {
+    late: ["Late deltas", "Use a faster link or a larger `--sync-every`."],
+    down: ["Learner down or stalled", "Stop learners with SIGTERM, so that they upload their work first."],
+    left: ["Unmerged at exit", "Give learners more notice, or use a smaller `--sync-every`."],
+    rejected: ["Invalid deltas", "Check the learner's loss and learning rate."],
+    outage: ["Hub outage", "Check the syncer's storage and the broker, or add a spare syncer."],
+  };
+  const EVENTS = {
+    syncer_started: ["Syncer started"],
+    syncer_restarted: ["Syncer restarted", "warning"],
+    syncer_stopped: ["Syncer stopped"],
+    finished: ["Run finished", "ok"],
+    ended_early: ["Run ended early"],
+    blocked: ["Merging stopped", "critical"],
+    unblocked: ["Merging resumed", "ok"],
+    joined: ["joined"],
+    returned: ["rejoined"],
+    left: ["left"],
+    down: ["went down", "critical"],
+    work_lost: ["is losing work", "warning"],
+    duplicate_batches: ["repeats another learner's batches", "warning"],
+    zero_deltas: ["sends empty deltas", "warning"],
+    data_differs: ["has different data"],
+    refused: ["was refused", "warning"],
+    reset: ["was reset", "warning"],
+    merge_failed: ["Merge failed", "critical"],
+    log_failed: ["Storage failed", "critical"],
+    log_recovered: ["Storage recovered", "ok"],
+    checkpoint_failed: ["Checkpoint failed", "critical"],
+    checkpoint_recovered: ["Checkpoints recovered", "ok"],
+    checkpoint_damaged: ["Checkpoint damaged", "critical"],
+    export_failed: ["Export failed", "critical"],
+  };
+
+  const embedded = JSON.parse(document.getElementById("view").textContent);
+  const ui = { axis: "step", logScale: false, allLearners: false, offline: "" };
+  const charts = new Map();
+  let view, drawnInputs;
+
+  // --- formatting ----------------------------------------------------------------------------------------------------
+  const own = (table, key) => (Object.hasOwn(table, key) ? table[key] : undefined);
+  const orDash = (format) => (value) => (value == null ? "–" : format(value));
+  const numberFormat = (options) => orDash(new Intl.NumberFormat("en", options).format);
+  const whole = numberFormat({ maximumFractionDigits: 0 });
+  const compact = numberFormat({ notation: "compact", maximumSignificantDigits: 3 });
+  const significant = (digits) =>
+    orDash((x) => (x && (Math.abs(x) < 1e-3 || Math.abs(x) >= 1e5) ? x.toExponential(1) : `${+x.toPrecision(digits)}`));
+  const precise = orDash((x) => (Math.abs(x) >= 0.1 && Math.abs(x) < 100 ? x.toFixed(3) : significant(4)(x)));
+  const percent = orDash((x) => {
+    const rounded = (100 * x).toFixed(x > 0 && x < 1 && (x < 0.1 || x > 0.99) ? 1 : 0);
+    return x > 0 && x < 0.0005 ? "<0.1%" : x < 1 && +rounded === 100 ? ">99.9%" : `${rounded}%`;
+  });
+  const bytes = orDash((count) => {
+    const power = Math.min(5, Math.max(0, Math.floor(Math.log10(count || 1) / 3)));
+    return `${+(count / 1000 ** power).toPrecision(3)} ${["B", "kB", "MB", "GB", "TB", "PB"][power]}`;
+  });
+  const scaled = (unit, thousand) => orDash((x) => (x >= 995 ? `${significant(2)(x / 1000)} ${thousand}` : `${significant(2)(x)} ${unit}`));
+  const duration = orDash((seconds) => {
+    const s = Math.max(0, Math.round(seconds));
+    const parts = [[s / 86400, "d"], [(s / 3600) % 24, "h"], [(s / 60) % 60, "m"], [s % 60, "s"]];
+    const first = parts.findIndex(([count]) => count >= 1);
+    const shown = parts.slice(first, first + 2).filter(([count]) => count >= 1);
+    return first < 0 ? "0s" : shown.map(([count, unit]) => Math.floor(count) + unit).join(" ");
+  });
+  const dateFormat = new Intl.DateTimeFormat("en", {
+    month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23",
+  });
+  const date = (at) => (Math.abs(at) < 8e12 ? dateFormat.format(at * 1000) : "–");
+  const AXES = {
+    step: { tick: compact, label: (x) => `Step ${whole(x)}` },
+    tokens_reported: { tick: compact, label: (x) => `${compact(x)} tokens` },
+    seconds: { tick: duration, label: duration },
+  };
+  const TIME_STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800]
+    .concat([1, 2, 3, 6, 12, 24, 48, 168, 336, 720, 2400, 8760].map((hours) => hours * 3600));
+  const COUNT_STEPS = [...Array(19).keys()].flatMap((power) => [1, 2, 5].map((digit) => digit * 10 ** power));
+
+  // --- DOM -----------------------------------------------------------------------------------------------------------
+  const $ = (id) => document.getElementById(id);
+  const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
+
+  function el(spec, properties, ...children) {
+    const [tag, ...classes] = spec.split(".");
+    const node = document.createElement(tag || "div");
+    if (classes.length) node.className = classes.join(" ");
+    const { fill, style, ...attributes } = properties ?? {};
+    if (fill) node.style.setProperty("--fill", `var(--${fill})`);
+    Object.assign(node.style, style);
+    for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
+    node.append(...children.flat().filter((child) => child));
+    return node;
+  }
+
+  // Leaves unchanged children in place, so that a selection or a tooltip survives an update.
+  function show(id, ...children) {
+    const parent = $(id);
+    const fresh = children.flat().filter((child) => child);
+    fresh.forEach((child, i) => {
+      const old = parent.children[i];
+      if (!old) parent.append(child);
+      else if (!old.isEqualNode(child)) old.replaceWith(child);
+    });
+    while (parent.children.length > fresh.length) parent.lastChild.remove();
+  }
+
+  const key = (fill, label) => el("span.key", { fill }, label);
+  const pair = (label, value) => el(".pair", null, label, el("span", null, value));
+  const meter = (parts) =>
+    el(".meter", null, parts.map(([fill, share]) => share > 0 && el("i", { fill, style: { width: `${100 * share}%` } })));
+  const withCode = (text) =>
+    text.split(/(`[^`]+`|--[a-z][a-z-]+(?: \d+)?)/).map((part, i) => (i % 2 ? el("code", null, part.replaceAll("`", "")) : part));
+
+  // Messages are written for a terminal. A first word that may be a learner's name keeps its case.
+  function sentence(text) {
+    const isName = view.learners.some((row) => text.startsWith(row.name));
+    return withCode((isName ? text : text.charAt(0).toUpperCase() + text.slice(1)) + (/[.?]$/.test(text) ? "" : "."));
+  }
+
+  // --- derived values ------------------------------------------------------------------------------------------------
+  const isOver = () => ["finished", "stopped"].includes(view.run.state);
+  const isStale = () => !isOver() && (view.run.state === "unknown" || !view.is_live || ui.offline);
+  const known = (points) => points.filter(([, y]) => y != null);
+  const column = (values) => view.history.step.map((step, i) => [step, values[i]]);
+
+  function loggedCurves() {
+    const curves = new Map(Object.entries(view.history.logged));
+    for (const [name, point] of Object.entries(view.logged)) {
+      const points = curves.get(name) ?? [];
+      if (!(points.at(-1)?.[0] >= point[0])) curves.set(name, [...points, point]);
+    }
+    return curves;
+  }
+
+  // The global model's loss comes from the evaluator, or else from session.log().
+  function globalLoss() {
+    if (view.history.validation.length) return { name: "Validation", points: view.history.validation };
+    const curves = loggedCurves();
+    const name = [...curves.keys()].find((each) => /^(eval|val|valid|validation|test)[_/.-]loss$/i.test(each));
+    return name && { name, points: curves.get(name) };
+  }
+
+  // Evaluations are dated by step. The samples around that step give its tokens and its time.
+  function onAxis(points) {
+    const steps = [0, ...view.history.step, view.run.step ?? 0];
+    const values = [0, ...view.history[ui.axis], view.run[ui.axis] ?? 0];
+    return points.map(([step, y]) => {
+      const i = steps.findIndex((each) => each >= step);
+      if (ui.axis === "step" || i === 0) return [step, y];
+      if (i < 0) return [Math.max(...values), y];
+      return [values[i - 1] + ((values[i] - values[i - 1]) * (step - steps[i - 1])) / (steps[i] - steps[i - 1]), y];
+    });
+  }
+  const sampled = (values) => view.history[ui.axis].map((x, i) => [x, values[i]]);
+
+  function lostShare() {
+    const settled = view.run.tokens_merged + view.run.tokens_lost;
+    return settled ? view.run.tokens_lost / settled : null;
+  }
+
+  const lostByCause = () =>
+    Object.entries(CAUSES)
+      .map(([cause, [label, remedy]]) => ({ label, remedy, tokens: view.run[`tokens_lost_${cause}`] }))
+      .filter(({ tokens }) => tokens > 0)
+      .sort((a, b) => b.tokens - a.tokens);
+
+  function trafficRatio() {
+    const sent = view.run.bytes_up + view.run.bytes_down;
+    const ratio = sent && view.run.bytes_f32_allreduce / sent;
+    if (!ratio) return "";
+    const times = (x) => (x < 10 ? x.toFixed(1) : whole(x));
+    return ratio >= 1 ? `${times(ratio)}× less traffic than data-parallel` : `${times(1 / ratio)}× more traffic than data-parallel`;
+  }
+
+  const checkpointAge = () => (view.run.saved_at ? `${duration(view.now - view.run.saved_at)} ago` : "none yet");
+
+  // --- the four questions --------------------------------------------------------------------------------------------
+  // Each answer is [tone, value, unit, explanation].
+  function isLearning() {
+    const evaluated = globalLoss();
+    const training = column(view.history.loss);
+    const useEvaluated = evaluated && (evaluated.points.length > 1 || !known(training).length);
+    const points = useEvaluated ? evaluated.points : training;
+    const unit = useEvaluated ? evaluated.name.replace("Validation", "validation loss") : "training loss";
+    const losses = known(points).map(([, y]) => y);
+    if (useEvaluated && points.at(-1)[1] == null) return ["critical", "NaN", unit, "The last evaluation is not finite"];
+    if (!losses.length) return ["neutral", "–", "", "No loss reported yet"];
+    const [first, last] = [losses[0], losses.at(-1)];
+    if (losses.length === 1) return ["neutral", precise(last), unit, "First measurement"];
+    // The training loss is noisy, so the verdict uses its moving average.
+    const span = useEvaluated ? 1 : Math.ceil(losses.length / 5);
+    const trend = losses.slice(span - 1).map((_, i) => losses.slice(i, i + span).reduce((a, b) => a + b) / span);
+    const best = Math.min(...trend);
+    if (trend.at(-1) - best > 0.25 * Math.max(first - best, 0.2 * Math.abs(best)) && last > best) {
+      return ["warning", precise(last), unit, `Up from a low of ${precise(best)}`];
+    }
+    return last < first && trend.at(-1) < first
+      ? ["ok", precise(last), unit, `Down from ${precise(first)}`]
+      : ["neutral", precise(last), unit, `Started at ${precise(first)}`];
+  }
+
+  function isContributing() {
+    const having = (activity) => view.learners.filter((row) => row.activity === activity);
+    const describe = (rows, what) =>
+      rows.length > 0 && (rows.length === 1 ? `${rows[0].name} ${what}` : `${rows.length} ${what}`);
+    if (!view.learners.length) return ["neutral", "–", "", isOver() ? "No summary of the learners" : "No learner has joined yet"];
+    if (isOver()) {
+      const poor = view.learners.filter((row) => !(row.merged_share >= 0.5));
+      const count = `${view.learners.length - poor.length} of ${view.learners.length}`;
+      const explanation = describe(poor, "lost most work") || describe(having("down"), "went down");
+      return [poor.length ? "warning" : "ok", count, "contributed", explanation || "All had most of their work merged"];
+    }
+    const problems = ["down", "losing", "stalled"].map((each) => describe(having(each), ACTIVITIES[each].label.toLowerCase()));
+    const notes = [...problems, describe(having("joining"), "joining")].filter((note) => note);
+    const training = having("training").length;
+    const tone = problems.some((note) => note) ? (training ? "warning" : "critical") : training ? "ok" : "neutral";
+    const present = view.learners.length - having("left").length;
+    const fine = training ? `${percent(view.run.merge_participation)} take part in an average merge` : "All learners have left";
+    return [tone, `${training} of ${present}`, "contributing", notes.join(", ") || fine];
+  }
+
+  function isWorkLost() {
+    const share = lostShare();
+    if (share == null) return ["neutral", "–", "", "Nothing merged yet"];
+    const [cause] = lostByCause();
+    const isLosing = view.alerts.some((alert) => alert.kind === "work_lost");
+    const explanation = cause ? `Main cause: ${cause.label.toLowerCase()}` : share ? "Cause unknown" : "All finished work is in the model";
+    return [share >= 0.1 || isLosing ? "warning" : "ok", percent(share), "of tokens lost", explanation];
+  }
+
+  function isSafe() {
+    const run = view.run;
+    const storage = view.alerts.find((alert) => alert.kind === "storage");
+    const checkpoint = `Last checkpoint: ${checkpointAge()}`;
+    if (storage) return ["critical", storage.title.includes("disk is full") ? "Disk full" : "Not saving", "", checkpoint];
+    if (run.state === "unknown") return ["critical", "No syncer", "", checkpoint];
+    if (run.state === "finished") return ["ok", "Saved", "final model", trafficRatio() || `After step ${whole(run.step)}`];
+    if (run.state === "stopped") return ["neutral", "Stopped", `at step ${whole(run.step)}`, checkpoint];
+    if (run.blocked) return ["critical", "Blocked", `for ${duration(run.blocked_seconds)}`, checkpoint];
+    if (!run.durable_version) return ["neutral", "–", "", run.saved_at ? checkpoint : "Nothing to save yet"];
+    return ["ok", "Saved", `through step ${whole(run.step)}`, run.saved_at ? checkpoint : "Every merge is logged to storage"];
+  }
+
+  function drawAnswers() {
+    const questions = [
+      ["loss", "Is the model learning?", isLearning],
+      ["learners", "Is every machine contributing?", isContributing],
+      ["work", "Is work being lost?", isWorkLost],
+      ["safety", "Is the run safe?", isSafe],
+    ];
+    show("answers", questions.map(([target, question, answer]) => {
+      const [tone, value, unit, explanation] = answer();
+      const shownTone = tone === "ok" && isStale() ? "neutral" : tone; // old values must not look reassuring
+      return el(`a.answer.${shownTone}`, { href: `#${target}`, id: `answer-${target}` },
+        el("h2", null, question, el("span.icon", { role: "img", "aria-label": shownTone })),
+        el("p.value", null, el("b", null, value), unit),
+        el("p.note", null, explanation));
+    }));
+  }
+
+  // --- header and alerts ---------------------------------------------------------------------------------------------
+  function drawHeader() {
+    const run = view.run;
+    let [label, tone] = own(STATES, run.state) ?? [run.state, "neutral"];
+    if (run.blocked && run.state !== "unknown") [label, tone] = ["Blocked", "critical"];
+    if (isStale() && tone === "ok") [label, tone] = ["No live data", "warning"];
+    if (ui.offline && !isOver()) [label, tone] = ["Disconnected", "neutral"];
+    const done = run.steps_total ? Math.min(1, run.step / run.steps_total) : 0;
+    document.title = `${run.run} · ${label}`;
+    $("name").textContent = run.run;
+    Object.assign($("state"), { textContent: label, className: `pill ${tone}`, hidden: false });
+    $("position").textContent = run.steps_total ? `Step ${whole(run.step)} of ${whole(run.steps_total)}` : "Not started";
+    const isMoving = !isOver() && !isStale() && !run.blocked;
+    $("pace").textContent = [
+      isMoving && run.tokens_per_second && `${compact(run.tokens_per_second)} tokens/s`,
+      run.seconds && `${duration(run.seconds)} elapsed`,
+      isMoving && run.seconds_left != null && `${duration(run.seconds_left)} left`,
+    ].filter((part) => part).join(" · ");
+    $("progress").setAttribute("aria-valuenow", Math.floor(100 * done));
+    $("progress").firstChild.style.width = `${100 * done}%`;
+    $("footer").textContent = `Decoupled DiLoCo ${view.version} · ${embedded ? "Report from" : "Updated"} ${date(view.now)}`;
+  }
+
+  function drawAlerts() {
+    const levels = ["critical", "warning", "info"];
+    const alerts = [...(view?.alerts ?? [])].sort((a, b) => levels.indexOf(a.level) - levels.indexOf(b.level));
+    if (ui.offline && !(view && isOver())) alerts.unshift({ level: "warning", title: "Not connected", message: ui.offline });
+    const rest = alerts.splice(SHOWN_ALERTS);
+    if (rest.length) alerts.push({ level: rest[0].level, title: `${rest.length} more`, message: rest.map((each) => each.title).join("; ") });
+    show("alerts", alerts.map(({ level, title, message }) =>
+      el(`.alert.${level}`, null, el("span.icon"), el("p", null, el("strong", null, title), view ? sentence(message) : message))));
+  }
+
+  // --- charts --------------------------------------------------------------------------------------------------------
+  // A curve is {label, fill, points, width, faint, dots}. Faint curves appear in the tooltip only near the pointer.
+  function drawChart(box, curves, { empty, logScale = false, fromZero = false, baselines = {} }) {
+    const usable = (y) => y != null && (!logScale || y > 0);
+    const drawn = curves.filter((curve) => curve.points.some(([, y]) => usable(y)));
+    const shape = JSON.stringify([ui.axis, logScale, color("text"), baselines, drawn.map(({ points, ...style }) => style)]);
+    let chart = charts.get(box);
+    if (chart?.shape !== shape) {
+      chart?.plot?.destroy();
+      box.replaceChildren(drawn.length ? "" : el("p.empty", null, withCode(empty)));
+      charts.set(box, (chart = { shape, zoomed: false }));
+    }
+    if (!drawn.length) return;
+    const data = uPlot.join(drawn.map(({ points }) => {
+      const sorted = [...new Map(points)].sort((a, b) => a[0] - b[0]);
+      return [sorted.map(([x]) => x), sorted.map(([, y]) => (usable(y) ? y : null))];
+    }));
+    if (!chart.plot) chart.plot = createPlot(box, chart, drawn, data, { logScale, fromZero, baselines });
+    else if (!chart.zoomed) chart.plot.setData(data);
+  }
+
+  function createPlot(box, chart, curves, data, { logScale, fromZero, baselines }) {
+    const family = getComputedStyle(document.body).fontFamily;
+    const axis = { stroke: color("muted"), font: `11.5px ${family}`, ticks: { show: false } };
+    const tooltip = el(".tooltip", { hidden: "" });
+    const linear = (_, min, max) => (fromZero ? [0, max * 1.1 || 1] : uPlot.rangeNum(min, max, 0.08, true));
+    const plot = new uPlot({
+      width: box.clientWidth,
+      height: box.clientHeight,
+      padding: [8, 14, 0, 0],
+      legend: { show: false },
+      cursor: { y: false, points: { show: false } },
+      scales: {
+        x: { time: false, range: (_, min, max) => (chart.zoomed ? [min, max] : [0, Math.max(1, data[0].at(-1), max)]) },
+        y: logScale ? { distr: 3, range: (_, min, max) => [min / 1.1, max * 1.1] } : { range: linear },
+      },
+      axes: [
+        {
+          ...axis, size: 24, space: 70, grid: { show: false }, incrs: ui.axis === "seconds" ? TIME_STEPS : COUNT_STEPS,
+          values: (_, ticks) => ticks.map(AXES[ui.axis].tick),
+        },
+        {
+          ...axis, size: 46, space: 36, grid: { stroke: color("line"), width: 1 }, filter: (_, ticks) => ticks,
+          values: (_, ticks) => ticks.map(significant(4)), ...(logScale && { splits: logTicks }),
+        },
+      ],
+      series: [{}, ...curves.map((curve) => ({
+        stroke: color(curve.fill),
+        width: curve.width ?? 2,
+        alpha: curve.faint ? Math.max(0.25, 1.2 / Math.sqrt(curves.length)) : 1,
+        points: { show: curve.dots ?? false, size: 6, fill: color(curve.fill) },
+      }))],
+      hooks: {
+        drawAxes: [(u) => drawBaselines(u, baselines, family)],
+        setCursor: [(u) => drawTooltip(u, curves, tooltip)],
+      },
+    }, data, box);
+    plot.over.append(tooltip);
+    // Dragging zooms in and freezes the chart. A double click returns to the live view.
+    plot.over.addEventListener("mousemove", () => (chart.zoomed ||= plot.select.width > 0));
+    plot.over.addEventListener("dblclick", () => ((chart.zoomed = false), drawCharts()));
+    return plot;
+  }
+
+  function logTicks(_plot, _axis, min, max) {
+    return [...new Set([0.05, 0.275, 0.5, 0.725, 0.95].map((at) => +(min * (max / min) ** at).toPrecision(2)))];
+  }
+
+  function drawBaselines(plot, baselines, family) {
+    const { ctx, bbox } = plot;
+    ctx.save();
+    Object.assign(ctx, {
+      strokeStyle: color("idle"), fillStyle: color("muted"), lineWidth: uPlot.pxRatio,
+      font: `${11 * uPlot.pxRatio}px ${family}`, textAlign: "right", textBaseline: "bottom",
+    });
+    ctx.setLineDash([4 * uPlot.pxRatio, 4 * uPlot.pxRatio]);
+    for (const [name, loss] of Object.entries(baselines)) {
+      const y = Math.round(plot.valToPos(loss, "y", true));
+      if (!(y > bbox.top + 8 * uPlot.pxRatio && y < bbox.top + bbox.height)) continue;
+      ctx.stroke(new Path2D(`M${bbox.left} ${y}h${bbox.width}`));
+      ctx.fillText(`${name} baseline`, bbox.left + bbox.width, y - 2 * uPlot.pxRatio);
+    }
+    ctx.restore();
+  }
+
+  function drawTooltip(plot, curves, tooltip) {
+    const { idx, left, top } = plot.cursor;
+    tooltip.hidden = idx == null;
+    if (idx == null) return;
+    const rows = curves.flatMap((curve, i) => {
+      const at = plot.data[i + 1].findLastIndex((y, j) => j <= idx && y !== undefined);
+      const y = plot.data[i + 1][at];
+      return y == null ? [] : [{ curve, y, distance: curve.faint ? Math.abs(plot.valToPos(y, "y") - top) : -1 }];
+    });
+    const nearest = rows.sort((a, b) => a.distance - b.distance).slice(0, 6);
+    tooltip.replaceChildren(
+      el("p.note", null, AXES[ui.axis].label(plot.data[0][idx])),
+      ...nearest.map(({ curve, y }) => pair(key(curve.fill, curve.label), precise(y))));
+    const flipped = left + 12 + tooltip.offsetWidth > plot.over.clientWidth;
+    tooltip.style.left = `${flipped ? Math.max(0, left - 12 - tooltip.offsetWidth) : left + 12}px`;
+  }
+
+  function drawCharts() {
+    const history = view.history;
+    const evaluated = globalLoss();
+    const isSparse = (points) => known(points).length < 40;
+    const learners = Object.entries(history.losses).map(([label, losses]) => (
+      { label, fill: "faint", faint: true, width: 1, points: sampled(losses) }));
+    const main = [
+      { label: "Training (mean)", fill: evaluated ? "second" : "accent", width: evaluated ? 1.5 : 2,
+        points: sampled(history.loss), dots: known(sampled(history.loss)).length === 1 },
+      evaluated && { label: evaluated.name, fill: "accent", width: 2.5, points: onAxis(evaluated.points), dots: isSparse(evaluated.points) },
+    ].filter((curve) => curve && known(curve.points).length);
+    const unit = (curve) => (curve.label === "Validation" ? `Validation (nats/${view.loss_unit})` : curve.label);
+    show("loss-legend", [...main].reverse().map((curve) => key(curve.fill, unit(curve))), learners.length > 1 && key("faint", "Each learner"));
+    drawChart($("loss-chart"), [...(learners.length > 1 ? learners : []), ...main], {
+      logScale: ui.logScale,
+      baselines: history.baselines,
+      empty: view.run.merges ? "No loss was reported. Pass it to `session.step(loss=...)`." : "The loss appears after the first steps.",
+    });
+    const norms = sampled(history.delta_norm);
+    drawChart($("norm-chart"), [{ label: "Delta norm", fill: "accent", width: 1.5, points: known(norms), dots: known(norms).length === 1 }], {
+      fromZero: true, empty: "Appears once every fragment has been merged.",
+    });
+
+    const metrics = [...loggedCurves()].filter(([name]) => name !== evaluated?.name).sort(([a], [b]) => a.localeCompare(b));
+    const cards = new Map([...$("metrics").children].map((card) => [card.dataset.name, card]));
+    for (const [name, points] of metrics) {
+      const card = cards.get(name) ?? $("metrics").appendChild(
+        el(".card", { "data-name": name }, el(".head", null, el("h2", null, name), el("span")), el(".chart")));
+      cards.delete(name);
+      card.firstChild.lastChild.textContent = points.at(-1)[1] == null ? "NaN" : precise(points.at(-1)[1]);
+      drawChart(card.lastChild, [{ label: name, fill: "accent", points: onAxis(points), dots: isSparse(points) }], { empty: "No finite value." });
+    }
+    for (const card of cards.values()) {
+      charts.get(card.lastChild).plot?.destroy();
+      charts.delete(card.lastChild);
+      card.remove();
+    }
+  }
+
+  // --- tokens, traffic, durability -----------------------------------------------------------------------------------
+  function drawWork() {
+    const run = view.run;
+    const total = run.tokens_reported;
+    $("work-total").textContent = total ? `${compact(total)} trained` : "";
+    if (!total) return show("work-body", el("p.empty", null, "No tokens have been trained yet."));
+    const settled = run.tokens_merged + run.tokens_lost;
+    const parts = [["accent", "Merged", run.tokens_merged], ["idle", "Awaiting a merge", total - settled], ["amber", "Lost", run.tokens_lost]];
+    const share = (label, tokens, note) =>
+      el(".share", null, label, el("span", null, compact(tokens)), el("span", null, percent(tokens / total)), note);
+    const causes = lostByCause().map(({ label, remedy, tokens }, i) =>
+      share(key("amber", label), tokens, i < 2 && tokens >= 0.01 * total && el("p.note", null, withCode(remedy))));
+    show("work-body",
+      meter(parts.map(([fill, , tokens]) => [fill, tokens / total])),
+      parts.map(([fill, label, tokens]) => share(key(fill, label), tokens)),
+      el(".causes", null, el("p.note", null, run.tokens_lost ? "Lost tokens by cause" : "No work has been lost."), causes));
+  }
+
+  function drawTraffic() {
+    const { bytes_up: up, bytes_down: down, bytes_f32_allreduce: parallel } = view.run;
+    const sent = up + down;
+    if (!sent) return show("traffic-body", el("p.empty", null, "No traffic yet."));
+    const most = Math.max(sent, parallel);
+    show("traffic-body",
+      pair("This run", bytes(sent)), meter([["accent", sent / most]]),
+      parallel > 0 && [pair("Data-parallel, f32 all-reduce", bytes(parallel)), meter([["idle", parallel / most]])],
+      el("p", null, trafficRatio()),
+      el("p.note", null, `Learners sent ${bytes(up)} and received ${bytes(down)}.`));
+  }
+
+  function drawFacts() {
+    const run = view.run;
+    const facts = [
+      ["Leader", run.leader && !isOver() ? `${run.leader}, epoch ${run.epoch}` : null],
+      ["Last checkpoint", run.saved_at && (embedded ? date(run.saved_at) : checkpointAge())],
+      ["Merges", run.merges != null && whole(run.merges)],
+      ["Sync interval", run.sync_every && `${whole(run.sync_every)} steps${run.sync_choice ? " (auto)" : ""}`],
+      ["Quorum", run.quorum && (run.quorum_state === "met" || isOver() ? whole(run.quorum) : run.quorum_state)],
+      ["Uptime", run.merges && percent(run.uptime)],
+      ["Goodput", run.goodput && percent(run.goodput)],
+      ["Final model", run.state === "finished" && run.model_hash?.slice(0, 16)],
+    ].filter(([, value]) => value);
+    show("facts", facts.length
+      ? facts.map(([label, value]) => el(".pair", null, el("dt", null, label), el("dd", null, value)))
+      : el("p.empty", null, "The syncer has not reported yet."));
+  }
+
+  // --- learners and events -------------------------------------------------------------------------------------------
+  function describeEvent(event) {
+    const name = event.event === "syncer_started" && event.resumed ? "syncer_restarted" : event.event;
+    const [label, tone = "neutral"] = own(EVENTS, name) ?? [name];
+    const detail = `${event.sentence ?? event.error ?? event.reason ?? event.detail ?? ""}`;
+    return { title: event.learner ? `${event.learner} ${label}` : label, tone, detail };
+  }
+
+  // Merges per interval, interpolated between the samples, with the faults of the whole run on top.
+  function mergeLane(end, at) {
+    const seconds = [0, ...view.history.seconds, end];
+    const merges = [0, ...view.history.merges, view.run.merges ?? 0];
+    const total = (time) => {
+      const i = seconds.findIndex((each) => each >= time);
+      if (i <= 0) return i ? merges.at(-1) : 0;
+      return merges[i - 1] + ((merges[i] - merges[i - 1]) * (time - seconds[i - 1])) / (seconds[i] - seconds[i - 1]);
+    };
+    const bars = Math.max(1, Math.min(innerWidth < 620 ? 48 : 80, view.history.seconds.length, merges.at(-1)));
+    const counts = Array.from({ length: bars }, (_, i) => total(((i + 1) * end) / bars) - total((i * end) / bars));
+    const most = Math.max(...counts);
+    const faults = view.history.events
+      .filter((event) => !event.learner)
+      .map((event) => ({ ...describeEvent(event), seconds: event.seconds }))
+      .filter(({ tone }) => tone === "critical" || tone === "warning");
+    return el(".lane.merges", { role: "cell" },
+      counts.map((count, i) => count > 0.01 * most && el("i", {
+        fill: "idle",
+        title: `${significant(3)((60 * count * bars) / end)} merges per minute`,
+        style: { left: `${(100 * i) / bars}%`, width: `calc(${100 / bars}% - 2px)`, height: `${Math.round((100 * count) / most)}%` },
+      })),
+      faults.map(({ title, tone, seconds: time }) =>
+        el("i.fault", { fill: tone === "critical" ? "red" : "amber", title: `${title} at ${duration(time)}`, style: { left: at(time) } })));
+  }
+
+  function drawLearners() {
+    const end = Math.max(view.run.seconds ?? 0, view.history.seconds.at(-1) ?? 0, 1);
+    const at = (seconds) => `${Math.min(100, (100 * seconds) / end).toFixed(1)}%`;
+    const cell = (spec, text, label) => el(`span.${spec}`, { role: "cell", ...(label && { "data-label": label }) }, text);
+    const order = Object.keys(ACTIVITIES);
+    const rank = (row) => (isOver() && row.merged_share < 0.5 ? -1 : order.indexOf(row.activity));
+    const listed = view.learners.length ? view.learners : Object.keys(view.history.states).map((name) => ({ name, activity: "left" }));
+    const learners = [...listed].sort((a, b) => rank(a) - rank(b) || a.name.localeCompare(b.name, "en", { numeric: true }));
+    const hasHosts = new Set(learners.map((row) => row.host)).size > 1;
+    const labels = ["Merged", "Tokens/s", "Loss", "RTT", "Uplink"];
+
+    const rows = (ui.allLearners ? learners : learners.slice(0, SHOWN_LEARNERS)).map((row) => {
+      const changes = own(view.history.states, row.name) ?? [];
+      const periods = changes.map(([from, state], i) => {
+        const [activity, to] = [own(ACTIVITIES, state), changes[i + 1]?.[0] ?? end];
+        return activity?.fill && (to > from || i === changes.length - 1) && el("i", {
+          fill: activity.fill,
+          title: `${activity.label} from ${duration(from)}${changes[i + 1] ? ` to ${duration(to)}` : ""}`,
+          style: { left: at(from), right: at(Math.max(0, end - to)) },
+        });
+      });
+      const { label, tone } = ACTIVITIES[row.activity];
+      const isAway = ["down", "left"].includes(row.activity) && !isOver();
+      const values = [
+        percent(row.merged_share),
+        compact(isAway ? null : row.tokens_per_second),
+        precise(row.loss),
+        scaled("ms", "s")(row.rtt_ms),
+        scaled("Mbit/s", "Gbit/s")(row.uplink_mbit),
+      ];
+      const isLow = row.merged_share != null && row.merged_share < 0.5;
+      return el(".row", { role: "row", "data-learner": row.name },
+        el("span.name", { role: "rowheader", title: [row.name, row.host, row.device].filter((part) => part).join(" · ") },
+          row.name, hasHosts && el("span.note", null, row.host)),
+        cell(`toned.${tone}`, view.run.state === "finished" && row.activity === "left" ? "Done" : label),
+        el(".lane", { role: "cell" }, periods),
+        values.map((value, i) => cell(i === 0 && isLow ? "toned.warning" : "number", value, labels[i])));
+    });
+
+    const tick = TIME_STEPS.find((step) => end / step <= (innerWidth < 1200 ? 4 : 8)) ?? end;
+    const ticks = Array.from({ length: Math.ceil((0.92 * end) / tick) }, (_, i) => el("span", { style: { left: at(i * tick) } }, duration(i * tick)));
+    const header = (text) => el("span", { role: "columnheader" }, text);
+    show("learner-rows", learners.length ? [
+      el(".row.heading", { role: "row" }, header("Name"), header("State"), el(".ticks", { role: "columnheader" }, ticks), labels.map(header)),
+      el(".row", { role: "row" }, cell("note", "Merges"), cell("note", whole(view.run.merges)), mergeLane(end, at)),
+      ...rows,
+    ] : el("p.empty", null, isOver() ? "No learner was recorded." : withCode("No learner has joined yet. Start one with `diloco learner`.")));
+    show("timeline-legend", ["training", "joining", "stalled", "losing", "down"].map((each) => key(ACTIVITIES[each].fill, ACTIVITIES[each].label)));
+    $("more").hidden = learners.length <= SHOWN_LEARNERS;
+    $("more").textContent = ui.allLearners ? "Show fewer" : `Show all ${learners.length} learners`;
+  }
+
+  function drawEvents() {
+    const rows = view.history.events.map((event) => {
+      const { title, tone, detail } = describeEvent(event);
+      return el("li", null, el("time", null, date(event.at)),
+        el("p", null, el(`b.toned.${tone}`, null, title), detail && el("span.note", null, sentence(detail))));
+    });
+    show("event-rows", rows.length ? rows.reverse() : el("li.empty", null, "No events yet."));
+  }
+
+  // --- main ----------------------------------------------------------------------------------------------------------
+  function draw() {
+    document.querySelector("main").hidden = !view;
+    if (!view) return void ($("name").textContent = ui.offline || "Loading…");
+    for (const part of [drawHeader, drawAlerts, drawAnswers, drawWork, drawLearners, drawFacts, drawTraffic]) part();
+    // The history of a long run changes rarely, and is the expensive part to draw.
+    const inputs = JSON.stringify([view.history.revision, view.logged, ui, color("text")]);
+    if (inputs !== drawnInputs) for (const part of [drawEvents, drawCharts]) part();
+    drawnInputs = inputs;
+  }
+
+  async function poll() {
+    if (!document.hidden || !view) {
+      try {
+        const url = `api/view?revision=${view?.history.revision ?? ""}`;
+        const response = await fetch(url, { signal: AbortSignal.timeout(20000) });
+        if (!response.ok) throw new Error(response.status === 401 ? "its token has changed" : `HTTP ${response.status}`);
+        const fresh = await response.json();
+        view = { ...fresh, history: fresh.history ?? view.history };
+        ui.offline = "";
+      } catch (error) {
+        const since = view ? ` These values are from ${date(view.now)}.` : "";
+        ui.offline = `The dashboard server does not answer (${error.message}).${since} Retrying.`;
+      }
+      queueMicrotask(draw); // so that an error in it cannot end the polling
+    }
+    setTimeout(poll, POLL_MS);
+  }
+
+  for (const button of $("axis").children) {
+    button.onclick = () => {
+      ui.axis = button.dataset.axis;
+      for (const other of $("axis").children) other.setAttribute("aria-pressed", other === button);
+      draw();
+    };
+  }
+  $("scale").firstChild.onclick = ({ target }) => {
+    target.setAttribute("aria-pressed", (ui.logScale = !ui.logScale));
+    draw();
+  };
+  $("more").onclick = () => {
+    ui.allLearners = !ui.allLearners;
+    draw();
+  };
+  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);
+  new ResizeObserver(() => {
+    for (const [box, { plot }] of charts) plot?.setSize({ width: box.clientWidth, height: box.clientHeight });
+  }).observe(document.body);
+
+  if (embedded) {
+    view = embedded;
+    draw();
+  } else {
+    poll();
+  }
+})();

@@ -1,0 +1,201 @@
+"""The data that the dashboard and the report display: a `RunStatus` and the run's history, as JSON of bounded size."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from ...common.errors import DilocoError
+from ...common.net.capacity import LOW_MERGED_SHARE
+from ...common.run.folder import REPORTED_PART
+from ...common.run.history import MAX_LOSSES, SAMPLED, Record, newest_logged
+from ...common.run.metrics import LearnerFigures, RunFigures
+from ...common.version import __version__
+from ..alerts import MAX_PER_KIND, OVER, Alert, lost_work_alert
+from ..history import History, finite
+from ..read_status import RunSource, RunStatus, loss_unit, tokens_per_second
+
+MAX_POINTS = 400
+"""Points per curve."""
+MAX_EVENTS = 300
+MAX_STATES = 200
+"""State changes per learner."""
+MAX_METRICS = 64
+
+T = TypeVar("T")
+
+
+class RunView:
+    """Reads a run, and keeps the parts of the view that are expensive to rebuild."""
+
+    def __init__(self, source: RunSource) -> None:
+        self.source = source
+        self._history = History(source.folder and source.folder.history_file)
+        self._status = RunStatus(figures=RunFigures(run=source.run, state="starting"))
+        self._records: list[Record] = []
+        self._charts: dict[str, Any] = {"revision": None}
+        self._started_at = time.time_ns()
+
+    def read(self) -> dict[str, Any]:
+        """Return the current view. A source that cannot be read becomes an alert."""
+        try:
+            status = self._status = self.source.read()
+        except DilocoError as error:
+            status = replace(self._status, trouble=str(error))
+        with suppress(DilocoError):  # the status reports that Redis does not answer
+            self._history.refresh(self.source.live_url, self.source.run)
+        revision = f"{self._started_at}-{self._history.revision}-{len(status.evaluations)}"
+        if revision != self._charts["revision"]:
+            self._records = self._history.records()
+            self._charts = {
+                "revision": revision,
+                **history_view(self._records),
+                "validation": _validation(status.evaluations),
+                "baselines": _baselines(self.source.folder.path) if self.source.folder else {},
+            }
+        status = replace(status, evaluations=status.evaluations[-1:])  # a long run has tens of thousands
+        return status_view(status, self._records) | {"is_live": bool(self.source.live_url), "history": self._charts}
+
+
+def status_view(status: RunStatus, records: Sequence[Record]) -> dict[str, Any]:
+    """Return the current values. Those that `status` lacks, as after a crash, come from the last sample."""
+    last = next((record for record in reversed(records) if record["kind"] == "sample"), {})
+    run = vars(status.figures) | {
+        name: last[name] for name in (*SAMPLED, "seconds") if last and getattr(status.figures, name) is None
+    }
+    results = status.results()
+    view = {
+        "version": __version__,
+        "now": time.time(),
+        "run": run
+        | {name: results[name] for name in ("goodput", "faults")}
+        | {"tokens_per_second": status.tokens_per_second, "seconds_left": status.seconds_left},
+        "loss_unit": loss_unit(status.evaluations),
+        "learners": [_learner(row) for row in status.learners],
+        "logged": newest_logged(status.learners),
+        "alerts": [asdict(alert) for alert in (*status.alerts, *_past_alerts(status, records))],
+    }
+    plain: dict[str, Any] = _plain(view)
+    return plain
+
+
+def _learner(row: LearnerFigures) -> dict[str, Any]:
+    names = ("name", "activity", "host", "device", "loss", "merged_share", "tokens_lost", "rtt_ms", "uplink_mbit")
+    return {name: getattr(row, name) for name in names} | {"tokens_per_second": tokens_per_second(row)}
+
+
+def _past_alerts(status: RunStatus, records: Sequence[Record]) -> list[Alert]:
+    """Explain, for a run that is over, why a learner lost most of its work."""
+    if status.figures.state not in OVER:
+        return []
+    reasons = {str(row.get("learner")): str(row.get("sentence")) for row in records if row.get("event") == "work_lost"}
+    wasted = [row.name for row in status.learners if row.name in reasons and (row.merged_share or 0) < LOW_MERGED_SHARE]
+    return [lost_work_alert(name, reasons[name]) for name in wasted[:MAX_PER_KIND]]
+
+
+def history_view(records: Sequence[Record]) -> dict[str, Any]:
+    """Return the curves, each learner's state changes, and the latest events."""
+    samples = [record for record in records if record["kind"] == "sample"]
+    groups = _by_time(samples)
+    ends = [group[-1] for group in groups]
+    names = list(dict.fromkeys(name for sample in reversed(ends) for name in sample["losses"]))[:MAX_LOSSES]
+    return {
+        **{name: [sample[name] for sample in ends] for name in ("seconds", *SAMPLED)},
+        "loss": [_mean([sample.get("loss") for sample in group]) for group in groups],
+        "losses": {name: [finite(sample["losses"].get(name)) for sample in ends] for name in sorted(names)},
+        "delta_norm": [max(finite(sample.get("delta_norm")) or 0 for sample in group) or None for group in groups],
+        "logged": _logged(samples),
+        **_timeline(records),
+    }
+
+
+def _by_time(samples: Sequence[Record]) -> list[list[Record]]:
+    """Group consecutive samples into about `MAX_POINTS` intervals of equal length. The initial loss stays apart."""
+    length = max((sample["seconds"] for sample in samples), default=0) / MAX_POINTS or 1
+    initial = next((i for i, sample in enumerate(samples) if sample.get("loss") is not None), -1)
+    groups: dict[tuple[float, bool], list[Record]] = {}
+    seconds = 0.0
+    for i, sample in enumerate(samples):
+        seconds = max(seconds, sample["seconds"])  # run time can step back a little when a syncer is replaced
+        groups.setdefault((seconds // length, i > initial), []).append(sample)
+    return list(groups.values())
+
+
+def _mean(values: Sequence[Any]) -> float | None:
+    known = [number for value in values if (number := finite(value)) is not None]
+    return float(f"{sum(known) / len(known):.5g}") if known else None
+
+
+def _logged(samples: Sequence[Record]) -> dict[str, list[list[float | None]]]:
+    curves: defaultdict[str, list[list[float | None]]] = defaultdict(list)
+    for sample in samples:
+        for name, point in sample["logged"].items():
+            if isinstance(point, list) and len(point) == 2 and finite(point[0]) is not None:
+                curves[name].append([point[0], finite(point[1])])
+    return {name: _thinned(curves[name]) for name in sorted(curves)[:MAX_METRICS]}
+
+
+def _timeline(records: Sequence[Record]) -> dict[str, Any]:
+    states: defaultdict[str, list[tuple[float, str]]] = defaultdict(list)
+    events: list[Record] = []
+    is_finished = False
+    for record in records:
+        if record["kind"] == "sample":
+            is_finished = record.get("state") == "finished"
+        elif record["kind"] == "event":
+            if not is_finished:  # a syncer restarts in order to serve the final model
+                events.append(record)
+        elif (changes := states[record["learner"]])[-1:] == [] or changes[-1][1] != record["state"]:
+            was, state = changes[-1][1] if changes else "left", record["state"]
+            changes.append((record["seconds"], state))
+            if state in ("down", "left"):
+                events.append(record | {"event": state})
+            elif was in ("down", "left"):
+                events.append(record | {"event": "returned" if len(changes) > 1 else "joined"})
+    keys = ("at", "seconds", "event", "learner", "sentence", "error", "reason", "detail", "epoch", "resumed")
+    return {
+        "states": {name: _coarse(changes) for name, changes in list(states.items())[-1024:]},
+        "events": _plain([{key: event[key] for key in keys if key in event} for event in events[-MAX_EVENTS:]]),
+    }
+
+
+def _coarse(changes: list[tuple[float, str]]) -> list[tuple[float, str]]:
+    """Drop the shortest periods until `MAX_STATES` remain. The first and the current one always stay."""
+    inner = sorted(range(1, len(changes) - 1), key=lambda i: changes[i][0] - changes[i + 1][0])
+    return [changes[i] for i in sorted({0, len(changes) - 1, *inner[: MAX_STATES - 2]})]
+
+
+def _thinned(points: Sequence[T]) -> list[T]:
+    """Return at most `MAX_POINTS` evenly spaced points, including the first and the last."""
+    if len(points) <= MAX_POINTS:
+        return list(points)
+    return [points[round(i * (len(points) - 1) / (MAX_POINTS - 1))] for i in range(MAX_POINTS)]
+
+
+def _validation(evaluations: Sequence[Mapping[str, Any]]) -> list[list[float | None]]:
+    rows = _thinned([row for row in evaluations if row["part"] == REPORTED_PART])
+    return [[row["t"], finite(row["val_loss"])] for row in rows if finite(row["t"]) is not None]
+
+
+def _baselines(folder: Path) -> dict[str, float]:
+    """Return the losses of models that need no training, which the evaluator writes for the built-in task."""
+    try:
+        losses = json.loads((folder / "text.json").read_bytes())["baselines"][REPORTED_PART]
+        return {name[:20]: loss for name, loss in list(losses.items())[:5] if finite(loss) is not None}
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        return {}
+
+
+def _plain(value: Any) -> Any:
+    """Replace the numbers that JSON cannot represent by None."""
+    if isinstance(value, Mapping):
+        return {key: _plain(inner) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(inner) for inner in value]
+    return finite(value) if isinstance(value, int | float) else value

@@ -1,0 +1,88 @@
+"""Reports of large, empty and hostile runs."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from decoupled_diloco.benchmarks.scripts.synthetic_run import write_synthetic_run
+from decoupled_diloco.common.config import RunSettings
+from decoupled_diloco.common.files import append_lines
+from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.common.run.history import HistoryRecorder
+from decoupled_diloco.common.run.metrics import LearnerFigures, LoggedValue, RunFigures
+from decoupled_diloco.monitor.dashboard.report import write_report
+from decoupled_diloco.monitor.read_status import RunSource
+
+pytestmark = pytest.mark.browser
+Open = Callable[..., Any]
+MARKUP = "</script><img src=x onerror=alert(1)><!--" + "W" * 200
+
+
+def report_of(folder: RunFolder) -> Path:
+    return write_report(RunSource.of_summary(folder))[0]
+
+
+def overflows(page: Any) -> bool:
+    return bool(page.evaluate("() => document.documentElement.scrollWidth > innerWidth"))
+
+
+@pytest.fixture(scope="module")
+def large(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return report_of(write_synthetic_run(tmp_path_factory.mktemp("runs") / "large", 64, 100_000, 7 * 86_400))
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> RunFolder:
+    return RunFolder.create(tmp_path / "it", Setup(settings=RunSettings(run="it"), task=None))
+
+
+@pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (360, "dark")])
+def test_64_learners_and_100_000_merges_fit_and_every_control_works(
+    large: Path, open_page: Open, width: int, scheme: str
+) -> None:
+    assert large.stat().st_size < 8e6
+    page = open_page(large.as_uri(), width, color_scheme=scheme)
+    rows = page.locator("[data-learner]")
+    assert (rows.count(), rows.first.get_attribute("data-learner")) == (12, "site-4-gpu-64"), "the worst comes first"
+    assert "site-4-gpu-64" in page.inner_text(".alert")
+    page.click("#more")
+    assert rows.count() == 64
+    page.click("#scale button")
+    for axis, label in (("seconds", "d"), ("tokens_reported", "B tokens"), ("step", "Step ")):
+        page.click(f"[data-axis={axis}]")
+        page.hover("#loss-chart .u-over")
+        page.locator("#loss-chart .tooltip", has_text=label).get_by_text("Validation").wait_for()
+    assert not overflows(page)
+
+
+def test_an_empty_run_says_what_is_missing(folder: RunFolder, open_page: Open) -> None:
+    text = open_page(report_of(folder).as_uri()).inner_text("body")
+    assert "No loss reported yet" in text
+    assert not {"NaN", "undefined", "null"} & set(text.split())
+
+
+def test_markup_is_text_and_nan_is_not_called_learning(folder: RunFolder, open_page: Open) -> None:
+    recorder, records = HistoryRecorder(), []
+    recorder.event("work_lost", {"learner": MARKUP, "sentence": MARKUP})
+    for step, value in enumerate((2.0, 1.0, math.nan), 1):
+        logged = dict.fromkeys((MARKUP, "__proto__", "eval_loss"), LoggedValue(step, value))
+        rows = [
+            LearnerFigures(name=name, state="live", step_seconds=1, loss=value * 1e90, logged=logged)
+            for name in (MARKUP, "constructor")
+        ]
+        records += recorder.update(step, RunFigures(run="it", state="running", step=step, seconds=step), rows)
+    append_lines(folder.history_file, map(json.dumps, records))
+    learners = [{"name": MARKUP, "merged_share": 0, "rtt_ms": math.inf}, {"name": "constructor", "loss": math.nan}]
+    summary = {"state": MARKUP, "step": 3, "uptime": math.nan, "ended_early": MARKUP, "learners": learners}
+    (folder.path / "summary.json").write_text(json.dumps(summary))
+    page = open_page(report_of(folder).as_uri(), 360)
+    assert page.locator("img").count() == 0
+    for part in ("#alerts", "#learners", "#metrics", "#events"):
+        assert MARKUP[:30] in page.inner_text(part), part
+    assert "not finite" in page.inner_text("#answer-loss.critical")
+    assert not overflows(page)
