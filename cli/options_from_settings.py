@@ -80,7 +80,7 @@ def _option(settings: type[Settings], f: Field[Any], shown_default: str | bool) 
     )
 
 
-class _StepsOrAuto(click.ParamType):
+class _StepsOrAuto(click.ParamType):  # type: ignore[type-arg]  # older releases of click are not generic
     name = "integer|auto"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:

@@ -127,7 +127,7 @@ def choose_sync_every(
         return {each.name: each.useful_share(H, fragments, adopt) for each in learners}
 
     def value(H: int) -> float:
-        return math.pow(H, -STALENESS) * sum(map(mul, weights, shares_at(H).values()))
+        return math.pow(H, -STALENESS) * math.fsum(map(mul, weights, shares_at(H).values()))
 
     H = max(sorted(set(candidates)), key=value)
     return Choice(H, _reason(shares_at(shortest), shares_at(H), is_syncer_bound=shortest > MIN_SYNC_EVERY))

@@ -64,7 +64,7 @@ def test_a_lone_learner_does_not_decide_for_one_that_joins_later() -> None:
 @pytest.mark.parametrize("kill_seconds", [3.0, 12.0], ids=["before the choice", "after the choice"])
 def test_a_restarted_syncer_announces_only_one_choice(kill_seconds: float) -> None:
     # The late learner would get a much longer interval if the syncer chose again.
-    late = {"late": 1, "late_seconds": 12, "machines": "3:up_mbit=20"} if kill_seconds > 10 else {}
+    late: dict[str, Any] = {"late": 1, "late_seconds": 12, "machines": "3:up_mbit=20"} if kill_seconds > 10 else {}
     run = cluster(110, kill_seconds=kill_seconds, outage_seconds=1, storage_seconds=0.01, **late)
     size_of, announced = run.size_of, list[tuple[int, int]]()
 

@@ -12,7 +12,8 @@ from decoupled_diloco.syncer.rounds.interval import Choice, LearnerCost, choose_
 def choose(fast: int, *others: dict[str, float], **options: Any) -> Choice:
     learners = [LearnerCost(name=f"fast-{n}") for n in range(fast)]
     learners += [LearnerCost(name=f"other-{n}", **cost) for n, cost in enumerate(others)]
-    return choose_sync_every(learners, **{"fragments": 12, "steps": 10_000, "adopt": "hybrid"} | options)
+    defaults: dict[str, Any] = {"fragments": 12, "steps": 10_000, "adopt": "hybrid"}
+    return choose_sync_every(learners, **defaults | options)
 
 
 def test_fast_links_get_the_shortest_interval_unless_merges_overwrite_work() -> None:
@@ -40,7 +41,7 @@ def test_a_minority_leaves_the_run_ten_cycles() -> None:
 
 def test_links_that_every_round_waits_for_are_always_served() -> None:
     assert choose(7, {"upload": 800}, quorum=8).sync_every == 1000
-    assert choose(1, *[{"upload": 80_000}] * 3).sync_every == 100_000
+    assert choose(1, *[{"upload": 8e4}] * 3).sync_every == 100_000
     assert choose(0, {"download": 1e18}).sync_every == MAX_SYNC_EVERY
 
 
