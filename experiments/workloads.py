@@ -250,7 +250,7 @@ class PretrainedModel(HuggingFaceTask, Workload):
         size = WINDOW_BYTES_PER_TOKEN * length
         windows = (text[start : start + size].tobytes() for start in random.integers(len(text) - size, size=count))
         # GPT-2 has a token for each space of an indentation, which would fill most of a short sequence.
-        texts = [window.decode(errors="ignore").replace("    ", "\t") for window in windows]
+        texts = [re.sub(" +", " ", window.decode(errors="ignore")) for window in windows]
         tokens = self.tokenizer(texts, truncation=True, max_length=length, return_tensors="pt")["input_ids"]
         return tokens[:, :-1], tokens[:, 1:], torch.ones_like(tokens[:, 1:])
 
@@ -303,12 +303,13 @@ def post_training(name: str) -> Suite:
 def pretrained(name: str) -> Suite:
     """LoRA, tiny batches and shortened tuning runs make this affordable on a CPU."""
     task = TaskSettings(
-        model="distilbert/distilgpt2", lora=8, sequence_length=32, batch_sequences=2, eval_sequences=96, inner_lr=0.008
+        model="distilbert/distilgpt2", lora=8, sequence_length=20, batch_sequences=2, eval_sequences=96, inner_lr=0.008
     )
     steps, base = 150, Cell(name="", method="lone", learners=1, task=task, workload=PretrainedModel)
-    longest = replace(base, name=f"one learner, {4 * steps} steps", steps=4 * steps, tuning_steps=steps)
+    longest = replace(base, name=f"one learner, {4 * steps} steps", steps=4 * steps, tuning_steps=100)
     lone = [replace(base, name=f"one learner, {n} steps", steps=n, rate_from=longest.name) for n in (steps, 2 * steps)]
-    ours = replace(base, name="Decoupled", method="decoupled", learners=LEARNERS, steps=steps, tuning_steps=steps // 3)
+    ours = replace(base, name="Decoupled", method="decoupled", learners=LEARNERS, steps=steps, tuning_steps=50)
+    ours = ours.with_rate(2 * task.inner_lr)
     parallel = replace(ours, name="data-parallel", method="data-parallel", cluster={"latency_seconds": 0.0})
     return Suite(
         name=name,
@@ -321,5 +322,5 @@ def pretrained(name: str) -> Suite:
         seeds=1,
         lone_curve=tuple(cell.name for cell in (*lone, longest)),
         columns=("bytes_sent",),
-        core_hours=0.4,
+        core_hours=0.3,
     )
