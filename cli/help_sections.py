@@ -37,7 +37,7 @@ OPTIONS = {
         --gradient-accumulation --gradient-checkpointing""",
     "Evaluation": "--evaluator --eval-every --eval-data --eval-device --eval-sequences --hold-out",
     "Synchronization": """--preset --sync-every --quorum --grace-seconds --codec-up --codec-down --fragments --overlap
-        --max-lead --gamma""",
+        --max-lead --gamma --measure-learners""",
     "Outer optimizer and adoption": "--outer-lr --outer-momentum --outer-optimizer --adopt --mix-alpha",
     "Checkpoints and failures": """--dir --storage --checkpoint-every --save-state --lease-seconds --keep-serving
         --join-timeout --orphan-timeout --notice-seconds""",

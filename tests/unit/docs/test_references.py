@@ -10,6 +10,7 @@ from pathlib import Path
 
 import click
 from decoupled_diloco.cli.commands import group
+from decoupled_diloco.cli.help_sections import COMMANDS, COMMON_OPTIONS, OPTIONS
 from decoupled_diloco.common.registry.keys import RedisKeys
 
 ROOT = Path(__file__).parents[3]
@@ -184,6 +185,16 @@ def test_excerpts_match_the_examples() -> None:
 def test_every_example_is_listed() -> None:
     listed = re.findall(r"\]\((\w+\.py)\)", prose(ROOT / "examples" / "README.md"))
     assert sorted(listed) == sorted(path.name for path in (ROOT / "examples").glob("*.py"))
+
+
+def test_every_page_is_in_the_navigation() -> None:
+    listed = re.findall(r"([\w/-]+\.md)$", (ROOT / "mkdocs.yml").read_text("utf-8"), re.MULTILINE)
+    assert {page.relative_to(ROOT / "docs").as_posix() for page in DOCS} - set(listed) == set()
+
+
+def test_the_sections_of_the_help_name_existing_commands_and_options() -> None:
+    assert set(" ".join(COMMANDS.values()).split()) <= set(group.commands)
+    assert set(" ".join([*COMMON_OPTIONS.values(), *OPTIONS.values()]).split()) <= options()
 
 
 def test_links_lead_somewhere() -> None:
