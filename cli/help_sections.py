@@ -21,11 +21,11 @@ COMMANDS = {
 }
 COMMON_OPTIONS = {
     "up": "--run --learners --steps --device --data --model --lora --host --resume",
-    "syncer": "--broker --run --steps --own-model --key --storage --redis",
+    "syncer": "--broker --run --steps --learners --own-model --key --storage --redis",
     "learner": "--broker --key --device --data --name --run",
     "plan": "--model --params --step-seconds --learners --machines --megabit --steps",
     "goodput": "--chips --learners --table --sensitivity --simulated-steps --seed",
-    "run": "--learners --steps --step-seconds --machines --cost-only --params",
+    "run": "--learners --steps --step-seconds --machines --megabit --cost-only --params",
 }
 """By command name. The options of any other command fit on one screen, and are not grouped."""
 OPTIONS = {
