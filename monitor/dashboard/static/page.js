@@ -25,7 +25,7 @@
     unknown: ["No signal", "critical"],
   };
   const CAUSES = {
-    late: ["Late deltas", "Use a faster link or a larger `--sync-every`."],
+    late: ["Late deltas", "Use a faster link, a less busy machine or a larger `--sync-every`."],
     down: ["Learner down or stalled", "Stop learners with SIGTERM, so that they upload their work first."],
     left: ["Unmerged at exit", "Give learners more notice, or use a smaller `--sync-every`."],
     rejected: ["Invalid deltas", "Check the learner's loss and learning rate."],
@@ -339,7 +339,7 @@
 
   function createPlot(box, chart, curves, data, { logScale, fromZero, baselines }) {
     const family = getComputedStyle(document.body).fontFamily;
-    const axis = { stroke: color("muted"), font: `11.5px ${family}`, ticks: { show: false } };
+    const axis = { stroke: color("muted"), font: `12px ${family}`, ticks: { show: false } }; // uPlot scales only whole sizes
     const tooltip = el(".tooltip", { hidden: "" });
     const linear = (_, min, max) => (fromZero ? [0, max * 1.1 || 1] : uPlot.rangeNum(min, max, 0.08, true));
     const plot = new uPlot({
@@ -358,7 +358,7 @@
           values: (_, ticks) => ticks.map(AXES[ui.axis].tick),
         },
         {
-          ...axis, size: 46, space: 36, grid: { stroke: color("line"), width: 1 }, filter: (_, ticks) => ticks,
+          ...axis, size: 50, space: 36, grid: { stroke: color("line"), width: 1 }, filter: (_, ticks) => ticks,
           values: (_, ticks) => ticks.map(significant(4)), ...(logScale && { splits: logTicks }),
         },
       ],
