@@ -12,7 +12,7 @@ WHILE_UP = {"while_up": True}
 
 Activity = Literal["joining", "training", "losing", "stalled", "down", "left"]
 """What a learner is doing, as displays show it. `losing` means that it trains, but most of its work is wasted."""
-LOST_CAUSES = ("late", "rejected", "down", "left", "outage")
+LOST_CAUSES = ("overwritten", "late", "rejected", "down", "left", "outage")
 """Why tokens are lost. The run has a metric for each cause, and they add up to `tokens_lost`."""
 
 
@@ -92,6 +92,8 @@ class RunFigures(_Figures):
     """Number of calls that wait for answers."""
     useful_share: float | None = None
     """tokens_merged / tokens_reported."""
+    tokens_lost_overwritten: int | None = None
+    """Tokens trained while a delta was being merged, and overwritten when the learner adopted the result."""
     tokens_lost_late: int | None = None
     """Tokens lost because their deltas missed a merge."""
     tokens_lost_rejected: int | None = None

@@ -454,6 +454,7 @@ class SyncerCore:
     def _commit(self, coordinator: Coordinator, merge: PendingMerge, now: float) -> None:
         closed, fragment, log_seconds = merge.closed, merge.result.fragment, now - merge.computed_at
         was_outage = log_seconds >= coordinator.rounds.outage_seconds
+        self._lost_causes.before_merge(coordinator.rounds, closed)
         coordinator.commit(closed, merge.result.digest, now, merge.seconds, log_seconds)
         first = replace(merge.update, delayed=was_outage, sent_at=now)
         for update in self.store.commit(first, merge.result, self.wal.position, now):

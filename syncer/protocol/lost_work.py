@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -10,6 +11,7 @@ from ...common.net.messages import Who
 from ..rounds.ledger import TokenAccount
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
+from ..rounds.types import ClosedRound
 
 WINDOW_CYCLES, WINDOW_SECONDS = 3, 15.0
 """The merged share is measured over at least this many cycles and seconds."""
@@ -46,6 +48,8 @@ class _Losses:
     cause: str = "late"
     until_slot: float = 0.0
     """The slot up to which `cause` also explains new losses."""
+    missed: float = 0.0
+    """Tokens that were in no merge of their fragment, and are not attributed yet."""
 
 
 class LostTokenCauses:
@@ -54,6 +58,15 @@ class LostTokenCauses:
     def __init__(self) -> None:
         self._names: dict[str, _Losses] | None = None
         self._outage_until_slot = -1.0
+
+    def before_merge(self, rounds: Rounds, closed: ClosedRound) -> None:
+        """Note the work that misses this merge. What its contributors lose is overwritten at adoption instead."""
+        contributors, fragment = {answer.who for answer in closed.answers}, closed.call.fragment
+        weight = rounds.sizes[fragment] / sum(rounds.sizes)
+        for name, losses in (self._names or {}).items():
+            member = rounds.members.by_name.get(name)
+            if member is not None and member.who not in contributors and rounds.ledger.reported(member.who):
+                losses.missed += weight * rounds.ledger.pending(member.who, fragment)
 
     def update(self, rounds: Rounds, known: dict[str, int], now: float, *, is_outage: bool) -> dict[str, int]:
         """Return `known`, the lost tokens by cause, with the newest ones added."""
@@ -75,7 +88,11 @@ class LostTokenCauses:
                 losses.cause = "late"
             cause = "outage" if rounds.slot <= self._outage_until_slot else losses.cause
             settled = lost[name] if fault else min(losses.seen, lost[name])
-            totals[cause] = max(0, totals.get(cause, 0) + settled - losses.attributed)
+            increase = settled - losses.attributed
+            explained = min(increase, math.ceil(losses.missed)) if cause == "late" else increase
+            totals[cause] = max(0, totals.get(cause, 0) + explained)
+            totals["overwritten"] = totals.get("overwritten", 0) + increase - explained
+            losses.missed = max(0.0, losses.missed - max(0, explained))
             losses.who, losses.attributed, losses.seen, losses.seen_at = member and member.who, settled, lost[name], now
         return totals
 

@@ -167,15 +167,16 @@ def run_figures(rounds: Rounds, metrics: RunMetrics, state: str, now: float) -> 
         bytes_up=counters["bytes_up"],
         bytes_down=counters["bytes_down"],
         **total.figures(),
-        **_lost_figures(metrics.lost_by_cause, total.lost, "left" if state == "finished" else "late"),
+        **_lost_figures(metrics.lost_by_cause, total.lost, is_finished=state == "finished"),
         **metrics.to_summary(),
     )
 
 
-def _lost_figures(known: dict[str, int], total: int, newest_cause: str) -> dict[str, Any]:
+def _lost_figures(known: dict[str, int], total: int, *, is_finished: bool) -> dict[str, Any]:
     """Split `total` by cause. It can differ from the sum of `known`, which lags by a heartbeat."""
     figures = dict.fromkeys(LOST_CAUSES, 0)
     for cause in reversed(LOST_CAUSES):
         figures[cause] = min(known.get(cause, 0), total - sum(figures.values()))
+    newest_cause = "left" if is_finished else max(("overwritten", "late"), key=figures.__getitem__)
     figures[newest_cause] += total - sum(figures.values())
     return {f"tokens_lost_{cause}": tokens for cause, tokens in figures.items()}

@@ -25,6 +25,7 @@
     unknown: ["No signal", "critical"],
   };
   const CAUSES = {
+    overwritten: ["Overlap with merges", "Some is normal. A larger `--sync-every` reduces it."],
     late: ["Late deltas", "Use a faster link, a less busy machine or a larger `--sync-every`."],
     down: ["Learner down or stalled", "Stop learners with SIGTERM, so that they upload their work first."],
     left: ["Unmerged at exit", "Give learners more notice, or use a smaller `--sync-every`."],
@@ -250,7 +251,9 @@
     const [cause] = lostByCause();
     const isLosing = view.alerts.some((alert) => alert.kind === "work_lost");
     const explanation = cause ? `Main cause: ${cause.label.toLowerCase()}` : share ? "Cause unknown" : "All finished work is in the model";
-    return [share >= 0.1 || isLosing ? "warning" : "ok", percent(share), "of tokens lost", explanation];
+    // With the default --adopt, a healthy run loses the few steps that overlap with each merge.
+    const avoidable = share && share * (1 - view.run.tokens_lost_overwritten / view.run.tokens_lost);
+    return [share >= 0.25 || avoidable >= 0.1 || isLosing ? "warning" : "ok", percent(share), "of tokens lost", explanation];
   }
 
   function isSafe() {

@@ -85,3 +85,10 @@ def test_lost_tokens_keep_their_cause_across_a_restart_of_the_syncer() -> None:
     lost = lost_by_cause(cluster(machines="3:up_mbit=0.1", kill_seconds=20.05, outage_seconds=1).run())
     assert lost["late"] > 3 * H > lost["outage"]
     assert lost["down"] == lost["rejected"] == 0
+
+
+def test_what_a_healthy_run_loses_is_not_called_late() -> None:
+    run = counting_run(RunSettings(steps=6 * H, sync_every=H, adopt="overwrite"), 10**6, 1)
+    plan = ClusterPlan(learners=3, step_seconds=STEP_SECONDS, latency_seconds=0.2)
+    lost = lost_by_cause(in_cluster(run, plan, FailureModel()).run())
+    assert lost["overwritten"] > 5 * lost["late"]

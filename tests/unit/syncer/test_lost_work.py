@@ -31,15 +31,10 @@ class Observed:
                 self.monitor.skip_outage(rounds)
             self.warnings += [warning for _, warning in self.monitor.update(rounds, driver.now)]
 
-    @property
-    def causes_found(self) -> set[str]:
-        return {cause for cause, tokens in self.lost.items() if tokens}
 
-
-def test_a_learner_that_misses_merges_is_late_and_warned() -> None:
+def test_a_learner_that_misses_merges_is_warned() -> None:
     run = Observed()
     run.run(20 * P, w1=["steps"])
-    assert run.causes_found == {"late"}
     assert run.warnings
 
 
