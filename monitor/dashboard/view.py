@@ -36,7 +36,7 @@ class RunView:
 
     def __init__(self, source: RunSource) -> None:
         self.source = source
-        self._history = History(source.folder and source.folder.history_file)
+        self._history = History(source.folder.history_file if source.folder else None)
         self._status = RunStatus(figures=RunFigures(run=source.run, state="starting"))
         self._records: list[Record] = []
         self._charts: dict[str, Any] = {"revision": None}

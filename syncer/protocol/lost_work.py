@@ -93,7 +93,8 @@ class LostTokenCauses:
             totals[cause] = max(0, totals.get(cause, 0) + explained)
             totals["overwritten"] = totals.get("overwritten", 0) + increase - explained
             losses.missed = max(0.0, losses.missed - max(0, explained))
-            losses.who, losses.attributed, losses.seen, losses.seen_at = member and member.who, settled, lost[name], now
+            losses.who = member.who if member else None
+            losses.attributed, losses.seen, losses.seen_at = settled, lost[name], now
         return totals
 
 

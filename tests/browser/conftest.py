@@ -27,14 +27,16 @@ def open_page(browser: Any) -> Iterator[Callable[..., Any]]:
             if message.type in ("error", "warning") and not (may_disconnect and "net::ERR_" in message.text):
                 problems.append(message.text)
 
+        def requested(request: Any) -> None:
+            if not request.url.startswith(url.partition("?")[0]):
+                problems.append(request.url)
+
         page = browser.new_page(viewport={"width": width, "height": 720}, **options)
         pages.append(page)
         page.set_default_timeout(WAIT_MS)
         page.on("console", logged)
         page.on("pageerror", lambda error: problems.append(error.stack))
-        page.on(
-            "request", lambda request: request.url.startswith(url.partition("?")[0]) or problems.append(request.url)
-        )
+        page.on("request", requested)
         page.goto(url)
         page.wait_for_selector(".answer")
         return page
