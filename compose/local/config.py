@@ -95,6 +95,11 @@ class UpConfig(LocalOptions):
         """Whether the run expects learners that are started elsewhere."""
         return self.host is not None or not self.learners
 
+    @property
+    def learners_to_measure(self) -> int:
+        """The syncer's --measure-learners. A hub waits for a remote learner, whose link may differ from local ones."""
+        return self.measure_learners or (max(2, self.learners + 1) if self.is_hub else 0)
+
     def check(self, settings: RunSettings) -> None:
         """Raise SettingError if this configuration conflicts with the run's settings."""
         if settings.quorum > self.learners and not self.is_hub:

@@ -121,8 +121,8 @@ class Supervisor:
         init = [] if config.init is None else ["--init", str(config.init)]
         options = ["--learners", str(config.learners), "--memory-gb", str(config.memory_gb), *init, *self._tape_options]
         options += _options(metrics_address=config.metrics_address) + ["--tensorboard"] * config.tensorboard
-        if not self.prepared.setup.settings.sync_every:  # local links say nothing about those of remote learners
-            options += ["--measure-learners", str(config.measure_learners or config.is_hub * (config.learners + 1))]
+        if not self.prepared.setup.settings.sync_every:
+            options += ["--measure-learners", str(config.learners_to_measure)]
         self._add("syncer", ["--dir", str(self.folder.path), "--broker", self.broker, *options])
         if self.learners:
             self._start_learners()

@@ -9,7 +9,6 @@ import json
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from statistics import median_high
 from typing import NamedTuple
 
 from ...common.config import RunSettings, TaskSettings
@@ -123,7 +122,9 @@ def decide(witnesses: Sequence[Witness]) -> Decision:
             vote(voters, ballots.__getitem__, "the static tensors" if p == parts[-1] else f"fragment {p}")
     trusted.sort(key=lambda witness: witness.plan.layout is not layout)
     settings = trusted[0].setup.settings
-    chosen = median_high(witness.inventory.chosen_sync_every for witness in trusted)
+    agreeing = _camps(trusted, lambda witness: witness.inventory.chosen_sync_every)[0]
+    # Without a majority, the syncer measures the links and chooses again.
+    chosen = agreeing[0].inventory.chosen_sync_every if 2 * len(agreeing) > len(trusted) else 0
     cycle = settings.sync_every or chosen or settings.initial_sync_every
     decision = Decision(
         trusted,

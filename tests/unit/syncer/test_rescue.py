@@ -209,6 +209,14 @@ def test_the_choice_of_sync_every_auto_survives() -> None:
     assert (rounds.t, rounds.schedule.H, rounds.schedule.step_of(rounds.slot)) == (20, 70, 55)
 
 
+@pytest.mark.parametrize(("honest", "expected"), [("a", 0), ("ab", 70)])
+def test_one_learner_can_neither_set_the_interval_nor_use_it_to_end_the_run(honest: str, expected: int) -> None:
+    settings = replace(SETTINGS, sync_every=AUTO, steps=1000).to_map()
+    liar = Learner("z", settings=settings, chosen_sync_every=10**6, t=1000)
+    decision = rescue(liar, *(Learner(name, settings=settings, chosen_sync_every=70) for name in honest))[2]
+    assert (decision.chosen_sync_every, decision.t) == (expected, 20)
+
+
 def test_a_leader_that_slept_through_a_rescue_cannot_write_into_the_new_history(tmp_path: Path) -> None:
     storage = FolderStorage(tmp_path)
     old, new = Log(storage), Log(storage)
