@@ -32,6 +32,8 @@ def figure_of(suite: Suite, rows: Sequence[Row]) -> Figure | None:
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(alpha=0.25)
     figure.suptitle(textwrap.fill(suite.asks, 100), fontsize=11)
+    if diverged := dict.fromkeys(row["name"] for row in reported(suite, rows) if row.get("diverged")):
+        figure.supxlabel(textwrap.fill(f"Diverged with at least one seed: {'; '.join(diverged)}", 120), fontsize=9)
     return figure
 
 
@@ -77,8 +79,10 @@ def _curves(suite: Suite, rows: Sequence[Row]) -> Figure:
         axes.plot(minutes, [*map(mean, losses)], color=color, label=method, lw=2.2 if "Decoupled" in method else 1.4)
         axes.fill_between(minutes, [*map(min, losses)], [*map(max, losses)], color=color, alpha=0.15, lw=0)
         axes.set(title=setting, xlabel="virtual minutes")
-    best = min(row["val_b"] for row in rows)
-    figure.axes[0].set(ylabel="held-out loss (mean and range of seeds)", ylim=(best * 0.98, best * 1.4))
+    # Cut off the steep start, but show where every run ends.
+    final = [row["val_b"] for row in rows]
+    limits = 0.98 * min(final), max(1.4 * min(final), 1.05 * max(final))
+    figure.axes[0].set(ylabel="held-out loss (mean and range of seeds)", ylim=limits)
     figure.axes[-1].legend(frameon=False, loc="upper right")
     return figure
 

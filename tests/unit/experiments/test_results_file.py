@@ -202,3 +202,11 @@ def test_speedups_and_curves_are_plotted(tmp_path: Path) -> None:
     figure = figure_of(PAIR, curves)
     assert figure is not None
     assert list(figure.axes[0].lines[0].get_xydata().flat) == [1, 3.5, 2, 2]  # type: ignore[union-attr]
+
+
+def test_a_plot_hides_neither_a_poor_run_nor_a_diverged_one() -> None:
+    rows = [row(cell, 0, loss) | {"curve": [[60, 5.0], [120, loss]]} for cell, loss in ((OURS, 2.0), (THEIRS, 4.0))]
+    figure = figure_of(PAIR, [*rows, row(OURS, 1, 2.0) | {"diverged": True}])
+    assert figure is not None
+    assert figure.axes[0].get_ylim()[1] > 4.0
+    assert figure.get_supxlabel() == "Diverged with at least one seed: ours"
