@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from ..common.config import TaskSettings
+from ..common.config import AUTO, TaskSettings
 from ..common.errors import SettingError
 from . import workloads
 from .ablations import Ablation, Moments
@@ -119,6 +119,7 @@ def _defaults(name: str) -> Suite:
     int2 = {"sync_every": 12, "codec_up": "int2", "codec_down": "int2"}
     changed = (
         often,
+        replace(base, name="auto", settings={"sync_every": AUTO, "adopt": "hybrid"}, rate_from=often.name),
         replace(base, name="int2, H=12", settings=int2, rate_from=often.name),
         replace(base, name="f32", settings={"codec_up": "f32", "codec_down": "f32"}, rate_from=base.name),
         replace(base, name="rebase", settings={"adopt": "rebase"}, rate_from=base.name),
@@ -223,6 +224,9 @@ def _wall_time(name: str) -> Suite:
     for setting, cluster in clusters.items():
         methods = _methods(SMALL, 4, T, cluster=cluster, equal_time=True, has_curve=True)
         *baselines, ours = (replace(cell, name=f"{setting}: {method}") for method, cell in methods.items())
+        if "megabit" in cluster:  # separates the gain of the codec from that of the overlap
+            int4 = {"codec_up": "int4", "codec_down": "int4"}
+            baselines.append(replace(methods["DiLoCo"], name=f"{setting}: DiLoCo with int4", settings=int4))
         cells += [*baselines, ours]
         contrasts += [Contrast(cell=ours.name, against=cell.name, equal="neither") for cell in baselines]
     return Suite(
