@@ -76,14 +76,15 @@ def _curves(suite: Suite, rows: Sequence[Row]) -> Figure:
         minutes = [mean(seconds for seconds, _ in points) / 60 for points in by_time]
         losses = [[loss for _, loss in points] for points in by_time]
         axes, color = panels[setting], _color(method)
-        axes.plot(minutes, [*map(mean, losses)], color=color, label=method, lw=2.2 if "Decoupled" in method else 1.4)
+        style = "-" if method in COLORS else "--"
+        axes.plot(minutes, [*map(mean, losses)], style, color=color, label=method, lw=1.4 + (method == "Decoupled"))
         axes.fill_between(minutes, [*map(min, losses)], [*map(max, losses)], color=color, alpha=0.15, lw=0)
         axes.set(title=setting, xlabel="virtual minutes")
     # Cut off the steep start, but show where every run ends.
     final = [row["val_b"] for row in rows]
     limits = 0.98 * min(final), max(1.4 * min(final), 1.05 * max(final))
     figure.axes[0].set(ylabel="held-out loss (mean and range of seeds)", ylim=limits)
-    figure.axes[-1].legend(frameon=False, loc="upper right")
+    figure.axes[-1].legend(*figure.axes[0].get_legend_handles_labels(), frameon=False, loc="upper right")
     return figure
 
 

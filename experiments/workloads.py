@@ -306,21 +306,21 @@ def pretrained(name: str) -> Suite:
         model="distilbert/distilgpt2", lora=8, sequence_length=20, batch_sequences=2, eval_sequences=96, inner_lr=0.008
     )
     steps, base = 150, Cell(name="", method="lone", learners=1, task=task, workload=PretrainedModel)
-    longest = replace(base, name=f"one learner, {4 * steps} steps", steps=4 * steps, tuning_steps=100)
-    lone = [replace(base, name=f"one learner, {n} steps", steps=n, rate_from=longest.name) for n in (steps, 2 * steps)]
-    ours = replace(base, name="Decoupled", method="decoupled", learners=LEARNERS, steps=steps, tuning_steps=50)
+    lengths = (steps, 2 * steps, 4 * steps)
+    lone = [replace(base, name=f"one learner, {n} steps", steps=n, tuning_steps=n // 3) for n in lengths]
+    ours = replace(base, name="Decoupled", method="decoupled", learners=LEARNERS, steps=steps, tuning_steps=steps // 3)
     ours = ours.with_rate(2 * task.inner_lr)
     parallel = replace(ours, name="data-parallel", method="data-parallel", cluster={"latency_seconds": 0.0})
     return Suite(
         name=name,
         asks="How much sooner do four learners fine-tune distilgpt2 with LoRA than one learner does?",
-        cells=(*lone, longest, parallel, ours),
+        cells=(*lone, parallel, ours),
         contrasts=(
             Contrast(cell=ours.name, against=lone[0].name, equal="neither"),
             Contrast(cell=ours.name, against=parallel.name),
         ),
         seeds=1,
-        lone_curve=tuple(cell.name for cell in (*lone, longest)),
+        lone_curve=tuple(cell.name for cell in lone),
         columns=("bytes_sent",),
         core_hours=0.3,
     )

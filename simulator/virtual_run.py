@@ -28,7 +28,7 @@ from ..common.net.messages import Delta, Keyframe, Message, Repair, Update
 from ..common.run.journal import JournalWriter
 from ..common.run.metrics import LearnerFigures, RunFigures
 from ..common.tensors.codec import CODECS
-from ..common.tensors.fragmentation import balanced_plan, whole_tensor_plan
+from ..common.tensors.fragmentation import balanced_plan
 from ..common.tensors.fragments import ALIGN, Layout, MergeKind, TensorSpec
 from ..learner.model.layout import layout_of
 from ..learner.model.local_model import LocalModel
@@ -321,8 +321,6 @@ def version_zero(
     model = model or task.model(settings.seed)
     layout = layout_of(model, merge=dict.fromkeys(dict(model.named_parameters()), merge) if merge == "mean" else None)
     plan = plan_for(layout, settings)
-    if merge == "mean":  # the same fragments as with RDA, which leaves the built-in model's tensors whole
-        plan = whole_tensor_plan(layout, plan.P)
     local = LocalModel(model, plan)
     vectors = [local.vector(fragment) for fragment in plan.fragments]
     return GlobalModel.from_version_zero(plan, settings, vectors, local.static_bytes())

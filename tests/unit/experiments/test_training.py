@@ -90,7 +90,8 @@ def test_learners_that_come_late_shorten_a_run_of_as_many_tokens_and_make_batche
 
 
 def test_the_plain_mean_gives_a_different_model() -> None:
-    assert train(OURS, 0).val_b != train(replace(OURS, variant=Ablation(merge="mean")), 0).val_b
+    cell = replace(OURS, settings={})  # with this many fragments, tensors that are merged by the mean are cut
+    assert train(cell, 0).val_b != train(replace(cell, variant=Ablation(merge="mean")), 0).val_b
 
 
 @pytest.mark.parametrize("method", METHODS)
