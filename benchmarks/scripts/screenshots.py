@@ -23,7 +23,7 @@ from decoupled_diloco.benchmarks.wan import shaped_link
 from decoupled_diloco.compose.local.ports import free_port, is_taken
 from decoupled_diloco.simulator.settings import Machine
 
-SETTINGS = "--layers 2 --width 64 --sequence-length 64 --batch-sequences 16 --sync-every 96 --eval-every 8"
+SETTINGS = "--layers 2 --width 64 --sequence-length 64 --batch-sequences 16 --sync-every 64 --eval-every 8"
 LINKS = {
     "on-premises": Machine(),
     "cloud-east": Machine(rtt_ms=20, up_mbit=500),
@@ -59,18 +59,18 @@ def main() -> None:
             page = browser.new_page(viewport=DESKTOP, device_scale_factor=2, locale="en-US")
             page.set_default_timeout(0)
             page.goto(f"http://127.0.0.1:{dashboard}/")
-            wait_for_progress(page, 35)
+            wait_for_progress(page, 22)
             began_at, cpu_before = time.monotonic(), cpu_seconds(server)
             print(f"killing {VICTIM}", flush=True)
             run.stop(VICTIM, seconds=0)
             page.wait_for_selector(f"[data-learner={VICTIM}] [title^=Down]")
-            wait_for_progress(page, 42)
+            wait_for_progress(page, 26)
             page.emulate_media(color_scheme="dark")
             save(page, options.to / "dashboard-alert.png")
             page.emulate_media(color_scheme="light")
             start_learner(VICTIM)
-            page.wait_for_selector("#answer-learners.ok")
             wait_for_progress(page, 80)
+            page.wait_for_selector("#answer-learners.ok, #progress[aria-valuenow^='9']")
             share = (cpu_seconds(server) - cpu_before) / (time.monotonic() - began_at)
             save(page, options.to / "dashboard.png")
             page.set_viewport_size(PHONE)

@@ -181,7 +181,7 @@
 
   function lostShare() {
     const settled = view.run.tokens_merged + view.run.tokens_lost;
-    return settled ? view.run.tokens_lost / settled : null;
+    return settled && view.run.tokens_reported ? view.run.tokens_lost / view.run.tokens_reported : null;
   }
 
   const lostByCause = () =>
@@ -647,9 +647,10 @@
     draw();
   };
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);
-  new ResizeObserver(() => {
+  const resized = new ResizeObserver(() => {
     for (const [box, { plot }] of charts) plot?.setSize({ width: box.clientWidth, height: box.clientHeight });
-  }).observe(document.body);
+  });
+  for (const box of [document.body, $("loss-chart")]) resized.observe(box);
 
   if (embedded) {
     view = embedded;
