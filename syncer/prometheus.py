@@ -31,6 +31,7 @@ _RUN = (
     _Spec("diloco_run_step", "step", "Global step."),
     _Spec("diloco_run_target_steps", lambda run: run.steps_total or None, "Length of the run in global steps."),
     _Spec("diloco_run_epoch", "epoch", "Increases with each start or takeover of a syncer."),
+    _Spec("diloco_run_sync_every_steps", "sync_every", "Global steps between two merges of the same fragment."),
     _Spec("diloco_run_merges_total", "merges", "Merges of one fragment."),
     _Spec("diloco_run_merge_interval_seconds", "merge_interval_seconds", "Expected time between two merges."),
     _Spec("diloco_run_last_merge_timestamp_seconds", "merged_at", "Time of the last merge, or of loading the model."),

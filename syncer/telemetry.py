@@ -6,6 +6,7 @@ import json
 import time
 from collections import Counter, defaultdict
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -33,6 +34,8 @@ REJECT_LOG_SECONDS = 1.0
 """Initial interval between log lines on the same rejection of the same learner; it doubles. All are counted."""
 SHORTENED = {"inner_seconds": 3, "session_seconds": 4, "since_first_step_seconds": 3}
 """Decimal places to which these metrics are rounded in Redis."""
+LOGGED_FILE_BYTES = 100_000_000
+"""Size at which logged.jsonl is rotated, so that logging cannot fill the disk that the write-ahead log needs."""
 
 
 class Telemetry:
@@ -105,7 +108,11 @@ class Telemetry:
             self._exporters.record_logged(learner, values)
         about = {"at": round(time.time(), 3), "learner": learner}
         lines = [json.dumps(about | {"name": name, **value._asdict()}) for name, value in values.items()]
-        self._append(RunFolder(folder).logged_file, lines)
+        file = RunFolder(folder).logged_file
+        with suppress(OSError):  # there is no file yet, or the next line reports the failure
+            if file.stat().st_size >= LOGGED_FILE_BYTES:
+                file.replace(file.with_suffix(".1.jsonl"))
+        self._append(file, lines)
 
     def _record_history(self, folder: Path, run: RunFigures, learners: list[LearnerFigures]) -> None:
         records = self._history.update(time.time(), run, learners)

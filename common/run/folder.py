@@ -10,6 +10,7 @@ global/              the syncer's directory; without --storage, it holds version
 logs/NAME.jsonl      one JSON line per event; logs/NAME.err: the process's stderr
 evaluations.jsonl    written by the evaluator: one line per evaluation
 logged.jsonl         written by the syncer: one line per value that a learner has passed to session.log()
+logged.1.jsonl       the previous logged.jsonl, once that has been rotated
 tensorboard/         event files, with --tensorboard
 history.jsonl        written by the syncer: samples and events for the dashboard and the report
 summary.json         the syncer's metrics when it finished or stopped
@@ -250,7 +251,7 @@ class RunFolder:
             return []
 
     def logged(self) -> list[dict[str, Any]]:
-        """Return all values of session.log(), oldest first, as `parse_logged` returns them."""
+        """Return the values in logged.jsonl, oldest first, as `parse_logged` returns them."""
         try:
             with self.logged_file.open("rb") as file:
                 return [row for row in map(parse_logged, file) if row is not None]

@@ -17,7 +17,7 @@ from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from .metrics import LearnerFigures, RunFigures
+from .metrics import LearnerFigures, LoggedValue, RunFigures, newest_logged
 
 Record = dict[str, Any]
 
@@ -28,6 +28,7 @@ EVENTS = frozenset(
         "syncer_stopped",
         "finished",
         "ended_early",
+        "sync_every_chosen",
         "blocked",
         "unblocked",
         "work_lost",
@@ -69,7 +70,7 @@ class HistoryRecorder:
         """Sum and number of each learner's losses since the last sample."""
         self._norms: dict[int, float] = {}
         self._peak_norm: float | None = None
-        self._logged_steps: dict[str, int] = {}
+        self._logged: dict[str, LoggedValue] = {}
         self._run_state = ""
         self._allowance = MAX_BETWEEN_SAMPLES
         self._first_at: float | None = None
@@ -137,21 +138,11 @@ class HistoryRecorder:
 
     def _new_logged_values(self, learners: Sequence[LearnerFigures]) -> dict[str, list[float | None]]:
         new = {}
-        for name, (step, value) in newest_logged(learners).items():
-            if step != self._logged_steps.get(name):
-                self._logged_steps[name] = step
-                new[name] = [step, _short(value)]
+        for name, logged in newest_logged(learners).items():
+            if logged != self._logged.get(name):  # the final model's evaluation may repeat the previous step
+                self._logged[name] = logged
+                new[name] = [logged.step, _short(logged.value)]
         return new
-
-
-def newest_logged(learners: Sequence[LearnerFigures]) -> dict[str, tuple[int, float | None]]:
-    """Return the step and the value of each logged metric, from the learner that logged it last."""
-    newest: dict[str, tuple[int, float | None]] = {}
-    for row in learners:
-        for name, logged in row.logged.items():
-            if name not in newest or logged.step > newest[name][0]:
-                newest[name] = logged
-    return newest
 
 
 def _short(value: float | None) -> float | None:

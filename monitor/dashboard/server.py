@@ -143,9 +143,10 @@ def serve(
 
 
 def _stop_when_finished(view: CachedView, server: uvicorn.Server) -> None:
-    while view.get()["run"]["state"] != "finished":
+    """Two readings must agree, because Redis still says "finished" just after a finished run has been extended."""
+    readings = 0
+    while (readings := readings + 1 if view.get()["run"]["state"] == "finished" else 0) < 2:
         time.sleep(LINGER_SECONDS)
-    time.sleep(LINGER_SECONDS)
     server.should_exit = True
 
 

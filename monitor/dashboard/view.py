@@ -14,8 +14,8 @@ from typing import Any, TypeVar
 from ...common.errors import DilocoError
 from ...common.net.capacity import LOW_MERGED_SHARE
 from ...common.run.folder import REPORTED_PART
-from ...common.run.history import MAX_LOSSES, SAMPLED, Record, newest_logged
-from ...common.run.metrics import LearnerFigures, RunFigures
+from ...common.run.history import MAX_LOSSES, SAMPLED, Record
+from ...common.run.metrics import LearnerFigures, RunFigures, newest_logged
 from ...common.version import __version__
 from ..alerts import MAX_PER_KIND, OVER, Alert, lost_work_alert
 from ..history import History, finite
@@ -133,12 +133,16 @@ def _mean(values: Sequence[Any]) -> float | None:
 
 
 def _logged(samples: Sequence[Record]) -> dict[str, list[list[float | None]]]:
-    curves: defaultdict[str, list[list[float | None]]] = defaultdict(list)
+    """Return each logged metric's curve, with the last value that was logged at each step."""
+    curves: defaultdict[str, dict[float, float | None]] = defaultdict(dict)
     for sample in samples:
         for name, point in sample["logged"].items():
             if isinstance(point, list) and len(point) == 2 and finite(point[0]) is not None:
-                curves[name].append([point[0], finite(point[1])])
-    return {name: _thinned(curves[name]) for name in sorted(curves)[:MAX_METRICS]}
+                curves[name][point[0]] = finite(point[1])
+    return {
+        name: _thinned([[step, curves[name][step]] for step in sorted(curves[name])])
+        for name in sorted(curves)[:MAX_METRICS]
+    }
 
 
 def _timeline(records: Sequence[Record]) -> dict[str, Any]:

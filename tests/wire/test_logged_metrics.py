@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import time
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from decoupled_diloco.common.run.metrics import LoggedValue
 from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
 from decoupled_diloco.monitor.read_status import RunSource
 from decoupled_diloco.syncer.protocol.end_of_run import LINGER_SECONDS
+from decoupled_diloco.syncer.telemetry import LOGGED_FILE_BYTES
 from logged import logged
 from syncer_run import syncer_run
 from torch import nn
@@ -91,6 +93,10 @@ def test_the_syncer_limits_senders_names_steps_and_rate_and_survives_a_full_disk
         assert (run.rejected["stranger"], run.rejected["field"]) == (1, 3)
         assert newest(tmp_path) == dict.fromkeys(names, 1.0) | {"m0": 2.0}
         assert max(row["step"] for row in RunFolder(tmp_path).logged()) == run.settings.steps
+
+        os.truncate(RunFolder(tmp_path).logged_file, LOGGED_FILE_BYTES)
+        send("m1", value=3.0)
+        wait_for(lambda: (tmp_path / "logged.1.jsonl").exists() and newest(tmp_path) == {"m1": 3.0}, "it is rotated")
 
         RunFolder(tmp_path).logged_file.unlink()
         RunFolder(tmp_path).logged_file.symlink_to("/dev/full")

@@ -38,6 +38,7 @@
     syncer_stopped: ["Syncer stopped"],
     finished: ["Run finished", "ok"],
     ended_early: ["Run ended early"],
+    sync_every_chosen: ["Sync interval chosen"],
     blocked: ["Merging stopped", "critical"],
     unblocked: ["Merging resumed", "ok"],
     joined: ["joined"],

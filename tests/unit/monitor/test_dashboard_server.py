@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import signal
 import socket
 import sys
 from collections.abc import Iterator
@@ -11,7 +12,9 @@ from pathlib import Path
 
 import pytest
 from decoupled_diloco.cli.commands import run_command
-from decoupled_diloco.common.run.folder import RunFolder
+from decoupled_diloco.common.config import RunSettings
+from decoupled_diloco.common.files import write_json
+from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.compose.local.dashboard import Dashboard
 from http_client import get
 from run import Process
@@ -88,3 +91,19 @@ def test_up_gives_up_a_dashboard_that_cannot_start(tmp_path: Path) -> None:
     assert dashboard.start(0, "").startswith("http://127.0.0.1:")
     (message,) = wait_for(dashboard.check, "it is given up", 120)
     assert "training continues without the dashboard: diloco: " in message
+
+
+@pytest.mark.slow
+def test_as_a_service_it_exits_with_143_if_stopped_and_successfully_if_the_run_finishes(tmp_path: Path) -> None:
+    folder = RunFolder.create(tmp_path / "it", Setup(settings=RunSettings(run="it", steps=5), task=None))
+    port = free_port()
+    command = ("dashboard", str(folder.path), *NO_REDIS[1:], "--port", str(port), "--exit-when-finished")
+    with Process(tmp_path, *command) as server:
+        server.wait_for_output("dashboard of it")
+        assert get(port, "/api/view")[0] == 200
+        server.signal(signal.SIGTERM)
+        assert server.wait() in (143, -signal.SIGTERM), server.output
+    with Process(tmp_path, *command) as server:
+        server.wait_for_output("dashboard of it")
+        write_json(folder.path / "summary.json", {"state": "finished", "t": 5})
+        assert server.wait() == 0, server.output

@@ -86,6 +86,14 @@ def test_a_flood_of_events_and_a_finished_run_do_not_grow_the_history() -> None:
     assert sample["logged"] == {"eval_loss": [10, 1.5]}
 
 
+def test_the_final_evaluation_replaces_an_earlier_value_of_the_same_step() -> None:
+    recorder = HistoryRecorder()
+    records = recorded(recorder, 5, logged={"eval_loss": LoggedValue(5, 2.5)})
+    records += recorded(recorder, 10, "draining", logged={"eval_loss": LoggedValue(10, 2.0)})
+    records += recorded(recorder, 11, "finished", logged={"eval_loss": LoggedValue(10, 1.5)})
+    assert history_view(records)["logged"] == {"eval_loss": [[5, 2.5], [10, 1.5]]}
+
+
 def test_learners_are_not_shown_as_down_while_they_reconnect_to_a_new_syncer() -> None:
     recorder = HistoryRecorder()
     states = [[row["state"] for row in recorded(recorder, at, state="lost") if "learner" in row] for at in (0, 4, 6)]
