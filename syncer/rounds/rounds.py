@@ -157,7 +157,8 @@ class Rounds:
         self._reschedule(sync_every, max(0, self.slot - 1), self.t, sync_choice)
 
     def _reschedule(self, sync_every: int, first_slot: int, first_step: int, sync_choice: str) -> None:
-        self.settings, self.sync_choice = replace(self.settings, sync_every=sync_every), sync_choice
+        # The chosen H may be less than P, which settings with an explicit --fragments would reject.
+        self.settings, self.sync_choice = replace(self.settings, sync_every=sync_every, fragments=0), sync_choice
         self.schedule = Schedule(sync_every, self.schedule.P, first_slot, first_step)
 
     def end(self, now: float, early_because: str = "") -> None:

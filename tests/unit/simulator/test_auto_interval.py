@@ -88,3 +88,9 @@ def test_near_learners_rebase_unless_told_otherwise(
     monkeypatch.setenv("DILOCO_SYNC_EVERY", "auto")
     assert run_command(["simulate", "run", "--cost-only", "--params", "1e6", "--steps", "40", "--json", *adopt]) == 0
     assert json.loads(capsys.readouterr().out)["sync_every"] == expected
+
+
+def test_the_choice_may_be_less_than_an_explicit_number_of_fragments(capsys: pytest.CaptureFixture[str]) -> None:
+    options = "--sync-every auto --fragments 8 --steps 60 --kill-seconds 45"  # the restarted syncer restores the choice
+    assert run_command(f"simulate run --cost-only --params 1e6 --json {options}".split()) == 0
+    assert json.loads(capsys.readouterr().out)["sync_every"] == 3
