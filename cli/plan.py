@@ -52,6 +52,11 @@ def plan(*, as_json: bool, **options: Any) -> None:
     request, task = PlanRequest.of(options), TaskSettings.of(options)
     if bool(request.params) == bool(task.model):
         raise SettingError("give the model either as --model NAME or as its size, such as --params 1e9")
+    if request.sync_every > max(request.steps, RunSettings.sync_every):
+        raise SettingError(
+            f"--sync-every {request.sync_every} is longer than the run's {request.steps} --steps; lower it, or plan a "
+            "longer run"
+        )
     with loading():
         from ..common.log import configure
         from ..simulator.plan import ASSUMED_TENSORS, forecast

@@ -206,7 +206,7 @@ class _Prediction:
         if not present:
             raise SettingError(
                 f"with --sync-every {H}, the run's updates need {mbit(self.needed_down):g} Mbit/s, which no machine's "
-                "downlink delivers; omit --sync-every to see what auto would choose"
+                "downlink delivers; use a faster link, or a larger --sync-every"
             )
         self._joins = {
             m.name: join_seconds(setup.model_bytes, m.down, self.needed_down) + JOIN_ROUND_TRIPS * m.rtt_seconds

@@ -88,6 +88,8 @@ def test_what_will_not_work_is_named(options: dict[str, Any], problem: str) -> N
         ("--step-seconds 1 --params 7x", "'7x' is not a number such as 1e9, 135M or 7B"),
         ("--step-seconds 1 --params 7B --sync-every 0", "'0' is neither a positive integer nor auto"),
         ("--step-seconds 1 --params 1M --learners 1 --machines 1:life_steps=1", "the run would stall at step 0"),
+        ("--step-seconds 1 --params 1M --steps 30 --sync-every 1000000", "is longer than the run's 30 --steps"),
+        ("--step-seconds 1 --params 1M --learners 1 --megabit 0.01", "use a faster link, or a larger --sync-every"),
         ("--step-seconds nan --params 1e9", "--step-seconds must be at least 0"),
         ("--step-seconds 1 --params 1e9 --lora 8", "--lora needs --model"),
         ("--step-seconds 1 --params 1e9 --machines 2:speed=3", "cannot read '2:speed=3' in --machines"),
