@@ -39,6 +39,8 @@ STUDENT_95 = (
 """Two-sided 95 % quantiles of Student's t by degrees of freedom; beyond the last one it is a little too wide."""
 UNEQUAL_TOKENS = 0.02
 """Cells whose tokens differ by more, with any seed, are not compared, unless the contrast is about that."""
+MAX_EXTENSION = 20
+"""A segment of the lone learner's curve is extended to at most this many times its length."""
 
 
 @dataclass(frozen=True)
@@ -143,11 +145,12 @@ def time_to_loss(curve: Sequence[tuple[float, float]], loss: float) -> float:
         loss: The target. Outside the curve, the nearest segment is extended.
 
     Returns:
-        Seconds, or NaN if the loss does not fall along that segment.
+        Seconds, or NaN if the loss does not fall along that segment, or too little to extend it that far.
     """
     segments = list(pairwise(curve))
     (short, high), (long, low) = next((each for each in segments if loss >= each[1][1]), segments[-1])
-    return short * math.pow(long / short, (high - loss) / (high - low)) if high > low else math.nan
+    position = (high - loss) / (high - low) if high > low else math.nan
+    return short * math.pow(long / short, position) if abs(position) <= MAX_EXTENSION else math.nan
 
 
 def differences(suite: Suite, rows: Sequence[Row]) -> list[Difference]:

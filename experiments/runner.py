@@ -125,23 +125,38 @@ class ResultsFile:
                 row = json.loads(line)
             except (ValueError, RecursionError) as error:
                 raise self._invalid_line(number) from error
-            if not isinstance(row, dict) or not _is_valid(row):
+            if not isinstance(row, dict) or not _is_valid(row, self.suite.columns):
                 raise self._invalid_line(number)
             yield row
 
     def _invalid_line(self, line: int) -> SettingError:
-        return SettingError(f"{self.path}, line {line}: not a result of a comparison; choose another --out")
+        return SettingError(
+            f"{self.path}, line {line}: not a result of a comparison; choose another --out, or delete that line"
+        )
 
 
-def _is_valid(row: Row) -> bool:
+def _is_valid(row: Row, columns: Sequence[str]) -> bool:
     """Whether the row has the columns that the analysis needs, with valid values."""
-    positive = ["inner_lr", *([] if row.get("diverged") else ["val_a", "val_b", "tokens"])]
+    positive = ["inner_lr", *([] if row.get("diverged") else ["val_a", "val_b", "tokens", "virtual_seconds"])]
     numbers = [*positive, "seed", "core_seconds", *([] if row.get("diverged") else ["tokens_merged"])]
     return (
         all(isinstance(row.get(name), str) for name in ("cell", "name", "text"))
         and type(row.get("seed")) is int
         and all(type(row.get(name)) in (int, float) and 0 <= row[name] < math.inf for name in numbers)
         and all(row[name] > 0 for name in positive)
+        and type(row.get("diverged", False)) is bool
+        and all(type(row[name]) in (int, float) for name in columns if name in row)
+        and ("curve" not in row or (not row.get("diverged") and _is_curve(row["curve"])))
+    )
+
+
+def _is_curve(points: object) -> bool:
+    """Whether `points` is a non-empty list of [seconds, loss]."""
+    return (
+        isinstance(points, list)
+        and bool(points)
+        and all(isinstance(point, list) and len(point) == 2 for point in points)
+        and all(type(value) in (int, float) for point in points for value in point)
     )
 
 
@@ -165,6 +180,8 @@ def run(
     a result, not a failure.
     """
     ends_at = time.monotonic() + 60 * minutes
+    if compiled:
+        _check_compiler()
     task = max(suite.cells, key=lambda cell: cell.task.sequence_length).make_task(data)
     task.optimizers(task.model(0))  # fails once here, instead of in every cell
     data_set = task.data
@@ -216,6 +233,16 @@ def run(
         if interrupted.is_set():
             raise KeyboardInterrupt
     return results, failed
+
+
+def _check_compiler() -> None:
+    """Raise SettingError unless `torch.compile` finds a C++ compiler. PyTorch has no public function for this."""
+    from torch._inductor.cpp_builder import get_cpp_compiler  # noqa: PLC0415 slow to import
+
+    try:
+        get_cpp_compiler()
+    except RuntimeError as error:
+        raise SettingError("--compile needs a C++ compiler; install g++, set CXX, or omit --compile") from error
 
 
 @contextmanager

@@ -83,3 +83,8 @@ def test_seeds_are_paired() -> None:
     rows = [row(OURS, 1, 2.0), row(OURS, 2, 3.0), row(THEIRS, 2, 3.0), row(THEIRS, 3, 9.0)]
     (found,) = differences(PAIR, rows)
     assert (found.mean, found.seeds) == (0.0, 1)
+
+
+@pytest.mark.parametrize("loss", [1.0, 5.0])
+def test_a_nearly_flat_curve_is_not_extended_to_a_distant_loss(loss: float) -> None:
+    assert math.isnan(time_to_loss([(100, 2.0001), (200, 2.0)], loss))

@@ -17,6 +17,7 @@ from decoupled_diloco.experiments.plots import figure_of
 from decoupled_diloco.experiments.runner import ResultsFile, run, write
 from decoupled_diloco.experiments.suite_types import Equal
 from decoupled_diloco.experiments.tuning import reported
+from torch._inductor import config as inductor_config
 
 
 def test_cells_that_were_trained_on_unequal_tokens_are_not_held_against_each_other() -> None:
@@ -140,12 +141,33 @@ def test_a_file_that_is_no_text_is_one_sentence(tmp_path: Path) -> None:
         ("tokens", 0),
         ("inner_lr", -1.0),
         ("core_seconds", "1"),
+        ("virtual_seconds", 0),
+        ("bytes_sent", "many"),
+        ("diverged", "false"),
+        ("curve", None),
+        ("curve", []),
+        ("curve", [[60]]),
+        ("curve", [[60, "2.0"]]),
     ],
 )
 def test_a_row_that_no_comparison_wrote_is_named(tmp_path: Path, column: str, value: object) -> None:
     (tmp_path / "pair.jsonl").write_text(json.dumps(row(OURS, 0, 2.0) | {column: value}) + "\n")
     with pytest.raises(SettingError, match=r"line 1: not a result of a comparison"):
-        ResultsFile(tmp_path, PAIR, "text")
+        ResultsFile(tmp_path, replace(PAIR, columns=("bytes_sent",)), "text")
+
+
+def test_a_stored_curve_is_read_back(tmp_path: Path) -> None:
+    ResultsFile(tmp_path, PAIR, "text").add(row(OURS, 0, 2.0) | {"curve": [(60, 3.0), (120.5, 2.0)]})
+    assert ResultsFile(tmp_path, PAIR, "text").rows[0]["curve"] == [[60, 3.0], [120.5, 2.0]]
+
+
+def test_compiling_without_a_compiler_is_one_error_before_any_training(tmp_path: Path) -> None:
+    with (
+        inductor_config.patch({"cpp.cxx": (str(tmp_path / "g++"),)}),
+        pytest.raises(SettingError, match=r"--compile needs a C\+\+ compiler"),
+    ):
+        run(PAIR, tmp_path, data=None, seeds=1, jobs=1, minutes=math.inf, report=lambda _: None, compiled=True)
+    assert not any(tmp_path.iterdir())
 
 
 def test_a_result_that_is_there_twice_counts_once(tmp_path: Path) -> None:
