@@ -21,6 +21,8 @@ from .simulate import progress_printer
 if TYPE_CHECKING:
     from ..simulator.plan import Forecast
 
+INT2_TIP = "tip: if bandwidth is the limit, --codec-up int2 --codec-down int2 halves the bytes of each merge"
+
 
 def _parameter_count(_context: click.Context, _option: click.Parameter, text: str | None) -> float:
     text = text or "0"
@@ -115,11 +117,12 @@ def _describe(run: Forecast, request: PlanRequest) -> str:
             + is_extrapolated * f" (extrapolated from {run.simulated_steps} steps)",
             f"links     each machine needs {run.needed_up_mbit:g} Mbit/s up and {run.needed_down_mbit:g} Mbit/s down",
             f"traffic   each machine sends {hourly_up} and receives {hourly_down} per hour",
-            f"broker    needs {broker_mbit:,} Mbit/s plus joins; receives {size(received)} and sends {size(sent)}",
+            f"broker    needs {broker_mbit:,} Mbit/s plus joins; in total {size(received)} in, {size(sent)} out",
             f"syncer    {memory}, {size(run.syncer_disk_bytes)} of storage",
             "",
-            table(["machine", "step", "merged share", "join", "upload", "download"], rows),
+            table(["machine", "step", "merged share", "join", "total up", "total down"], rows),
             "",
             *([f"problem: {problem}" for problem in run.problems] or ["No problems found."]),
+            *[INT2_TIP] * (run.auto_sync_every > RunSettings.sync_every and not codecs),
         ]
     )

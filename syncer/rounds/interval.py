@@ -87,7 +87,7 @@ class Choice(NamedTuple):
         up, down = (f"{float(f'{size * cycles / 1e9:.3g}'):,g} GB" for size in (delta_bytes, update_bytes))
         return (
             f"--sync-every auto chose {self.sync_every} ({self.reason}); "
-            f"each learner sends {up} and receives {down} per hour"
+            f"each learner sends {up} and receives {down} of payload per hour"
         )
 
 

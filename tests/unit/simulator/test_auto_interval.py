@@ -29,7 +29,8 @@ def cluster(steps: int, tape: Path | None = None, **plan: Any) -> VirtualRun:
 def test_fast_links_merge_every_third_step_at_full_pace_and_the_tape_replays(tmp_path: Path) -> None:
     outcome = cluster(90, tmp_path).run()
     assert outcome.figures.sync_choice == (
-        "--sync-every auto chose 3 (the links are fast); each learner sends 24.7 GB and receives 24.7 GB per hour"
+        "--sync-every auto chose 3 (the links are fast); "
+        "each learner sends 24.7 GB and receives 24.7 GB of payload per hour"
     )
     assert (outcome.figures.cycles or 0) >= (90 - 1.5 * AUTO_START) // 3
     assert outcome.virtual_seconds < 1.1 * 90 * STEP_SECONDS
