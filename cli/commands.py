@@ -540,7 +540,8 @@ def _note_missing_base(file: Path) -> None:
     "dashboard_port",
     type=click.IntRange(0, 65_535),
     default=0,
-    help=f"TCP port to listen on. Default: the first free one from {DASHBOARD_PORT}.",
+    show_default=True,
+    help=f"TCP port to listen on. 0 = the first free one from {DASHBOARD_PORT}.",
 )
 @click.option(
     "--token",

@@ -260,7 +260,7 @@ def test_chips_fail_and_their_learners_work_with_what_is_left() -> None:
 # --- what cannot be --------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("cost_only", [True, False])
 def test_what_cannot_be_leaves_no_tape_behind(tmp_path: Path, *, cost_only: bool) -> None:
-    with pytest.raises(SettingError, match="--quorum 5 is more"):
+    with pytest.raises(SettingError, match="--quorum 5 exceeds"):
         run(ClusterPlan(cost_only=cost_only), RunSettings(quorum=5), TASK, FailureModel(), tape=tmp_path / "tape")
     assert not (tmp_path / "tape").exists()
 

@@ -15,7 +15,7 @@ def test_joining_with_the_same_model_closes_its_session(broker: str, syncer: Scr
         join(broker, me.model, me.optimizer, run="r").close("stopped")
     assert (me.model.wide == 5).all(), "the old session must not restore its local weights"
     assert syncer.wait_for(Goodbye, name="me")[0].reason == "stopped"
-    with pytest.raises(DilocoError, match="since its model joined again"):
+    with pytest.raises(DilocoError, match="because its model joined again"):
         me.step()
 
 

@@ -113,10 +113,15 @@ def test_tokens_that_were_never_reported_do_not_count(tmp_path: Path) -> None:
         a, b = run.learner("a", 1), run.learner("b", 2)
         a.join()
         b.join()
-        call = a.call()
-        a.bulk.send(a.delta(call, tokens_to=10**12))
-        update = b.answer(call)
-        assert [c[0] for c in update.contributors] == ["b"]
+        slot = -1
+        for _ in range(6):  # on a busy machine, the lie may miss its round
+            call = b.call(after=slot)
+            a.step()
+            a.bulk.send(a.delta(a.newest(call), tokens_to=10**12))
+            assert [c[0] for c in b.answer(call).contributors] == ["b"]
+            slot = call.slot
+            if run.rejected["unreported"]:
+                break
         wait_for(lambda: run.rejected["unreported"], "the liar is named")
 
 
