@@ -401,9 +401,9 @@ def test_values_that_no_syncer_refreshes_are_marked_as_outdated(tmp_path: Path) 
 def test_a_single_reading_has_the_current_pace_and_not_the_average_of_the_run(tmp_path: Path) -> None:
     with EmbeddedRedis(tmp_path) as store, redis.Redis.from_url(store.url) as client:
         run = {"step": 100, "steps_total": 200, "seconds": 1000, "tokens_reported": 5000, "typical_step_seconds": 2}
-        client.hset("dd:it:run", mapping={"state": "running", **run})  # type: ignore[dict-item]
+        client.hset("dd:it:run", mapping={"state": "running", **run})
         row = {"local_step": 100, "tokens_reported": 5000, "step_seconds": 2}
-        client.hset("dd:it:learner:a", mapping={"state": "live", **row})  # type: ignore[dict-item]
+        client.hset("dd:it:learner:a", mapping={"state": "live", **row})
         client.zadd("dd:it:learners", {"a": time.time()})
         now = find_source("it", store.url).read()
     assert (now.tokens_per_second, now.seconds_left) == (25, 200)
