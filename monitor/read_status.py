@@ -253,6 +253,8 @@ class RunSource:
         folder, self.live_url = self.folder, ""
         local = _read_files(folder, self._read_evaluations()) if folder else {}
         if folder and not self._is_url_given:
+            if self._has_ended and folder.has_finished(folder.setup().settings.steps):
+                return _summarized(folder, local)  # its syncer may still be waiting for learners to leave
             if self._has_ended or not folder.is_up():
                 return _ended(folder, local)
             if (url := str(folder.run_map().get("redis", ""))) and "***" not in url:
