@@ -123,7 +123,6 @@ def _defaults(name: str) -> Suite:
         replace(base, name="int2, H=12", settings=int2, rate_from=often.name),
         replace(base, name="f32", settings={"codec_up": "f32", "codec_down": "f32"}, rate_from=base.name),
         replace(base, name="rebase", settings={"adopt": "rebase"}, rate_from=base.name),
-        replace(base, name="mean instead of RDA", variant=Ablation(merge="mean")),
         replace(base.with_rate(0.012), name="outer lr 0.7, momentum 0.9", settings=NESTEROV),
         replace(base, name="Muon", task=replace(SMALL, inner_optimizer="muon")),
     )
