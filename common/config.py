@@ -294,8 +294,8 @@ class RunSettings(Settings):
         if self.outer_optimizer == "nesterov" and self.outer_momentum > 0 and rounds <= MOMENTUM_ROUNDS:
             sentence = (
                 f"--outer-momentum {self.outer_momentum} with {rounds} rounds per fragment is unlikely to help: in "
-                f"comparisons of up to {MOMENTUM_ROUNDS} rounds, momentum 0.9 did not improve the final loss, even with "
-                "a lower --inner-lr; leave it at 0, or compare both"
+                f"comparisons of up to {MOMENTUM_ROUNDS} rounds, momentum 0.9 did not improve the final loss, even "
+                "with a lower --inner-lr; leave it at 0, or compare both"
             )
             return [sentence]
         return []
