@@ -25,7 +25,7 @@ from ..common.tensors.codec import CODECS
 from ..learner.model.local_model import LocalModel
 from ..learner.task.catalogue import make_task
 from ..learner.task.task import Batch, Task
-from ..simulator.learners import TaskTrainee, incarnation_of
+from ..simulator.learners import PartialBatches, TaskTrainee, incarnation_of
 from ..simulator.network import EPOCH
 from ..simulator.settings import ClusterPlan, FailureModel
 from ..simulator.virtual_run import TraineeOf, VirtualRun, counting_run, in_cluster, version_zero
@@ -262,20 +262,6 @@ def _timeline(cell: Cell, seed: int, model: nn.Module) -> Timeline:
     return Timeline(plan, failures, seed, parameters, cell.steps, equal_time=cell.equal_time)
 
 
-class _Rows:
-    """Draws a share of each batch. Rounding is carried over, so that the share is exact on average."""
-
-    def __init__(self, stream: Iterator[Batch]) -> None:
-        self._stream, self._owed = stream, 0.0
-
-    def draw(self, share: float) -> Batch:
-        batch = next(self._stream)
-        self._owed += share * len(batch[0])
-        rows = min(len(batch[0]), max(1, round(self._owed)))
-        self._owed -= rows
-        return tuple(tensor[:rows] for tensor in batch)
-
-
 def _data_parallel(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
     """Train on the batches of all learners that are present, at every step."""
     return _one_model(_timeline(cell, seed, model).data_parallel(), seed, task, model, curve)
@@ -287,10 +273,10 @@ def _lone(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curve) ->
 
 def _one_model(steps: Sequence[Step], seed: int, task: Task, model: nn.Module, curve: _Curve) -> _Trial:
     optimizers, tokens = task.optimizers(model), 0
-    data = [_Rows(stream) for stream in streams(task, seed, len(steps[-1].shares))]
+    data = [(stream, PartialBatches()) for stream in streams(task, seed, len(steps[-1].shares))]
     for number, step in enumerate(steps):
         curve.advance(step.end, lambda: model)
-        drawn = [rows.draw(share) for rows, share in zip(data, step.shares, strict=False)]
+        drawn = [rows.take(next(stream), share) for (stream, rows), share in zip(data, step.shares, strict=False)]
         batch = tuple(torch.cat(parts) for parts in zip(*drawn, strict=True))
         task.inner_step(model, optimizers, batch, fraction=number / len(steps), local_step=number)
         tokens += task.tokens(batch)
@@ -308,12 +294,13 @@ def _synchronous(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Cu
     (fragment,) = state.plan.fragments
     models = [task.model(seed) for _ in range(cell.learners)]
     replicas, optimizers = [LocalModel(each, state.plan) for each in models], [task.optimizers(each) for each in models]
-    merged, data = LocalModel(model, state.plan), [_Rows(stream) for stream in streams(task, seed, cell.learners)]
+    merged = LocalModel(model, state.plan)
+    data = [(stream, PartialBatches()) for stream in streams(task, seed, cell.learners)]
     steps, tokens = _timeline(cell, seed, model).diloco(settings.sync_every, settings.codec_up), 0
     for number, step in enumerate(steps):
         curve.advance(step.end, lambda: model)
-        for each, own, rows, share in zip(models, optimizers, data, step.shares, strict=True):
-            batch = rows.draw(share)
+        for each, own, (stream, rows), share in zip(models, optimizers, data, step.shares, strict=True):
+            batch = rows.take(next(stream), share)
             task.inner_step(each, own, batch, fraction=number / len(steps), local_step=number)
             tokens += task.tokens(batch)
         if (number + 1) % settings.sync_every == 0 or number + 1 == len(steps):

@@ -40,6 +40,19 @@ class Trainee(Protocol):
         """Leave the run."""
 
 
+class PartialBatches:
+    """Shortens one learner's batches. Rounding is carried over, so that the share is exact on average."""
+
+    def __init__(self) -> None:
+        self._left_over = 0.0
+
+    def take(self, batch: Batch, share: float) -> Batch:
+        self._left_over += share * len(batch[0])
+        rows = min(len(batch[0]), max(1, round(self._left_over)))
+        self._left_over -= rows
+        return tuple(tensor[:rows] for tensor in batch)
+
+
 class TaskTrainee:
     """Trains a task through a session, as the built-in learner does."""
 
@@ -50,8 +63,7 @@ class TaskTrainee:
         self._batches = task.batches(joined.settings.seed, link.me.name, link.me.incarnation)
         self.earlier_steps = 0
         """Steps that the optimizer took before this join. They count toward the learning rate warm-up."""
-        self._left_over = 0.0
-        """Examples omitted by rounding so far; carried over so that the share is exact on average."""
+        self._partial = PartialBatches()
         self._step: tuple[int, float] = 0, 0.0
         """Tokens and loss of the current inner step."""
 
@@ -61,11 +73,7 @@ class TaskTrainee:
         self._batches = BatchStream.resume(self.task, self.session.settings.seed, state["batches"])
 
     def begin_step(self, share: float) -> None:
-        batch = next(self._batches)
-        self._left_over += share * len(batch[0])
-        rows = min(len(batch[0]), max(1, round(self._left_over)))
-        self._left_over -= rows
-        self._train(tuple(tensor[:rows] for tensor in batch))
+        self._train(self._partial.take(next(self._batches), share))
 
     def repeat_step(self, tokens: int) -> None:
         """Begin a recorded step, with as many examples of the next batch as hold `tokens`."""

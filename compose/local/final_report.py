@@ -95,7 +95,7 @@ def save_report(folder: RunFolder, console: PlainConsole) -> None:
 
 
 def show_results(folder: RunFolder, console: PlainConsole, data: Path | None) -> None:
-    """Write the report of a finished run and print its figures and a sample of the model. `data` as in `diloco up`."""
+    """Write the report of a finished run and print its metrics and a sample of the model. `data` as in `diloco up`."""
     save_report(folder, console)
     show_summary(read_summary(folder), console)
     show_unconfirmed(folder, console)
