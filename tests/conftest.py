@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import searching  # noqa: F401 its profiles
+from decoupled_diloco.common import log
 from decoupled_diloco.common.tensors import kernels
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -78,3 +79,10 @@ def both_paths(request: pytest.FixtureRequest) -> Iterator[None]:
         kernels.int4 = None
     yield
     kernels.int4 = before
+
+
+@pytest.fixture(autouse=True)
+def restored_log_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a command that runs in the test's process, such as `diloco plan`, from silencing the logs of later tests."""
+    for name in ("process", "threshold", "terminal"):
+        monkeypatch.setattr(log._outputs, name, getattr(log._outputs, name))
