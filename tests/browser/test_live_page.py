@@ -148,8 +148,13 @@ def test_a_failing_dashboard_does_not_affect_training(run: Run, url: str, open_p
     (pid,) = dashboard_pids(run)
     os.kill(pid, signal.SIGSTOP)
     run.wait_for_versions(1, "training continues")
-    os.kill(pid, signal.SIGKILL)
-    see(page, ".alert", "Not connected")
+    os.kill(run.pid, signal.SIGSTOP)  # otherwise `diloco up` can restart the dashboard between two polls of the page
+    try:
+        os.kill(pid, signal.SIGKILL)
+        see(page, ".alert", "Not connected")
+        run.wait_for_versions(1, "training continues")
+    finally:
+        os.kill(run.pid, signal.SIGCONT)
     see(page, "#state", "Running")
     assert run.run_map["faults"] == faults
 
