@@ -67,7 +67,7 @@ def _forward(broker: Broker, stop: Waker) -> int:
 
 
 class IdleTimeout:
-    """Tracks the time since the last client left. It never expires before the first client has connected."""
+    """Tracks the time since the last client left. It never expires before the broker has been in use."""
 
     def __init__(self, seconds: float) -> None:
         """`seconds` = 0 disables the timeout."""

@@ -109,9 +109,12 @@ class Broker:
             self._relay.stop()
 
     def in_use(self) -> bool:
-        """Whether a client subscribes to more than its own pings, or did since the last call."""
+        """Whether a client subscribes to more than its own pings, or did since the last call.
+
+        False until a run has sent a message, since a health check may subscribe long before the syncer has started.
+        """
         used = [plane.in_use() for plane in self._planes]  # no short circuit: each call resets its plane's flag
-        return any(used)
+        return any(used) and any(plane.has_served for plane in self._planes)
 
     @property
     def failure(self) -> BaseException | None:

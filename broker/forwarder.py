@@ -79,6 +79,8 @@ class Forwarder(threading.Thread):
         self.subscriptions = Subscriptions()
         self.visited = False
         """Whether a non-diagnostic subscription or message has arrived since the last call of `in_use`."""
+        self.has_served = False
+        """Whether a non-diagnostic message has ever been forwarded."""
         self.failure: BaseException | None = None
         self._open_pair, self._on_failure = open_pair, on_failure
         self._source, self._sink = open_pair()
@@ -193,7 +195,8 @@ class Forwarder(threading.Thread):
                 self._forward(topic, header, payload)
                 if topic.startswith(BEATS):
                     self._beats.keep(topic, header, time.monotonic())
-                self.visited = self.visited or not DIAGNOSTIC.match(topic)
+                if not (self.visited and self.has_served) and not DIAGNOSTIC.match(topic):
+                    self.visited = self.has_served = True
 
     def _answer_probe(self, first: zmq.Frame, header: bytes) -> None:
         try:

@@ -477,7 +477,7 @@ class BrokerConfig(Settings):
     insecure: bool = False
     """Accept clients from other machines without authentication. Use only on a trusted network."""
     exit_when_idle_seconds: float = setting(0.0, at_least=0, at_most=10**9)
-    """Exit after this many seconds without a subscribed client, once the first client has connected. 0 = never."""
+    """Exit after this many seconds without a subscribed client, once a run has used the broker. 0 = never."""
     metrics_address: str = ""
     """Serve the broker's metrics for Prometheus at http://ADDRESS/metrics, without authentication. ADDRESS is PORT (on
     127.0.0.1) or HOST:PORT, such as 0.0.0.0:9552."""

@@ -115,6 +115,10 @@ def test_a_broker_ends_by_itself_once_all_clients_have_left_and_pings_do_not_cou
             up.send_multipart(ping)
             return len(read(down))
 
+        health_check = peers.connect(zmq.SUB, CONTROL + 1, bob if keyed else None)
+        health_check.subscribe(b"run/beat/")
+        assert not read(health_check)
+        health_check.close()
         wait_for(lambda: all(pinged() for _ in range(20)), "pings alone go on for longer than that")
         assert process.poll() is None, "nobody was there yet"
         listener = peers.connect(zmq.SUB, CONTROL + 1, bob if keyed else None)
