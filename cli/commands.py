@@ -55,6 +55,7 @@ _REDIS_TO_READ = click.option(
     "--redis",
     help="Redis URL, such as redis://HOST:6379/0. Defaults to the Redis of the local `diloco up`.",
 )
+_NEEDS_FOLDER = "applies only to a Hugging Face folder; pass --to FOLDER"
 _RUN_ARGUMENT = click.argument("run", metavar="[RUN]", default="")
 _FOLDER_ARGUMENT = click.argument("folder", metavar="[RUN]", default="", type=find_run)
 
@@ -234,7 +235,6 @@ def rescue(context: click.Context, /, exclude: tuple[str, ...], timeout_seconds:
     "--name", help="Learner name, unique within the run. Defaults to a name derived from the key and host name."
 )
 @options_of(LearnerConfig, leave_out=("name", "length"))
-@click.option("--task", default="", help="Join only a run with this task. By default, any task is accepted.")
 @options_of(LocalOptions, "model")
 @options_of(UpConfig, "data", "device", "save_state")
 @click.option(
@@ -273,7 +273,7 @@ def learner(context: click.Context, /, command: tuple[str, ...], **options: Any)
     with loading():
         from ..learner.task.main import main as run_learner
 
-    work = {name: options[name] for name in ("task", "data", "device", "save_state")}
+    work = {name: options[name] for name in ("data", "device", "save_state")}
     work["threads"], local = options["threads"] or usable_cores(), LocalOptions.of(options)
     _open_log(context, config.name, config, **work, model=local.model)
     return run_learner(config, **work, local=local, is_named=bool(options["name"]))
@@ -457,20 +457,14 @@ def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
     "--storage", default="", help="Read the run from this storage folder or object store; no run folder is needed."
 )
 @click.option(
-    "--format",
-    "kind",
-    type=click.Choice(["safetensors", "hf"]),
-    help="safetensors: a single tensor file. hf: a folder for from_pretrained() in transformers or peft. Defaults "
-    "to hf, unless --to ends in .safetensors; without --to, hf only if the run used --model.",
-)
-@click.option(
     "--to",
     type=PATH,
-    help="Output file or folder, or - for safetensors on standard output. Defaults to a path in the run's folder.",
+    help="Where to write the model: a .safetensors file, - for the same on standard output, or a folder for "
+    "from_pretrained(). Defaults to a path in the run's folder: a folder if the run used --model, or else a file.",
 )
 @click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base model and write the full model.")
 @click.option("--model", default="", help="Hub name or folder of the original model. Defaults to the run's model.")
-def export(run: str, storage: str, kind: str | None, to: Path | None, model: str, *, merge: bool) -> None:
+def export(run: str, storage: str, to: Path | None, model: str, *, merge: bool) -> None:
     """Export a run's global model to a file or a Hugging Face folder.
 
     RUN is a run name or folder. Defaults to the most recent run in runs/. An unfinished run exports its last published
@@ -486,12 +480,10 @@ def export(run: str, storage: str, kind: str | None, to: Path | None, model: str
     with borrowed_folder(storage, run, to) if storage else nullcontext(find_run(run)) as folder:
         spill.configure(folder.path, stopped=lambda: True)  # a full disk is an error here, not a reason to wait
         if to == Path("-"):
-            if kind == "hf":
-                raise SettingError("--format hf writes a folder and cannot be used with --to -; pass --to FOLDER")
-            reject_options(("model", "merge"), "is only used with --format hf")
+            reject_options(("model", "merge"), _NEEDS_FOLDER)
             _export_to_stdout(folder)
         else:
-            _export(folder, kind, to, model, merge=merge)
+            _export(folder, to, model, merge=merge)
 
 
 def _export_to_stdout(folder: RunFolder) -> None:
@@ -506,14 +498,14 @@ def _export_to_stdout(folder: RunFolder) -> None:
             shutil.copyfileobj(source, sys.stdout.buffer)
 
 
-def _export(folder: RunFolder, kind: str | None, to: Path | None, model: str, *, merge: bool) -> None:
+def _export(folder: RunFolder, to: Path | None, model: str, *, merge: bool) -> None:
     from ..compose.local.final_report import export_folder, export_model, exports_as_folder
 
     is_file = to is not None and to.suffix == ".safetensors"
-    if kind == "hf" or (kind is None and not is_file and (merge or model or exports_as_folder(folder, to))):
+    if not is_file and (merge or model or exports_as_folder(folder, to)):
         echo(display_path(export_folder(folder, to, model, merge=merge)))
         return
-    reject_options(("model", "merge"), "is only used with --format hf")
+    reject_options(("model", "merge"), _NEEDS_FOLDER)
     echo(display_path(file := export_model(folder, to)))
     _note_missing_base(file)
 
@@ -547,7 +539,7 @@ def _note_missing_base(file: Path) -> None:
     "--token",
     "dashboard_token",
     default="",
-    help="Secret that requests must present. Default: none on loopback, and otherwise a random one, which is printed.",
+    help="Secret that requests must present. Default: none on loopback, and otherwise a random one.",
 )
 @click.option(
     "--allow-host", multiple=True, metavar="NAME", help="Also accept this host name in requests. May be repeated."

@@ -48,20 +48,14 @@ def _task_class(name: str) -> type[Task]:
     return found
 
 
-def task_of(beat: Beat, data: Path | None, local: LocalOptions = NO_OPTIONS, name: str = "") -> Task:
+def task_of(beat: Beat, data: Path | None, local: LocalOptions = NO_OPTIONS) -> Task:
     """Create the task of the run that sent `beat`.
 
-    Raises SettingError if `make_task` does, if `name` is set and differs from the run's task, or if the run's learners
-    bring their own model.
+    Raises SettingError if `make_task` does, or if the run's learners bring their own model.
     """
     if not beat.task:
         raise SettingError(
             f"run {beat.run} has no built-in task, because its learners bring their own model; join it from your own "
             "script with decoupled_diloco.join()"
         )
-    settings = TaskSettings.from_map(beat.task)
-    if name not in ("", settings.task):
-        raise SettingError(
-            f"run {beat.run} trains task {settings.task}, not {name}; omit --task, or choose a different --run"
-        )
-    return make_task(settings, data, local)
+    return make_task(TaskSettings.from_map(beat.task), data, local)

@@ -34,7 +34,6 @@ LOG_SECONDS = 10.0
 def main(
     config: LearnerConfig,
     *,
-    task: str = "",
     data: Path | None = None,
     local: LocalOptions = NO_OPTIONS,
     device: str = "cpu",
@@ -44,8 +43,8 @@ def main(
 ) -> int:
     """Train until the run finishes or a stop signal arrives, and return the exit code.
 
-    `task` is the required name of the run's task, or "" for any. `is_named` says whether the user chose the name; a
-    generated name changes at each start, so it cannot identify a saved state.
+    `is_named` says whether the user chose the name; a generated name changes at each start, so it cannot identify a
+    saved state.
 
     The data is read before joining, so that a learner without data never counts as a member.
     """
@@ -58,7 +57,7 @@ def main(
     saved = SavedState()
     try:
         beat = discover(config.broker, config.run, config.join_timeout_seconds, config.key)
-        work = task_of(beat, data, local, task)
+        work = task_of(beat, data, local)
         log.info("text_ready", source=work.data.source, size=work.data.tokens, sha256=work.data.sha256[:16])
         if work.data.warning:
             log.warning("data_warning", sentence=work.data.warning)

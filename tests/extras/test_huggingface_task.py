@@ -614,7 +614,7 @@ def test_an_adapter_is_not_merged_into_a_changed_base(
 
 def test_the_configuration_of_a_different_model_is_refused(folder: Path, tmp_path: Path) -> None:
     made = trained(tmp_path, task(folder, "gpt2").model(0), None)
-    assert run_command(["export", made, "--format", "hf"]) == 2, "only a learner has named its folder"
+    assert run_command(["export", made, "--to", str(tmp_path / "out")]) == 2, "only a learner has named its folder"
     assert run_command(["export", made, "--model", str(folder / "llama")]) == 2
 
 
