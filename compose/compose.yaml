@@ -235,7 +235,8 @@ services:
       resources:
         limits: {memory: "${DILOCO_EVALUATOR_MEMORY:-4g}", cpus: "${DILOCO_EVALUATOR_CPUS:-0}"}
 
-  # Prints its URL, with a random token unless DILOCO_DASHBOARD_TOKEN is set.
+  # Writes its URL with a random token to /tmp/*.url, unless DILOCO_DASHBOARD_TOKEN is set.
+  # The port is below those that `diloco up` uses, because a busy port would make `docker compose up` fail.
   dashboard:
     <<: *part
     build:
@@ -244,9 +245,9 @@ services:
       args: *torch
     command: [dashboard, "/results/${DILOCO_RUN:-run}", --host, 0.0.0.0, --exit-when-finished]
     networks: [dashboard, store]
-    ports: ["127.0.0.1:${DILOCO_DASHBOARD_PORT:-8550}:${DILOCO_DASHBOARD_PORT:-8550}"]
+    ports: ["127.0.0.1:${DILOCO_DASHBOARD_PORT:-8540}:${DILOCO_DASHBOARD_PORT:-8540}"]
     environment:
-      DILOCO_DASHBOARD_PORT: ${DILOCO_DASHBOARD_PORT:-8550}
+      DILOCO_DASHBOARD_PORT: ${DILOCO_DASHBOARD_PORT:-8540}
       DILOCO_DASHBOARD_TOKEN:
       DILOCO_REDIS: redis://redis:6379/0?password_file=/keys/redis-client/password
     volumes:
@@ -256,7 +257,7 @@ services:
       syncer: {condition: service_healthy}
     healthcheck:
       <<: *round-trip
-      test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', ${DILOCO_DASHBOARD_PORT:-8550}))"]
+      test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', ${DILOCO_DASHBOARD_PORT:-8540}))"]
     deploy:
       resources:
         limits: {memory: 512m}

@@ -6,10 +6,12 @@ import errno
 import ipaddress
 import secrets
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Collection
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from tempfile import NamedTemporaryFile
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -121,11 +123,16 @@ def serve(
         raise SettingError(
             f"--token needs at least {MIN_TOKEN_CHARACTERS} ASCII characters; try `openssl rand -hex 16`"
         )
-    with _listen(host, port) as listener:
+    with _listen(host, port) as listener, ExitStack() as stack:
         bound, port = ipaddress.ip_address(listener.getsockname()[0]), listener.getsockname()[1]
         generated = "" if token or bound.is_loopback else secrets.token_urlsafe(24)
         name = "localhost" if bound.is_unspecified else f"[{host}]" if ":" in host else host
-        echo(f"dashboard of {source.run}: http://{name}:{port}/{generated and f'?token={generated}'}")
+        url = f"http://{name}:{port}/{generated and f'?token={generated}'}"
+        if generated and not sys.stdout.isatty():  # the output goes to a log, which must not contain the token
+            file = stack.enter_context(NamedTemporaryFile("w", 1, prefix="diloco-dashboard-", suffix=".url"))
+            file.write(f"{url}\n")
+            url = f"its URL, which includes the token, is in the file {file.name}"
+        echo(f"dashboard of {source.run}: {url}")
         if bound.is_unspecified:
             echo("from another machine, replace localhost with the address of this one")
         names = {"localhost", host, *allowed_hosts, *([] if bound.is_loopback else [socket.gethostname()])}

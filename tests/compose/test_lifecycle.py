@@ -6,7 +6,6 @@ The tests share a run that would go on for ever; each leaves it running, and one
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -81,11 +80,14 @@ def test_only_the_broker_and_the_dashboard_are_reachable_and_nobody_may_more_tha
             assert published == {"broker": [project.port], "dashboard": [project.dashboard_port]}.get(service, [])
 
 
-def test_the_dashboard_shows_the_run_at_the_url_that_it_prints(project: Project) -> None:
+def test_the_dashboard_shows_the_run_at_the_url_that_it_writes(project: Project) -> None:
     project.wait_for_merges()
-    printed = wait_for(lambda: re.search(r"token=(\S+)", project.compose("logs", "dashboard").stdout), "it has a URL")
-    assert printed is not None
-    status, _, body = get(project.dashboard_port, "/api/view", Authorization=f"Bearer {printed[1]}")
+    wait_for(lambda: "another machine" in project.compose("logs", "dashboard").stdout, "it listens")
+    url = project.compose("exec", "-T", "dashboard", "sh", "-c", "cat /tmp/*.url").stdout.strip()
+    address, _, token = url.partition("?token=")
+    assert address == f"http://localhost:{project.dashboard_port}/"
+    assert token not in project.compose("logs").stdout
+    status, _, body = get(project.dashboard_port, "/api/view", Authorization=f"Bearer {token}")
     view = json.loads(body)
     assert (status, view["run"]["state"], view["is_live"]) == (200, "running", True)
     assert view["history"]["step"]

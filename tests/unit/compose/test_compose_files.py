@@ -74,7 +74,7 @@ def test_nothing_has_a_name_or_a_place_that_a_second_project_would_want_too() ->
         assert "container_name" not in text
         assert not re.search(r"^ +(image|name): (?!redis:)", text, re.MULTILINE), path.name
     ports = re.findall(r"ports: (.*)", (COMPOSE / "compose.yaml").read_text("utf-8"))
-    dashboard = "${DILOCO_DASHBOARD_PORT:-8550}"
+    dashboard = "${DILOCO_DASHBOARD_PORT:-8540}"
     assert ports == ['["${DILOCO_PORT:-5550}:5550"]', f'["127.0.0.1:{dashboard}:{dashboard}"]']
 
 

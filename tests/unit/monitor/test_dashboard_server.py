@@ -31,7 +31,11 @@ def public(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, str]
     options = ("--host", "0.0.0.0", "--port", str(port), "--allow-host", "Runs.example.org")  # noqa: S104
     with Process(tmp_path_factory.mktemp("public"), "dashboard", *NO_REDIS, *options) as server:
         server.wait_for_output("from another machine")
-        yield port, re.findall(r"\?token=(\S+)", server.output)[0]
+        file = Path(re.findall(r"in the file (\S+)", server.output)[0])
+        token = file.read_text().strip().partition("?token=")[2]
+        assert file.stat().st_mode & 0o077 == 0
+        assert token not in server.output
+        yield port, token
 
 
 def test_off_loopback_every_request_needs_the_token(public: tuple[int, str]) -> None:
