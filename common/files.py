@@ -53,7 +53,7 @@ class LineTail:
     """Reads the complete lines of a growing file, each one once.
 
     Attributes:
-        count: Number of lines read. It starts over if the file is replaced or truncated.
+        count: Number of lines read. It starts over if the file is deleted, replaced or truncated.
     """
 
     def __init__(self, path: Path) -> None:
@@ -69,6 +69,9 @@ class LineTail:
                     self._inode, self._offset, self.count = stat.st_ino, 0, 0
                 file.seek(self._offset)
                 *lines, _incomplete = file.read().split(b"\n")
+        except FileNotFoundError:
+            self._offset = self.count = 0
+            return []
         except OSError:
             return []
         self._offset += sum(map(len, lines)) + len(lines)

@@ -14,7 +14,7 @@ MAX_PER_KIND = 3
 RECENTLY_DOWN_SECONDS = 900.0
 """How long a learner that is down stays an alert, unless `diloco up` started it. Spot machines rarely return."""
 
-Kind = Literal["source", "ended_early", "blocked", "storage", "work_lost", "quorum", "rejected", "down"]
+Kind = Literal["source", "failed", "ended_early", "blocked", "storage", "work_lost", "quorum", "rejected", "down"]
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,8 @@ def learner_alerts(
     ]
     if down:
         names, seconds = first_names([row.name for row in down]), min(silent_seconds[row.name] for row in down)
-        hosts = first_names(sorted({printable(row.host) for row in down if row.host}))
+        known = sorted({printable(row.host) for row in down if row.host})
+        hosts = first_names(known) if len(known) <= MAX_PER_KIND else f"their {len(known)} machines"
         yield Alert(
             "down",
             "warning",
@@ -77,6 +78,15 @@ def learner_alerts(
     for row in [row for row in learners if row.rejected_reason][:MAX_PER_KIND]:
         message = f"repeatedly rejected: {row.name}'s {printable(row.rejected_reason or '')}"
         yield Alert("rejected", "warning", f"Messages from {row.name} are rejected", message)
+
+
+def exit_alerts(error: str, *, is_saved: bool) -> Iterator[Alert]:
+    """Yield the problems with which the last syncer exited."""
+    if error:
+        yield Alert("failed", "critical", "The run has failed", printable(error))
+    if not is_saved:
+        message = "the syncer could not save its final state; repair the storage or free some space, and resume the run"
+        yield Alert("storage", "critical", "The results are not saved", message)
 
 
 def lost_work_alert(learner: str, reason: str) -> Alert:

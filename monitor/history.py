@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -70,4 +69,4 @@ def _parse(line: str | bytes) -> Record | None:
 
 def finite(value: Any) -> float | None:
     """Return `value` if it is a number that can be plotted, and otherwise None."""
-    return value if isinstance(value, int | float) and abs(value) < 1e100 and not math.isnan(value) else None
+    return +value if isinstance(value, int | float) and abs(value) < 1e100 else None  # +True is 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 import time
@@ -45,12 +46,15 @@ RATE_SECONDS = 15.0
 """Window over which tokens per second and the time left are averaged."""
 STALE_SECONDS = 10.0
 """Age at which the values in Redis are outdated; a syncer rewrites them each second."""
+HUNG_SECONDS = 60.0
+"""Time without a pass of its main loop after which a running syncer counts as hung."""
 RECENT_SHARE = 0.95
 """Without live learners, a training loss counts if its step is at least this share of the newest one."""
 
 STALE = (
     "these values are {:.0f} s old: the syncer is down, cannot reach this Redis, or was restarted without this --redis"
 )
+HUNG = "these values are {:.0f} s old: the syncer's process is alive, but hung; check its machine, and restart it"
 NO_REDIS = (
     "the step is that of the last checkpoint, because its syncer was not started by `diloco up`; "
     "to see more, pass the syncer's --redis URL to this command too (restart the syncer with one if it has none)"
@@ -238,8 +242,11 @@ class RunSource:
         self._last = RunStatus(figures=RunFigures(run=run, state="starting"))
         self._seen: deque[tuple[float, int, int]] = deque()
         """(seconds, global step, tokens reported) of recent readings."""
-        self._updated: tuple[float, float] | None = None
-        """The syncer's last write to Redis, in unix seconds by its clock and by this machine's."""
+        self._stored: Mapping[str, Any] = {}
+        """The last reading in which Redis had the run."""
+        self._updated_at: float | None = None
+        """The syncer's last write to Redis, in Unix seconds by its clock."""
+        self._clock_offset, self._read_at = 0.0, -math.inf
 
     @classmethod
     def of_summary(cls, folder: RunFolder) -> RunSource:
@@ -253,7 +260,7 @@ class RunSource:
         folder, self.live_url = self.folder, ""
         local = _read_files(folder, self._read_evaluations()) if folder else {}
         if folder and not self._is_url_given:
-            if self._has_ended and folder.has_finished(folder.setup().settings.steps):
+            if self._has_ended and _has_finished(folder):
                 return _summarized(folder, local)  # its syncer may still be waiting for learners to leave
             if self._has_ended or not folder.is_up():
                 return _ended(folder, local)
@@ -264,15 +271,20 @@ class RunSource:
         try:
             stored = read_status(self._url, self.run)
         except DilocoError as error:
-            if folder and folder.holds_run and folder.has_finished(folder.setup().settings.steps):  # Redis has exited
+            if folder and _has_finished(folder):  # Redis has exited
                 return _summarized(folder, local)
-            return replace(self._last, **local, trouble=str(error))
+            return replace(self._last, **local, tokens_per_second=None, seconds_left=None, trouble=str(error))
+        if stored["run"]:
+            self._stored = stored
+        elif folder and _has_finished(folder):
+            return _summarized(folder, local)
         self.live_url = self._url
-        self._last = self._from_redis(stored, local)
+        # If Redis has lost the run, a live syncer writes it again at once. Otherwise, the last values become outdated.
+        self._last = self._from_redis(self._stored or stored, local)
         return self._last
 
     def _read_evaluations(self) -> list[dict[str, Any]]:
-        if self._tail and (lines := self._tail.read()):
+        if self._tail and ((lines := self._tail.read()) or not self._tail.count):
             earlier = self._evaluations if self._tail.count > len(lines) else []
             self._evaluations = earlier + parse_evaluations(lines)
         return self._evaluations
@@ -286,17 +298,21 @@ class RunSource:
         ]
         pids = {row.name: row.pid for row in learners if row.host == socket.gethostname()} | local.get("processes", {})
         age = self._age(stored["run"].get("updated_at"))
-        if age > STALE_SECONDS and figures.state != "finished":
-            notes = [STALE.format(age), *notes]
-            figures = replace(figures, state="stopped" if figures.state == "stopped" else "unknown")
-        if not stored["run"] and self.folder is None:
+        written_at = stored["run"].get("updated_at") or time.time()
+        silent_seconds = {name: written_at - row.get("last_seen", 0) for name, row in stored["learners"].items()}
+        # A separate thread writes to Redis, even if the main loop hangs. That loop would mark silent learners as lost.
+        loop_age = min((silent_seconds[row.name] for row in learners if row.state == "live"), default=0.0)
+        if age > STALE_SECONDS and figures.state not in OVER:
+            notes, figures = [STALE.format(age), *notes], replace(figures, state="unknown")
+        elif loop_age > HUNG_SECONDS and figures.state == "running" and stored["run"].get("updated_at"):
+            notes, figures = [HUNG.format(loop_age), *notes], replace(figures, state="unknown")
+        if not stored["run"] and not (self.folder and self.folder.is_up()):
             notes = [NOT_IN_REDIS.format(self.run), *notes]
         speed, seconds_left = self._pace(figures, learners)
-        written_at = stored["run"].get("updated_at") or time.time()
         return RunStatus(
             figures=figures,
             learners=learners,
-            silent_seconds={name: written_at - row.get("last_seen", 0) for name, row in stored["learners"].items()},
+            silent_seconds=silent_seconds,
             tokens_per_second=speed,
             seconds_left=seconds_left,
             trouble="; ".join([*notes[:NOTES], *([f"and {len(notes) - NOTES} more"] if len(notes) > NOTES else [])]),
@@ -307,11 +323,11 @@ class RunSource:
         """Seconds since the syncer's last write. Once a write has been observed, the two clocks need not agree."""
         if updated_at is None:
             return 0.0
-        if self._updated is None:
-            self._updated = updated_at, updated_at
-        elif updated_at != self._updated[0]:
-            self._updated = updated_at, time.time()
-        return time.time() - self._updated[1]
+        now = time.time()
+        if updated_at != self._updated_at:  # written since the previous reading, which may be hours ago
+            self._clock_offset = min(max(self._clock_offset, self._read_at - updated_at), now - updated_at)
+        self._updated_at, self._read_at = updated_at, now
+        return now - updated_at - self._clock_offset
 
     def _pace(self, figures: RunFigures, learners: Sequence[LearnerFigures]) -> tuple[float | None, float | None]:
         """(tokens per second, seconds left) over RATE_SECONDS, or from the current step times at the first reading."""
@@ -340,11 +356,15 @@ def read_summary(folder: RunFolder) -> RunStatus:
     return _summarized(folder, _read_files(folder, folder.evaluations()))
 
 
+def _has_finished(folder: RunFolder) -> bool:
+    return folder.holds_run and folder.has_finished(folder.setup().settings.steps)
+
+
 def _summarized(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
     summary, settings = folder.summary(), folder.setup().settings
-    defaults = {"state": "stopped", "steps_total": settings.steps}
+    state = "finished" if summary.get("state") == "finished" else "stopped"
     return RunStatus(
-        figures=RunFigures.read({**defaults, **summary, "run": settings.run}),
+        figures=RunFigures.read({"steps_total": settings.steps, **summary, "state": state, "run": settings.run}),
         learners=[
             LearnerFigures.read({**row, "state": "lost" if row.get("state") == "lost" else "left"})
             for row in summary.get("learners", ())
@@ -356,9 +376,11 @@ def _summarized(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
 def _ended(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
     """The status of a run that is not up: from its summary, or from its last checkpoint if it has none or goes on."""
     status, served = _summarized(folder, local), folder.is_served()
-    if status.figures.step is not None and not served:
-        return status
     figures = _at_last_checkpoint(folder, "running" if served else "stopped")
+    # A later checkpoint means that the run was continued after this summary, and then crashed.
+    if status.figures.step is not None and not served and status.figures.step >= (figures.step or 0):
+        is_stopped = status.figures.state == "stopped"
+        return replace(status, figures=replace(status.figures, saved_at=figures.saved_at)) if is_stopped else status
     if storage := folder.setup().storage:
         trouble = f"its state is in {storage}; pass the syncer's --redis URL to see the current step"
         if not served:

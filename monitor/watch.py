@@ -97,11 +97,17 @@ def _position(status: RunStatus) -> str:
     return f"step {_number(figures.step, '')}/{figures.steps_total}{passes}"
 
 
+def _starting(status: RunStatus) -> str:
+    """A run whose length is unknown. It may also be one that cannot be read, or whose syncer has died."""
+    run, trouble = status.figures.run, status.trouble
+    return f"{run} has no current status ({trouble})" if trouble else f"{run} is starting"
+
+
 def line(status: RunStatus) -> str:
     """The run as one plain line."""
     figures = status.figures
     if not figures.steps_total:
-        return f"{figures.run} is starting"
+        return _starting(status)
     loss, lost = status.training_loss, sum(row.state == "lost" for row in status.learners)
     parts = [
         f"{figures.run} {figures.state} {_position(status)}",
@@ -119,7 +125,7 @@ def dashboard(status: RunStatus) -> RenderableType:
     """The run as a progress bar, one line of figures, and a table of its learners."""
     figures = status.figures
     if not figures.steps_total:
-        return styled(f"{figures.run} is starting")
+        return styled(_starting(status))
     bar = Table.grid(padding=(0, 1))
     bar.add_row(
         styled(figures.run, "bold"),

@@ -392,7 +392,8 @@ class Syncer:
             self.transport.send(replace(core.beat(self.clock.now()), state="stopping"), Plane.CONTROL)
         warn_unconfirmed(core, telemetry)
         warn_buffers(core, telemetry)
-        telemetry.event("syncer_stopped", state="finished" if self.finished else "stopped", saved=saved)
+        cause = {"error": str(self._error)} if self._error else {}
+        telemetry.event("syncer_stopped", state="finished" if self.finished else "stopped", saved=saved, **cause)
         telemetry.publish_status(core, self.writer, self.clock.now(), None if self.finished else "stopped")
         if outage:
             raise SaveFailed(

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from statistics import fmean
 
@@ -23,16 +25,21 @@ class TensorBoardExport:
         self._writer = EventWriter(folder)
         self._names: set[str] = set()
         self._is_complete = False
-        self._step, self._due_at = 0, -math.inf
+        self._step, self._due_at, self._interval = 0, -math.inf, 0.0
+        self._logged: dict[tuple[str, str], LoggedValue] = {}
+        """The newest unwritten value of each (subfolder, name)."""
+        self._logged_at: dict[tuple[str, str], float] = {}
         self._writer.write("run", 0, {})  # the evaluator writes events only if the folder exists
 
     def write_status(self, status: Status) -> None:
         now, run, learners = status
         step, is_over = run.step or 0, run.state in ("finished", "stopped")
+        self._interval = 0.0 if is_over else (run.seconds or 0) / RESOLUTION
+        self._flush_logged(list(self._logged))
         if self._is_complete or not (is_over or (step > self._step and now >= self._due_at)):
             return
         self._is_complete = is_over
-        self._step, self._due_at = step, now + max(MIN_SAMPLE_SECONDS, (run.seconds or 0) / RESOLUTION)
+        self._step, self._due_at = step, now + max(MIN_SAMPLE_SECONDS, self._interval)
         live = [learner for learner in learners if learner.state == "live"]
         scalars = {f"run/{name}": value for name in _RUN if (value := getattr(run, name)) is not None}
         if losses := [learner.loss for learner in live if learner.loss is not None]:
@@ -46,9 +53,19 @@ class TensorBoardExport:
 
     def write_logged(self, learner: str, values: Mapping[str, LoggedValue]) -> None:
         subfolder = f"learners/{learner if self._has_subfolder(learner) else '_others'}"
-        for step in sorted({each.step for each in values.values()}):
-            scalars = {f"logged/{name}": each.value for name, each in values.items() if each.step == step}
-            self._writer.write(subfolder, step, scalars)
+        self._logged |= {(subfolder, name): each for name, each in values.items()}
+        self._flush_logged((subfolder, name) for name in values)
+
+    def _flush_logged(self, keys: Iterable[tuple[str, str]]) -> None:
+        """Write each metric at most once per interval, so that logging cannot fill the write-ahead log's disk."""
+        now, events = time.monotonic(), defaultdict[tuple[str, int], dict[str, float | None]](dict)
+        for subfolder, name in keys:
+            if now - self._logged_at.get((subfolder, name), -math.inf) >= self._interval:
+                self._logged_at[subfolder, name] = now
+                step, value = self._logged.pop((subfolder, name))
+                events[subfolder, step][f"logged/{name}"] = value
+        for subfolder, step in sorted(events):
+            self._writer.write(subfolder, step, events[subfolder, step])
 
     def _has_subfolder(self, learner: str) -> bool:
         if len(self._names) < MAX_LEARNERS:

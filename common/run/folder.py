@@ -217,6 +217,7 @@ class RunFolder:
         known = [(name, value) for each in figures for name, value in vars(each).items() if value is not None]
         known = [(name, value) for name, value in known if name != "logged"]  # checked by `read`
         invalid = [name for name, value in known if not isinstance(value, str if name in TEXTS else int | float)]
+        invalid += [name for name, value in known if isinstance(value, int) and abs(value) > 1e100]
         invalid += [name for name, kind in (("t", int), ("state", str)) if not isinstance(rows.get(name, kind()), kind)]
         self._check("summary.json", invalid)
         return rows

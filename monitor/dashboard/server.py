@@ -78,11 +78,13 @@ def create_app(view: CachedView, token: str, hosts: Collection[str], cookie: str
     def guarded(respond: Callable[[Request], Response]) -> Callable[[Request], Response]:
         def endpoint(request: Request) -> Response:
             bearer = request.headers.get("authorization", "").removeprefix("Bearer ")
+            given = request.query_params.get("token", "")
             response: Response
             if not _is_allowed_host(request.headers.get("host", ""), hosts):
                 response = PlainTextResponse("Unknown host name. Start the dashboard with --allow-host NAME.\n", 400)
-            elif token and is_token(request.query_params.get("token", "")):
-                response = RedirectResponse("./", 303)  # which keeps the token out of the address bar
+            elif token and (is_token(given) or is_token(given.replace(" ", "+"))):  # a pasted base64 token
+                is_page = request.scope["path"] == "/"  # the redirect keeps the token out of the address bar
+                response = RedirectResponse("./", 303) if is_page else respond(request)
                 response.set_cookie(cookie, token, httponly=True, samesite="lax")
             elif token and not (is_token(request.cookies.get(cookie, "")) or is_token(bearer)):
                 response = PlainTextResponse("This dashboard needs a token. Add ?token=TOKEN to the address.\n", 401)

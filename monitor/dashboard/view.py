@@ -17,7 +17,7 @@ from ...common.run.folder import REPORTED_PART
 from ...common.run.history import MAX_LOSSES, SAMPLED, Record
 from ...common.run.metrics import LearnerFigures, RunFigures, newest_logged
 from ...common.version import __version__
-from ..alerts import MAX_PER_KIND, OVER, Alert, lost_work_alert
+from ..alerts import MAX_PER_KIND, OVER, Alert, exit_alerts, lost_work_alert
 from ..history import History, finite
 from ..read_status import RunSource, RunStatus, loss_unit, tokens_per_second
 
@@ -91,12 +91,16 @@ def _learner(row: LearnerFigures) -> dict[str, Any]:
 
 
 def _past_alerts(status: RunStatus, records: Sequence[Record]) -> list[Alert]:
-    """Explain, for a run that is over, why a learner lost most of its work."""
+    """Explain, for a run that is over, why it failed, and why a learner lost most of its work."""
     if status.figures.state not in OVER:
         return []
     reasons = {str(row.get("learner")): str(row.get("sentence")) for row in records if row.get("event") == "work_lost"}
     wasted = [row.name for row in status.learners if row.name in reasons and (row.merged_share or 0) < LOW_MERGED_SHARE]
-    return [lost_work_alert(name, reasons[name]) for name in wasted[:MAX_PER_KIND]]
+    last = next((row for row in reversed(records) if row.get("event") in ("syncer_started", "syncer_stopped")), {})
+    return [
+        *exit_alerts(str(last.get("error", "")), is_saved=bool(last.get("saved", True))),
+        *(lost_work_alert(name, reasons[name]) for name in wasted[:MAX_PER_KIND]),
+    ]
 
 
 def history_view(records: Sequence[Record]) -> dict[str, Any]:

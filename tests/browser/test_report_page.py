@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -53,10 +54,10 @@ def test_64_learners_and_100_000_merges_fit_and_every_control_works(
     page.click("#more")
     assert rows.count() == 64
     page.click("#scale button")
-    for axis, label in (("seconds", "d"), ("tokens_reported", "B tokens"), ("step", "Step ")):
+    for axis, label in (("seconds", r"^\dd"), ("tokens_reported", "B tokens"), ("step", "Step ")):
         page.click(f"[data-axis={axis}]")
         page.hover("#loss-chart .u-over")
-        page.locator("#loss-chart .tooltip", has_text=label).get_by_text("Validation").wait_for()
+        page.locator("#loss-chart .tooltip", has_text=re.compile(label)).get_by_text("Validation").wait_for()
     assert not overflows(page)
 
 
@@ -64,6 +65,39 @@ def test_an_empty_run_says_what_is_missing(folder: RunFolder, open_page: Open) -
     text = open_page(report_of(folder).as_uri()).inner_text("body")
     assert "No loss reported yet" in text
     assert not {"NaN", "undefined", "null"} & set(text.split())
+
+
+def write_history(folder: RunFolder, losses: list[float], **event: Any) -> None:
+    """Record one step per loss, and then the syncer's exit with the fields `event`, if there are any."""
+    recorder, records = HistoryRecorder(), []
+    for step, loss in enumerate(losses, 1):
+        if event and step == len(losses):
+            recorder.event("syncer_stopped", event)
+        row = LearnerFigures(name="a", state="live", step_seconds=1, loss=loss)
+        records += recorder.update(step, RunFigures(run="it", state="running", step=step, seconds=step), [row])
+    append_lines(folder.history_file, map(json.dumps, records))
+
+
+def test_a_run_that_diverged_after_its_last_evaluation_does_not_look_healthy(
+    folder: RunFolder, open_page: Open
+) -> None:
+    write_history(folder, [5.5] + [2.0] * 196 + [5.0] * 3, saved=True, error="run it has diverged")
+    rows = [{"t": t, "part": "B", "size": "small", "val_loss": loss, "seconds": t} for t, loss in ((0, 5.5), (9, 2))]
+    append_lines(folder.evaluations_file, map(json.dumps, rows))
+    (folder.path / "summary.json").write_text(json.dumps({"state": "stopped", "step": 200}))
+    page = open_page(report_of(folder).as_uri())
+    assert page.inner_text("#state") == "Failed"
+    assert "has diverged" in page.inner_text(".alert.critical")
+    assert page.get_attribute("#answer-loss", "class") == "answer warning"
+    assert "none yet" not in page.inner_text("#answer-safety")
+
+
+def test_a_run_whose_redis_is_missing_is_not_shown_as_starting(folder: RunFolder, open_page: Open) -> None:
+    write_history(folder, [3.0, 2.0])
+    page = open_page(write_report(RunSource("it", "redis://127.0.0.1:1/0", folder, is_url_given=True))[0].as_uri())
+    assert (page.inner_text("#state"), page.inner_text("#position")) == ("No live data", "Step 2")
+    assert "Left" not in page.inner_text("[data-learner=a]")
+    assert page.locator(".answer.ok").count() == 0
 
 
 def test_markup_is_text_and_nan_is_not_called_learning(folder: RunFolder, open_page: Open) -> None:

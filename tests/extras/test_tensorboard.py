@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import resource
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,9 @@ import transformers
 from adapted import BATCH, Model, Module, batches, loss, rows
 from decoupled_diloco.adapters import huggingface, lightning
 from decoupled_diloco.common.run.folder import RunFolder
+from decoupled_diloco.common.run.metrics import LoggedValue, RunFigures, Status
 from decoupled_diloco.common.run.tensorboard import EventWriter
+from decoupled_diloco.syncer.tensorboard import TensorBoardExport
 from lightning.pytorch import Trainer
 from lightning.pytorch.loggers import TensorBoardLogger
 from run import START_SECONDS, Run
@@ -56,6 +59,19 @@ def test_events_after_a_partial_write_are_still_readable(tmp_path: Path) -> None
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     writer.write("run", 3, {"a": None})
     assert scalars(tmp_path / "run")["a"] == pytest.approx({1: 1.0, 3: math.nan}, nan_ok=True)
+
+
+def test_frequent_logging_in_a_long_run_is_thinned_and_keeps_the_final_value(tmp_path: Path) -> None:
+    export, run = TensorBoardExport(tmp_path), RunFigures(run="it", state="running", seconds=1e7)
+    for step in range(1, 100):
+        export.write_status(Status(step, replace(run, step=step)))
+        export.write_logged(
+            "a", {"lr": LoggedValue(step, 1.0)} | ({"rare": LoggedValue(50, 2.0)} if step == 50 else {})
+        )
+    assert scalars(tmp_path / "learners" / "a") == {"logged/lr": {1: 1.0}, "logged/rare": {50: 2.0}}
+    export.write_status(Status(100, replace(run, step=100, state="finished")))
+    export.write_logged("a", {"rare": LoggedValue(100, 3.0)})
+    assert scalars(tmp_path / "learners" / "a") == {"logged/lr": {1: 1, 99: 1}, "logged/rare": {50: 2, 100: 3}}
 
 
 class Evaluated(Model):

@@ -199,26 +199,35 @@
     return ratio >= 1 ? `${times(ratio)}× less traffic than data-parallel` : `${times(1 / ratio)}× more traffic than data-parallel`;
   }
 
-  const checkpointAge = () => (view.run.saved_at ? `${duration(view.now - view.run.saved_at)} ago` : "none yet");
+  function checkpointAge() {
+    if (!view.run.saved_at) return view.is_live ? "none yet" : "unknown";
+    return embedded ? date(view.run.saved_at) : `${duration(view.now - view.run.saved_at)} ago`;
+  }
 
   // --- the four questions --------------------------------------------------------------------------------------------
   // Each answer is [tone, value, unit, explanation].
   function isLearning() {
     const evaluated = globalLoss();
     const training = column(view.history.loss);
-    const useEvaluated = evaluated && (evaluated.points.length > 1 || !known(training).length);
+    const [evaluatedAt, evaluatedLoss] = evaluated?.points.at(-1) ?? [];
+    // The rule of RunStatus.outdated_val_step: the last result of a dead evaluator must not vouch for the model.
+    const isOutdated = view.run.step - evaluatedAt > Math.min(evaluatedAt, view.run.steps_total / 4);
+    const isUsable = evaluatedLoss == null || (evaluated.points.length > 1 && !isOutdated);
+    const useEvaluated = evaluated && (isUsable || !known(training).length);
     const points = useEvaluated ? evaluated.points : training;
     const unit = useEvaluated ? evaluated.name.replace("Validation", "validation loss") : "training loss";
     const losses = known(points).map(([, y]) => y);
-    if (useEvaluated && points.at(-1)[1] == null) return ["critical", "NaN", unit, "The last evaluation is not finite"];
+    if (useEvaluated && evaluatedLoss == null) return ["critical", "NaN", unit, "The last evaluation is not finite"];
     if (!losses.length) return ["neutral", "–", "", "No loss reported yet"];
     const [first, last] = [losses[0], losses.at(-1)];
+    if (useEvaluated && isOutdated) return ["neutral", precise(last), unit, `Last evaluated at step ${whole(evaluatedAt)}`];
     if (losses.length === 1) return ["neutral", precise(last), unit, "First measurement"];
     // The training loss is noisy, so the verdict uses its moving average.
     const span = useEvaluated ? 1 : Math.ceil(losses.length / 5);
     const trend = losses.slice(span - 1).map((_, i) => losses.slice(i, i + span).reduce((a, b) => a + b) / span);
     const best = Math.min(...trend);
-    if (trend.at(-1) - best > 0.25 * Math.max(first - best, 0.2 * Math.abs(best)) && last > best) {
+    const hasJumped = Math.min(...losses.slice(-3)) - best > 0.5 * Math.max(first - best, Math.abs(best));
+    if (hasJumped || (trend.at(-1) - best > 0.25 * Math.max(first - best, 0.2 * Math.abs(best)) && last > best)) {
       return ["warning", precise(last), unit, `Up from a low of ${precise(best)}`];
     }
     return last < first && trend.at(-1) < first
@@ -230,19 +239,22 @@
     const having = (activity) => view.learners.filter((row) => row.activity === activity);
     const describe = (rows, what) =>
       rows.length > 0 && (rows.length === 1 ? `${rows[0].name} ${what}` : `${rows.length} ${what}`);
-    if (!view.learners.length) return ["neutral", "–", "", isOver() ? "No summary of the learners" : "No learner has joined yet"];
+    if (!view.learners.length) return ["neutral", "–", "", isOver() ? "No summary of the learners" : isStale() ? "No current data" : "No learner has joined yet"];
     if (isOver()) {
       const poor = view.learners.filter((row) => !(row.merged_share >= 0.5));
       const count = `${view.learners.length - poor.length} of ${view.learners.length}`;
-      const explanation = describe(poor, "lost most work") || describe(having("down"), "went down");
+      const losers = poor.filter((row) => row.merged_share != null);
+      const explanation = describe(losers, "lost most work") || describe(poor, "had no work merged") || describe(having("down"), "went down");
       return [poor.length ? "warning" : "ok", count, "contributed", explanation || "All had most of their work merged"];
     }
     const problems = ["down", "losing", "stalled"].map((each) => describe(having(each), ACTIVITIES[each].label.toLowerCase()));
     const notes = [...problems, describe(having("joining"), "joining")].filter((note) => note);
     const training = having("training").length;
-    const tone = problems.some((note) => note) ? (training ? "warning" : "critical") : training ? "ok" : "neutral";
+    const tone = problems.some((note) => note) ? (training ? "warning" : "critical") : training && !view.run.blocked ? "ok" : "neutral";
     const present = view.learners.length - having("left").length;
     const fine = training ? `${percent(view.run.merge_participation)} take part in an average merge` : "All learners have left";
+    if (isStale()) return ["neutral", `${training} of ${present}`, "when last seen", notes.join(", ") || "No current data"];
+    if (view.run.blocked) return [tone, `${training} of ${present}`, "training", notes.join(", ") || "Nothing is being merged"];
     return [tone, `${training} of ${present}`, "contributing", notes.join(", ") || fine];
   }
 
@@ -261,12 +273,12 @@
     const run = view.run;
     const storage = view.alerts.find((alert) => alert.kind === "storage");
     const checkpoint = `Last checkpoint: ${checkpointAge()}`;
-    if (storage) return ["critical", storage.title.includes("disk is full") ? "Disk full" : "Not saving", "", checkpoint];
+    if (storage) return ["critical", storage.title.includes("disk is full") ? "Disk full" : isOver() ? "Not saved" : "Not saving", "", checkpoint];
     if (run.state === "unknown") return ["critical", "No syncer", "", checkpoint];
     if (run.state === "finished") return ["ok", "Saved", "final model", trafficRatio() || `After step ${whole(run.step)}`];
     if (run.state === "stopped") return ["neutral", "Stopped", `at step ${whole(run.step)}`, checkpoint];
     if (run.blocked) return ["critical", "Blocked", `for ${duration(run.blocked_seconds)}`, checkpoint];
-    if (!run.durable_version) return ["neutral", "–", "", run.saved_at ? checkpoint : "Nothing to save yet"];
+    if (!run.durable_version) return ["neutral", "–", "", run.saved_at || isStale() ? checkpoint : "Nothing to save yet"];
     return ["ok", "Saved", `through step ${whole(run.step)}`, run.saved_at ? checkpoint : "Every merge is logged to storage"];
   }
 
@@ -292,13 +304,15 @@
     const run = view.run;
     let [label, tone] = own(STATES, run.state) ?? [run.state, "neutral"];
     if (run.blocked && run.state !== "unknown") [label, tone] = ["Blocked", "critical"];
-    if (isStale() && tone === "ok") [label, tone] = ["No live data", "warning"];
+    if (isStale() && tone !== "critical") [label, tone] = ["No live data", "warning"];
+    if (view.alerts.some((alert) => alert.kind === "failed")) [label, tone] = ["Failed", "critical"];
     if (ui.offline && !isOver()) [label, tone] = ["Disconnected", "neutral"];
     const done = run.steps_total ? Math.min(1, run.step / run.steps_total) : 0;
     document.title = `${run.run} · ${label}`;
     $("name").textContent = run.run;
     Object.assign($("state"), { textContent: label, className: `pill ${tone}`, hidden: false });
-    $("position").textContent = run.steps_total ? `Step ${whole(run.step)} of ${whole(run.steps_total)}` : "Not started";
+    const total = run.steps_total ? ` of ${whole(run.steps_total)}` : "";
+    $("position").textContent = total || run.step ? `Step ${whole(run.step)}${total}` : isStale() ? "" : "Not started";
     const isMoving = !isOver() && !isStale() && !run.blocked;
     $("pace").textContent = [
       isMoving && run.tokens_per_second && `${compact(run.tokens_per_second)} tokens/s`,
@@ -314,7 +328,7 @@
     const levels = ["critical", "warning", "info"];
     const alerts = [...(view?.alerts ?? [])].sort((a, b) => levels.indexOf(a.level) - levels.indexOf(b.level));
     if (ui.offline && !(view && isOver())) alerts.unshift({ level: "warning", title: "Not connected", message: ui.offline });
-    const rest = alerts.splice(SHOWN_ALERTS);
+    const rest = alerts.length > SHOWN_ALERTS + 1 ? alerts.splice(SHOWN_ALERTS) : [];
     if (rest.length) alerts.push({ level: rest[0].level, title: `${rest.length} more`, message: rest.map((each) => each.title).join("; ") });
     show("alerts", alerts.map(({ level, title, message }) =>
       el(`.alert.${level}`, null, el("span.icon"), el("p", null, el("strong", null, title), view ? sentence(message) : message))));
@@ -349,7 +363,7 @@
     const plot = new uPlot({
       width: box.clientWidth,
       height: box.clientHeight,
-      padding: [8, 14, 0, 0],
+      padding: [8, 18, 0, 0],
       legend: { show: false },
       cursor: { y: false, points: { show: false } },
       scales: {
@@ -495,7 +509,7 @@
     const run = view.run;
     const facts = [
       ["Leader", run.leader && !isOver() ? `${run.leader}, epoch ${run.epoch}` : null],
-      ["Last checkpoint", run.saved_at && (embedded ? date(run.saved_at) : checkpointAge())],
+      ["Last checkpoint", run.saved_at && checkpointAge()],
       ["Merges", run.merges != null && whole(run.merges)],
       ["Sync interval", run.sync_every && `${whole(run.sync_every)} steps${run.sync_choice ? " (auto)" : ""}`],
       ["Quorum", run.quorum && (run.quorum_state === "met" || isOver() ? whole(run.quorum) : run.quorum_state)],
@@ -513,7 +527,8 @@
     const name = event.event === "syncer_started" && event.resumed ? "syncer_restarted" : event.event;
     const [label, tone = "neutral"] = own(EVENTS, name) ?? [name];
     const detail = `${event.sentence ?? event.error ?? event.reason ?? event.detail ?? ""}`;
-    return { title: event.learner ? `${event.learner} ${label}` : label, tone, detail };
+    const hasFailed = name === "syncer_stopped" && event.error;
+    return { title: event.learner ? `${event.learner} ${label}` : label, tone: hasFailed ? "critical" : tone, detail };
   }
 
   // Merges per interval, interpolated between the samples, with the faults of the whole run on top.
@@ -548,7 +563,8 @@
     const cell = (spec, text, label) => el(`span.${spec}`, { role: "cell", ...(label && { "data-label": label }) }, text);
     const order = Object.keys(ACTIVITIES);
     const rank = (row) => (isOver() && row.merged_share < 0.5 ? -1 : order.indexOf(row.activity));
-    const listed = view.learners.length ? view.learners : Object.keys(view.history.states).map((name) => ({ name, activity: "left" }));
+    const lastKnown = ([name, changes]) => ({ name, activity: !isOver() && own(ACTIVITIES, changes.at(-1)[1]) ? changes.at(-1)[1] : "left" });
+    const listed = view.learners.length ? view.learners : Object.entries(view.history.states).map(lastKnown);
     const learners = [...listed].sort((a, b) => rank(a) - rank(b) || a.name.localeCompare(b.name, "en", { numeric: true }));
     const hasHosts = new Set(learners.map((row) => row.host)).size > 1;
     const labels = ["Merged", "Tokens/s", "Loss", "RTT", "Uplink"];
@@ -588,7 +604,7 @@
       el(".row.heading", { role: "row" }, header("Name"), header("State"), el(".ticks", { role: "columnheader" }, ticks), labels.map(header)),
       el(".row", { role: "row" }, cell("note", "Merges"), cell("note", whole(view.run.merges)), mergeLane(end, at)),
       ...rows,
-    ] : el("p.empty", null, isOver() ? "No learner was recorded." : withCode("No learner has joined yet. Start one with `diloco learner`.")));
+    ] : el("p.empty", null, isOver() || isStale() ? "No learner was recorded." : withCode("No learner has joined yet. Start one with `diloco learner`.")));
     show("timeline-legend", ["training", "joining", "stalled", "losing", "down"].map((each) => key(ACTIVITIES[each].fill, ACTIVITIES[each].label)));
     $("more").hidden = learners.length <= SHOWN_LEARNERS;
     $("more").textContent = ui.allLearners ? "Show fewer" : `Show all ${learners.length} learners`;

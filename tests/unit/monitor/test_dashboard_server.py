@@ -46,6 +46,7 @@ def test_off_loopback_every_request_needs_the_token(public: tuple[int, str]) -> 
     assert (status, headers["Location"]) == (303, "./")
     assert "HttpOnly" in headers["Set-Cookie"]
     assert get(port, "/", Cookie=headers["Set-Cookie"].partition(";")[0])[0] == 200
+    assert get(port, f"/api/view?token={token}")[0] == 200
     assert get(port, "/api/view", "POST", Authorization=f"Bearer {token}")[0] == 405
 
 

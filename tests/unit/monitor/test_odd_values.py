@@ -19,10 +19,11 @@ from decoupled_diloco.common.registry.registry import Registry, read_status
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
+from decoupled_diloco.monitor.dashboard.report import render_report
 from decoupled_diloco.monitor.read_status import find_source
 from decoupled_diloco.monitor.watch import line, table
 from hostile import ALL_AT_ONCE, check_shown
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from logged import logged
 from searching import examples
@@ -173,6 +174,7 @@ def test_whatever_is_in_redis_is_shown_or_left_out_with_a_note(
         now = find_source("it", store.url).read()
         for draw in (table, line):
             console.print(draw(now))
+        render_report(find_source("it", store.url))
         notes = read_status(store.url, "it")["notes"]
         for key, kind in dict(types).items():
             if kind != kind_of(key) and key in (KEYS.run, KEYS.learners, KEYS.events, KEYS.epoch, KEYS.fragment(0)):
@@ -239,6 +241,8 @@ FILES: dict[str, dict[str, Any]] = {
 WHERE = [(name, field) for name, row in FILES.items() for field in row] + [(name, "") for name in FILES]
 
 
+@example(place=("summary.json", "state"), value="odd")  # `diloco watch` must not wait for such a run
+@example(place=("summary.json", "learners"), value=[{"name": "a", "tokens_reported": 10**400, "inner_seconds": 1.0}])
 @given(place=st.sampled_from(WHERE), value=JSON | st.just([[[]]]))
 @settings(max_examples=examples(40))
 def test_whatever_is_in_a_run_s_files_is_shown_or_named_in_one_sentence(
@@ -251,9 +255,10 @@ def test_whatever_is_in_a_run_s_files_is_shown_or_named_in_one_sentence(
     for name, row in FILES.items():
         whole = value if place == (name, "") else row | ({place[1]: value} if place[0] == name else {})
         (folder.path / name).write_text(json.dumps(whole) + "\n")
-    for command in (["status", "--json"], ["watch"]):
+    for command in (["status", "--json"], ["watch"], ["report"]):
         code, output = shown_by(*command, str(folder.path))
-        assert code == 0 or (code == 2 and output.startswith("diloco: ") and place[0] in output), output
+        error = output.splitlines()[-1]
+        assert code == 0 or (code == 2 and error.startswith("diloco: ") and place[0] in error), output
 
 
 @pytest.mark.parametrize("name", ["summary.json", "run.json", "evaluations.jsonl", "text.json"])

@@ -8,6 +8,7 @@ import json
 import os
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,7 +20,7 @@ from decoupled_diloco.common.run.metrics import LearnerFigures, RunFigures
 from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
 from decoupled_diloco.compose.local.final_report import show_summary, show_unconfirmed
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
-from decoupled_diloco.monitor.read_status import RunSource, RunStatus, find_source, validation
+from decoupled_diloco.monitor.read_status import HUNG, STALE, RunSource, RunStatus, find_source, validation
 from decoupled_diloco.monitor.stop_run import locate
 from decoupled_diloco.monitor.watch import dashboard, duration, line, open_display, size, table
 from rich.console import RenderableType
@@ -273,6 +274,19 @@ def test_a_run_that_is_over_is_read_from_its_folder(folder: RunFolder) -> None:
     assert now.to_json()["learners"][0]["name"] == "a"
 
 
+def test_up_reports_a_finished_run_as_finished_while_its_syncer_still_runs(folder: RunFolder) -> None:
+    steps = folder.setup().settings.steps
+    (folder.path / "global").mkdir()
+    with (folder.path / "global" / "lock").open("w") as lock:
+        print(os.getpid(), file=lock, flush=True)
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert folder.is_served()
+        for t, state in ((steps, "finished"), (steps - 1, "running")):  # the second run is being extended
+            (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "step": t, "steps_total": t}))
+            now = RunSource.of_summary(folder).read()
+            assert (now.figures.state, bool(now.trouble)) == (state, state == "running")
+
+
 def save_at_step(folder: RunFolder, t: int) -> None:
     """A checkpoint, as far as displays read it."""
     (folder.path / "global" / "checkpoint-000000000003").mkdir(parents=True)
@@ -290,6 +304,25 @@ def test_a_run_that_ended_without_a_last_word_is_where_its_checkpoint_is(folder:
     assert (now.figures.state, now.figures.step) == ("stopped", 70)
     assert "diloco up --resume runs/it" in now.trouble
     assert "merges -" in " ".join(" ".join(drawn(dashboard(now))).split())
+
+
+def test_a_summary_counts_only_until_the_run_has_a_later_checkpoint(folder: RunFolder) -> None:
+    save_at_step(folder, 70)
+    (folder.path / "summary.json").write_text(json.dumps({"state": "stopped", "step": 70}))
+    now = RunSource("it", "", folder).read()
+    assert (now.trouble, now.saving[:15]) == ("", "last checkpoint")
+    (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "step": 50}))  # extended, then killed
+    now = RunSource("it", "", folder).read()
+    assert (now.figures.state, now.figures.step) == ("stopped", 70)
+    assert "--resume" in now.trouble
+
+
+def test_deleted_evaluations_are_forgotten(folder: RunFolder) -> None:
+    source = RunSource("it", "", folder)
+    folder.evaluations_file.write_text(json.dumps(evaluation(0, "full", 5.5)) + "\n")
+    assert source.read().val_loss == source.read().val_loss == 5.5
+    folder.evaluations_file.unlink()
+    assert source.read().val_loss is None
 
 
 def test_a_run_of_its_learners_own_model_is_continued_by_its_syncer(folder: RunFolder) -> None:
@@ -335,6 +368,8 @@ def test_a_run_whose_store_is_away_is_shown_as_it_was(folder: RunFolder) -> None
     assert now.figures.state == "starting"
     assert "127.0.0.1:1" in now.trouble
     assert now.to_json()["trouble"] == now.trouble
+    assert "127.0.0.1:1" in line(now)
+    assert "127.0.0.1:1" in "".join(drawn(dashboard(now)))
 
 
 def test_status_and_stop_find_a_hub_on_another_machine_through_the_shared_folder(folder: RunFolder) -> None:
@@ -396,6 +431,43 @@ def test_values_that_no_syncer_refreshes_are_marked_as_outdated(tmp_path: Path) 
             assert (now.figures.state, now.trouble) == ("finished", "")
     finally:
         store.stop()
+
+
+def test_a_dead_or_hung_syncer_is_never_shown_as_running(folder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    with EmbeddedRedis(folder.path) as store, redis.Redis.from_url(store.url) as client:
+
+        def write(at: float, heard_at: float) -> None:
+            client.hset("dd:it:run", mapping={"state": "running", "step": 5, "steps_total": 10, "updated_at": at})
+            client.hset("dd:it:learner:a", "state", "live")
+            client.zadd("dd:it:learners", {"a": heard_at})
+
+        def read(source: RunSource, at: float) -> tuple[str, str]:
+            with monkeypatch.context() as patch:
+                patch.setattr(
+                    "decoupled_diloco.monitor.read_status.time",
+                    SimpleNamespace(time=lambda: at, monotonic=time.monotonic),
+                )
+                now = source.read()
+            return now.figures.state, now.trouble
+
+        source = find_source(str(folder.path), store.url)
+        assert "has no run 'it' yet" in read(source, 900)[1]
+        write(1000, 1000)
+        assert read(source, 1000) == ("running", "")
+        write(2000, 2000)  # the last write, while no page is open
+        assert read(source, 5600) == ("unknown", STALE.format(3600))
+        write(6000, 5900)
+        assert read(source, 6000) == ("unknown", HUNG.format(100))
+
+        write(7000, 7000)
+        is_behind = find_source("it", store.url)  # this machine's clock
+        assert [read(is_behind, at)[0] for at in (100, 120)] == ["running", "unknown"]
+
+        assert read(source, 7000) == ("running", "")
+        client.flushall()
+        assert [read(source, at)[0] for at in (7001, 7020)] == ["running", "unknown"]
+        (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "t": folder.setup().settings.steps}))
+        assert read(source, 7021) == ("finished", "")
 
 
 def test_a_single_reading_has_the_current_pace_and_not_the_average_of_the_run(tmp_path: Path) -> None:

@@ -139,6 +139,20 @@ def test_a_damaged_summary_becomes_an_alert(folder: RunFolder) -> None:
     assert "summary.json" in alert["message"]
 
 
+def test_a_failed_run_and_unsaved_results_are_alerts_until_the_run_is_resumed(folder: RunFolder) -> None:
+    (folder.path / "summary.json").write_text('{"state": "stopped", "step": 1}')
+    recorder, view = HistoryRecorder(), view_of(folder)
+    events: list[tuple[str, dict[str, Any], list[str]]] = [
+        ("syncer_stopped", {"saved": True, "error": "run it has diverged"}, ["failed"]),
+        ("syncer_stopped", {"saved": False}, ["storage"]),
+        ("syncer_started", {"resumed": True}, []),
+    ]
+    for at, (event, fields, kinds) in enumerate(events):
+        recorder.event(event, fields)
+        append_lines(folder.history_file, map(json.dumps, recorded(recorder, at, "stopped")))
+        assert [alert["kind"] for alert in view.read()["alerts"]] == kinds
+
+
 def test_first_and_last_loss_are_full_evaluations_of_the_reported_part() -> None:
     assert validation(ROWS) == (5.546, 2.0)
     assert validation([row for row in ROWS if row["part"] == "A"]) == (5.545, 1.9)

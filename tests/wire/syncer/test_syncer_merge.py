@@ -158,6 +158,7 @@ def test_a_run_whose_merges_are_never_finite_keeps_what_was_good_and_says_why_it
         failure = run.failure.pop()
         assert isinstance(failure, Diverged)
         assert "has diverged: merging fragment 0 produced non-finite values" in str(failure)
+        assert "has diverged" in (tmp_path / "history.jsonl").read_text(), "the dashboard can show the cause"
         assert len(sent) == FAILED_MERGES
         assert all_finite(run)
         assert reader(run.directory / "global").newest() is not None
