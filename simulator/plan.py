@@ -202,7 +202,7 @@ class _Prediction:
         self._setup, self.H = setup, H
         self.P = min(H, setup.tensors, MAX_FRAGMENTS) if setup.request.sync_every else setup.auto_fragments
         self.needed_up, self.needed_down = self._needed_rates()
-        present = [m for m in setup.machines if m.down > self.needed_down]
+        self._present = present = [m for m in setup.machines if m.down > self.needed_down]
         if not present:
             raise SettingError(
                 f"with --sync-every {H}, the run's updates need {mbit(self.needed_down):g} Mbit/s, which no machine's "
@@ -308,10 +308,10 @@ class _Prediction:
             enough = setup.sync_every_for_syncer()
             yield f"the syncer cannot receive deltas this fast, so expect a longer run; use --sync-every {enough}"
         if (stretch := self._pace_seconds / setup.step_seconds) > NOTABLE_STRETCH:
-            yield (
-                f"rounds wait for transfers or merges, which makes the run {stretch:.1f} times as long; use faster "
-                "links, or a larger --sync-every"
-            )
+            cause, remedy = "transfers or merges", "use faster links, or a larger --sync-every"
+            if all(0 < m.life_seconds * (NOTABLE_STRETCH - 1) < self._joins[m.name] for m in self._present):
+                cause, remedy = "preempted machines to rejoin", "add a machine that is not preempted"
+            yield f"rounds wait for {cause}, which makes the run {stretch:.1f} times as long; {remedy}"
         for machine in setup.machines:
             if problem := self._problem_of(machine):
                 yield f"{machine.name} {problem}"

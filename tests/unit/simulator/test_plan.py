@@ -78,6 +78,11 @@ def test_what_will_not_work_is_named(options: dict[str, Any], problem: str) -> N
     assert problem in found
 
 
+def test_a_run_that_is_slowed_by_preemptions_does_not_blame_its_transfers() -> None:
+    plan = planned(sync_every=24, megabit=100, machines="1:life_steps=30 2:life_steps=30", learners=2)
+    assert plan.problems[0].startswith("rounds wait for preempted machines to rejoin")
+
+
 @pytest.mark.parametrize(
     ("options", "error"),
     [
