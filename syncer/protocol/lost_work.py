@@ -17,6 +17,8 @@ WINDOW_CYCLES, WINDOW_SECONDS = 3, 15.0
 """The merged share is measured over at least this many cycles and seconds."""
 WARN_EARLY_BELOW = 0.1
 """One cycle is enough to report a share below this."""
+MIN_EARLY_LOSS = 0.25
+"""Such an early report also requires that this fraction of the window's work is lost, and not merely pending."""
 CHECKS_PER_CYCLE = 4
 AFTERMATH_CYCLES = 2
 """The work that a fault has cost is counted as lost within this many cycles after it."""
@@ -155,7 +157,8 @@ class LostWorkMonitor:
             window.measured = member
         merged, lost = account.merged - window.account.merged, account.lost - window.account.lost
         share = merged / (merged + lost) if lost > 0 else 1.0
-        cycles = 1 if share < WARN_EARLY_BELOW else WINDOW_CYCLES
+        is_clear = share < WARN_EARLY_BELOW and lost >= MIN_EARLY_LOSS * (account.reported - window.account.reported)
+        cycles = 1 if is_clear else WINDOW_CYCLES
         if now - window.at < WINDOW_SECONDS or rounds.slot - window.slot < cycles * rounds.schedule.P:
             return None
         self._windows[name] = fresh

@@ -98,6 +98,14 @@ def test_the_published_schedule_calls_no_learner_early() -> None:
     assert merged_steps(last_cycles(cluster("3:rtt_ms=150", 0.03, **preset("paper", 3))))[3] == 0
 
 
+def test_a_learner_that_misses_only_the_first_round_gets_no_warning(tmp_path: Path) -> None:
+    run = cluster("2:slowdown=1.7 3:slowdown=2.3 4:slowdown=3", 5.5, learners=4, fragments=1, overlap=1)
+    with logged(tmp_path) as events:
+        rounds = last_cycles(run)
+        assert events("work_lost") == []
+    assert [len(closed.answers) for closed in rounds[:2]] == [3, 4]
+
+
 def test_a_thin_uplink_sends_a_rotating_subset_and_is_advised(tmp_path: Path) -> None:
     """The link carries a third of the model per cycle."""
     run = cluster("3:rtt_ms=50,up_mbit=3", steps=9 * H)
