@@ -44,11 +44,12 @@ def test_a_cell_that_cannot_be_trained_does_not_keep_the_others_from_it(tmp_path
 
 
 def test_a_suite_tunes_each_cell_before_it_reports_it(tmp_path: Path) -> None:
-    suite = replace(PAIR, cells=(THEIRS,), contrasts=(), tunes=True, first_seed=1)
+    start = 0.012  # well within the search's range of the best rate
+    suite = replace(PAIR, cells=(THEIRS.with_rate(start),), contrasts=(), tunes=True, first_seed=1)
     results, _ = run(suite, tmp_path, data=None, seeds=2, jobs=2, minutes=math.inf, report=lambda _: None)
     losses = {r["inner_lr"]: r["val_a"] for r in results.rows if r["seed"] == 0}
     best = min(losses, key=losses.__getitem__)
-    assert best > 2 * TASK.inner_lr, "the search had to move"
+    assert best > 2 * start, "the search had to move"
     assert {best / 2, best * 2} <= losses.keys()
     assert sorted((r["seed"], r["inner_lr"]) for r in results.rows if r["seed"]) == [(1, best), (2, best)]
     assert list(ResultsFile(tmp_path, suite, results.rows[0]["text"]).missing(2)) == []

@@ -235,7 +235,7 @@ def test_both_directions_of_an_asymmetric_link_are_measured(rtt_ms: int, up: int
     with broker() as address:
         port, machine = free_port(), f"wan.Machine(rtt_ms={rtt_ms}, up_mbit={up}, down_mbit={down})"
         program = "import asyncio; from decoupled_diloco.benchmarks import wan; "
-        program += f"asyncio.run(wan._proxy({port}, {Address.parse(address).port}, {machine}))"
+        program += f"asyncio.run(wan.shaped_link({port}, {Address.parse(address).port}, {machine}))"
         with subprocess.Popen([sys.executable, "-P", "-c", program]) as proxy:
             try:
                 assert not exit_code(diagnose(f"tcp://127.0.0.1:{port}", quick=True, timeout_seconds=120))
