@@ -123,6 +123,7 @@ def _defaults(name: str) -> Suite:
         replace(base, name="int2, H=12", settings=int2, rate_from=often.name),
         replace(base, name="f32", settings={"codec_up": "f32", "codec_down": "f32"}, rate_from=base.name),
         replace(base, name="rebase", settings={"adopt": "rebase"}, rate_from=base.name),
+        replace(base, name="mean instead of RDA", variant=Ablation(merge="mean")),
         replace(base.with_rate(0.012), name="outer lr 0.7, momentum 0.9", settings=NESTEROV),
         replace(base, name="Muon", task=replace(SMALL, inner_optimizer="muon")),
     )
@@ -226,6 +227,8 @@ def _wall_time(name: str) -> Suite:
         if "megabit" in cluster:  # separates the gain of the codec from that of the overlap
             int4 = {"codec_up": "int4", "codec_down": "int4"}
             baselines.append(replace(methods["DiLoCo"], name=f"{setting}: DiLoCo with int4", settings=int4))
+        if "slowest" in cluster:  # shows that the plateau in the middle of the run comes from RDA
+            baselines.append(replace(ours, name=f"{setting}: Decoupled without RDA", variant=Ablation(merge="mean")))
         cells += [*baselines, ours]
         contrasts += [Contrast(cell=ours.name, against=cell.name, equal="neither") for cell in baselines]
     return Suite(

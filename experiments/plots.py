@@ -84,7 +84,8 @@ def _curves(suite: Suite, rows: Sequence[Row]) -> Figure:
     final = [row["val_b"] for row in rows]
     limits = 0.98 * min(final), max(1.4 * min(final), 1.05 * max(final))
     figure.axes[0].set(ylabel="held-out loss (mean and range of seeds)", ylim=limits)
-    figure.axes[-1].legend(*figure.axes[0].get_legend_handles_labels(), frameon=False, loc="upper right")
+    lines = {line.get_label(): line for axes in figure.axes for line in axes.get_lines()}
+    figure.axes[-1].legend(lines.values(), [*map(str, lines)], frameon=False, loc="upper right")
     return figure
 
 
