@@ -62,7 +62,7 @@ _LEARNER = (
         lambda row: row.uplink_mbit and row.uplink_mbit * 125_000,
         "Rate of its deltas.",
     ),
-    _Spec("diloco_learner_work_wasted", lambda row: bool(row.lost_reason), "1 if its work is mostly lost or repeated."),
+    _Spec("diloco_learner_work_wasted", lambda row: bool(row.lost_reason), "1 if its work is lost, repeated or empty."),
     _Spec("diloco_learner_trained_tokens_total", "tokens_reported", "Tokens trained on."),
     _Spec("diloco_learner_merged_tokens_total", "tokens_merged", "Tokens whose work is in the global model."),
     _Spec("diloco_learner_lost_tokens_total", "tokens_lost", "Tokens whose work was discarded."),

@@ -188,13 +188,14 @@ class Telemetry:
         learners = []
         for member in coordinator.members.by_name.values():
             reason = "" if member.state == "left" else core.rejections.repeated(member.who)
+            wasted = core.lost_work.warnings.get(member.name) or core.duplicates.warnings.get(member.who)
             row = self.publish_learner(
                 member,
                 coordinator.rounds,
                 now,
                 logged=core.logged_metrics.of(member.name),
                 rejected_reason=reason,
-                lost_reason=core.lost_work.warnings.get(member.name) or core.duplicates.warnings.get(member.who, ""),
+                lost_reason=wasted or core.store.deltas.zero_watch.warning(member.name),
             )
             learners.append(row)
         self._publish(figures, learners)

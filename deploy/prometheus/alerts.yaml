@@ -43,7 +43,7 @@ groups:
         annotations:
           summary: The work of {{ $labels.learner }} in run {{ $labels.run }} is wasted.
           description: >-
-            Less than half of its recent work was merged, or it repeats another learner's batches.
+            Less than half of its recent work was merged, it repeats another learner's batches, or its deltas are zero.
             `diloco status` shows the cause and the remedy.
 
       - alert: DilocoStorageFailing

@@ -122,6 +122,10 @@ class ZeroDeltaWatch:
         after = self._zero[answer.who[0]] = before | {answer.fragment}
         return after == self._trained and after != before
 
+    def warning(self, name: str) -> str:
+        """Return the advice for as long as the learner's deltas stay zero, and otherwise ''."""
+        return self.ADVICE if self._zero.get(name) == self._trained else ""
+
 
 def _add_chunk(
     assemblies: dict[Key, tuple[tuple[int, int, int], Assembly]], key: Key, turn: tuple[int, int, int], delta: Delta

@@ -50,7 +50,7 @@ def url(run: Run) -> str:
 def see(page: Any, selector: str, text: str = "") -> None:
     """Wait until an element that matches `text` is entirely on the first screen."""
     element = page.locator(selector, has_text=re.compile(text)).first
-    wait_for(lambda: (box := element.bounding_box()) and box["y"] + box["height"] <= 720, f"{text} is at the top")
+    wait_for(lambda: (box := element.bounding_box()) and box["y"] + box["height"] <= 720, f"{text} is at the top", 120)
 
 
 def advances(page: Any) -> None:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import decoupled_diloco
 import pytest
 import torch
+from decoupled_diloco.common.registry.registry import read_status
+from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
 from logged import logged
 from syncer_run import syncer_run
 from torch import nn
+from waiting import wait_for
 
 
 @pytest.mark.parametrize(("last_layer_rate", "warned"), [(0.0, ["me"]), (1e-3, [])])
@@ -20,11 +24,20 @@ def test_a_learner_is_reported_once_if_no_fragment_changes(
     model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 1, bias=False))
     optimizer = torch.optim.SGD([{"params": layer.parameters()} for layer in model], lr=0.0)
     optimizer.param_groups[-1]["lr"] = last_layer_rate
-    with logged(tmp_path) as events, syncer_run(tmp_path, steps=10**6, sync_every=4) as run:
+    with (
+        logged(tmp_path) as events,
+        EmbeddedRedis(tmp_path) as redis,
+        syncer_run(tmp_path, redis.url, steps=10**6, sync_every=4) as run,
+    ):
         with decoupled_diloco.join(run.address, model, optimizer, name="me", buffers="mean") as session:
             while min(session.versions) < 4:
                 optimizer.zero_grad()
                 (model(torch.randn(4, 8)) - torch.randn(4, 1)).square().mean().backward()
                 optimizer.step()
                 session.step(tokens=4)
+
+            def status() -> dict[str, Any]:
+                return dict(read_status(redis.url, run.settings.run)["learners"].get("me", {}))
+
+            wait_for(lambda: ("were zero" in status().get("lost_reason", "")) == bool(warned), "the status agrees")
         assert [event["learner"] for event in events("zero_deltas")] == warned
