@@ -157,8 +157,8 @@ class Rounds:
         self._reschedule(sync_every, max(0, self.slot - 1), self.t, sync_choice)
 
     def _reschedule(self, sync_every: int, first_slot: int, first_step: int, sync_choice: str) -> None:
-        # The chosen H may be less than P, which settings with an explicit --fragments would reject.
-        self.settings, self.sync_choice = replace(self.settings, sync_every=sync_every, fragments=0), sync_choice
+        if sync_choice:  # the chosen H may be less than P, which settings with an explicit --fragments would reject
+            self.settings, self.sync_choice = replace(self.settings, sync_every=sync_every, fragments=0), sync_choice
         self.schedule = Schedule(sync_every, self.schedule.P, first_slot, first_step)
 
     def end(self, now: float, early_because: str = "") -> None:
@@ -668,7 +668,7 @@ class Rounds:
             "slot": min([self.slot, *(c.slot for c in self.calls.values() if c.slot > self._merged_slot)]),
             "t": self.t,
             "length": [self.settings.steps, self.starters, self.passes_per_step, self.ended_early],
-            **({"interval": interval} if self.sync_choice else {}),
+            **({"interval": interval} if self.sync_choice or self.schedule.first_slot else {}),
             "drained": None if self.state == "running" else sorted(self._drained),
             "versions": list(self.versions),
             "contributors": list(self.contributors),
@@ -688,6 +688,8 @@ class Rounds:
             self._reschedule(*rows["interval"])
         if rows["drained"] is not None and steps >= self.settings.steps:  # only a higher --steps continues the run
             self.state, self.ended_early, self._drained = "draining", ended_early, set(rows["drained"])
+        elif rows["drained"] is not None:  # the last rounds used up slots, but no steps
+            self.schedule = replace(self.schedule, first_slot=self.slot, first_step=self.t)
         self.versions = list(rows["versions"])
         self.contributors = [tuple((name, number) for name, number in each) for each in rows["contributors"]]
         self.ledger.load_json(rows["ledger"])
@@ -703,7 +705,8 @@ class Rounds:
 class Schedule:
     """Slot k begins at global step floor(k H / P) and merges fragment k mod P (arXiv 2604.21428, algorithm 2).
 
-    After --sync-every auto has changed H, steps and slots count from that change, and H may be less than P.
+    After --sync-every auto has changed H, or a finished run was extended, steps and slots count from that point. A
+    chosen H may be less than P.
     """
 
     H: int

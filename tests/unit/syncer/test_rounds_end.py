@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import pytest
 from decoupled_diloco.syncer.rounds import rounds
@@ -117,6 +118,31 @@ def test_a_resumed_machine_continues_with_books_and_versions() -> None:
     assert resumed.versions == h.rounds.versions
     assert resumed.ledger.account("w0") == h.rounds.ledger.account("w0")
     assert resumed.slot <= h.rounds.slot
+
+
+def test_a_finished_run_that_is_extended_trains_all_added_steps() -> None:
+    def finish(h: RoundsDriver) -> int:
+        """Return the number of inner steps up to the end."""
+        worker = h.workers["w0"]
+        while h.rounds.state != "drained":
+            h.step(worker)
+            for p in list(h.rounds.calls):
+                h.answer(worker, p)
+            h.tick(1.0)
+            h.adopt_all()
+        return worker.steps
+
+    def resumed(h: RoundsDriver) -> RoundsDriver:
+        rounds = Rounds(replace(h.rounds.settings, steps=80), SIZES, epoch=h.rounds.epoch + 1)
+        rounds.load_json(json.loads(json.dumps(h.rounds.to_json())), h.now)
+        return RoundsDriver(rounds, now=h.now)
+
+    first = driven(1, steps=40, sync_every=20)
+    finish(first)
+    second = resumed(resumed(first))  # the extension survives a restart
+    assert second.rounds.settings == replace(first.rounds.settings, steps=80)
+    second.join("w0", 2)
+    assert 40 <= finish(second) <= 43
 
 
 def test_a_learner_that_comes_back_under_its_name_after_a_resume_leaves_nothing_pending_of_its_former_life() -> None:
