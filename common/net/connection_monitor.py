@@ -75,7 +75,7 @@ class Refusal(Enum):
     WANTS_KEY = "requires a key: pass --key FILE or set DILOCO_KEY (the hub's learner.key, or see diloco keys new)"
     TAKES_NO_KEYS = "does not use keys: omit --key {file}, or start the broker with --keys"
     UNKNOWN_KEY = "rejects the key {file} (unknown or revoked)"
-    OTHER_BROKER = "is not the one that the key {file} was created for: create a key in this broker's key folder"
+    OTHER_BROKER = "is not the one that the key {file} was created for: get this hub's learner.key, or a new key"
     NO_BROKER = "uses a different protocol: it is not a diloco broker"
 
     def sentence(self, broker: str, file: Path | None) -> str:

@@ -172,9 +172,14 @@ class RunFolder:
         """Create the folder of a new run. Raise SettingError if it is not empty or cannot be written."""
         folder = RunFolder(path.absolute())
         if folder.holds_run:
+            settings = folder.setup().settings
+            if folder.has_finished(settings.steps):
+                raise SettingError(
+                    f"{folder.name} already holds the finished run {settings.run!r}; choose a different --run or --dir"
+                )
             raise SettingError(
-                f"{folder.name} already holds the run {folder.setup().settings.run!r}; continue it with "
-                f"{folder.how_to_continue}, or choose a different --run or --dir"
+                f"{folder.name} already holds the run {settings.run!r}; continue it with {folder.how_to_continue}, "
+                "or choose a different --run or --dir"
             )
         try:
             folder.path.mkdir(parents=True, exist_ok=True)

@@ -141,7 +141,7 @@ def _how_to_join(supervisor: Supervisor) -> list[str]:
         stop = shlex.join(["diloco", "stop", display_path(supervisor.folder.path)])
         lines += [f"  end early:    {stop} (a learner that stops early only leaves the run)"]
     variables = " ".join(f"{variable(name)}={shlex.quote(value)}" for name, value in options.items())
-    return [f"  join:         {variables} python train.py", *lines]
+    return [f"  join:         {variables} python YOUR_SCRIPT.py", *lines]
 
 
 def join_inputs(task: TaskSettings, config: UpConfig) -> list[str]:

@@ -109,7 +109,7 @@ def test_abandoned_sessions_leave_and_the_run_finishes(tmp_path: Path) -> None:
 
     hub = ["--learners", "0", "--host", "127.0.0.1", "--broker-port", str(free_port())]
     with Process(tmp_path, "up", "--run", "it", "--steps", "24", *hub) as up:
-        up.wait_for_output("python train.py")
+        up.wait_for_output("python YOUR_SCRIPT.py")
         with notebook_in(tmp_path, dict(re.findall(r"(DILOCO_\w+)=(\S+)", up.output))) as notebook:
             notebook.run(SETUP)
             notebook.run(JOIN + "hold()", error="KeyboardInterrupt")
