@@ -263,6 +263,7 @@ class RunSource:
             if self._has_ended and _has_finished(folder):
                 return _summarized(folder, local)  # its syncer may still be waiting for learners to leave
             if self._has_ended or not folder.is_up():
+                self._stored = {}  # a resumed run starts with an empty Redis
                 return _ended(folder, local)
             if (url := str(folder.run_map().get("redis", ""))) and "***" not in url:
                 self._url = url  # a resumed run has a new Redis
@@ -377,9 +378,10 @@ def _ended(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
     """The status of a run that is not up: from its summary, or from its last checkpoint if it has none or goes on."""
     status, served = _summarized(folder, local), folder.is_served()
     figures = _at_last_checkpoint(folder, "running" if served else "stopped")
-    # A later checkpoint means that the run was continued after this summary, and then crashed.
-    if status.figures.step is not None and not served and status.figures.step >= (figures.step or 0):
-        is_stopped = status.figures.state == "stopped"
+    is_stopped, step = status.figures.state == "stopped", status.figures.step
+    # A later checkpoint or a greater length means that the run was continued after this summary, and then crashed.
+    is_extended = not is_stopped and (status.figures.steps_total or 0) < folder.setup().settings.steps
+    if step is not None and not served and step >= (figures.step or 0) and not is_extended:
         return replace(status, figures=replace(status.figures, saved_at=figures.saved_at)) if is_stopped else status
     if storage := folder.setup().storage:
         trouble = f"its state is in {storage}; pass the syncer's --redis URL to see the current step"

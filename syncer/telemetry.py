@@ -189,13 +189,14 @@ class Telemetry:
         for member in coordinator.members.by_name.values():
             reason = "" if member.state == "left" else core.rejections.repeated(member.who)
             wasted = core.lost_work.warnings.get(member.name) or core.duplicates.warnings.get(member.who)
+            empty = core.store.deltas.zero_watch.warning(member.name) if member.state in ("live", "stalled") else ""
             row = self.publish_learner(
                 member,
                 coordinator.rounds,
                 now,
                 logged=core.logged_metrics.of(member.name),
                 rejected_reason=reason,
-                lost_reason=wasted or core.store.deltas.zero_watch.warning(member.name),
+                lost_reason=wasted or empty,
             )
             learners.append(row)
         self._publish(figures, learners)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import ipaddress
 import secrets
+import signal
 import socket
 import sys
 import threading
@@ -147,6 +148,8 @@ def serve(
         server = uvicorn.Server(config)
         if exit_when_finished:
             threading.Thread(target=_stop_when_finished, args=(view, server), daemon=True).start()
+        # uvicorn raises the signal again after its shutdown, and the default action would leave the URL's file behind.
+        signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
         with suppress(KeyboardInterrupt):
             server.run([listener])
 

@@ -36,6 +36,8 @@ def public(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, str]
         assert file.stat().st_mode & 0o077 == 0
         assert token not in server.output
         yield port, token
+        server.signal(signal.SIGTERM)
+        assert (server.wait(), file.exists()) == (143, False)
 
 
 def test_off_loopback_every_request_needs_the_token(public: tuple[int, str]) -> None:

@@ -266,6 +266,7 @@ def test_settings_that_somebody_spoilt_are_an_error_that_names_the_file(folder: 
 
 
 def test_a_run_that_is_over_is_read_from_its_folder(folder: RunFolder) -> None:
+    folder.write_setup(folder.setup().with_length(10))
     (folder.path / "summary.json").write_text(
         json.dumps({"state": "finished", "step": 10, "steps_total": 10, "learners": [learner("a").lasting()]})
     )
@@ -331,6 +332,14 @@ def test_a_run_of_its_learners_own_model_is_continued_by_its_syncer(folder: RunF
     trouble = RunSource("it", "", folder).read().trouble
     assert "continue it with the `diloco syncer` command that started it" in trouble
     assert "--resume" not in trouble
+
+
+def test_an_extended_run_that_crashed_before_a_checkpoint_is_not_finished(folder: RunFolder) -> None:
+    save_at_step(folder, 50)
+    (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "step": 50, "steps_total": 50}))
+    for steps, state in ((50, "finished"), (5000, "stopped")):
+        folder.write_setup(Setup(settings=RunSettings(run="it", steps=steps), task=None))
+        assert RunSource("it", "", folder).read().figures.state == state
 
 
 def test_a_run_whose_syncer_was_started_by_itself_is_not_called_stopped(folder: RunFolder) -> None:

@@ -39,5 +39,7 @@ def test_a_learner_is_reported_once_if_no_fragment_changes(
             def status() -> dict[str, Any]:
                 return dict(read_status(redis.url, run.settings.run)["learners"].get("me", {}))
 
-            wait_for(lambda: ("were zero" in status().get("lost_reason", "")) == bool(warned), "the status agrees")
+            steps = session.local_steps
+            wait_for(lambda: int(status().get("local_step", 0)) >= steps, "the status is current")
+            assert ("were zero" in status().get("lost_reason", "")) == bool(warned)
         assert [event["learner"] for event in events("zero_deltas")] == warned
