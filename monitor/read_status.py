@@ -19,7 +19,7 @@ from ..common.printable import printable
 from ..common.registry.client import connect
 from ..common.registry.registry import list_runs, read_status
 from ..common.run.folder import REPORTED_PART, RunFolder, all_runs, find_run, parse_evaluations, saved_at
-from ..common.run.metrics import LearnerFigures, RunFigures, perplexity
+from ..common.run.metrics import LearnerFigures, LoggedValue, RunFigures, newest_logged, perplexity, read_logged
 from .alerts import OVER, Alert, learner_alerts, run_alerts
 
 SYNCER_FIGURES = (
@@ -73,12 +73,14 @@ class RunStatus:
     learners: Sequence[LearnerFigures] = ()
     """Sorted by name."""
     evaluations: Sequence[Mapping[str, Any]] = ()
+    logged: Mapping[str, LoggedValue] = field(default_factory=dict)
+    """The newest value of each metric that a learner has passed to session.log()."""
     requested: Sequence[str] = ()
     """Names of the learners that `up` was asked to start; only their work counts for goodput."""
     silent_seconds: Mapping[str, float] = field(default_factory=dict)
     """Time since each learner was last heard; empty unless the run is up."""
     faults: int | None = None
-    """Processes of `diloco up` that died; None without access to its folder."""
+    """Crashes of processes under `diloco up`, also before a resume; None without access to its folder."""
     processes: Mapping[str, int] = field(default_factory=dict)
     """Name -> process id of the run's processes on this machine."""
     tokens_per_second: float | None = None
@@ -166,6 +168,7 @@ class RunStatus:
             "val_loss_first": first,
             "val_loss_last": last,
             **(perplexities if loss_unit(self.evaluations) == "token" else {}),
+            **({"logged": {name: each._asdict() for name, each in self.logged.items()}} if self.logged else {}),
             "faults": self.faults,
             "goodput": _share(worked, allocated),
             "stall_share": _stall_share(learners),
@@ -313,6 +316,7 @@ class RunSource:
         return RunStatus(
             figures=figures,
             learners=learners,
+            logged=newest_logged(learners),
             silent_seconds=silent_seconds,
             tokens_per_second=speed,
             seconds_left=seconds_left,
@@ -370,6 +374,7 @@ def _summarized(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
             LearnerFigures.read({**row, "state": "lost" if row.get("state") == "lost" else "left"})
             for row in summary.get("learners", ())
         ],
+        logged=read_logged(summary.get("logged")),
         **local,
     )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 
@@ -13,6 +14,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
 from rich.text import Text
 
+from ..common.printable import printable
 from ..common.process.stdio import stdout_failure
 from .alerts import OVER
 from .console_without_markup import PlainConsole, styled
@@ -24,7 +26,14 @@ READ_SECONDS = 1.0
 NOTES = 3
 NOT_IN_LINE = ("quorum", "rejected", "down")
 """Kinds of alerts that a plain line leaves out, to stay short."""
-IN_DASHBOARD = ("run", "steps", "learners")
+LOGGED_IN_PROGRESS = 3
+"""Number of logged metrics that the progress display shows."""
+SHARES = {
+    "goodput": "of the learners' time was spent training",
+    "stall_share": "of the learners' time was spent on synchronization",
+    "merge_participation": "of the live learners per merge, on average",
+    "uptime": "of the time, merges were on schedule",
+}
 STATES = {"live": "green", "stalled": "yellow", "lost": "red", "left": "dim"}
 
 
@@ -112,6 +121,7 @@ def line(status: RunStatus) -> str:
     parts = [
         f"{figures.run} {figures.state} {_position(status)}",
         f"loss {_number(status.val_loss, '.3f')}{_unit(status)}" if loss is None else f"training loss {loss:.4g}",
+        *(f"{name} {value}" for name, value, _ in _logged(status)[:LOGGED_IN_PROGRESS]),
         f"{_number(status.tokens_per_second, ',.0f')} tokens/s",
         f"{sum(row.state in ('live', 'stalled') for row in status.learners)} live",
         *([f"{lost} lost"] if lost else []),
@@ -147,7 +157,37 @@ def dashboard(status: RunStatus) -> RenderableType:
         (_number(status.faults, ""), "bold"),
     )
     warnings = [styled(alert.message, "yellow") for alert in status.alerts]
-    return Group(bar, row, *warnings, *([_Learners(status)] if status.learners else []))
+    logged = [Text.assemble(name, " ", (value, "bold")) for name, value, _ in _logged(status)[:LOGGED_IN_PROGRESS]]
+    rows = [row, styled("   ").join(logged)] if logged else [row]
+    return Group(bar, *rows, *warnings, *([_Learners(status)] if status.learners else []))
+
+
+def _logged(status: RunStatus) -> list[tuple[str, str, int]]:
+    """Return the name, value and step of each logged metric, losses first."""
+    ordered = sorted(status.logged.items(), key=lambda item: ("loss" not in item[0].lower(), item[0]))
+    return [(printable(name), "NaN" if value is None else f"{value:.4g}", step) for name, (step, value) in ordered]
+
+
+def logged_rows(status: RunStatus) -> Iterator[tuple[str, str]]:
+    """Yield the label and text of each metric that was passed to session.log()."""
+    return ((name, f"{value} (step {step})") for name, value, step in _logged(status))
+
+
+def efficiency_rows(status: RunStatus) -> Iterator[tuple[str, str]]:
+    """Yield the label and text of each known metric of tokens, time and traffic."""
+    results = status.results()
+    if trained := results["tokens_reported"]:
+        shares = (f"{(results[f'tokens_{part}'] or 0) / trained:.1%} {part}" for part in ("merged", "pending", "lost"))
+        yield "tokens", f"{trained:,} ({', '.join(shares)})"
+    for name, meaning in SHARES.items():
+        if results[name] is not None and results["merges"]:
+            yield name.replace("_", " "), f"{results[name]:.1%} {meaning}"
+    if results["bytes_up"] or results["bytes_down"]:
+        yield "traffic", f"{size(results['bytes_up'])} up, {size(results['bytes_down'])} down"
+        if results["bytes_f32_allreduce"]:
+            yield "", f"data-parallel training would need {size(results['bytes_f32_allreduce'])}"
+    if results["seconds"] is not None:
+        yield "time", duration(results["seconds"])
 
 
 def _unit(status: RunStatus) -> str:
@@ -159,9 +199,10 @@ def _unit(status: RunStatus) -> str:
 def table(status: RunStatus) -> RenderableType:
     """The run with all its figures, as shown by `diloco status`."""
     figures = Table.grid(Column(), Column(overflow="fold"), padding=(0, 2))
-    for name, value in status.results().items():
-        if name not in IN_DASHBOARD and value not in (None, ""):
-            figures.add_row(styled(name, "dim"), styled(f"{value:,}" if isinstance(value, int) else str(value)))
+    for label, text in (*logged_rows(status), *efficiency_rows(status)):
+        figures.add_row(styled(label, "dim"), styled(text))
+    if status.figures.model_hash:
+        figures.add_row(styled("model hash", "dim"), styled(status.figures.model_hash))
     if status.sync_choice:
         figures.add_row(styled("sync_every", "dim"), status.sync_choice)
     if status.leader:

@@ -40,6 +40,7 @@ def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, tel
             "t": rounds.t,
             "model_hash": model.model_hash(),
             "learners": [learner.lasting() for learner in learner_rows(rounds)],
+            "logged": core.logged_metrics.to_json(),
             "rejected": telemetry.rejection_counts(),
             "messages_dropped": transport.dropped,
             "unconfirmed": core.end_of_run.unconfirmed,

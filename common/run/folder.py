@@ -1,7 +1,7 @@
 """A run's folder, `runs/NAME/`: its files, and functions to read and write them.
 
 settings.json        the run's settings, the hash of its data, and the options of `diloco up` (this file makes it a run)
-run.json             ports, process ids and faults of the current or last `diloco up`
+run.json             ports and process ids of the current or last `diloco up`, and the run's faults
 command.json         the command of `diloco up -- COMMAND`, for --resume
 keys/, learner.key   secret keys of `diloco up --host`: of the local processes, and for remote learners
 address              the broker's address for remote learners, written at each start of `diloco up --host`

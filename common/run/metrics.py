@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple, Self
@@ -29,6 +30,17 @@ def logged_fields(logged: Mapping[str, LoggedValue]) -> dict[str, float | None]:
     """Return the fields of a learner's hash in Redis that hold its logged values."""
     steps = {f"logged_step:{name}": each.step for name, each in logged.items()}
     return {f"logged:{name}": each.value for name, each in logged.items()} | steps
+
+
+def read_logged(rows: object) -> dict[str, LoggedValue]:
+    """Parse the `logged` entry of summary.json, skipping invalid values."""
+    logged = {}
+    for name, row in rows.items() if isinstance(rows, dict) else ():
+        if isinstance(row, dict) and isinstance(row.get("step"), int):
+            value = row.get("value")
+            is_finite = isinstance(value, int | float) and abs(value) <= sys.float_info.max
+            logged[name] = LoggedValue(row["step"], value if is_finite else None)
+    return logged
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,7 +113,7 @@ class RunFigures(_Figures):
     tokens_lost_down: int | None = None
     """Tokens lost because their learner crashed, stalled or was disconnected."""
     tokens_lost_left: int | None = None
-    """Tokens that were still unmerged when their learner left or the run finished."""
+    """Tokens that were still unmerged when their learner left, or the run was stopped or finished."""
     tokens_lost_outage: int | None = None
     """Tokens lost during an outage of the syncer, its storage or the broker."""
     merges: int | None = None

@@ -56,7 +56,7 @@ class EmbeddedRedis:
         """Configure the server without starting it.
 
         Args:
-            directory: Folder for the server's log, store.log.
+            directory: Folder for the server's log, redis.log.
             port: TCP port; 0 picks a free port.
             options: Extra server arguments, such as `("--requirepass", "secret")`. `url` omits that password.
         """
@@ -91,7 +91,7 @@ class EmbeddedRedis:
                     return self._child
                 self.stop()
         port, self.port = self.port, wanted
-        log = self.directory / "store.log"
+        log = self.directory / "redis.log"
         last = last_line(log)
         raise SettingError(
             f"the embedded Redis did not start on 127.0.0.1:{port}"
@@ -123,7 +123,7 @@ class EmbeddedRedis:
         command += ["--bind", "127.0.0.1", "--port", str(self.port), "--save", "", "--appendonly", "no"]
         command += ["--daemonize", "no", "--dir", str(self.directory), *self._options]
         # the server refuses to start under a locale that is not installed
-        return spawn(command, self.directory / "store.log", 1, {"LC_ALL": "C"})
+        return spawn(command, self.directory / "redis.log", 1, {"LC_ALL": "C"})
 
     def _wait_until_it_answers(self) -> bool:
         """Return False if the child has exited or a different server responds on its port."""

@@ -19,7 +19,7 @@ from ...common.run.folder import REPORTED_PART, RunFolder, display_path
 from ...monitor.console_without_markup import PlainConsole
 from ...monitor.dashboard.report import write_report
 from ...monitor.read_status import RunSource, RunStatus, read_summary
-from ...monitor.watch import duration, size
+from ...monitor.watch import efficiency_rows, logged_rows
 from ...syncer.storage.backend import open_storage, reported
 
 log = get_logger("evaluator")
@@ -28,17 +28,6 @@ _RESULT_FILES = ("model.safetensors", "report.html", "metrics.csv", "summary.jso
 _PICKLED = (".pt", ".pth", ".bin", ".ckpt")
 """Suffixes of files that users would pass to `torch.load`."""
 _SAMPLE_BYTES = 200
-_SHOWN_FIGURES = (
-    "steps",
-    "cycles",
-    "merges",
-    "faults",
-    "uptime",
-    "merge_participation",
-    "goodput",
-    "useful_share",
-    "stall_share",
-)
 _SUMMARY_SECONDS = 60.0
 """How long to wait for the syncer's summary after the run ends."""
 _POLL_SECONDS = 0.2
@@ -55,25 +44,19 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
         first, last = shown.get(f"{key}_first"), shown.get(f"{key}_last")
         if last is not None:
             rows.add_row(label, f"{last:.3f}{suffix}" + ("" if first is None else f" (began at {first:.3f})"))
+    for label, text in logged_rows(status):
+        rows.add_row(label, text)
     if status.training_loss is not None:
-        rows.add_row("training loss", f"{status.training_loss:.4g} (mean of the last learners' reports)")
-    for name in _SHOWN_FIGURES:
+        rows.add_row("training loss", f"{status.training_loss:.4g} (mean over learners)")
+    for name in ("steps", "merges", "faults"):
         if shown[name] is not None:
-            rows.add_row(name.replace("_", " "), str(shown[name]))
-    if shown["tokens_reported"] is not None:
-        rows.add_row("tokens reported", f"{shown['tokens_reported']:,}")
-        counts = ", ".join(f"{shown[f'tokens_{what}']:,} {what}" for what in ("merged", "pending", "lost"))
-        rows.add_row("", f"= {counts}")
+            rows.add_row(name, str(shown[name]))
+    for label, text in efficiency_rows(status):
+        rows.add_row(label, text)
     for learner in shown["learners"]:
         forms = {"merged_share": "{:.0%} merged", "rtt_ms": "RTT {:.0f} ms", "uplink_mbit": "{:g} Mbit/s up"}
         if known := [form.format(learner[name]) for name, form in forms.items() if learner[name] is not None]:
             rows.add_row(learner["name"], ", ".join(known))
-    if shown["bytes_up"] or shown["bytes_down"]:
-        rows.add_row("bytes", f"{size(shown['bytes_up'])} up, {size(shown['bytes_down'])} down")
-    if shown["bytes_f32_allreduce"]:
-        rows.add_row("f32 all-reduce", f"{size(shown['bytes_f32_allreduce'])}, if one were made at each step")
-    if shown["seconds"] is not None:
-        rows.add_row("time", duration(shown["seconds"]))
     console.print(rows)
 
 

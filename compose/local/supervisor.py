@@ -72,7 +72,7 @@ class Supervisor:
         """Notes printed at startup."""
         self.failure = ""
         """Error that makes `diloco up` fail even if the run finishes."""
-        self.faults = 0
+        self.faults: int = self.folder.run_map().get("faults", 0)
         self.finished = False
         """The syncer has exited and the run is finished."""
         self._published_pids: dict[str, int] | None = {}
@@ -109,7 +109,7 @@ class Supervisor:
         config = self.prepared.config
         if config.redis is None:
             store = EmbeddedRedis(self.folder.path / "logs", config.redis_port)
-            self.processes.add("store", store.start)
+            self.processes.add("redis", store.start)
             self.redis = store.url
         public = []
         if config.host is not None:
@@ -240,7 +240,7 @@ class Supervisor:
             self.finished = True
             return ""
         log.info("process_ended", name=child.name)
-        if child.code == 0 and child.name in ("store", "broker", "syncer"):  # Redis exits with 0 at SIGTERM
+        if child.code == 0 and child.name in ("redis", "broker", "syncer"):  # Redis exits with 0 at SIGTERM
             child.schedule_restart(time.monotonic())
         return "" if child.restart_at is None else f"{child.name} was stopped; {child.describe_restart()}"
 
@@ -342,7 +342,7 @@ class Supervisor:
         others = [name for name in (*self.learners, "evaluator") if name not in saving]
         killed += self.processes.stop(saving, time.monotonic() + _LEARNERS_SAVE_SECONDS)
         killed += self.processes.stop(others, time.monotonic() + _LEARNERS_STOP_SECONDS)
-        killed += self.processes.stop(["broker", "store"], time.monotonic() + _REST_STOP_SECONDS)
+        killed += self.processes.stop(["broker", "redis"], time.monotonic() + _REST_STOP_SECONDS)
         if killed:
             log.warning("processes_killed", names=killed)
         self.write_run_map()

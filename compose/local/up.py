@@ -100,7 +100,7 @@ def _serve(supervisor: Supervisor, dashboard: Dashboard, stop_request: StopReque
         _supervise(supervisor, dashboard, stop_request, display)
         if supervisor.is_done:
             if supervisor.prepared.config.evaluator:
-                display.note("all steps are done; evaluating the final model")
+                display.note("training has ended; evaluating the final model")
             supervisor.finish(is_interrupted=lambda: stop_request.requested)
         else:
             display.note("stopping: finishing the open round and saving (press Ctrl-C again to kill the run)")

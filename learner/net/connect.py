@@ -104,7 +104,7 @@ def await_joined(link: Link) -> Joined:
                 logged_at = now
                 log.info(
                     "waiting",
-                    waits_for=mailbox.refusal or mailbox.waits_for,
+                    reason=mailbox.refusal or f"needs {mailbox.waits_for}",
                     address=config.broker,
                     seconds=round(now - start),
                 )

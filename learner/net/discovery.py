@@ -75,7 +75,7 @@ def _listen(brokers: BrokerList, address: str, run: str, timeout_seconds: float,
             logged_at = now
             log.info(
                 "waiting",
-                waits_for=problem or f"a {missing}{hint}",
+                reason=problem or f"needs a {missing}{hint}",
                 address=address,
                 seconds=round(now - start),
             )

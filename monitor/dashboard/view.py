@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -15,7 +15,7 @@ from ...common.errors import DilocoError
 from ...common.net.capacity import LOW_MERGED_SHARE
 from ...common.run.folder import REPORTED_PART
 from ...common.run.history import MAX_LOSSES, SAMPLED, Record
-from ...common.run.metrics import LearnerFigures, RunFigures, newest_logged
+from ...common.run.metrics import LearnerFigures, RunFigures
 from ...common.version import __version__
 from ..alerts import MAX_PER_KIND, OVER, Alert, exit_alerts, lost_work_alert
 from ..history import History, finite
@@ -78,7 +78,7 @@ def status_view(status: RunStatus, records: Sequence[Record]) -> dict[str, Any]:
         | {"tokens_per_second": status.tokens_per_second, "seconds_left": status.seconds_left},
         "loss_unit": loss_unit(status.evaluations),
         "learners": [_learner(row) for row in status.learners],
-        "logged": newest_logged(status.learners),
+        "logged": status.logged,
         "alerts": [asdict(alert) for alert in (*status.alerts, *_past_alerts(status, records))],
     }
     plain: dict[str, Any] = _plain(view)
@@ -149,11 +149,39 @@ def _logged(samples: Sequence[Record]) -> dict[str, list[list[float | None]]]:
     }
 
 
+def _with_pauses(records: Sequence[Record]) -> Iterator[Record]:
+    """Show a requested stop and its resume as a pause. Waiting for the learners to start again is not a fault."""
+    active: set[str] = set()
+    paused: set[str] = set()
+    is_stopped = is_starting = is_hidden = False
+    for record in records:
+        event = record.get("event")
+        if record["kind"] == "state":
+            name, state = record["learner"], record["state"]
+            if state == "down" and name in paused:
+                continue
+            paused.discard(name)
+            is_starting &= state != "training"
+            active = active - {name} if state in ("down", "left") else active | {name}
+        elif event == "syncer_stopped" and not record.get("error"):
+            is_stopped, paused = True, set(active)
+            yield from (record | {"kind": "state", "learner": name, "state": "paused"} for name in sorted(paused))
+        elif event == "syncer_started" and is_stopped:
+            yield record | {"event": "resumed"}
+            is_stopped, is_starting = False, True
+            continue
+        elif event in ("blocked", "unblocked"):
+            is_hidden = is_starting if event == "blocked" else is_hidden
+            if is_hidden:
+                continue
+        yield record
+
+
 def _timeline(records: Sequence[Record]) -> dict[str, Any]:
     states: defaultdict[str, list[tuple[float, str]]] = defaultdict(list)
     events: list[Record] = []
     is_finished = False
-    for record in records:
+    for record in _with_pauses(records):
         if record["kind"] == "sample":
             is_finished = record.get("state") == "finished"
         elif record["kind"] == "event":

@@ -97,7 +97,9 @@ def _checks(
     if len(heard) == 1 or (heard and not beats):
         versions["syncer"] = Version(PROTOCOL, heard[0].package) if isinstance(heard[0], Beat) else heard[0]
     if not quick:
-        accepted = f"accepted for {key.role} {key.name} of run {key.run}" if key else "the broker requires none"
+        accepted = (
+            f"accepted (role: {key.role}, name: {key.name}, run: {key.run})" if key else "the broker requires none"
+        )
         yield Check("key", "ok", accepted)
     if not (quick or broker_version):
         message = f"the broker does not report its version: it is older than {OWN_VERSION}, or overloaded"

@@ -165,7 +165,13 @@ class SyncerCore:
 
     def resume(self, bookkeeping: dict[str, Any], real: float) -> None:
         """After `serve`: continue from the bookkeeping that `wal.replay` returned."""
+        assert self.coordinator is not None  # noqa: S101 `serve` comes first
         self.store.deltas.norm_filter.restore(bookkeeping.get("norms", ()))
+        self.logged_metrics.restore(bookkeeping.get("logged", {}))
+        metrics, was_stopped = self.coordinator.metrics, bookkeeping["phase"] == Phase.STOPPING.value
+        self._lost_causes.resume(self.coordinator.rounds, metrics.now, was_stopped=was_stopped)
+        if was_stopped:
+            metrics.pause()
         if bookkeeping["phase"] == Phase.FINISHED.value and self.phase is Phase.DRAINING:
             self.finish(real, is_resumed=True)
 
@@ -560,6 +566,7 @@ class SyncerCore:
             digests = [self.store.model.version_digest(p) for p in range(self.store.model.plan.P)]
             bookkeeping = self._bookkeeping() | {"log_position": self.wal.position, "digests": digests}
             bookkeeping["log_index"] = self.store.retransmissions.log_index
+            bookkeeping["logged"] = self.logged_metrics.to_json()
             self.actions.append(Save(self.store.model.snapshot(), bookkeeping, self._saved_step))
 
     def _bookkeeping(self, merges: Sequence[PendingMerge] = ()) -> dict[str, Any]:

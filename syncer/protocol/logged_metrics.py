@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from ...common.errors import Malformed
 from ...common.net.messages import MAX_METRIC_NAMES, METRICS_SECONDS, Metrics
-from ...common.run.metrics import LoggedValue
+from ...common.run.metrics import LoggedValue, read_logged
 
 INTERVAL_SECONDS, BURST_SECONDS = METRICS_SECONDS / 2, 15.0
 """A learner may send one message per interval on average. After a stall, several arrive in a burst."""
@@ -17,6 +18,7 @@ class LoggedMetrics:
 
     def __init__(self) -> None:
         self._names: set[str] = set()
+        self._of_run: dict[str, LoggedValue] = {}
         self._newest: dict[str, dict[str, LoggedValue]] = {}
         self._allowed_at: dict[str, float] = {}
 
@@ -36,7 +38,18 @@ class LoggedMetrics:
                 self._names.add(name)
                 accepted[name] = LoggedValue(min(step, last_step), value)
         self._newest.setdefault(message.name, {}).update(accepted)
+        for name, logged in accepted.items():
+            if logged.step >= self._of_run.get(name, logged).step:
+                self._of_run[name] = logged
         return accepted
+
+    def to_json(self) -> dict[str, Any]:
+        """Return each metric's value at the highest step, from whichever learner has logged it."""
+        return {name: logged._asdict() for name, logged in sorted(self._of_run.items())}
+
+    def restore(self, rows: Mapping[str, Any]) -> None:
+        self._of_run = read_logged(rows)
+        self._names = set(self._of_run)
 
     def forget(self, learner: str) -> None:
         self._newest.pop(learner, None)

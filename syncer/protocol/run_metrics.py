@@ -5,6 +5,7 @@ The metrics of a run and of its learners are derived here from these sums and fr
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -42,12 +43,24 @@ class RunMetrics:
     first_step_at: float | None = None
     now: float = 0.0
     _t: int = 0
+    _is_paused: bool = False
+    _before_pause: tuple[float, float] = (0.0, -math.inf)
+    """The run time at `pause`, and what `first_step_at` would be without the pause."""
+
+    def pause(self) -> None:
+        """Stop the run time until a learner trains. As in a new run, the learners' startup does not count."""
+        seconds = self._run_seconds(self.now)
+        self._is_paused, self._before_pause = True, (seconds, self.now - seconds)
 
     def record_first_step(self, now: float, since_first_step_seconds: float) -> None:
         """Record how long ago a learner's first step began. Run time starts at the earliest one."""
         self.now = now
+        seconds_before, earliest = self._before_pause
+        if self._is_paused:
+            self.first_step_at, self._is_paused = now - seconds_before, since_first_step_seconds <= 0
         if since_first_step_seconds > 0:
             began = now - since_first_step_seconds
+            began = min(began, max(began - seconds_before, earliest))
             self.first_step_at = began if self.first_step_at is None else min(began, self.first_step_at)
 
     def record_step(self, t: int, live: int) -> None:

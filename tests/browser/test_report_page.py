@@ -120,3 +120,15 @@ def test_markup_is_text_and_nan_is_not_called_learning(folder: RunFolder, open_p
         assert MARKUP[:30] in page.inner_text(part), part
     assert "not finite" in page.inner_text("#answer-loss.critical")
     assert not overflows(page)
+
+
+@pytest.mark.parametrize(("late", "remedies"), [(0, 0), (200, 1)])
+def test_only_a_loss_that_is_worth_fixing_gets_a_remedy(
+    folder: RunFolder, open_page: Open, late: int, remedies: int
+) -> None:
+    lost = {"tokens_lost_overwritten": 40, "tokens_lost_left": 10, "tokens_lost_late": late, "tokens_lost": 50 + late}
+    summary = {"state": "finished", "step": 9, "tokens_reported": 1000, "tokens_merged": 950 - late, **lost}
+    (folder.path / "summary.json").write_text(json.dumps(summary))
+    page = open_page(report_of(folder).as_uri())
+    assert "Unmerged at exit" in page.inner_text("#work")
+    assert page.locator("#work .remedy").count() == remedies

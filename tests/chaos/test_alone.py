@@ -82,8 +82,8 @@ def test_a_run_in_a_place_of_umlauts_blanks_and_pictures_needs_no_locale(tmp_pat
         run.folder = type(run.folder)(folder)
         told = run.final_figures()
     assert told["steps"] == 60
-    for name in ("store", "broker", "syncer", "learner-1", "evaluator"):
-        assert name == "store" or run.log(name), name
+    for name in ("redis", "broker", "syncer", "learner-1", "evaluator"):
+        assert name == "redis" or run.log(name), name
         assert not run.folder.stderr(name).exists() or not run.folder.stderr(name).read_text(), name
     for command in (["report", str(folder)], ["sample", str(folder), "--bytes", "5"], ["status", str(folder)]):
         with Process(place, *command, environment=bare) as looked:

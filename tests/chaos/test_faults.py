@@ -37,7 +37,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Run:
         kill_learner(run, "learner-1")
         run.wait_for_versions(1, "with the new learner-1")
         wait_for(run.folder.evaluations, "version 0 is evaluated", START_SECONDS)
-        for names in (["broker"], ["syncer"], ["store", "evaluator"]):
+        for names in (["broker"], ["syncer"], ["redis", "evaluator"]):
             run.kill(*names)
             run.wait_for_versions(2, f"after the death of {', '.join(names)}")
         guest_joins_and_leaves(run)

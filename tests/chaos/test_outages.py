@@ -64,7 +64,7 @@ def test_what_is_taken_from_the_store_is_there_again_within_a_beat_or_two(run: R
 
 def test_a_store_that_does_not_move_does_not_stop_the_run(run: Run) -> None:
     pids = run.pids()
-    with run.frozen("store"):
+    with run.frozen("redis"):
         wait_for(lambda: _missed(run), "the syncer misses the store")
         before = len(run.events("syncer", "merged"))
         wait_for(lambda: len(run.events("syncer", "merged")) > before + 10 * FRAGMENTS, "rounds go on")

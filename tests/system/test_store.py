@@ -42,7 +42,7 @@ def test_it_answers_when_start_returns_and_keeps_nothing_on_disk(tmp_path: Path)
         assert client.config_get("bind") == {"bind": "127.0.0.1"}
         client.close()
     assert not store.running
-    assert [file.name for file in store.directory.iterdir()] == ["store.log"]
+    assert [file.name for file in store.directory.iterdir()] == ["redis.log"]
 
 
 def test_it_can_be_stopped_and_started_again_at_the_same_port(tmp_path: Path) -> None:
@@ -122,7 +122,7 @@ def test_a_server_on_path_comes_first_then_the_packaged_one(tmp_path: Path, monk
         (tmp_path / name).write_text("#!/bin/sh\nexit 1\n")
         (tmp_path / name).chmod(0o755)
         assert find_server() == tmp_path / name
-    with pytest.raises(SettingError, match=r"did not start on .*store\.log"):
+    with pytest.raises(SettingError, match=r"did not start on .*redis\.log"):
         EmbeddedRedis(tmp_path / "run").start()
 
 

@@ -71,6 +71,7 @@ def test_the_syncer_waits_for_an_evaluation_of_the_final_model(tmp_path: Path) -
             session.log(eval_loss=1.5)
         wait_for(lambda: run.core.ended, "the syncer exits without waiting for its timeout")
     assert [(row["step"], row["value"]) for row in RunFolder(tmp_path).logged()] == [(6, 1.5)]
+    assert RunFolder(tmp_path).summary()["logged"] == {"eval_loss": {"step": 6, "value": 1.5}}
 
 
 def test_the_syncer_limits_senders_names_steps_and_rate_and_survives_a_full_disk(tmp_path: Path) -> None:

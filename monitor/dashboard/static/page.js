@@ -8,7 +8,7 @@
   const ACTIVITIES = {
     losing: { label: "Losing work", tone: "warning", fill: "amber" },
     down: { label: "Down", tone: "critical", fill: "red" },
-    stalled: { label: "Stalled", tone: "warning", fill: "faint" },
+    stalled: { label: "Stalled", tone: "warning", fill: "violet" },
     joining: { label: "Joining", tone: "neutral", fill: "idle" },
     training: { label: "Training", tone: "neutral", fill: "soft" },
     left: { label: "Left", tone: "neutral" },
@@ -25,16 +25,19 @@
     unknown: ["No signal", "critical"],
   };
   const CAUSES = {
-    overwritten: ["Overlap with merges", "Some is normal. A larger `--sync-every` reduces it."],
+    overwritten: ["Overlap with merges", "Use a larger `--sync-every`."],
     late: ["Late deltas", "Use a faster link, a less busy machine or a larger `--sync-every`."],
     down: ["Learner down or stalled", "Stop learners with SIGTERM, so that they upload their work first."],
-    left: ["Unmerged at exit", "Give learners more notice, or use a smaller `--sync-every`."],
+    left: ["Unmerged at exit", "Stop the run less often, and give learners more time to exit."],
     rejected: ["Invalid deltas", "Check the learner's loss and learning rate."],
     outage: ["Hub outage", "Check the syncer's storage and the broker, or add a spare syncer."],
   };
+  // The share of all tokens from which a cause gets its remedy. A healthy run loses a few percent to the overlap.
+  const worthFixing = (cause) => (cause === "overwritten" ? 0.1 : 0.03);
   const EVENTS = {
     syncer_started: ["Syncer started"],
     syncer_restarted: ["Syncer restarted", "warning"],
+    resumed: ["Run resumed"],
     syncer_stopped: ["Syncer stopped"],
     finished: ["Run finished", "ok"],
     ended_early: ["Run ended early"],
@@ -135,8 +138,13 @@
   const pair = (label, value) => el(".pair", null, label, el("span", null, value));
   const meter = (parts) =>
     el(".meter", null, parts.map(([fill, share]) => share > 0 && el("i", { fill, style: { width: `${100 * share}%` } })));
+  // Punctuation stays on the line of the code that it follows.
   const withCode = (text) =>
-    text.split(/(`[^`]+`|--[a-z][a-z-]+(?: \d+)?)/).map((part, i) => (i % 2 ? el("code", null, part.replaceAll("`", "")) : part));
+    text.split(/((?:`[^`]+`|--[a-z][a-z-]+(?: \d+)?)[.,;:]?)/).map((part, i) => {
+      if (i % 2 === 0) return part;
+      const [, code, punctuation] = part.match(/^`?(.*?)`?([.,;:]?)$/s);
+      return el("span.unbroken", null, el("code", null, code), punctuation);
+    });
 
   // Messages are written for a terminal. A first word that may be a learner's name keeps its case.
   function sentence(text) {
@@ -187,7 +195,7 @@
 
   const lostByCause = () =>
     Object.entries(CAUSES)
-      .map(([cause, [label, remedy]]) => ({ label, remedy, tokens: view.run[`tokens_lost_${cause}`] }))
+      .map(([cause, [label, remedy]]) => ({ cause, label, remedy, tokens: view.run[`tokens_lost_${cause}`] }))
       .filter(({ tokens }) => tokens > 0)
       .sort((a, b) => b.tokens - a.tokens);
 
@@ -252,7 +260,7 @@
     const training = having("training").length;
     const tone = problems.some((note) => note) ? (training ? "warning" : "critical") : training && !view.run.blocked ? "ok" : "neutral";
     const present = view.learners.length - having("left").length;
-    const fine = training ? `${percent(view.run.merge_participation)} take part in an average merge` : "All learners have left";
+    const fine = training ? `Merges include ${percent(view.run.merge_participation)} of learners on average` : "All learners have left";
     if (isStale()) return ["neutral", `${training} of ${present}`, "when last seen", notes.join(", ") || "No current data"];
     if (view.run.blocked) return [tone, `${training} of ${present}`, "training", notes.join(", ") || "Nothing is being merged"];
     return [tone, `${training} of ${present}`, "contributing", notes.join(", ") || fine];
@@ -263,7 +271,8 @@
     if (share == null) return ["neutral", "–", "", "Nothing merged yet"];
     const [cause] = lostByCause();
     const isLosing = view.alerts.some((alert) => alert.kind === "work_lost");
-    const explanation = cause ? `Main cause: ${cause.label.toLowerCase()}` : share ? "Cause unknown" : "All finished work is in the model";
+    const isNormal = cause?.cause === "overwritten" && share < worthFixing(cause.cause) && !isLosing;
+    const explanation = cause ? `Main cause: ${cause.label.toLowerCase()}${isNormal ? " (normal)" : ""}` : share ? "Cause unknown" : "All finished work is in the model";
     // With the default --adopt, a healthy run loses the few steps that overlap with each merge.
     const avoidable = share && share * (1 - view.run.tokens_lost_overwritten / view.run.tokens_lost);
     return [share >= 0.25 || avoidable >= 0.1 || isLosing ? "warning" : "ok", percent(share), "of tokens lost", explanation];
@@ -275,7 +284,7 @@
     const checkpoint = `Last checkpoint: ${checkpointAge()}`;
     if (storage) return ["critical", storage.title.includes("disk is full") ? "Disk full" : isOver() ? "Not saved" : "Not saving", "", checkpoint];
     if (run.state === "unknown") return ["critical", "No syncer", "", checkpoint];
-    if (run.state === "finished") return ["ok", "Saved", "final model", trafficRatio() || `After step ${whole(run.step)}`];
+    if (run.state === "finished") return ["ok", "Saved", "final model", `After step ${whole(run.step)}`];
     if (run.state === "stopped") return ["neutral", "Stopped", `at step ${whole(run.step)}`, checkpoint];
     if (run.blocked) return ["critical", "Blocked", `for ${duration(run.blocked_seconds)}`, checkpoint];
     if (!run.durable_version) return ["neutral", "–", "", run.saved_at || isStale() ? checkpoint : "Nothing to save yet"];
@@ -485,8 +494,9 @@
     const parts = [["accent", "Merged", run.tokens_merged], ["idle", "Awaiting a merge", total - settled], ["amber", "Lost", run.tokens_lost]];
     const share = (label, tokens, note) =>
       el(".share", null, label, el("span", null, compact(tokens)), el("span", null, percent(tokens / total)), note);
-    const causes = lostByCause().map(({ label, remedy, tokens }, i) =>
-      share(key("amber", label), tokens, i < 2 && tokens >= 0.01 * total && el("p.note", null, withCode(remedy))));
+    const worst = lostByCause().find(({ cause, tokens }) => tokens >= worthFixing(cause) * total);
+    const causes = lostByCause().map(({ cause, label, remedy, tokens }) =>
+      share(key("amber", label), tokens, cause === worst?.cause && el("p.note.remedy", null, withCode(remedy))));
     show("work-body",
       meter(parts.map(([fill, , tokens]) => [fill, tokens / total])),
       parts.map(([fill, label, tokens]) => share(key(fill, label), tokens)),
@@ -513,8 +523,8 @@
       ["Merges", run.merges != null && whole(run.merges)],
       ["Sync interval", run.sync_every && `${whole(run.sync_every)} steps${run.sync_choice ? " (auto)" : ""}`],
       ["Quorum", run.quorum && (run.quorum_state === "met" || isOver() ? whole(run.quorum) : run.quorum_state)],
-      ["Uptime", run.merges && percent(run.uptime)],
-      ["Goodput", run.goodput && percent(run.goodput)],
+      ["Uptime (merges on schedule)", run.merges && percent(run.uptime)],
+      ["Goodput (time spent training)", run.goodput && percent(run.goodput)],
       ["Final model", run.state === "finished" && run.model_hash?.slice(0, 16)],
     ].filter(([, value]) => value);
     show("facts", facts.length
@@ -542,7 +552,9 @@
     };
     const bars = Math.max(1, Math.min(innerWidth < 620 ? 48 : 80, view.history.seconds.length, merges.at(-1)));
     const counts = Array.from({ length: bars }, (_, i) => total(((i + 1) * end) / bars) - total((i * end) / bars));
-    const most = Math.max(...counts);
+    // The end of a run merges all fragments at once, which must not flatten the other bars.
+    const busy = counts.filter((count) => count > 0).sort((a, b) => a - b);
+    const most = Math.min(busy.at(-1), 2 * busy[busy.length >> 1]);
     const faults = view.history.events
       .filter((event) => !event.learner)
       .map((event) => ({ ...describeEvent(event), seconds: event.seconds }))
@@ -551,7 +563,7 @@
       counts.map((count, i) => count > 0.01 * most && el("i", {
         fill: "idle",
         title: `${significant(3)((60 * count * bars) / end)} merges per minute`,
-        style: { left: `${(100 * i) / bars}%`, width: `calc(${100 / bars}% - 2px)`, height: `${Math.round((100 * count) / most)}%` },
+        style: { left: `${(100 * i) / bars}%`, width: `calc(${100 / bars}% - 2px)`, height: `${Math.round(100 * Math.min(1, count / most))}%` },
       })),
       faults.map(({ title, tone, seconds: time }) =>
         el("i.fault", { fill: tone === "critical" ? "red" : "amber", title: `${title} at ${duration(time)}`, style: { left: at(time) } })));
@@ -602,10 +614,12 @@
     const header = (text) => el("span", { role: "columnheader" }, text);
     show("learner-rows", learners.length ? [
       el(".row.heading", { role: "row" }, header("Name"), header("State"), el(".ticks", { role: "columnheader" }, ticks), labels.map(header)),
-      el(".row", { role: "row" }, cell("note", "Merges"), cell("note", whole(view.run.merges)), mergeLane(end, at)),
+      el(".row.rate", { role: "row" }, cell("note", "Merge rate of the run"), cell("note", ""), mergeLane(end, at)),
       ...rows,
     ] : el("p.empty", null, isOver() || isStale() ? "No learner was recorded." : withCode("No learner has joined yet. Start one with `diloco learner`.")));
-    show("timeline-legend", ["training", "joining", "stalled", "losing", "down"].map((each) => key(ACTIVITIES[each].fill, ACTIVITIES[each].label)));
+    show("timeline-legend",
+      ["training", "joining", "stalled", "losing", "down"].map((each) => key(ACTIVITIES[each].fill, ACTIVITIES[each].label)),
+      $("learner-rows").querySelector(".fault") && el("span.key.diamond", { fill: "amber" }, "Hub fault"));
     $("more").hidden = learners.length <= SHOWN_LEARNERS;
     $("more").textContent = ui.allLearners ? "Show fewer" : `Show all ${learners.length} learners`;
   }

@@ -64,7 +64,7 @@ def test_before_anything_was_merged_a_process_that_cannot_start_ends_the_run_wit
         fails_again(supervisor, name, FALSE_STARTS - 1, merged=False)
 
 
-@pytest.mark.parametrize("name", ["store", "broker", "syncer"])
+@pytest.mark.parametrize("name", ["redis", "broker", "syncer"])
 def test_a_run_under_way_ends_too_once_what_it_needs_cannot_start_for_minutes(
     supervisor: Supervisor, name: str
 ) -> None:
@@ -224,3 +224,8 @@ def test_the_syncer_is_restarted_when_its_storage_returns(supervisor: Supervisor
 def test_a_hub_chooses_its_interval_for_at_least_two_learners_of_which_one_is_remote() -> None:
     assert [UpConfig(learners=local, host="hub").learners_to_measure for local in (0, 1, 2)] == [2, 2, 3]
     assert UpConfig(learners=0, measure_learners=5).learners_to_measure == 5
+
+
+def test_faults_are_still_counted_after_a_resume(supervisor: Supervisor) -> None:
+    fails_again(supervisor, "evaluator", 0, merged=True)
+    assert Supervisor(supervisor.prepared).faults == supervisor.faults == 1

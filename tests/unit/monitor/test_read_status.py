@@ -502,3 +502,16 @@ def test_the_step_of_a_run_with_storage_is_read_from_a_folder_and_otherwise_unkn
 def test_the_error_for_an_unknown_run_says_how_to_see_a_remote_one() -> None:
     with pytest.raises(SettingError, match=r"no run 'far'.*run this there or pass --redis"):
         find_source("far", None)
+
+
+def test_logged_metrics_are_shown_wherever_a_run_is_with_losses_first(folder: RunFolder) -> None:
+    logged = {name: {"step": 7, "value": 0.25} for name in ("a", "b", "c", "eval_loss")}
+    odd = {"huge": {"step": 7, "value": 10**400}, "stepless": {"value": 1}, "list": []}
+    (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "step": 7, "logged": logged | odd}))
+    now, output = RunSource("it", "", folder).read(), io.StringIO()
+    show_summary(now, PlainConsole(file=output, width=80))
+    assert "eval_loss 0.25, a 0.25, b 0.25, - tokens/s" in line(now)
+    assert drawn(dashboard(now))[2].rstrip() == "eval_loss 0.25   a 0.25   b 0.25"
+    for rows in (drawn(table(now)), output.getvalue().splitlines()):
+        assert ["eval_loss", "0.25", "(step", "7)"] in [row.split() for row in rows]
+    assert now.results()["logged"] == logged | {"huge": {"step": 7, "value": None}}

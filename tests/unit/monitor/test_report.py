@@ -178,3 +178,26 @@ def test_redis_alone_has_the_history_also_after_a_flush_but_not_that_of_a_run_wi
         wait_for(lambda: steps() == [11, 12, 13], "the history arrives")
         client.flushall()
         wait_for(lambda: steps() == [11, 12, 13], "it is written again")
+
+
+def test_a_stop_and_a_resume_are_not_faults_and_nobody_trains_in_between() -> None:
+    rows: list[Record] = [
+        {"kind": "state", "learner": "a", "state": "training"},
+        {"kind": "event", "event": "syncer_stopped", "saved": True},
+        {"kind": "event", "event": "syncer_started", "resumed": True},
+        {"kind": "state", "learner": "a", "state": "down"},
+        {"kind": "event", "event": "blocked"},
+        {"kind": "state", "learner": "a", "state": "training"},
+        {"kind": "event", "event": "unblocked"},
+        {"kind": "event", "event": "blocked"},
+        {"kind": "event", "event": "syncer_started", "resumed": True},
+    ]
+    view = history_view([row | {"at": at, "seconds": at} for at, row in enumerate(rows)])
+    assert view["states"] == {"a": [(0, "training"), (1, "paused"), (5, "training")]}
+    assert [row["event"] for row in view["events"]] == [
+        "joined",
+        "syncer_stopped",
+        "resumed",
+        "blocked",
+        "syncer_started",
+    ]

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+import pytest
 from decoupled_diloco.syncer.protocol.lost_work import LostTokenCauses, LostWorkMonitor
-from rounds_driver import P, driven
+from decoupled_diloco.syncer.rounds.rounds import Rounds
+from rounds_driver import SIZES, P, driven
 
 
 class Observed:
@@ -31,6 +33,20 @@ class Observed:
                 self.monitor.skip_outage(rounds)
             self.warnings += [warning for _, warning in self.monitor.update(rounds, driver.now)]
 
+    def restart(self, *, was_stopped: bool, new_incarnations: bool = False) -> None:
+        """Replace the syncer, and count the causes from zero."""
+        driver, old = self.driver, self.driver.rounds
+        driver.rounds, self.causes = Rounds(old.settings, SIZES, old.epoch + 1), LostTokenCauses()
+        driver.rounds.load_json(old.to_json(), driver.now)
+        self.causes.resume(driver.rounds, driver.now, was_stopped=was_stopped)
+        self.lost = self.causes.update(driver.rounds, {}, driver.now, is_outage=True)  # the broker has not answered yet
+        driver.now += 1
+        for name, worker in list(driver.workers.items()):
+            if new_incarnations:
+                driver.join(name, worker.incarnation + 10)
+            else:
+                driver.rounds.join(*worker.who, driver.now)
+
 
 def test_a_learner_that_misses_merges_is_warned() -> None:
     run = Observed()
@@ -53,3 +69,33 @@ def test_no_learner_is_blamed_for_what_is_lost_in_an_outage() -> None:
     run.run(10 * P)
     assert run.lost["outage"] > 0.95 * run.driver.rounds.ledger.total().lost
     assert run.warnings == []
+
+
+def test_a_run_that_is_stopped_and_resumed_has_had_no_outage() -> None:
+    run = Observed()
+    run.run(3 * P)
+    before = run.driver.rounds.ledger.total()
+    run.restart(was_stopped=True, new_incarnations=True)
+    run.run(5 * P)
+    assert run.lost["left"] >= before.pending > 0
+    assert not {"outage", "down"} & {cause for cause, tokens in run.lost.items() if tokens}
+
+
+@pytest.mark.parametrize("was_stopped", [False, True])
+def test_learners_that_outlive_their_syncer_have_had_an_outage(was_stopped: bool) -> None:
+    run = Observed()
+    run.run(3 * P)
+    run.restart(was_stopped=was_stopped)
+    run.run(5 * P, w1=["steps"])
+    assert run.lost["outage"] > 0
+    assert run.lost.get("down", 0) == run.lost.get("left", 0) == 0
+
+
+def test_a_learner_that_dies_soon_after_an_outage_is_counted_as_down() -> None:
+    run = Observed()
+    run.run(3 * P)
+    run.restart(was_stopped=False)
+    run.run(1)
+    pending = run.driver.rounds.ledger.account("w1").pending
+    run.run(5 * P, w1=[])
+    assert run.lost["down"] >= pending > 0

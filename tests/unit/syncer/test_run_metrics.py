@@ -84,3 +84,18 @@ def test_a_night_in_which_nobody_trained_does_not_count() -> None:
     told = summary(again)
     assert told["seconds"] == 13
     assert told["longest_merge_gap_seconds"] == 3
+
+
+@pytest.mark.parametrize(
+    ("reports", "seconds"),
+    [((0.0, 0.5), 10.5), ((0.0, 4.0), 14), ((30.0, 31.0), 31)],
+    ids=["new", "slow first step", "kept training"],
+)
+def test_a_stopped_run_does_not_count_the_startup_of_its_learners(reports: tuple[float, float], seconds: float) -> None:
+    figures = RunMetrics(10, steps_between=1.0)
+    figures.record_first_step(10.0, 10.0)
+    again = resumed(figures, now=100.0)
+    again.pause()
+    again.record_first_step(120.0, reports[0])
+    again.record_first_step(121.0, reports[1])
+    assert summary(again)["seconds"] == seconds
