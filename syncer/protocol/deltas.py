@@ -108,7 +108,7 @@ class ZeroDeltaWatch:
     )
 
     def __init__(self, trained_fragments: Collection[int]) -> None:
-        self._trained = frozenset(trained_fragments)
+        self._trained = set(trained_fragments)
         self._zero: dict[str, set[int]] = {}
         """Learner -> fragments with a zero delta since its last nonzero one."""
 
