@@ -77,7 +77,9 @@ def test_only_commands_handle_signals_and_what_a_program_of_the_user_s_imports_d
     }
     others = {place for place, text in texts.items() if "signal.signal(" in text} - commands
     # The runner's workers leave Ctrl-C to their parent, and a preempted Lightning learner exits at a second SIGTERM.
-    assert others == {"common/process/signals.py", "experiments/runner.py", "adapters/lightning.py"}
+    # The dashboard command leaves the handling to uvicorn, and only cleans up afterwards.
+    special = {"experiments/runner.py", "adapters/lightning.py", "monitor/dashboard/server.py"}
+    assert others == {"common/process/signals.py", *special}
     program = (
         "import signal, sys; before = [signal.getsignal(n) for n in signal.valid_signals()]; hooks = sys.excepthook\n"
         f"import {NAME}; from {NAME} import join\n"
