@@ -1,6 +1,6 @@
 """Screenshots of the dashboard during a real run, for the README and docs/dashboard.md.
 
-    python benchmarks/scripts/screenshots.py [--to docs/images] [--steps 800]
+    python benchmarks/scripts/screenshots.py [--to docs/images] [--steps 480]
 
 Four learners train a small language model on this machine, three of them through shaped links. One learner is killed
 and restarted on the way. Also prints the CPU time that the open dashboard takes.
@@ -23,7 +23,7 @@ from decoupled_diloco.benchmarks.wan import shaped_link
 from decoupled_diloco.compose.local.ports import free_port, is_taken
 from decoupled_diloco.simulator.settings import Machine
 
-SETTINGS = "--layers 2 --width 64 --sequence-length 64 --batch-sequences 16 --sync-every 64 --eval-every 8"
+SETTINGS = "--layers 2 --sequence-length 64 --batch-sequences 32 --sync-every 32 --eval-every 12"
 LINKS = {
     "on-premises": Machine(),
     "cloud-east": Machine(rtt_ms=20, up_mbit=500),
@@ -37,7 +37,7 @@ DESKTOP, PHONE = {"width": 1280, "height": 800}, {"width": 390, "height": 844}
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--to", type=Path, default=Path(__file__).parents[2] / "docs" / "images")
-    parser.add_argument("--steps", type=int, default=800)
+    parser.add_argument("--steps", type=int, default=480)
     options = parser.parse_args()
     with Processes() as run:
         broker, dashboard, folder = free_port(), free_port(), run.folder / "tiny-gpt"
