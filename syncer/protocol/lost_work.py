@@ -149,6 +149,8 @@ class LostWorkMonitor:
         """Cause and remedy for each name that lost most of its work in its last window."""
         self._windows: dict[str, _Window] = {}
         self._warned: set[Who] = set()
+        self._restarted: set[str] = set()
+        """Names that were restarted in their last window."""
         self._next_slot = 1.0
 
     def skip_outage(self, rounds: Rounds) -> None:
@@ -164,6 +166,7 @@ class LostWorkMonitor:
         members = rounds.members.by_name
         self._windows = {name: window for name, window in self._windows.items() if name in members}
         self.warnings = {name: warning for name, warning in self.warnings.items() if name in members}
+        self._restarted &= members.keys()
         self._warned &= {members[name].who for name in self.warnings}
         for name, member in members.items():
             warning = self._check(rounds, member, now)
@@ -194,9 +197,11 @@ class LostWorkMonitor:
             return None
         self._windows[name] = fresh
         has_left = member.who != window.who or member.state in ("left", "lost")
+        has_restarted, had_restarted = member.who != window.who, name in self._restarted
+        self._restarted = self._restarted | {name} if has_restarted else self._restarted - {name}
         # A single crash or pause loses up to a cycle of work, which needs no advice.
         is_brief = (has_left or member.state != "live") and steps - window.steps < rounds.settings.sync_every
-        if share >= LOW_MERGED_SHARE or is_brief:
+        if share >= LOW_MERGED_SHARE or is_brief or (has_restarted and not had_restarted):
             return ""
         cause = _downlink_cause(rounds, member) or _cause_and_remedy(rounds, window.measured, has_left=has_left)
         return f"only {share:.0%} of the recent work of {name} was merged: {cause}"

@@ -54,6 +54,25 @@ def test_a_learner_that_misses_merges_is_warned() -> None:
     assert run.warnings
 
 
+@pytest.mark.parametrize("age", range(4 * P, 8 * P))
+def test_a_single_crash_is_no_reason_for_a_warning(age: int) -> None:
+    run = Observed()
+    run.run(age)
+    run.run(2 * P, w1=[])
+    run.driver.join("w1", 9)
+    run.run(P, w1=["steps"])  # its first deltas are late
+    run.run(10 * P)
+    assert run.warnings == []
+
+
+def test_a_learner_that_always_crashes_before_a_merge_is_warned() -> None:
+    run = Observed()
+    for incarnation in range(10, 20):
+        run.driver.join("w1", incarnation)
+        run.run(P, w1=["steps"])
+    assert "it exits before its work is merged" in run.warnings[0]
+
+
 def test_the_work_of_a_learner_that_dies_is_not_called_late_while_its_death_is_undetected() -> None:
     run = Observed()
     run.run(3 * P)
