@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from collections.abc import Callable, Iterator
 from itertools import cycle
 from pathlib import Path
@@ -20,6 +21,8 @@ from torch import Tensor, nn
 
 VOCABULARY, WIDTH, LENGTH, BATCH = 32, 24, 16, 16
 MOST_STEPS, RATE = 20_000, 5e-2
+STEP_SECONDS = 0.05
+"""Far longer than a step's computation, so that two learners are equally fast even on a busy machine."""
 
 
 class Model(nn.Module):
@@ -152,6 +155,8 @@ class KilledRows(torch.utils.data.IterableDataset[dict[str, Tensor]]):
         for place, row in enumerate(cycle(rows(self.seed, 20_000))):
             if place == self.steps * BATCH:
                 os.kill(os.getpid(), signal.SIGKILL)
+            if place % BATCH == 0:
+                threading.Event().wait(STEP_SECONDS)
             yield row
 
 
