@@ -263,7 +263,7 @@ class RunSource:
         folder, self.live_url = self.folder, ""
         local = _read_files(folder, self._read_evaluations()) if folder else {}
         if folder and not self._is_url_given:
-            if self._has_ended and _has_finished(folder):
+            if self._has_ended and folder.is_finished():
                 return _summarized(folder, local)  # its syncer may still be waiting for learners to leave
             if self._has_ended or not folder.is_up():
                 self._stored = {}  # a resumed run starts with an empty Redis
@@ -275,12 +275,12 @@ class RunSource:
         try:
             stored = read_status(self._url, self.run)
         except DilocoError as error:
-            if folder and _has_finished(folder):  # Redis has exited
+            if folder and folder.is_finished():  # Redis has exited
                 return _summarized(folder, local)
             return replace(self._last, **local, tokens_per_second=None, seconds_left=None, trouble=str(error))
         if stored["run"]:
             self._stored = stored
-        elif folder and _has_finished(folder):
+        elif folder and folder.is_finished():
             return _summarized(folder, local)
         self.live_url = self._url
         # If Redis has lost the run, a live syncer writes it again at once. Otherwise, the last values become outdated.
@@ -359,10 +359,6 @@ class RunSource:
 def read_summary(folder: RunFolder) -> RunStatus:
     """The status of a run that has ended, from its summary.json; without one, most is unknown."""
     return _summarized(folder, _read_files(folder, folder.evaluations()))
-
-
-def _has_finished(folder: RunFolder) -> bool:
-    return folder.holds_run and folder.has_finished(folder.setup().settings.steps)
 
 
 def _summarized(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:

@@ -173,7 +173,7 @@ class RunFolder:
         folder = RunFolder(path.absolute())
         if folder.holds_run:
             settings = folder.setup().settings
-            if folder.has_finished(settings.steps):
+            if folder.is_finished():
                 raise SettingError(
                     f"{folder.name} already holds the finished run {settings.run!r}; choose a different --run or --dir"
                 )
@@ -226,6 +226,10 @@ class RunFolder:
         invalid += [name for name, kind in (("t", int), ("state", str)) if not isinstance(rows.get(name, kind()), kind)]
         self._check("summary.json", invalid)
         return rows
+
+    def is_finished(self) -> bool:
+        """Whether the folder holds a run that has finished, and has not been extended since."""
+        return self.holds_run and self.has_finished(self.setup().settings.steps)
 
     def has_finished(self, steps: int) -> bool:
         """Whether the run has finished, early or not, and a length of `steps` would not extend it."""

@@ -200,7 +200,7 @@ def _newest_model(folder: RunFolder) -> Path:
 def _has_final_model(folder: RunFolder) -> bool:
     """Whether the model file is final. A stopped run's file is outdated once any syncer resumes the run."""
     has_storage = bool(folder.setup().storage) or (folder.path / "global" / "log").exists()
-    return folder.model.exists() and (is_finished(folder) if has_storage else bool(folder.summary()))
+    return folder.model.exists() and (folder.is_finished() if has_storage else bool(folder.summary()))
 
 
 def show_report(source: RunSource, to: Path | None) -> None:
@@ -228,7 +228,7 @@ def evaluate_and_report(
 
     def report() -> None:
         deadline = time.monotonic() + _SUMMARY_SECONDS
-        while not is_finished(folder):
+        while not folder.is_finished():
             if time.monotonic() >= deadline:
                 raise DilocoError(
                     f"the run has ended, but after {_SUMMARY_SECONDS:g} s {folder.name}/summary.json does not say so; "
@@ -239,18 +239,13 @@ def evaluate_and_report(
         show_results(folder, PlainConsole(), data)
         log.info("reported", folder=folder.name)
 
-    if is_finished(folder):
+    if folder.is_finished():
         config = replace(config, join_timeout_seconds=min(_FINISHED_JOIN_SECONDS, config.join_timeout_seconds))
     try:
         return evaluate(config, data, eval_every_seconds, local, report)
     except PeerLost:
-        if not is_finished(folder):
+        if not folder.is_finished():
             raise
         log.info("finished_already", folder=folder.name)
         report()
     return 0
-
-
-def is_finished(folder: RunFolder) -> bool:
-    """Whether the summary reports that the run finished all of its steps, including any added since."""
-    return folder.holds_run and folder.has_finished(folder.setup().settings.steps)

@@ -16,7 +16,7 @@ from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.files import write_json
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.compose.local import final_report
-from decoupled_diloco.compose.local.final_report import evaluate_and_report, is_finished
+from decoupled_diloco.compose.local.final_report import evaluate_and_report
 from run import Process
 from scripted_syncer import running_broker
 from waiting import wait_for
@@ -88,10 +88,10 @@ def test_without_its_run_an_evaluator_of_one_that_continues_is_at_a_loss(finishe
         folder.write_setup(replace(kept, settings=replace(kept.settings, steps=10_000)))
         with evaluator(place, "tcp://127.0.0.1:1", "--report", "--join-timeout", "1") as again:
             assert again.wait(60) == 3, again.output
-        assert not is_finished(folder)
+        assert not folder.is_finished()
     finally:
         (folder.path / "settings.json").write_text(setup)
-    assert is_finished(folder)
+    assert folder.is_finished()
 
 
 def test_an_evaluator_that_is_stopped_reports_nothing(tmp_path: Path) -> None:
