@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -67,6 +67,14 @@ def main_input(batch: Any) -> Tensor | None:
     if isinstance(batch, list | tuple):
         return next((found for found in map(main_input, batch) if found is not None), None)
     return None
+
+
+def count_rows(loaders: Iterable[Any]) -> int | None:
+    """Return the total length of the loaders' datasets, or None if any length is unknown."""
+    try:
+        return sum(len(getattr(loader, "dataset", None)) for loader in loaders) or None  # type: ignore[arg-type]
+    except (TypeError, NotImplementedError):  # a stream, or a loader without a dataset
+        return None
 
 
 def count_tokens(batch: Any) -> int:

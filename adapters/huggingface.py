@@ -23,7 +23,7 @@ from torch import distributed
 from ..common.errors import MissingLibrary, SettingError
 from ..learner.mesh.topology import learner_group
 from ..learner.session import Session
-from .batches import count_tokens, is_stream, reseed_loader, reseed_process
+from .batches import count_rows, count_tokens, is_stream, reseed_loader, reseed_process
 from .training import Training, copy_number
 
 if find_spec("transformers") is None:
@@ -105,6 +105,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         }
         if has_length(train_dataloader):
             options["steps_per_epoch"] = max(1, math.ceil(len(train_dataloader) / args.gradient_accumulation_steps))
+        options["dataset_size"] = count_rows([train_dataloader])
         training = Training(trainer.model, trainer.optimizer, state.global_step, options | self._options)
         self._training = training
         self.session, self._loss = training.session, None

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from ..common.errors import MissingLibrary, SettingError
 from ..learner.checks.step_counter import PendingTokens
 from ..learner.session import Session
-from .batches import count_tokens, reseed_loader
+from .batches import count_rows, count_tokens, reseed_loader
 from .training import Training
 
 if TYPE_CHECKING:
@@ -90,7 +90,9 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             epoch_steps = math.ceil(epoch_steps / trainer.accumulate_grad_batches)
         # With several processes, Lightning repeats SIGTERM, which would count as a second signal.
         handles_sigterm = trainer.world_size == 1 and threading.current_thread() is threading.main_thread()
-        options = _length(trainer, epoch_steps) | {"leave_on_sigterm": handles_sigterm} | self._options
+        options = _length(trainer, epoch_steps) | {"leave_on_sigterm": handles_sigterm}
+        options["dataset_size"] = count_rows(trainer.fit_loop._combined_loader.flattened)  # noqa: SLF001
+        options |= self._options
         self._training = training = Training(pl_module, trainer.optimizers, trainer.global_step, options)
         self.session, self._limits = training.session, _Limits(trainer)
         self._pending, self._steps = PendingTokens(list(pl_module.parameters())), trainer.global_step

@@ -38,7 +38,8 @@ OPTIONS = {
     "Evaluation": "--evaluator --eval-every --eval-data --eval-device --eval-sequences --hold-out",
     "Synchronization": """--preset --sync-every --quorum --grace-seconds --codec-up --codec-down --fragments --overlap
         --max-lead --gamma --measure-learners""",
-    "Outer optimizer and adoption": "--outer-lr --outer-momentum --outer-optimizer --adopt --mix-alpha",
+    "Merge, outer optimizer and adoption": """--weighting --flatten-gain --outer-lr --outer-momentum --outer-optimizer
+        --adopt --mix-alpha""",
     "Checkpoints and failures": """--dir --storage --checkpoint-every --save-state --lease-seconds --keep-serving
         --join-timeout --orphan-timeout --notice-seconds""",
     "Services and resources": "--broker-port --redis --redis-port --stop-redis --threads --memory-gb",

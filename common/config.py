@@ -29,6 +29,7 @@ MESSAGE_BYTES = CHUNK_BYTES + 2**16
 MAX_FRAGMENTS = 16_384
 """Maximum number of fragments in a plan. An Alive must fit in one message, and takes 35 bytes per fragment."""
 MAX_STEPS = 2**40
+MAX_DATASET_SIZE = 2**53
 MAX_SYNC_EVERY = 1_000_000
 AUTO = 0
 """The value of `sync_every` that --sync-every auto stands for."""
@@ -87,7 +88,7 @@ ALL_LEARNERS = -1
 """Quorum of a preset that waits for every learner of the run."""
 PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
     "decoupled": {},
-    "paper": {"max_lead": 0.0, "outer_lr": 0.7, "outer_momentum": 0.9},
+    "paper": {"max_lead": 0.0, "weighting": "paper", "flatten_gain": 0.0, "outer_lr": 0.7, "outer_momentum": 0.9},
     "streaming": {"quorum": ALL_LEARNERS, "grace_seconds": 0.0, "codec_down": "bf16"},
     "diloco": {
         "quorum": ALL_LEARNERS,
@@ -252,6 +253,13 @@ class RunSettings(Settings):
     """Encoding of the deltas that learners send. Bytes per parameter: f32 4, bf16 2, int8 1, int4 0.52, int2 0.27."""
     codec_down: CodecName = "int4"
     """Encoding of the merged fragments that the syncer sends, with the same sizes as --codec-up."""
+    weighting: Literal["clipped", "paper"] = "clipped"
+    """How deltas are weighted in a merge. clipped: by tokens, or by dataset size if the data is private, and a delta
+    that is far larger than its peers' is clipped. paper: by tokens squared over steps, without clipping."""
+    flatten_gain: float = setting(2.2, at_least=0, at_most=10)
+    """When several deltas are merged, the update of each hidden weight matrix is flattened (its singular values are
+    made equal) and lengthened. This is the factor with four learners; it is 24% lower with two, and 32% higher with
+    eight or more. LoRA factors are only lengthened, by less. 0 = neither."""
     outer_optimizer: str = "nesterov"
     """Outer optimizer: nesterov, or one that was added to syncer/model/outer_optimizer.py."""
     outer_lr: float = setting(1.0, above=0, at_most=100)
@@ -306,13 +314,14 @@ class RunSettings(Settings):
 
 
 class ScriptLength(NamedTuple):
-    """The length of a training script when it runs alone. 0 means unknown."""
+    """The length of a training script when it runs alone, and the data that it trains on. 0 means unknown."""
 
     steps: int = 0
     epochs_per_step: float = 0.0
     in_epochs: bool = False
     """Whether the script specifies its length in epochs."""
     shared_data: bool = True
+    dataset_size: int = 0
 
     @property
     def is_divided(self) -> bool:

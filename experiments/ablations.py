@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Literal
 
@@ -11,6 +13,7 @@ from ..learner.net.link import SessionLink
 from ..learner.state.mailbox import Joined
 from ..learner.task.task import Task
 from ..simulator.learners import TaskTrainee
+from ..syncer.model import flatten
 
 Moments = Literal["fresh", "own", "peer"]
 
@@ -23,6 +26,19 @@ class Ablation:
     """mean: the weighted mean for every tensor, instead of RDA where it applies."""
     moments: Moments = "fresh"
     """Optimizer state of a learner that returns: new, its own as of its failure, or a copy of a live peer's."""
+    strip_rows: int = 0
+    """Flatten every matrix as a very wide one is flattened, in strips of this many rows. 0 = as usual."""
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Apply `strip_rows` to all merges of this process."""
+        usual = flatten.EXACT_ROWS, flatten.STRIP_ROWS
+        if self.strip_rows:
+            flatten.EXACT_ROWS, flatten.STRIP_ROWS = 0, self.strip_rows
+        try:
+            yield
+        finally:
+            flatten.EXACT_ROWS, flatten.STRIP_ROWS = usual
 
 
 UNCHANGED = Ablation()

@@ -274,6 +274,8 @@ SUITES: dict[str, Callable[[str], Suite]] = {
     "image-captioning": workloads.image_captioning,
     "post-training": workloads.post_training,
     "pretrained": workloads.pretrained,
+    "full-fine-tuning": workloads.full_fine_tuning,
+    "resnet": workloads.resnet,
     "wan": _wan,
     "moments": _moments,
     "syncer-outage": _syncer_outage,

@@ -39,7 +39,7 @@ METHODS: tuple[Method, ...] = get_args(Method)
 which all learners merge every H steps. decoupled: a virtual run of this project."""
 REVISION = 4
 """Increase this when a method changes, so that older results are ignored."""
-NETWORK_REVISION = 4
+NETWORK_REVISION = 5
 """Increase this when virtual runs change. Only the results of the method `decoupled` are then ignored."""
 LEAD_STEPS = 3
 """Inner steps that the learners of a virtual run take in addition to its T, before the first round opens and while the
@@ -65,6 +65,8 @@ _HASHED_IF_SET = (
     "inner_optimizer",
     "merge_ns",
     "max_lead",
+    "weighting",
+    "flatten_gain",
     "machines",
     "storage_seconds",
     "kill_seconds",
@@ -143,7 +145,7 @@ class Cell:
         made = {
             "settings": _hashed(self.run_settings(0)) if self.method in ("synchronous", "decoupled") else {},
             "task": _hashed(self.task),
-            "variant": vars(self.variant),
+            "variant": {name: value for name, value in vars(self.variant).items() if value},
             "cluster": _hashed(self.cluster_plan()),
             "failures": vars(FailureModel(**self.failures)),
         }
@@ -337,10 +339,12 @@ def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curv
         return model
 
     run = VirtualRun(store, trainee_of, (), on_time=partial(curve.advance, model=global_model))
-    outcome = in_cluster(run, plan, failures).run()
+    with cell.variant.applied():
+        outcome = in_cluster(run, plan, failures).run()
     names = ("uptime", "merge_participation", "useful_share", "tokens_merged", "merges", "cycles")
     metrics = {name: getattr(outcome.figures, name) for name in names} | {
         "goodput": outcome.goodput,
+        "outliers": len(outcome.outliers),
         "virtual_seconds": round(outcome.virtual_seconds, 3),
         "bytes_sent": (outcome.figures.bytes_up or 0) + (outcome.figures.bytes_down or 0),
     }

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Any, Literal
 
 from ..common.config import InnerOptimizerName, TaskSettings
 from .methods import Cell
@@ -12,6 +13,7 @@ SMALL = TaskSettings(layers=1, width=32, sequence_length=64, batch_sequences=8, 
 """The small model, with 43,200 parameters."""
 T = 480
 """Steps of each learner in most suites."""
+NOT_FLATTENED: Mapping[str, Any] = {"flatten_gain": 0.0}
 
 Equal = Literal["trained", "merged", "neither"]
 

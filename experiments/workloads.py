@@ -1,5 +1,5 @@
-"""Suites for workloads other than dense pretraining: a mixture of experts, image captioning, post-training, and
-fine-tuning a pretrained model. The first three extend the built-in transformer.
+"""Suites for workloads other than dense pretraining: a mixture of experts, image captioning, post-training,
+fine-tuning a pretrained model, and a ResNet. The first three extend the built-in transformer.
 """
 
 from __future__ import annotations
@@ -7,6 +7,7 @@ from __future__ import annotations
 import copy
 import hashlib
 import re
+from abc import abstractmethod
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
@@ -27,7 +28,7 @@ from ..learner.task.task import Batch, DataSet, Size
 from ..learner.task.text_task import Bytes, Corpus, TextTask, load_corpus
 from ..learner.task.transformer import Transformer
 from .methods import Cell, Workload
-from .suite_types import Contrast, Suite
+from .suite_types import NOT_FLATTENED, Contrast, Suite
 
 # --- mixture of experts -----------------------------------------------------------------------------------------------
 EXPERTS, ACTIVE_EXPERTS = 8, 2
@@ -117,11 +118,8 @@ class Captioner(Transformer):
         return self.predict(torch.cat([prefix, self.embed(tokens)], dim=1))[:, PATCHES:]
 
 
-class ImageCaptioning(TextTask, Workload):
-    """Spell out a row of three of scikit-learn's handwritten digits, as in "seven zero four".
-
-    A batch is (patches, inputs, targets), and losses are in nats per byte of the caption.
-    """
+class DigitsTask(TextTask, Workload):
+    """Base class of the tasks on scikit-learn's handwritten digits."""
 
     @cached_property
     def _digits(self) -> Any:
@@ -136,9 +134,6 @@ class ImageCaptioning(TextTask, Workload):
         pixels = self._digits.images.astype(np.uint8).tobytes()
         return DataSet(source="scikit-learn's digits", tokens=len(pixels), sha256=hashlib.sha256(pixels).hexdigest())
 
-    def model(self, seed: int) -> nn.Module:
-        return Captioner(self.settings, seed)
-
     def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
         random = generator("train", seed, name, incarnation)
         while True:
@@ -147,9 +142,26 @@ class ImageCaptioning(TextTask, Workload):
     def held_out(self, part: Part, examples: int, seed: int) -> Batch:
         return self._examples(part, generator("validation", seed, part), examples)
 
-    def _examples(self, part: str, random: np.random.Generator, count: int) -> Batch:
+    def _pool(self, part: str) -> Any:
+        """Return the indices of the images in "train", "A" or "B"."""
         indices = np.arange(len(self._digits.images))
-        pool = indices[indices % 6 >= 2] if part == "train" else indices["AB".index(part) :: 6]
+        return indices[indices % 6 >= 2] if part == "train" else indices["AB".index(part) :: 6]
+
+    @abstractmethod
+    def _examples(self, part: str, random: np.random.Generator, count: int) -> Batch: ...
+
+
+class ImageCaptioning(DigitsTask):
+    """Spell out a row of three of scikit-learn's handwritten digits, as in "seven zero four".
+
+    A batch is (patches, inputs, targets), and losses are in nats per byte of the caption.
+    """
+
+    def model(self, seed: int) -> nn.Module:
+        return Captioner(self.settings, seed)
+
+    def _examples(self, part: str, random: np.random.Generator, count: int) -> Batch:
+        pool = self._pool(part)
         images = random.normal(0, PIXEL_NOISE, (count, 8, 4 * PATCHES)).astype(np.float32)
         text = np.zeros((count, CAPTION_BYTES + 1), dtype=np.int64)
         for image, row, chosen in zip(images, text, random.choice(pool, (count, DIGITS)), strict=True):
@@ -174,6 +186,55 @@ class ImageCaptioning(TextTask, Workload):
             "accuracy": float(is_right.all(1).float().mean()),
             "shuffled_loss": float(self.loss(model, (patches.roll(1, 0), inputs, targets))),
         }
+
+
+# --- a convolutional network ------------------------------------------------------------------------------------------
+CANVAS, CANVAS_NOISE = 12, 0.3
+
+
+def _convolution(inputs: int, outputs: int, size: int = 3, stride: int = 1) -> nn.Module:
+    # Running statistics are not merged by default, so the evaluation uses those of its own batches.
+    norm = nn.BatchNorm2d(outputs, track_running_stats=False)
+    return nn.Sequential(nn.Conv2d(inputs, outputs, size, stride, size // 2, bias=False), norm)
+
+
+class ResidualBlock(nn.Module):
+    """The basic block of arXiv 1512.03385, which halves the resolution and doubles the channels."""
+
+    def __init__(self, inputs: int) -> None:
+        super().__init__()
+        self.first, self.second = _convolution(inputs, 2 * inputs, stride=2), _convolution(2 * inputs, 2 * inputs)
+        self.shortcut = _convolution(inputs, 2 * inputs, size=1, stride=2)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return cast("Tensor", (self.second(self.first(x).relu()) + self.shortcut(x)).relu())
+
+
+class ImageClassification(DigitsTask):
+    """A small ResNet, trained by SGD with momentum, recognizes a digit at a random place in a noisy image.
+
+    A batch is (images, labels), and losses are in nats per image.
+    """
+
+    def model(self, seed: int) -> nn.Module:
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(seed)
+            stem, blocks = (_convolution(1, 16), nn.ReLU()), (ResidualBlock(16), ResidualBlock(32))
+            return nn.Sequential(*stem, *blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
+
+    def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), momentum=0.9, weight_decay=5e-4)
+
+    def _examples(self, part: str, random: np.random.Generator, count: int) -> Batch:
+        images = random.normal(0, CANVAS_NOISE, (count, 1, CANVAS, CANVAS)).astype(np.float32)
+        chosen = random.choice(self._pool(part), count)
+        for image, index, (top, left) in zip(images, chosen, random.integers(CANVAS - 7, size=(count, 2)), strict=True):
+            image[0, top : top + 8, left : left + 8] += self._digits.images[index] / 16
+        return torch.from_numpy(images), torch.from_numpy(self._digits.target[chosen])
+
+    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        images, labels = batch
+        return cross_entropy(model(images), labels)
 
 
 # --- post-training ----------------------------------------------------------------------------------------------------
@@ -268,7 +329,8 @@ def _with_and_without_failures(
     ours = Cell(name="Decoupled", method="decoupled", learners=LEARNERS, steps=STEPS, task=task, workload=workload)
     alone = replace(ours, name="one learner", method="lone", learners=1)
     parallel = replace(ours, name="data-parallel", method="data-parallel")
-    failing = replace(ours, name="Decoupled with failures", cluster=FAILURES, equal_tokens=True, rate_from=ours.name)
+    ours = replace(ours, rate_from=alone.name)
+    failing = replace(ours, name="Decoupled with failures", cluster=FAILURES, equal_tokens=True)
     return Suite(
         name=name,
         asks=asks,
@@ -311,6 +373,7 @@ def pretrained(name: str) -> Suite:
     ours = replace(base, name="Decoupled", method="decoupled", learners=LEARNERS, steps=steps, tuning_steps=steps // 3)
     ours = ours.with_rate(2 * task.inner_lr)
     parallel = replace(ours, name="data-parallel", method="data-parallel", cluster={"latency_seconds": 0.0})
+    ours = replace(ours, rate_from=lone[0].name)
     return Suite(
         name=name,
         asks="How much sooner do four learners fine-tune distilgpt2 with LoRA than one learner does?",
@@ -324,3 +387,37 @@ def pretrained(name: str) -> Suite:
         columns=("bytes_sent",),
         core_hours=0.3,
     )
+
+
+def _with_and_without_flattening(name: str, asks: str, alone: Cell, *, seeds: int, core_hours: float) -> Suite:
+    ours = replace(alone, name="Decoupled", method="decoupled", learners=LEARNERS, rate_from=alone.name)
+    plain = replace(ours, name="Decoupled without flattening", settings=NOT_FLATTENED)
+    return Suite(
+        name=name,
+        asks=asks,
+        cells=(alone, ours, plain),
+        contrasts=(
+            Contrast(cell=ours.name, against=alone.name, equal="neither"),
+            Contrast(cell=ours.name, against=plain.name),
+        ),
+        seeds=seeds,
+        core_hours=core_hours,
+    )
+
+
+def resnet(name: str) -> Suite:
+    task = TaskSettings(sequence_length=8, batch_sequences=16, inner_lr=0.1)
+    alone = Cell(name="one learner", method="lone", learners=1, steps=STEPS, task=task, workload=ImageClassification)
+    asks = "Does flattening also help convolutions that are trained by SGD?"
+    return _with_and_without_flattening(name, asks, alone, seeds=3, core_hours=0.05)
+
+
+def full_fine_tuning(name: str) -> Suite:
+    task = TaskSettings(
+        model="distilbert/distilgpt2", sequence_length=20, batch_sequences=2, eval_sequences=384, inner_lr=2e-4
+    )
+    alone = Cell(
+        name="one learner", method="lone", learners=1, steps=120, tuning_steps=40, task=task, workload=PretrainedModel
+    )
+    asks = "Does flattening help if all weights of distilgpt2 are fine-tuned?"
+    return _with_and_without_flattening(name, asks, alone, seeds=1, core_hours=0.25)

@@ -10,7 +10,7 @@ from numbers import Real
 import torch
 from torch import Tensor
 
-from ..common.config import MAX_STEPS, ScriptLength, variable
+from ..common.config import MAX_DATASET_SIZE, MAX_STEPS, ScriptLength, variable
 from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..common.net.auth_keys import Key
@@ -23,16 +23,26 @@ SAMPLED_ELEMENTS = 2**16
 
 
 def script_length(
-    steps: int | None, epochs: float | None, steps_per_epoch: float | None, *, shared_data: bool
+    steps: int | None,
+    epochs: float | None,
+    steps_per_epoch: float | None,
+    *,
+    shared_data: bool,
+    dataset_size: int | None = None,
 ) -> ScriptLength:
     """Validate and combine the arguments of join(). Raises SettingError."""
     given: dict[str, object] = {"steps": steps, "epochs": epochs, "steps_per_epoch": steps_per_epoch}
     for name, value in given.items():
         if value is not None and not (isinstance(value, Real) and 0 < float(value) <= MAX_STEPS):
             raise SettingError(f"{name} must be above 0 and at most 2^40, not {value!r}; pass None if it is unknown")
+    if dataset_size is not None and not (isinstance(dataset_size, Real) and 1 <= dataset_size <= MAX_DATASET_SIZE):
+        raise SettingError(
+            f"dataset_size must be a number from 1 to 2^53, such as len(dataset), not {dataset_size!r}; pass None if "
+            "it is unknown"
+        )
     total = math.ceil(steps or (epochs or 0) * (steps_per_epoch or 0))
     per_step = epochs / total if epochs and total else 1 / steps_per_epoch if steps_per_epoch else 0.0
-    return ScriptLength(total, float(per_step), epochs is not None, bool(shared_data))
+    return ScriptLength(total, float(per_step), epochs is not None, bool(shared_data), round(dataset_size or 0))
 
 
 def announce_length(learner: str, length: ScriptLength, beat: Beat) -> None:
@@ -40,7 +50,15 @@ def announce_length(learner: str, length: ScriptLength, beat: Beat) -> None:
     learners = max(1, beat.starters)
     if length.steps:
         log.info("run_length", learner=learner, steps=beat.steps, sentence=length.describe(beat.steps, learners))
-        if (own := length.global_steps(learners)) != beat.steps:
+        own = length.global_steps(learners)
+        if own < beat.steps and not length.shared_data:
+            sentence = (
+                f"this script implies {own} global steps, but the run has {beat.steps}, usually because a site with "
+                "more data set its length; this learner should repeat its data until the end, and a schedule that "
+                "follows the run's progress is stretched"
+            )
+            log.info("schedule_scaled", learner=learner, sentence=sentence)
+        elif own != beat.steps:
             sentence = (
                 f"this script implies {own} global steps, but the run has {beat.steps}; the run's length applies, and "
                 "a schedule that follows the run's progress is scaled to it"

@@ -103,6 +103,7 @@ def join(
     epochs: float | None = None,
     steps_per_epoch: float | None = None,
     shared_data: bool = True,
+    dataset_size: int | None = None,
     data_hash: str = "",
     key: Path | str | None = None,
     join_timeout_seconds: float = 60.0,
@@ -136,8 +137,8 @@ def join(
             four random characters.
         run: The run's name. Defaults to DILOCO_RUN, the key's run, or else the only run on the broker.
         masters: Maps the name of a bf16 or f16 parameter to the f32 tensor that the optimizer updates in its place.
-        merge: Maps a parameter name to its merge method: "rda" (radial-directional averaging) or "mean" (weighted
-            mean). Defaults to "mean" for embeddings and "rda" otherwise.
+        merge: Maps a parameter name to its merge method, in place of the one that is inferred from the model: "mean",
+            "rda", "hidden", "experts" or "lora" (see docs/concepts/merge.md). Must be the same on all learners.
         buffers: With "local", each learner keeps its own buffers. With "mean", all learners adopt the weighted mean
             of each persistent f32, bf16 or f16 buffer, such as BatchNorm statistics. Must be the same on all learners.
         send_frozen: By default, each learner loads the large frozen parameters (the base model) itself, and the run
@@ -149,7 +150,11 @@ def join(
         epochs: The number of epochs in `steps`. Pass it only if the script's length is given in epochs.
         steps_per_epoch: Optimizer steps in one epoch. Used to report passes over the data, and with `epochs` in place
             of `steps`.
-        shared_data: Whether all learners draw from one dataset. If True, `epochs` counts their passes together.
+        shared_data: Whether all learners draw from one dataset. If True, `epochs` counts their passes together, and
+            deltas are weighted by their tokens. If False, they are weighted by `dataset_size`, and the starting learner
+            with the largest dataset sets the run's length.
+        dataset_size: The size of this learner's training set, in any unit that all learners use, such as rows. Learners
+            with private data that give no size have equal weights.
         data_hash: SHA-256 of the dataset, if the run checks it.
         key: Path to a key file, if the broker requires one (see `diloco keys new`). Defaults to DILOCO_KEY.
         join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
@@ -193,7 +198,7 @@ def join(
             target = target._replace(name=name_in_job(target.name, process_group))
         if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
             raise SettingError("only the main thread can handle signals; call join() there or omit leave_on_sigterm")
-        length = script_length(steps, epochs, steps_per_epoch, shared_data=shared_data)
+        length = script_length(steps, epochs, steps_per_epoch, shared_data=shared_data, dataset_size=dataset_size)
         entries = with_base(model, inventory(model, optimizer, masters, merge, buffers), send_frozen=send_frozen)
         split = data_split(model, group)
     except DilocoError as error:

@@ -14,7 +14,9 @@ MAX_PER_KIND = 3
 RECENTLY_DOWN_SECONDS = 900.0
 """How long a learner that is down stays an alert, unless `diloco up` started it. Spot machines rarely return."""
 
-Kind = Literal["source", "failed", "ended_early", "blocked", "storage", "work_lost", "quorum", "rejected", "down"]
+Kind = Literal[
+    "source", "failed", "ended_early", "blocked", "storage", "work_lost", "outlier", "quorum", "rejected", "down"
+]
 
 
 @dataclass(frozen=True)
@@ -78,6 +80,12 @@ def learner_alerts(
     for row in [row for row in learners if row.rejected_reason][:MAX_PER_KIND]:
         message = f"repeatedly rejected: {row.name}'s {printable(row.rejected_reason or '')}"
         yield Alert("rejected", "warning", f"Messages from {row.name} are rejected", message)
+
+
+def outlier_alerts(learners: Sequence[LearnerFigures]) -> Iterator[Alert]:
+    """Yield the learners that may have harmed the model. They stay listed after they have left or the run is over."""
+    for row in [row for row in learners if row.outlier_reason][:MAX_PER_KIND]:
+        yield Alert("outlier", "warning", f"{row.name} is unlike its peers", printable(row.outlier_reason or ""))
 
 
 def exit_alerts(error: str, *, is_saved: bool) -> Iterator[Alert]:

@@ -20,7 +20,7 @@ from ..common.registry.client import connect
 from ..common.registry.registry import list_runs, read_status
 from ..common.run.folder import REPORTED_PART, RunFolder, all_runs, find_run, parse_evaluations, saved_at
 from ..common.run.metrics import LearnerFigures, LoggedValue, RunFigures, newest_logged, perplexity, read_logged
-from .alerts import OVER, Alert, learner_alerts, run_alerts
+from .alerts import OVER, Alert, learner_alerts, outlier_alerts, run_alerts
 
 SYNCER_FIGURES = (
     "run",
@@ -128,6 +128,7 @@ class RunStatus:
         is_current = self.figures.state not in (*OVER, "unknown")
         return [
             *run_alerts(self.figures, self.trouble, self.blocked, self.saving),
+            *outlier_alerts(self.learners),
             *(learner_alerts(self.learners, self.silent_seconds, self.requested) if is_current else ()),
         ]
 

@@ -226,7 +226,16 @@ class _Learners:
 
 
 def _learners(status: RunStatus, *, traffic: bool) -> Table:
-    names = ("steps", "ms/step", "loss", "merged", "RTT ms", "Mbit/s up", *(("up", "down") if traffic else ()))
+    names = (
+        "steps",
+        "ms/step",
+        "loss",
+        "merged",
+        "weight",
+        "RTT ms",
+        "Mbit/s up",
+        *(("up", "down") if traffic else ()),
+    )
     numbers = [Column(name, justify="right") for name in names]
     rows = Table(
         Column("learner", overflow="fold"), "state", *numbers, box=None, padding=(0, 1, 0, 0), header_style="dim"
@@ -240,12 +249,13 @@ def _learners(status: RunStatus, *, traffic: bool) -> Table:
             _number(1000 * step if step else None, ".0f"),
             _number(loss, ".3f" if abs(loss or 0) < 1e6 else ".3g"),
             _number(row.merged_share, ".0%"),
+            _number(row.weight_share, ".0%"),
             _number(row.rtt_ms, ".0f"),
             _number(row.uplink_mbit, "g"),
             *((size(row.bytes_up), size(row.bytes_down)) if traffic else ()),
         )
     if traffic and len(status.learners) > 1:
-        rows.add_row("all", *[""] * 7, size(status.figures.bytes_up), size(status.figures.bytes_down), style="dim")
+        rows.add_row("all", *[""] * 8, size(status.figures.bytes_up), size(status.figures.bytes_down), style="dim")
     return rows
 
 

@@ -16,6 +16,7 @@ from ..learner.state.mailbox import Arrival, Capture, Joined, TrainingStatus, Un
 from ..learner.state.timing import StepTimer
 from ..syncer.model.global_model import MergeResult
 from ..syncer.protocol.fragment_store import FragmentStore
+from ..syncer.protocol.weighting import Weighting
 from ..syncer.rounds.types import ClosedRound, Contribution
 from .network import SharedCopy, VirtualCore
 
@@ -83,7 +84,7 @@ class CountingStore(FragmentStore):
     def assemble(self, delta: Delta, live: Collection[str]) -> Contribution:  # noqa: ARG002
         return Contribution.announced(delta)
 
-    def merge(self, closed: ClosedRound, pool: Executor | None = None) -> MergeResult:  # noqa: ARG002
+    def merge(self, closed: ClosedRound, weighting: Weighting, pool: Executor | None = None) -> MergeResult:  # noqa: ARG002
         return self._next_version(closed.call.fragment)
 
     def replay(self, first: Update, payload: memoryview, entry: int) -> None:  # noqa: ARG002

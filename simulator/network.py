@@ -28,10 +28,11 @@ from ..learner.protocol.public_model import PublicModel
 from ..learner.state.identity import Identity
 from ..learner.state.mailbox import Joined, Mailbox, PublicFragment
 from ..syncer.model.global_model import GlobalModel, MergeResult
-from ..syncer.protocol.actions import AppendLog, End, ReadLog, Save, Send, StartMerge
+from ..syncer.protocol.actions import AppendLog, End, Event, ReadLog, Save, Send, StartMerge
 from ..syncer.protocol.coordinator import Coordinator
 from ..syncer.protocol.core import SyncerCore
 from ..syncer.protocol.fragment_store import FragmentStore
+from ..syncer.protocol.weighting import Weighting
 from ..syncer.protocol.write_ahead import Records, decode_entry
 from ..syncer.rounds.types import ClosedRound
 from .settings import Machine
@@ -151,6 +152,8 @@ class VirtualNetwork:
         self._beat: Beat | None = None
         self._tick_at = math.inf
         self._error: DilocoError | None = None
+        self.outliers: set[str] = set()
+        """The learners that the syncer has named as outliers."""
 
     def at(self, when: float, action: Callable[[], object]) -> None:
         """Schedule `action` at time `when`, or now if that has passed."""
@@ -225,8 +228,8 @@ class VirtualNetwork:
             match self.syncer.actions.popleft():
                 case Send(message, plane):
                     self._broadcast(message, plane or message.PLANE)
-                case StartMerge(closed):
-                    result = self._computed(closed)
+                case StartMerge(closed, weighting):
+                    result = self._computed(closed, weighting)
                     self._unless_killed(self.now + self.merge_seconds, partial(self._merged, closed, result))
                 case AppendLog():
                     self._append(self.syncer.wal.position + 1)
@@ -237,6 +240,8 @@ class VirtualNetwork:
                     written_at = max(self.now, self.storage.away_until) + self.storage.latency_seconds
                     save = replace(save, bookkeeping=copy.deepcopy(save.bookkeeping))
                     self._unless_killed(written_at, partial(self.storage.save, save))
+                case Event("outlier", fields):
+                    self.outliers.add(fields["learner"])
                 case End(error):
                     self._error = error
         if self.syncer.awaits_save:
@@ -261,9 +266,9 @@ class VirtualNetwork:
         self._carry_out()
         self._tick_by(self.now)
 
-    def _computed(self, closed: ClosedRound) -> MergeResult | MergeFailed:
+    def _computed(self, closed: ClosedRound, weighting: Weighting) -> MergeResult | MergeFailed:
         try:
-            return self.store.merge(closed)
+            return self.store.merge(closed, weighting)
         except MergeFailed as failed:
             return failed
 

@@ -31,8 +31,9 @@ from ..learner.task.catalogue import make_task
 from ..learner.task.state_file import read_state
 from ..learner.task.task import Task
 from ..syncer.protocol.fragment_store import FragmentStore
+from ..syncer.protocol.weighting import Weighting
 from ..syncer.rounds.journal import Answer, ReplayedRounds, RoundEvent
-from ..syncer.rounds.types import Called, Contribution
+from ..syncer.rounds.types import Called, ClosedRound, Contribution
 from .learners import DetachedLink, TaskTrainee
 from .virtual_run import version_zero
 
@@ -104,6 +105,8 @@ class _Replay:
         for p, vector in enumerate(model.public):
             self._context.add_version(p, PublicFragment(0, vector, digest(vector)))
         self._learners: dict[Who, _ReplayedLearner] = {}
+        self._weightings: dict[int, Weighting] = {}
+        """Of each merge in flight, by slot."""
 
     def run(self) -> Verdict:
         rows, decisions, merges, model_hash = self._tape.syncer.rows, 0, 0, ""
@@ -125,6 +128,9 @@ class _Replay:
                 if isinstance(action, Called):
                     call = self._replayed.rounds.wire_call(action.call)
                     self._context.calls[call.slot, call.attempt] = call
+                elif isinstance(action, ClosedRound):
+                    members = self._replayed.rounds.members.by_name
+                    self._weightings[action.call.slot] = self._store.weigher.weigh(action.answers, members)
             if row["what"] == "end":
                 model_hash = self._check_end(number, row)
         return Verdict(
@@ -175,18 +181,17 @@ class _Replay:
 
     def _replay_merge(self, number: int, row: Row) -> None:
         merge = self._replayed.rounds.merge_of(row["slot"])
-        fragment, result = merge.call.fragment, self._store.merge(merge)
+        fragment, result = merge.call.fragment, self._store.merge(merge, self._weightings.pop(row["slot"]))
         if result.digest != row.get("digest"):
             sentence = f"version {result.version} of fragment {fragment} differs bitwise from the tape"
             raise self._tape.syncer.error(number, sentence + self._likely_cause())
-        # the norm filter gets no norms: its rejections are not on the tape, and its statistics depend on them
         self._store.model.commit(result)
         public = PublicFragment(result.version, result.public, result.digest, merge.contributors)
         self._context.add_version(fragment, public)
 
     def _replay_failure(self, number: int, row: Row) -> None:
         with suppress(MergeFailed):
-            self._store.merge(self._replayed.rounds.merge_of(row["slot"]))
+            self._store.merge(self._replayed.rounds.merge_of(row["slot"]), self._weightings.pop(row["slot"]))
             raise self._tape.syncer.error(number, "a merge that failed succeeds in the replay")
 
     def _likely_cause(self) -> str:

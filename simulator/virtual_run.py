@@ -81,6 +81,8 @@ class RunOutcome:
     worked_seconds: float
     """Real seconds spent in inner steps."""
     real_seconds: float
+    outliers: Sequence[str] = ()
+    """The learners that were named as outliers at any time."""
 
 
 @dataclass
@@ -171,6 +173,7 @@ class VirtualRun:
                 round(goodput, 4),
                 worked,
                 time.perf_counter() - began,
+                sorted(network.outliers),
             )
 
         network.at_finish = finish

@@ -39,7 +39,7 @@ def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, tel
             "steps": core.settings.steps,
             "t": rounds.t,
             "model_hash": model.model_hash(),
-            "learners": [learner.lasting() for learner in learner_rows(rounds)],
+            "learners": [row.lasting() | core.outliers.metrics(row.name) for row in learner_rows(rounds)],
             "logged": core.logged_metrics.to_json(),
             "rejected": telemetry.rejection_counts(),
             "messages_dropped": transport.dropped,
@@ -67,6 +67,12 @@ def warn_unconfirmed(core: SyncerCore, telemetry: Telemetry) -> None:
         "training"
     )
     telemetry.warn("unconfirmed", learners=names, count=len(unconfirmed), sentence=sentence)
+
+
+def warn_outliers(core: SyncerCore, telemetry: Telemetry) -> None:
+    """Repeat the warnings about learners that may have harmed the model, since the first ones have scrolled away."""
+    for name, warning in sorted(core.outliers.warnings.items()):
+        telemetry.log.warning("outlier", learner=name, sentence=warning)
 
 
 def warn_buffers(core: SyncerCore, telemetry: Telemetry) -> None:

@@ -25,7 +25,7 @@ from ..common.registry.client import redis_advice
 from ..common.run.folder import RunFolder
 from ..common.tensors.kernels import load_kernels
 from .epoch_discovery import EpochDiscovery
-from .final_results import export, upload, warn_buffers, warn_unconfirmed
+from .final_results import export, upload, warn_buffers, warn_outliers, warn_unconfirmed
 from .model import spill
 from .model.global_model import GlobalModel, MergeResult
 from .protocol import actions
@@ -33,6 +33,7 @@ from .protocol.coordinator import Coordinator
 from .protocol.core import Phase, SyncerCore
 from .protocol.fragment_store import FragmentStore
 from .protocol.stall_diagnosis import describe_storage_outage
+from .protocol.weighting import Weighting
 from .protocol.write_ahead import Records
 from .rounds.journal import CloseLedger, open_tape
 from .rounds.types import ClosedRound
@@ -258,8 +259,8 @@ class Syncer:
             match core.actions.popleft():
                 case actions.Send(message, plane):
                     self.transport.send(message, plane)
-                case actions.StartMerge(closed):
-                    self.workers.start(core.store, closed)
+                case actions.StartMerge(closed, weighting):
+                    self.workers.start(core.store, closed, weighting)
                 case actions.AppendLog():
                     self._log_writer.submit(core.log_entry())
                 case actions.ReadLog(entry):
@@ -391,6 +392,7 @@ class Syncer:
         if self.finished:  # the broker replays the last heartbeat to newcomers, who must not wait for this run
             self.transport.send(replace(core.beat(self.clock.now()), state="stopping"), Plane.CONTROL)
         warn_unconfirmed(core, telemetry)
+        warn_outliers(core, telemetry)
         warn_buffers(core, telemetry)
         cause = {"error": str(self._error)} if self._error else {}
         telemetry.event("syncer_stopped", state="finished" if self.finished else "stopped", saved=saved, **cause)
@@ -444,8 +446,8 @@ class MergeWorkers:
         self._threads = ThreadPoolExecutor(threads or usable_cores(), "merges")
         self._in_flight: list[Future[WorkerResult | None]] = []
 
-    def start(self, store: FragmentStore, closed: ClosedRound) -> None:
-        future = self._threads.submit(_compute, store, closed, self._threads)
+    def start(self, store: FragmentStore, closed: ClosedRound, weighting: Weighting) -> None:
+        future = self._threads.submit(_compute, store, closed, weighting, self._threads)
         self._in_flight.append(future)
         future.add_done_callback(lambda _: self._wake())
 
@@ -462,10 +464,10 @@ class MergeWorkers:
         self._threads.shutdown()
 
 
-def _compute(store: FragmentStore, closed: ClosedRound, pool: Executor) -> WorkerResult | None:
+def _compute(store: FragmentStore, closed: ClosedRound, weighting: Weighting, pool: Executor) -> WorkerResult | None:
     began = time.perf_counter()
     try:
-        result: MergeResult | MergeFailed = store.merge(closed, pool)
+        result: MergeResult | MergeFailed = store.merge(closed, weighting, pool)
     except spill.SpillAborted:
         return None
     except MergeFailed as failed:

@@ -197,6 +197,7 @@ class Telemetry:
                 logged=core.logged_metrics.of(member.name),
                 rejected_reason=reason,
                 lost_reason=wasted or empty,
+                **core.outliers.metrics(member.name),
             )
             learners.append(row)
         self._publish(figures, learners)

@@ -17,7 +17,7 @@ MAX_LEARNERS = 64
 MIN_SAMPLE_SECONDS, RESOLUTION = 0.9, 1000
 """Samples are the run time divided by RESOLUTION apart, so a week takes about 7,500."""
 _RUN = ("learners_live", "merges", "tokens_reported", "tokens_merged", "tokens_lost", "bytes_up", "bytes_down")
-_LEARNER = ("merged_share", "step_seconds", "rtt_ms", "uplink_mbit")
+_LEARNER = ("merged_share", "weight_share", "step_seconds", "rtt_ms", "uplink_mbit")
 
 
 class TensorBoardExport:

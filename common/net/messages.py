@@ -9,11 +9,11 @@ from dataclasses import dataclass, field, fields
 from enum import Enum
 from typing import Any, ClassVar
 
-from ..config import CODEC_NAMES, MAX_FRAGMENTS, MAX_STEPS, MAX_SYNC_EVERY, MAX_TENSORS, NAME_PATTERN
+from ..config import CODEC_NAMES, MAX_DATASET_SIZE, MAX_FRAGMENTS, MAX_STEPS, MAX_SYNC_EVERY, MAX_TENSORS, NAME_PATTERN
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 11
+PROTOCOL = 12
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -330,7 +330,8 @@ class Hello(Identified, kind="hello"):
     epochs_per_step: float = _f(_real(), default=0.0)
     in_epochs: bool = _f(_flag, default=False)
     shared_data: bool = _f(_flag, default=True)
-    """These four are the script's ScriptLength."""
+    dataset_size: int = _f(_whole(0, MAX_DATASET_SIZE), default=0)
+    """These five are the script's ScriptLength."""
     bulk_proven: bool = _f(_flag)
     """The sender has read the broker's subscription on its bulk socket, so that deltas will not be lost silently."""
     payload: bytes | memoryview = b""
@@ -342,12 +343,27 @@ class Welcome(Identified, kind="welcome"):
 
     epoch: int = _f(_epoch)
     verdict: str = _f(
-        _one_of(("welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice", "duplicate", "receipt"))
+        _one_of(
+            (
+                "welcome",
+                "wait",
+                "seed",
+                "refused",
+                "finished",
+                "reset",
+                "notice",
+                "advice",
+                "duplicate",
+                "outlier",
+                "receipt",
+            )
+        )
     )
     """wait: repeat the Hello later, since the run is being seeded or the name's previous holder is not silent yet.
     seed: send version 0. reset: drop all pending work and fetch every fragment again. notice: `reason` says which
     messages are rejected and why. advice: `reason` says why most of its work is lost. The learner only logs these two.
     duplicate: `reason` says whose batches it repeats; it is only logged, too.
+    outlier: `reason` says that its deltas are clipped or that its loss is high; it is only logged, too.
     receipt: do not send the last delta of fragment `received` again.
     """
     reason: str = _f(_text(1000), default="")

@@ -34,6 +34,7 @@ EVENTS = frozenset(
         "work_lost",
         "duplicate_batches",
         "zero_deltas",
+        "outlier",
         "data_differs",
         "refused",
         "reset",

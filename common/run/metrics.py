@@ -182,6 +182,10 @@ class LearnerFigures(_Figures):
     """Number of messages that it missed."""
     merged_share: float | None = None
     """tokens_merged / (tokens_merged + tokens_lost)."""
+    weight_share: float | None = None
+    """Its share of the weight in the merges of about the last two cycles, after clipping."""
+    outlier_reason: str | None = None
+    """Finding and remedy, if its deltas are clipped repeatedly or its loss is far above its peers'; otherwise empty."""
     rtt_ms: float | None = None
     """Round-trip time to the syncer, through the broker."""
     uplink_mbit: float | None = None
@@ -226,9 +230,10 @@ class LearnerFigures(_Figures):
             return "stalled"
         return "losing" if self.lost_reason else "training"
 
-    def link(self) -> dict[str, float | None]:
-        """Merged share and link measurements, for `--json`."""
-        return {"merged_share": self.merged_share, "rtt_ms": self.rtt_ms, "uplink_mbit": self.uplink_mbit}
+    def link(self) -> dict[str, Any]:
+        """Its shares, any warning about its deltas, and its link measurements, for `--json`."""
+        names = ("merged_share", "weight_share", "outlier_reason", "rtt_ms", "uplink_mbit")
+        return {name: getattr(self, name) for name in names}
 
     def work(self) -> dict[str, Any]:
         """What `--json` says of each learner."""

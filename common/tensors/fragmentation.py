@@ -79,7 +79,7 @@ def cut_plan(layout: Layout, fragments: int) -> Plan:
     for i in sorted(range(len(tensors)), key=lambda i: (tensors[i].merge == "mean", -tensors[i].blocks, i)):
         rows, *row = tensors[i].shape or (1,)
         columns, start = math.prod(row), 0
-        least = rows if tensors[i].merge == "rda" else ALIGN // math.gcd(ALIGN, columns)
+        least = ALIGN // math.gcd(ALIGN, columns) if tensors[i].merge == "mean" else rows
         while start < rows:
             size, p = sizes[0]  # while rows are left for it, the shortest fragment is below the mean
             count = least * max(1, math.ceil((level - size) / math.ceil(least * columns / ALIGN)))

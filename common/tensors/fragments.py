@@ -47,7 +47,10 @@ QUANTIZATION_STATE = "<quantization state>"
 
 Kind = Literal["trainable", "frozen", "buffer", "averaged", "base"]
 MERGED_KINDS = ("trainable", "averaged")
-MergeKind = Literal["rda", "mean"]
+MergeKind = Literal["mean", "rda", "hidden", "experts", "lora"]
+"""How a tensor's deltas are merged (docs/concepts/merge.md). mean: their weighted mean. rda: Radial-Directional
+Averaging. hidden: RDA, then flattened as a matrix [shape[0], -1]. experts: the same for each matrix of a stack
+[experts, rows, columns]. lora: RDA, then lengthened."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,8 +65,6 @@ class TensorSpec:
     persistent buffer of which the run keeps the learners' weighted mean. base: a large or quantized frozen tensor,
     which is never sent."""
     merge: MergeKind = "rda"
-    """mean for embeddings and tensors tied to one (arXiv 2604.21428, section 3: Avg on the embedding component, RDA on
-    all else)."""
     tied: tuple[str, ...] = ()
     digest: BaseDigest | None = None
     """Identifies the values of a base tensor."""
@@ -231,6 +232,13 @@ class Layout:
 MAX_ELEMENTS = 2**40
 
 
+def can_merge(method: MergeKind, dimensions: int) -> bool:
+    """Return whether a merge method applies to a tensor with this number of dimensions."""
+    if method == "experts":
+        return dimensions == 3
+    return method != "hidden" or dimensions >= 2
+
+
 def tensor_from_wire(row: object) -> TensorSpec:
     """Parse one row of a layout. Raise Malformed if any value is invalid."""
     if not isinstance(row, list) or len(row) < 6 or (len(row) > 6 and row[3] != "base"):
@@ -245,7 +253,7 @@ def tensor_from_wire(row: object) -> TensorSpec:
         raise Malformed("layout", f"shape of {name}")
     if not isinstance(dtype, str) or not (dtype in DTYPES or (kind == "base" and dtype.isidentifier())):
         raise Malformed("layout", f"dtype of {name}")
-    if kind not in get_args(Kind) or merge not in ("rda", "mean"):
+    if kind not in get_args(Kind) or merge not in get_args(MergeKind) or not can_merge(merge, len(shape)):
         raise Malformed("layout", f"kind or merge kind of {name}")
     if kind in MERGED_KINDS and dtype not in TRAINABLE_DTYPES:
         raise Malformed("layout", f"{name} is {kind} and {dtype}")
@@ -354,7 +362,9 @@ def _differ_in_sending(mine: TensorSpec | None, theirs: TensorSpec | None) -> bo
 def _hint(mine: TensorSpec, theirs: TensorSpec) -> str:
     """Return advice about a mismatch between the run's tensor and the joining learner's."""
     if mine.describe() == theirs.describe():
-        return " (tied or merged differently)"
+        if mine.merge != theirs.merge:
+            return f" (merged as {theirs.merge!r} instead of {mine.merge!r}; pass the same merge= to every join())"
+        return " (tied differently)"
     if mine.name != theirs.name:
         return " (all learners need the same names in the same order)"
     if {mine.kind, theirs.kind} == {"buffer", "averaged"}:

@@ -16,6 +16,7 @@ from ...common.errors import DilocoError, PeerLost, SettingError
 from ...common.log import get_logger
 from ...common.process.stdio import echo
 from ...common.run.folder import REPORTED_PART, RunFolder, display_path
+from ...monitor.alerts import outlier_alerts
 from ...monitor.console_without_markup import PlainConsole
 from ...monitor.dashboard.report import write_report
 from ...monitor.read_status import RunSource, RunStatus, read_summary
@@ -54,10 +55,17 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
     for label, text in efficiency_rows(status):
         rows.add_row(label, text)
     for learner in shown["learners"]:
-        forms = {"merged_share": "{:.0%} merged", "rtt_ms": "RTT {:.0f} ms", "uplink_mbit": "{:g} Mbit/s up"}
+        forms = {
+            "merged_share": "{:.0%} merged",
+            "weight_share": "{:.0%} of the weight",
+            "rtt_ms": "RTT {:.0f} ms",
+            "uplink_mbit": "{:g} Mbit/s up",
+        }
         if known := [form.format(learner[name]) for name, form in forms.items() if learner[name] is not None]:
             rows.add_row(learner["name"], ", ".join(known))
     console.print(rows)
+    for alert in outlier_alerts(status.learners):
+        console.print(f"warning: {alert.message}", style="yellow", soft_wrap=True)
 
 
 def show_unconfirmed(folder: RunFolder, console: PlainConsole) -> None:

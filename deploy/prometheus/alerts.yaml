@@ -46,6 +46,16 @@ groups:
             Less than half of its recent work was merged, it repeats another learner's batches, or its deltas are zero.
             `diloco status` shows the cause and the remedy.
 
+      - alert: DilocoLearnerOutlier
+        expr: diloco_learner_outlier == 1 and ignoring (learner, state) diloco_run_state{state="running"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.learner }} in run {{ $labels.run }} is unlike its peers."
+          description: >-
+            Its deltas are clipped repeatedly, or its training loss stays far above theirs. Check its learning rate and
+            its data. `diloco status` shows the finding.
+
       - alert: DilocoStorageFailing
         expr: diloco_run_storage_failing == 1
         for: 1m

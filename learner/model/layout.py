@@ -6,14 +6,22 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from ...common.errors import SettingError
-from ...common.tensors.fragments import DTYPES, MERGED_KINDS, TRAINABLE_DTYPES, Layout, MergeKind, strip_wrappers
+from ...common.tensors.fragments import (
+    DTYPES,
+    MERGED_KINDS,
+    TRAINABLE_DTYPES,
+    Layout,
+    MergeKind,
+    can_merge,
+    strip_wrappers,
+)
 from .base import hash_base, with_base
 from .optimizer_groups import Optimizers, as_list, check_groups
 from .shards import in_mesh
@@ -37,8 +45,7 @@ def inventory(
         model: The module to inspect.
         optimizer: If given, its groups must contain each trainable parameter, or the parameter's master.
         masters: Maps the name of a bf16 or f16 parameter to the f32 tensor that the optimizer updates in its place.
-        merge: Maps a name to "rda" or "mean". Defaults to "mean" for embeddings and tensors tied to one, and to "rda"
-            otherwise.
+        merge: Maps a name to a merge method, in place of the one that `merge_methods` chooses.
         buffers: "mean" averages floating-point buffers, except float64 ones. "local" averages none.
 
     Raises:
@@ -52,9 +59,12 @@ def inventory(
     by_name = {name: entry for entry in entries for name in entry.names}
     by_name |= {name: entry for entry in entries for name in entry.given_names}
     for name, kind in (merge or {}).items():
-        if kind not in ("rda", "mean"):
-            raise SettingError(f"merge of {name} must be 'rda' or 'mean', not {kind!r}")
-        _known(by_name, name, "merge").merge = kind
+        if kind not in get_args(MergeKind):
+            raise SettingError(f"merge of {name} must be one of {', '.join(get_args(MergeKind))}, not {kind!r}")
+        entry = _known(by_name, name, "merge")
+        if not can_merge(kind, entry.tensor.ndim):
+            raise SettingError(f"{name} has shape {list(entry.tensor.shape)}, so it cannot be merged as {kind!r}")
+        entry.merge = kind
     if buffers == "mean":
         _set_averaged(entries)
     for name, tensor in (masters or {}).items():

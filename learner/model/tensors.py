@@ -17,6 +17,7 @@ from torch.nn.parameter import is_lazy
 
 from ...common.tensors.base_digest import BaseDigest
 from ...common.tensors.fragments import MERGED_KINDS, Kind, MergeKind, TensorSpec
+from .merge_methods import merge_methods
 
 WRAPPERS = (
     ("torch._dynamo.eval_frame", "OptimizedModule", "_orig_mod"),
@@ -79,7 +80,7 @@ def entries_of(model: nn.Module) -> list[Entry]:
     Names that refer to the same memory, through one object or through identical views, share one entry.
     """
     entries: dict[Any, Entry] = {}
-    for name, given_name, tensor, kind, embedding in named_tensors(model):
+    for name, given_name, tensor, kind, merge in named_tensors(model):
         key: Any = id(tensor)
         if not is_lazy(tensor) and tensor.layout is torch.strided and not tensor.is_meta:
             part = own_part(tensor)
@@ -91,8 +92,12 @@ def entries_of(model: nn.Module) -> list[Entry]:
         entry.given_names.add(given_name)
         if all(tensor is not known for known in entry.objects):
             entry.objects.append(tensor)
-        if embedding:
-            entry.merge = "mean"
+        # Views of one memory can play different roles. The mean of an embedding wins, and otherwise plain RDA.
+        is_first_role = len(entry.given_names) == 1
+        if is_first_role or merge == "mean":
+            entry.merge = merge
+        elif entry.merge not in (merge, "mean"):
+            entry.merge = "rda"
         if kind == "trainable":
             entry.kind = kind
     return list(entries.values())
@@ -105,7 +110,7 @@ class _Named(NamedTuple):
     given_name: str
     tensor: Tensor
     kind: Kind
-    embedding: bool = False
+    merge: MergeKind = "rda"
 
 
 def named_tensors(model: nn.Module) -> Iterator[_Named]:
@@ -113,11 +118,12 @@ def named_tensors(model: nn.Module) -> Iterator[_Named]:
     modules = dict(model.named_modules(remove_duplicate=False))
     shards_again(modules.values())
     own = own_paths(modules)
-    embeddings = {id(m.weight) for m in modules.values() if isinstance(m, nn.Embedding | nn.EmbeddingBag)}
+    methods = merge_methods({own[path]: module for path, module in modules.items()})
     for path, module in modules.items():
         for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
             kind: Kind = "trainable" if parameter.requires_grad else "frozen"
-            yield _Named(_join(own[path], name), _join(path, name), parameter, kind, id(parameter) in embeddings)
+            merge = methods.get(id(parameter), "rda")
+            yield _Named(_join(own[path], name), _join(path, name), parameter, kind, merge)
     for path, module in modules.items():
         for name, buffer in module._buffers.items():  # noqa: SLF001 - torch has no public way to ask what is persistent
             if buffer is not None and name not in module._non_persistent_buffers_set:  # noqa: SLF001

@@ -45,7 +45,7 @@ from .transfers import DownlinkMeter, DownloadTimer, TransferLog
 
 log = get_logger("learner")
 
-_WARNINGS = {"advice": "work_lost", "duplicate": "duplicate_batches"}
+_WARNINGS = {"advice": "work_lost", "duplicate": "duplicate_batches", "outlier": "outlier"}
 """Log event for each verdict that is only a warning."""
 FINAL_TRIES = 3
 """Number of times to fetch the final model before a hash mismatch becomes an error."""

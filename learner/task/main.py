@@ -61,10 +61,13 @@ def main(
         log.info("text_ready", source=work.data.source, size=work.data.tokens, sha256=work.data.sha256[:16])
         if work.data.warning:
             log.warning("data_warning", sentence=work.data.warning)
-        if beat.data_hash not in ("", work.data.sha256):
-            log.warning(
-                "text_differs", run=beat.run, sentence="the run started with a different dataset; it now trains on both"
-            )
+        data_differs = beat.data_hash not in ("", work.data.sha256)
+        # The default text differs slightly between versions of Python, which does not make it private.
+        is_private = data_differs and data is not None
+        if data_differs:
+            weighted = ", each weighted by its size" if is_private else ""
+            sentence = f"the run started with a different dataset; it now trains on both{weighted}"
+            log.warning("text_differs", run=beat.run, sentence=sentence)
         seed = RunSettings.from_map(beat.settings).seed
         model = work.model_on(seed, torch_device)
         optimizers = work.optimizers(model)
@@ -77,6 +80,8 @@ def main(
             optimizers,
             name=config.name,
             run=beat.run,
+            shared_data=not is_private,
+            dataset_size=work.data.tokens or None,
             data_hash=work.data.sha256,
             key=config.key,
             join_timeout_seconds=config.join_timeout_seconds,

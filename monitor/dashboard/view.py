@@ -86,8 +86,8 @@ def status_view(status: RunStatus, records: Sequence[Record]) -> dict[str, Any]:
 
 
 def _learner(row: LearnerFigures) -> dict[str, Any]:
-    names = ("name", "activity", "host", "device", "loss", "merged_share", "tokens_lost", "rtt_ms", "uplink_mbit")
-    return {name: getattr(row, name) for name in names} | {"tokens_per_second": tokens_per_second(row)}
+    names = ("name", "activity", "host", "device", "loss", "tokens_lost")
+    return {name: getattr(row, name) for name in names} | row.link() | {"tokens_per_second": tokens_per_second(row)}
 
 
 def _past_alerts(status: RunStatus, records: Sequence[Record]) -> list[Alert]:

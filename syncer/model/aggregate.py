@@ -39,8 +39,8 @@ MIN_STEP_SCALE, MAX_STEP_SCALE = 1.05, 1.2
 F64 = NDArray[np.float64]
 
 
-def token_weight(tokens: int, steps: int) -> float:
-    """Return a delta's merge weight, w = c_tokens * (c_tokens / c_steps) (arXiv 2604.21428, section 3).
+def paper_weight(tokens: int, steps: int) -> float:
+    """Return a delta's published merge weight, w = c_tokens * (c_tokens / c_steps) (arXiv 2604.21428, section 3).
 
     The paper calls this "quantity x quality". It leaves `steps` = 0 undefined; the weight is then 0.
     """
@@ -55,7 +55,7 @@ def step_scale(steps: Sequence[int], weights: Sequence[float]) -> float:
 
     Args:
         steps: The number of inner steps that each delta covers, all positive.
-        weights: The deltas' token weights.
+        weights: The deltas' weights.
 
     Returns:
         The weighted median of `steps` divided by their weighted mean, limited to the range from 1 to `MAX_STEP_SCALE`.
@@ -83,6 +83,8 @@ def merge(
     weights: Sequence[float],
     scale: float = 1.0,
     pool: Executor | None = None,
+    *,
+    clips: Sequence[float] = (),
 ) -> Aggregate:
     """Aggregate the outer gradients of one fragment (arXiv 2604.21428, section 3).
 
@@ -93,9 +95,10 @@ def merge(
         fragment: The fragment's layout.
         deltas: M outer gradients (anchor - theta). Each is a finite f32 or f64 vector of shape [fragment.length], or a
             validated int4 payload (uint8).
-        weights: M non-negative weights, usually from `token_weight`. Deltas with weight 0 are ignored.
+        weights: M non-negative weights. Deltas with weight 0 are ignored.
         scale: Factor applied to the result; see `step_scale`.
         pool: Threads that may share the work. The result does not depend on them.
+        clips: M positive factors by which the deltas are multiplied first. Empty if they are all 1.
 
     Returns:
         The merged outer gradient and its norm. With `scale` = 1, a single contributing delta is returned bit for bit.
@@ -119,8 +122,10 @@ def merge(
                 present[i] = spill.keep(present[i])
     bounds = np.array([*(span.offset for span in fragment.spans), fragment.length]) // ALIGN
     products = inner_products(present, bounds, pool)
-    factors = np.ones((len(products), 1)) if len(present) == 1 else _factors(fragment, products, shares)
-    factors *= scale
+    kept = np.array(clips or [1.0] * len(weights))[np.array(weights) > 0]
+    clipped = products * kept[:, None] * kept
+    factors = np.ones((len(products), 1)) if len(present) == 1 else _factors(fragment, clipped, shares)
+    factors *= scale * kept
     delta = _combine(present, bounds, factors, pool)
     for hole in holes(fragment, delta):
         if len(hole):

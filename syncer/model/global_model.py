@@ -26,6 +26,7 @@ from ...common.tensors.fragments import Plan
 from . import spill
 from .aggregate import merge as merge_deltas
 from .aggregate import norm
+from .flatten import flatten_update, gain_for
 from .outer_optimizer import Replacement, State, make_outer_optimizer
 
 
@@ -41,7 +42,7 @@ class MergeResult:
     digest: str
     """Identifies the new version, see `version_digest`."""
     delta_norm: float
-    """L2 norm of the merged outer gradient, before the outer step."""
+    """L2 norm of the merged outer gradient, before flattening and the outer step."""
     public: Tensor
     """The fragment at `version`: f32, [fragment.length]. `residual` has the same shape and dtype."""
     residual: Tensor
@@ -193,10 +194,13 @@ class GlobalModel:
         weights: Sequence[float],
         scale: float = 1.0,
         pool: Executor | None = None,
+        *,
+        clips: Sequence[float] = (),
     ) -> MergeResult:
         """Aggregate outer gradients, take the outer step and encode it (arXiv 2604.21428, algorithm 2).
 
-        This has no side effects; `commit` makes the result the next version.
+        The aggregate of several deltas is flattened first. A single delta is not, so that a lone learner reproduces its
+        script. This has no side effects; `commit` makes the result the next version.
 
         Args:
             fragment: Index of the fragment.
@@ -204,6 +208,7 @@ class GlobalModel:
             weights: One non-negative weight per delta.
             scale: Factor for the merged outer gradient. It does not apply to averaged buffers.
             pool: Threads that may share the work.
+            clips: One factor per delta by which it is shortened first. Empty if none is.
 
         Raises:
             MergeFailed: The result is not finite in f32 or in the parameters' dtypes.
@@ -211,8 +216,11 @@ class GlobalModel:
         part, version, old = self.plan.fragments[fragment], self.versions[fragment], self.public[fragment]
         optimizer = Replacement(lr=1.0, momentum=0.0) if part.is_averaged else self.outer_optimizer
         codec = CODECS[part.codec(self.settings.codec_down)]
+        scale = 1.0 if part.is_averaged else scale
         try:
-            delta, delta_norm = merge_deltas(part, deltas, weights, 1.0 if part.is_averaged else scale, pool)
+            delta, delta_norm = merge_deltas(part, deltas, weights, scale, pool, clips=clips)
+            if self.settings.flatten_gain and len(deltas) > 1:
+                flatten_update(part, delta, gain_for(weights, self.settings.flatten_gain), pool)
             step = optimizer.encoded_step(
                 part, old, self.residual[fragment], delta, self.optimizer_state[fragment], codec=codec, pool=pool
             )

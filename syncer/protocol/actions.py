@@ -15,6 +15,7 @@ from ...common.tensors.fragments import Plan
 from ..model.global_model import GlobalModel, Snapshot
 from ..rounds.types import ClosedRound
 from .final_buffers import ReceivedBuffers
+from .weighting import Weighting
 
 
 @dataclass(frozen=True)
@@ -29,6 +30,7 @@ class StartMerge:
     """Call FragmentStore.merge, here or in another thread, then SyncerCore.merged with its result."""
 
     closed: ClosedRound
+    weighting: Weighting
 
 
 @dataclass(frozen=True)

@@ -37,7 +37,9 @@ STUCK_NAMES = 1000
 COPIES = 2
 """Minimum number of f32 model copies in the syncer: Theta and the error feedback."""
 
-Verdict = Literal["welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice", "duplicate", "receipt"]
+Verdict = Literal[
+    "welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice", "duplicate", "outlier", "receipt"
+]
 
 
 @dataclass(frozen=True)
@@ -276,7 +278,7 @@ class Admission:
 
     def _join(self, hello: Hello, coordinator: Coordinator, now: float) -> None:
         is_new = (known := coordinator.members.get(hello.who)) is None or known.is_restored
-        member = coordinator.handle(Join(now, hello.name, hello.incarnation))
+        member = coordinator.handle(Join(now, hello.name, hello.incarnation, hello.shared_data, hello.dataset_size))
         member.host, member.device, member.pid = hello.host, hello.device, hello.pid
         if is_new:
             self._actions.event("joined", learner=hello.name, incarnation=hello.incarnation, host=hello.host)

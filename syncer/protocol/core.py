@@ -62,9 +62,10 @@ from .end_of_run import EndOfRun
 from .fragment_store import FragmentStore
 from .logged_metrics import LoggedMetrics
 from .lost_work import LostTokenCauses, LostWorkMonitor
+from .outliers import OutlierMonitor
 from .rejections import SETTLING_ROUND_TRIPS, Rejections, describe_rejection, sender_from_topic
 from .stall_diagnosis import StallMonitor, StallReason, broker_stall, seed_stall, stall_reason, storage_stall
-from .start_gate import length_of
+from .start_gate import run_length
 from .write_ahead import Milestone, PendingMerge, Records, WriteAhead, encode_entry
 
 
@@ -103,6 +104,7 @@ class SyncerCore:
         self.lost_work = LostWorkMonitor()
         self._lost_causes = LostTokenCauses()
         self.duplicates = DuplicateWork()
+        self.outliers = OutlierMonitor(fragments=1)
         self.logged_metrics = LoggedMetrics()
         self.stall_monitor = StallMonitor()
         self.broker_problem = "it has not responded yet"
@@ -161,12 +163,13 @@ class SyncerCore:
         self.admission.plan, self.admission.seeding = store.model.plan, None
         self.admission.gate.is_open = coordinator.rounds.slot > 0 or coordinator.rounds.starters > 0
         self.wal.durable = Milestone.of(coordinator.rounds)
-        store.deltas.norm_filter.most_steps = 2 * coordinator.rounds.schedule.H
+        self.outliers = OutlierMonitor(store.model.plan.P)
 
     def resume(self, bookkeeping: dict[str, Any], real: float) -> None:
         """After `serve`: continue from the bookkeeping that `wal.replay` returned."""
         assert self.coordinator is not None  # noqa: S101 `serve` comes first
-        self.store.deltas.norm_filter.restore(bookkeeping.get("norms", ()))
+        self.store.weigher.load_json(bookkeeping.get("usual_sizes", ()))
+        self.outliers.load_json(bookkeeping.get("outliers", {}))
         self.logged_metrics.restore(bookkeeping.get("logged", {}))
         metrics, was_stopped = self.coordinator.metrics, bookkeeping["phase"] == Phase.STOPPING.value
         self._lost_causes.resume(self.coordinator.rounds, metrics.now, was_stopped=was_stopped)
@@ -294,7 +297,7 @@ class SyncerCore:
 
     def _start(self, starters: list[Hello], coordinator: Coordinator, now: float, real: float) -> None:
         """Determine the run's length, and welcome its first learners together."""
-        length, count = length_of(starters[0]), len(starters)
+        length, count = run_length(starters), len(starters)
         is_news = length.steps or not self.steps
         self._fix_length(length.global_steps(count))
         if length.steps:
@@ -317,8 +320,6 @@ class SyncerCore:
             return
         sentence = choice.describe(rounds.step_seconds, sizes["delta_bytes"], sizes["update_bytes"])
         coordinator.handle(SetInterval(choice.sync_every, sentence))
-        norm_filter = self.store.deltas.norm_filter
-        norm_filter.most_steps = max(norm_filter.most_steps, 2 * choice.sync_every)
 
     def _end_early(self, stop: Stop, now: float) -> None:
         if self.coordinator is not None and self.phase is Phase.RUNNING:
@@ -466,8 +467,6 @@ class SyncerCore:
         for update in self.store.commit(first, merge.result, self.wal.position, now):
             self.actions.send(update)
         self.store.deltas.merged(closed)
-        if was_outage:
-            self.store.deltas.norm_filter.note_outage()
         for answer in closed.answers:
             self.rejections.accepted(answer.who, Delta.KIND)
             if (watch := self.store.deltas.zero_watch).completes_cycle(answer):
@@ -525,7 +524,7 @@ class SyncerCore:
                 case Called(call):
                     self.actions.send(coordinator.rounds.wire_call(call))
                 case ClosedRound():
-                    self.actions.append(StartMerge(action))
+                    self._start_merge(action, coordinator)
                 case Lost(member):
                     self.actions.event("lost", learner=member.name, incarnation=member.incarnation)
                 case Unmet(call):
@@ -540,6 +539,12 @@ class SyncerCore:
         is_due = every and self.wal.durable.t // every > self._saved_step // every
         if is_due or self.wal.needs_checkpoint(coordinator.metrics.parameters):
             self.save()
+
+    def _start_merge(self, closed: ClosedRound, coordinator: Coordinator) -> None:
+        weighting = self.store.weigher.weigh(closed.answers, coordinator.members.by_name)
+        self.actions.append(StartMerge(closed, weighting))
+        if not self.store.model.plan.fragments[closed.call.fragment].is_averaged:
+            self.outliers.record_merge(closed.answers, weighting)
 
     def _end_if_over(self, now: float, real: float) -> None:
         """Exit if all learners know that the run has finished, or if a stop was requested and no round is open."""
@@ -574,7 +579,8 @@ class SyncerCore:
         return {
             "phase": (Phase.FINISHED if self.coordinator.rounds.state == "drained" else self.phase).value,
             "epoch": self.epoch,
-            "norms": list(self.store.deltas.norm_filter.usual),
+            "usual_sizes": self.store.weigher.to_json(),
+            "outliers": self.outliers.to_json(),
             **self.coordinator.bookkeeping([(merge.closed, merge.computed_at, merge.seconds) for merge in merges]),
         }
 
@@ -651,9 +657,13 @@ class SyncerCore:
             for who, warning in self.lost_work.update(rounds, now) if rounds else ():
                 self.actions.warn("work_lost", learner=who[0], sentence=warning)
                 self.admission.welcome(who, Reply("advice", warning))
+            for member, warning in self.outliers.update(rounds.members.live()) if rounds else ():
+                self.actions.warn("outlier", learner=member.name, sentence=warning)
+                self.admission.welcome(member.who, Reply("outlier", warning))
             if self.coordinator is not None:
                 self._choose_interval(self.coordinator, now)
         forgotten = self.coordinator.handle(Forget()) if self.coordinator else ()
         for member in forgotten:
             self.logged_metrics.forget(member.name)
+            self.outliers.forget(member.name)
         self.actions.append(PublishStatus(tuple(member.name for member in forgotten)))

@@ -1,14 +1,12 @@
 """Assemble, decode and validate deltas.
 
-Headers are checked before memory is allocated. Well-formed deltas far beyond the usual norm are filtered out.
+Headers are checked before memory is allocated.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import replace
-from statistics import median
 from typing import TypeVar
 
 from ...common.errors import Malformed
@@ -20,83 +18,6 @@ from ..model.global_model import GlobalModel
 from ..rounds.types import ClosedRound, Contribution
 
 Key = TypeVar("Key")
-
-NORM_FACTOR = 100.0
-NORM_WINDOW = 32
-NORM_AFTER = 8
-"""Number of merged deltas needed to establish the usual norm. The filter is inactive until then."""
-OUTAGE_FACTOR = 1000
-"""After an outage, a fragment's first deltas may cover this many times the usual limit of steps."""
-PERSISTENT_AFTER = 8
-"""Consecutive rejections of a learner on one fragment after which its norms count as persistent. This is more than
-twice the number that triggers a reset.
-"""
-
-
-class NormFilter:
-    """Filters deltas by norm. For each fragment it keeps the norms of the last 32 merged deltas, divided by the inner
-    steps that they cover: the first ones cover a step or two, later ones H.
-
-    The usual norm may change for all learners at once (a restarted schedule, an unfrozen layer, an outer step that
-    overshoots). So rejections are counted, and if more than half of the learners are rejected persistently, their norms
-    become the usual ones: otherwise that fragment would never be merged again, and the run would never end.
-    """
-
-    def __init__(self, fragments: int, most_steps: int) -> None:
-        """`most_steps` caps the steps credited to a delta, since claiming more would permit a larger norm."""
-        self.most_steps = most_steps
-        self._norms: list[deque[float]] = [deque(maxlen=NORM_WINDOW) for _ in range(fragments)]
-        self.usual = [0.0] * fragments
-        """The median of each fragment's norms; 0 while too few are known."""
-        self._after_outage: set[int] = set()
-        self._refused: list[dict[str, tuple[int, float]]] = [{} for _ in range(fragments)]
-        """For each fragment, since its last merge: learner -> (rejections, norm of the last one)."""
-
-    def restore(self, usual: Sequence[float]) -> None:
-        """Continue with the `usual` norms of the previous syncer."""
-        for fragment, norm in enumerate(usual):
-            self._assume(fragment, norm)
-        self.note_outage()
-
-    def note_outage(self) -> None:
-        self._after_outage = set(range(len(self.usual)))
-
-    def is_implausible(self, fragment: int, norm: float, steps: int, name: str, live: Collection[str]) -> bool:
-        """Whether a delta's norm per step exceeds 100 times the fragment's median. False until there is a median.
-
-        Args:
-            fragment: Index of the fragment.
-            norm: L2 norm of the delta.
-            steps: Inner steps that the delta covers.
-            name: The sender.
-            live: Names of the live learners, whose majority can establish a new usual norm.
-        """
-        norm, usual = self._per_step(fragment, norm, steps), self.usual[fragment]
-        if not usual or norm <= NORM_FACTOR * usual:
-            return False
-        refused = self._refused[fragment]
-        refused[name] = (refused.get(name, (0, 0.0))[0] + 1, norm)
-        persistent = [last for who, (times, last) in refused.items() if who in live and times >= PERSISTENT_AFTER]
-        if 2 * len(persistent) <= len(live):
-            return True
-        self._assume(fragment, median(persistent))
-        refused.clear()
-        return norm > NORM_FACTOR * median(persistent)
-
-    def merged(self, fragment: int, norm: float, steps: int) -> None:
-        known = self._norms[fragment]
-        known.append(self._per_step(fragment, norm, steps))
-        self.usual[fragment] = median(known) if len(known) >= NORM_AFTER else 0.0
-        self._refused[fragment].clear()
-
-    def end_round(self, fragment: int) -> None:
-        self._after_outage.discard(fragment)
-
-    def _assume(self, fragment: int, norm: float) -> None:
-        self._norms[fragment], self.usual[fragment] = deque([norm] * NORM_AFTER if norm else [], NORM_WINDOW), norm
-
-    def _per_step(self, fragment: int, norm: float, steps: int) -> float:
-        return norm / min(max(1, steps), self.most_steps * (OUTAGE_FACTOR if fragment in self._after_outage else 1))
 
 
 class ZeroDeltaWatch:
@@ -147,7 +68,6 @@ class DeltaAssembler:
 
     def __init__(self, model: GlobalModel) -> None:
         self._model = model
-        self.norm_filter = NormFilter(model.plan.P, most_steps=2 * model.settings.initial_sync_every)
         self.zero_watch = ZeroDeltaWatch([f.index for f in model.plan.fragments if not f.is_averaged])
         self._assemblies: dict[tuple[Who, int], tuple[tuple[int, int, int], Assembly]] = {}
         """One assembly per learner and fragment, with its slot, attempt and size."""
@@ -158,7 +78,7 @@ class DeltaAssembler:
         """Add a chunk, and return the contribution once it is complete. Raises Malformed."""
         self._last = {name: each for name, each in self._last.items() if name == delta.name or name in live}
         payload = self._assemble(delta)
-        return None if payload is None else self._decoded(Contribution.announced(delta), delta.codec, payload, live)
+        return None if payload is None else self._decoded(Contribution.announced(delta), delta.codec, payload)
 
     def resend_request(self, delta: Delta) -> Resend | None:
         """Return a request for the missing chunks, if `delta` was the last chunk and did not complete its payload."""
@@ -176,10 +96,7 @@ class DeltaAssembler:
         )
 
     def merged(self, closed: ClosedRound) -> None:
-        """Record the norms of a merged round and drop its incomplete assemblies."""
-        for answer in closed.answers:
-            self.norm_filter.merged(answer.fragment, answer.norm, self._steps(answer))
-        self.norm_filter.end_round(closed.call.fragment)
+        """Drop the incomplete assemblies of a merged round."""
         for key in [k for k in self._assemblies if k[1] == closed.call.fragment]:
             del self._assemblies[key]
 
@@ -193,13 +110,6 @@ class DeltaAssembler:
             return _add_chunk(self._last, delta.name, (delta.incarnation, delta.fragment, delta.size), delta)
         return _add_chunk(self._assemblies, (delta.who, delta.fragment), (delta.slot, delta.attempt, delta.size), delta)
 
-    def _steps(self, answer: Contribution) -> int:
-        """Return the steps that normalize a delta's norm; 1 for averaged buffers, which do not accumulate."""
-        return 1 if self._model.plan.fragments[answer.fragment].is_averaged else answer.steps
-
-    def _decoded(self, announced: Contribution, codec: str, payload: memoryview, live: Collection[str]) -> Contribution:
+    def _decoded(self, announced: Contribution, codec: str, payload: memoryview) -> Contribution:
         gradient, length = self._model.decode(announced.fragment, codec, payload, announced.base_version)
-        steps = self._steps(announced)
-        if self.norm_filter.is_implausible(announced.fragment, length, steps, announced.who[0], live):
-            raise Malformed("norm", f"{length:.3g}, per step over 100 times the usual norm of this fragment's merges")
         return replace(announced, outer_gradient=spill.keep_delta(gradient), norm=length)

@@ -12,11 +12,11 @@ from ...common.net.frames import split
 from ...common.net.messages import Alive, Delta, Update
 from ...common.tensors.codec import CODECS
 from ..model import spill
-from ..model.aggregate import step_scale, token_weight
 from ..model.global_model import GlobalModel, MergeResult
 from ..rounds.types import ClosedRound, Contribution
 from .deltas import DeltaAssembler
 from .retransmissions import Retransmissions
+from .weighting import Weigher, Weighting
 
 DIGESTS_KEPT = 3
 """Superseded versions of each fragment whose digests are compared with those that learners report."""
@@ -28,6 +28,7 @@ class FragmentStore:
     def __init__(self, model: GlobalModel, epoch: int) -> None:
         self.model, self._epoch = model, epoch
         self.deltas = DeltaAssembler(model)
+        self.weigher = Weigher(model.plan, model.settings)
         self.retransmissions = Retransmissions(model, epoch)
         self._digests = [deque[tuple[int, str]](maxlen=DIGESTS_KEPT) for _ in model.versions]
         """For each fragment: (version, digest) of the versions before the current one."""
@@ -48,7 +49,7 @@ class FragmentStore:
 
         Args:
             delta: The chunk.
-            live: Names of the live learners, for the norm filter.
+            live: Names of the live learners. Incomplete last deltas of all others are dropped.
 
         Returns:
             The contribution that the chunk completes, or None while chunks are missing.
@@ -59,7 +60,7 @@ class FragmentStore:
         """
         return self.deltas.take(delta, live)
 
-    def merge(self, closed: ClosedRound, pool: Executor | None = None) -> MergeResult:
+    def merge(self, closed: ClosedRound, weighting: Weighting, pool: Executor | None = None) -> MergeResult:
         """Compute the fragment's next version. This has no side effects, so it may run in a worker thread.
 
         Raises:
@@ -67,11 +68,11 @@ class FragmentStore:
             SpillAborted: The syncer was stopped while its disk was full.
 
         """
-        weights = [token_weight(a.tokens, a.steps) for a in closed.answers]
-        scale = step_scale([a.steps for a in closed.answers], weights) if self.model.settings.max_lead else 1.0
         deltas = [a.outer_gradient for a in closed.answers]
         with spill.merging():
-            return self.model.merge(closed.call.fragment, deltas, weights, scale, pool)
+            return self.model.merge(
+                closed.call.fragment, deltas, weighting.shares, weighting.scale, pool, clips=weighting.clips
+            )
 
     def update_of(self, closed: ClosedRound, result: MergeResult, t: int) -> Update:
         """Return the first chunk of the update that publishes `result` at global step `t`."""

@@ -1,10 +1,13 @@
 """Holds back the first learners of a run until all of them have arrived. No I/O.
 
-Their number determines how long an epoch over shared data is, and a short run could otherwise finish before the second
-learner has loaded its model. Only scripts that declare a length close the gate.
+Their number determines how long an epoch over shared data is, and with private data the largest site sets the
+length. A short run could also finish before the second learner has loaded its model.
+Only scripts that declare a length close the gate.
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from ...common.config import ScriptLength
 from ...common.net.messages import Hello
@@ -18,6 +21,14 @@ GATHER_SECONDS = 5.0
 
 def length_of(hello: Hello) -> ScriptLength:
     return ScriptLength(**{name: getattr(hello, name) for name in ScriptLength._fields})
+
+
+def run_length(starters: Sequence[Hello]) -> ScriptLength:
+    """Return the script length that the run adopts: the first learner's, or with private data the largest site's."""
+    lengths = [length_of(hello) for hello in starters]
+    if all(length.shared_data for length in lengths):
+        return lengths[0]
+    return max(lengths, key=lambda length: (length.steps > 0, length.dataset_size, length.steps))
 
 
 class StartGate:
@@ -36,10 +47,11 @@ class StartGate:
             self._first_at = now
         self._waiting[hello.name] = hello, now
         first, count = length_of(next(iter(self._waiting.values()))[0]), len(self._waiting)
+        depends_on_peers = first.is_divided or (first.steps > 0 and not first.shared_data)
         patience = 0.0
         if (first.steps or first.in_epochs) and count < max(self._expected, self._quorum):
             patience = EXPECTED_SECONDS
-        elif self._open_length and first.is_divided and not self._expected and count < REMEMBERED:
+        elif self._open_length and depends_on_peers and not self._expected and count < REMEMBERED:
             patience = GATHER_SECONDS
         left = patience - (now - self._first_at)
         self.is_open = left <= 0

@@ -83,9 +83,13 @@ class Join(RoundEvent):
     at: float
     learner: str
     incarnation: int
+    shared_data: bool = True
+    dataset_size: int = 0
 
     def apply(self, rounds: Rounds) -> Member:
-        return rounds.join(self.learner, self.incarnation, self.at)
+        member = rounds.join(self.learner, self.incarnation, self.at)
+        member.shared_data, member.dataset_size = self.shared_data, self.dataset_size
+        return member
 
 
 @dataclass(frozen=True)

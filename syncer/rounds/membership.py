@@ -109,7 +109,7 @@ RESET_AFTER = 3
 """Consecutive deltas rejected for their content after which a learner is reset from keyframes."""
 RESET_SECONDS = 5.0
 """Minimum interval between resets of one learner."""
-CONTENT_REASONS = frozenset({"nonfinite", "norm", "scale", "code", "size", "stale"})
+CONTENT_REASONS = frozenset({"nonfinite", "scale", "code", "size", "stale"})
 """Rejection reasons that concern a delta's content. A late or duplicate delta is not the learner's fault."""
 
 
@@ -125,6 +125,9 @@ class Member:
     host: str = ""
     device: str = ""
     pid: int = 0
+    shared_data: bool = True
+    dataset_size: int = 0
+    """As passed to join(); 0 if unknown."""
     alive: Alive | None = None
     heard_step: int | None = None
     """Global step at its last report."""

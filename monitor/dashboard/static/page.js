@@ -50,6 +50,7 @@
     down: ["went down", "critical"],
     work_lost: ["is losing work", "warning"],
     duplicate_batches: ["repeats another learner's batches", "warning"],
+    outlier: ["is unlike its peers", "warning"],
     zero_deltas: ["sends empty deltas", "warning"],
     data_differs: ["has different data"],
     refused: ["was refused", "warning"],
@@ -248,14 +249,16 @@
     const describe = (rows, what) =>
       rows.length > 0 && (rows.length === 1 ? `${rows[0].name} ${what}` : `${rows.length} ${what}`);
     if (!view.learners.length) return ["neutral", "–", "", isOver() ? "No summary of the learners" : isStale() ? "No current data" : "No learner has joined yet"];
+    const outliers = view.learners.filter((row) => row.outlier_reason && (isOver() || row.activity !== "left"));
+    const unlike = describe(outliers, outliers.length === 1 ? "unlike its peers" : "unlike their peers");
     if (isOver()) {
       const poor = view.learners.filter((row) => !(row.merged_share >= 0.5));
       const count = `${view.learners.length - poor.length} of ${view.learners.length}`;
       const losers = poor.filter((row) => row.merged_share != null);
-      const explanation = describe(losers, "lost most work") || describe(poor, "had no work merged") || describe(having("down"), "went down");
-      return [poor.length ? "warning" : "ok", count, "contributed", explanation || "All had most of their work merged"];
+      const explanation = describe(losers, "lost most work") || describe(poor, "had no work merged") || unlike || describe(having("down"), "went down");
+      return [poor.length || unlike ? "warning" : "ok", count, "contributed", explanation || "All had most of their work merged"];
     }
-    const problems = ["down", "losing", "stalled"].map((each) => describe(having(each), ACTIVITIES[each].label.toLowerCase()));
+    const problems = ["down", "losing", "stalled"].map((each) => describe(having(each), ACTIVITIES[each].label.toLowerCase())).concat(unlike);
     const notes = [...problems, describe(having("joining"), "joining")].filter((note) => note);
     const training = having("training").length;
     const tone = problems.some((note) => note) ? (training ? "warning" : "critical") : training && !view.run.blocked ? "ok" : "neutral";
@@ -579,7 +582,7 @@
     const listed = view.learners.length ? view.learners : Object.entries(view.history.states).map(lastKnown);
     const learners = [...listed].sort((a, b) => rank(a) - rank(b) || a.name.localeCompare(b.name, "en", { numeric: true }));
     const hasHosts = new Set(learners.map((row) => row.host)).size > 1;
-    const labels = ["Merged", "Tokens/s", "Loss", "RTT", "Uplink"];
+    const labels = ["Merged", "Weight", "Tokens/s", "Loss", "RTT", "Uplink"];
 
     const rows = (ui.allLearners ? learners : learners.slice(0, SHOWN_LEARNERS)).map((row) => {
       const changes = own(view.history.states, row.name) ?? [];
@@ -595,18 +598,19 @@
       const isAway = ["down", "left"].includes(row.activity) && !isOver();
       const values = [
         percent(row.merged_share),
+        percent(row.weight_share),
         compact(isAway ? null : row.tokens_per_second),
         precise(row.loss),
         scaled("ms", "s")(row.rtt_ms),
         scaled("Mbit/s", "Gbit/s")(row.uplink_mbit),
       ];
-      const isLow = row.merged_share != null && row.merged_share < 0.5;
+      const isFlagged = [row.merged_share != null && row.merged_share < 0.5, Boolean(row.outlier_reason)];
       return el(".row", { role: "row", "data-learner": row.name },
         el("span.name", { role: "rowheader", title: [row.name, row.host, row.device].filter((part) => part).join(" · ") },
           row.name, hasHosts && el("span.note", null, row.host)),
         cell(`toned.${tone}`, view.run.state === "finished" && row.activity === "left" ? "Done" : label),
         el(".lane", { role: "cell" }, periods),
-        values.map((value, i) => cell(i === 0 && isLow ? "toned.warning" : "number", value, labels[i])));
+        values.map((value, i) => cell(isFlagged[i] ? "toned.warning" : "number", value, labels[i])));
     });
 
     const tick = TIME_STEPS.find((step) => end / step <= (innerWidth < 1200 ? 4 : 8)) ?? end;

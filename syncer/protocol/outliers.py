@@ -1,0 +1,133 @@
+"""Tracks each learner's share of the merge weight, and names learners whose deltas or losses are far too high. Pure."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from statistics import median, median_low
+from typing import Any
+
+from ..rounds.membership import Member
+from ..rounds.types import Contribution
+from .weighting import CLIP_RATIO, Weighting
+
+SHARE_CYCLES = 2
+"""Shares are moving averages over about this many merges of every fragment."""
+MIN_DELTAS = 8
+"""Clipping is judged over a learner's deltas of one cycle, but over at least this many."""
+HEAVY_CLIP = 2 / 3
+"""A learner is named if most of its deltas are shortened to less than this. Unequal batches cause milder clipping."""
+LOSS_REPORTS, HIGH_LOSS_REPORTS = 10, 8
+"""A learner is named if eight of the last ten losses that it reported were far above its peers'."""
+LOSS_RATIO, PEER_REPORTS = 1.5, 5
+"""A loss is far above a peer's if it exceeds 1.5 times the highest of that peer's last five. Noisy losses therefore
+need a larger gap."""
+LOSS_FLOOR = 0.1
+"""The difference must also be this fraction of the run's first loss, since ratios of losses near zero mean little."""
+
+
+@dataclass
+class _Record:
+    """The recent past of one learner."""
+
+    incarnation: int
+    clips: deque[float]
+    losses: deque[float] = field(default_factory=lambda: deque(maxlen=PEER_REPORTS))
+    was_high: deque[bool] = field(default_factory=lambda: deque(maxlen=LOSS_REPORTS))
+    """Whether each loss was far above the peers' at the time. A slow learner's old losses are higher anyway."""
+    peer_loss: float = 0.0
+    """The peers' loss at the last comparison."""
+
+    def warning(self, name: str) -> str:
+        """Return what is wrong with this learner and what to do, or ''."""
+        if len(self.clips) == self.clips.maxlen and (clip := median_low(self.clips)) < HEAVY_CLIP:
+            return (
+                f"the deltas of {name} are {CLIP_RATIO / clip:,.0f} times as large as its peers', so they are clipped "
+                "and count for less; check that it has the same learning rate and optimizer as the others"
+            )
+        if sum(self.was_high) >= HIGH_LOSS_REPORTS:
+            return (
+                f"the training loss of {name} stays near {median(self.losses):.3g}, while its peers' is below "
+                f"{self.peer_loss:.3g}; its deltas are still merged and can ruin the model, so stop it and check its "
+                "data and learning rate, or pass shared_data=False if its data is meant to differ"
+            )
+        return ""
+
+    @property
+    def is_sound(self) -> bool:
+        """Stricter than having no warning, so that a borderline learner is not named again and again."""
+        return len(self.clips) == self.clips.maxlen and median_low(self.clips) == 1 and not any(self.was_high)
+
+
+class OutlierMonitor:
+    """Watches merges and heartbeats. It only reports, and never changes a merge."""
+
+    def __init__(self, fragments: int) -> None:
+        self.shares: dict[str, float] = {}
+        """Each learner's share of the weight in recent merges. The shares add up to 1."""
+        self.warnings: dict[str, str] = {}
+        """What is wrong with a learner. A warning outlasts its learner, so that the run's summary has it."""
+        self._fragments, self._merges = fragments, 0
+        self._records: dict[str, _Record] = {}
+        self._first_loss: float | None = None
+
+    def record_merge(self, answers: Sequence[Contribution], weighting: Weighting) -> None:
+        """Record the weights and clipping of one merge of trained parameters."""
+        self._merges += 1
+        newest = 1 / min(self._merges, SHARE_CYCLES * self._fragments)
+        self.shares = {name: share * (1 - newest) for name, share in self.shares.items()}
+        for answer, share, clip in zip(answers, weighting.shares, weighting.clips, strict=True):
+            self.shares[answer.who[0]] = self.shares.get(answer.who[0], 0.0) + share * newest
+            self._record(*answer.who).clips.append(clip)
+
+    def update(self, live: Sequence[Member]) -> Iterator[tuple[Member, str]]:
+        """Judge the live learners, once per heartbeat. Yields each one that has just become an outlier, and why."""
+        training = [member for member in live if member.state == "live" and not member.is_idle]
+        self._compare_losses([member for member in training if member.shared_data])
+        for member in training:
+            record, was_named = self._record(*member.who), member.name in self.warnings
+            if warning := record.warning(member.name):
+                self.warnings[member.name] = warning
+                if not was_named:
+                    yield member, warning
+            elif was_named and record.is_sound:
+                del self.warnings[member.name]
+
+    def metrics(self, name: str) -> dict[str, Any]:
+        """Return a learner's `weight_share` and `outlier_reason`."""
+        share = round(self.shares.get(name, 0.0), 4) if self._merges else None
+        return {"weight_share": share, "outlier_reason": self.warnings.get(name, "")}
+
+    def forget(self, name: str) -> None:
+        for table in (self.shares, self.warnings, self._records):
+            table.pop(name, None)
+
+    def to_json(self) -> dict[str, Any]:
+        return {"shares": dict(self.shares), "warnings": dict(self.warnings), "merges": self._merges}
+
+    def load_json(self, rows: dict[str, Any]) -> None:
+        if rows:
+            self.shares, self.warnings, self._merges = dict(rows["shares"]), dict(rows["warnings"]), rows["merges"]
+
+    def _record(self, name: str, incarnation: int) -> _Record:
+        record = self._records.get(name)
+        if record is None or record.incarnation != incarnation:
+            record = self._records[name] = _Record(incarnation, deque(maxlen=max(MIN_DELTAS, self._fragments)))
+        return record
+
+    def _compare_losses(self, members: Sequence[Member]) -> None:
+        """Compare each new loss with those of the median peer. All of `members` train on the same data."""
+        records = {member.name: self._record(*member.who) for member in members}
+        peaks = sorted((max(each.losses), name) for name, each in records.items() if len(each.losses) == PEER_REPORTS)
+        for member in members:
+            record, loss = records[member.name], member.alive.loss if member.alive else None
+            if loss is None or (record.losses and loss == record.losses[-1]):  # heartbeats repeat the latest loss
+                continue
+            record.losses.append(loss)
+            if self._first_loss is None:
+                self._first_loss = loss
+            if peers := [peak for peak, name in peaks if name != member.name]:
+                record.peer_loss = peers[(len(peers) - 1) // 2]
+                margin = max((LOSS_RATIO - 1) * abs(record.peer_loss), LOSS_FLOOR * abs(self._first_loss))
+                record.was_high.append(loss > record.peer_loss + margin)
