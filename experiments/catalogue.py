@@ -11,12 +11,13 @@ from ..common.errors import SettingError
 from . import workloads
 from .ablations import Ablation, Moments
 from .methods import LEAD_STEPS, Cell
-from .suite_types import SMALL, Contrast, Suite, T
+from .suite_types import NOT_FLATTENED, SMALL, Contrast, Suite, T
 
 MEDIUM = TaskSettings(layers=2, width=64, sequence_length=64, batch_sequences=4, inner_lr=0.012)
 """160,256 parameters, 59% of them in the blocks. No run here comes close to saturating it."""
-NESTEROV: Mapping[str, Any] = {"outer_lr": 0.7, "outer_momentum": 0.9}
+NESTEROV: Mapping[str, Any] = {"outer_lr": 0.7, "outer_momentum": 0.9, **NOT_FLATTENED}
 """The outer step of DiLoCo (arXiv 2311.08105)."""
+TUNED_NESTEROV: Mapping[str, Any] = {"outer_lr": 1.0, "outer_momentum": 0.5, "codec_up": "bf16", "codec_down": "bf16"}
 FAST_LINK: Mapping[str, Any] = {"sync_every": 3, "adopt": "rebase"}
 
 
@@ -28,7 +29,9 @@ def suite(name: str) -> Suite:
 
 
 def _methods(task: TaskSettings, learners: int, steps: int, **fields: Any) -> dict[str, Cell]:
-    """Return a cell for each method. DiLoCo takes our outer step, which suits runs this short better than its own."""
+    """Return a cell for each method. DiLoCo takes the plain mean, which suits runs this short better than its own
+    momentum.
+    """
     ours = Cell(name="Decoupled", method="decoupled", learners=learners, steps=steps, task=task, **fields)
     bf16 = {"codec_up": "bf16", "codec_down": "bf16"}
     cells = (
@@ -56,32 +59,100 @@ def _quick(name: str) -> Suite:
 
 
 def _speedups(task: TaskSettings, counts: tuple[int, ...], steps: int) -> tuple[list[Cell], list[Cell]]:
-    """Return lone runs of up to as many tokens as the largest cluster trains on, and the runs of the clusters."""
+    """Return lone runs of up to as many tokens as the largest cluster trains on, and the runs of the clusters.
+
+    Decoupled is not tuned: it takes the lone learner's rate, as a user's script would.
+    """
     alone = Cell(name="", method="lone", learners=1, task=replace(task, inner_lr=task.inner_lr / 2))
     lengths = [steps * 2**n for n in range(max(counts).bit_length())]
     cells = []
     for count in counts:
         ours = Cell(name=f"Decoupled, M={count}", method="decoupled", learners=count, steps=steps, task=task)
         free = {"latency_seconds": 0.0}
-        cells += [replace(ours, name=f"data-parallel, M={count}", method="data-parallel", cluster=free), ours]
+        cells += [replace(ours, name=f"data-parallel, M={count}", method="data-parallel", cluster=free)]
+        cells += [replace(ours, rate_from=f"one learner, {steps} steps")]
     return [replace(alone, name=f"one learner, {length} steps", steps=length) for length in lengths], cells
 
 
 def _speedup(name: str) -> Suite:
     lone, cells = _speedups(MEDIUM, (2, 4, 8), T)
+    ours = [cell for cell in cells if cell.method == "decoupled"]
     fast = [
-        replace(cell, name=f"Decoupled with H=3 and rebase, M={cell.learners}", settings=FAST_LINK)
-        for cell in cells
-        if cell.method == "decoupled"
+        replace(cell, name=f"Decoupled with H=3 and rebase, M={cell.learners}", settings=FAST_LINK) for cell in ours
     ]
+    parallel, four = (cell for cell in cells if cell.learners == 4)
+    diloco = replace(
+        _methods(MEDIUM, 4, T, cluster=parallel.cluster)["DiLoCo"].with_rate(0.006), settings=TUNED_NESTEROV
+    )
+    variants = (
+        replace(parallel, name="data-parallel Muon, M=4", task=replace(MEDIUM, inner_optimizer="muon")),
+        replace(diloco, name="DiLoCo with Nesterov momentum, M=4"),
+        replace(four, name="Decoupled without flattening, M=4", settings=NOT_FLATTENED),
+        # A matrix of width 2048 is flattened in two strips.
+        replace(four, name="Decoupled in strips, M=4", variant=Ablation(strip_rows=MEDIUM.width // 2)),
+    )
     return Suite(
         name=name,
         asks="How much sooner do M learners reach a loss than one learner?",
-        cells=(*lone, *cells, *fast),
+        cells=(*lone, *cells, *variants, *fast),
         lone_curve=tuple(cell.name for cell in lone),
         columns=("bytes_sent",),
         seeds=5,
+        first_seed=3,  # the gains were chosen on the seeds before it
         core_hours=0.8,
+    )
+
+
+def _larger_model(name: str) -> Suite:
+    task = TaskSettings(layers=4, width=256, sequence_length=64, batch_sequences=2, inner_lr=0.003)
+    lone, (parallel, ours) = _speedups(task, (4,), T // 2)
+    lone = [lone[0], *(replace(cell, tuning_steps=cell.steps // 2) for cell in lone[1:])]
+    plain = replace(ours, name="Decoupled without flattening, M=4", settings=NOT_FLATTENED)
+    return Suite(
+        name=name,
+        asks="Does the speedup of four learners hold for a model of 3.4 million parameters?",
+        cells=(*lone, parallel, ours, plain),
+        lone_curve=tuple(cell.name for cell in lone),
+        seeds=1,
+        core_hours=0.3,
+    )
+
+
+def _intervals(name: str) -> Suite:
+    """Few rounds and long intervals, at about the lone learner's rate."""
+    cells: list[Cell] = []
+    for sync_every, rounds, rate in ((24, 3, 0.012), (96, 10, 0.006), (384, 5, 0.006)):
+        label, settings = f"H={sync_every}, {rounds} rounds", {"sync_every": sync_every}
+        ours = _methods(replace(SMALL, inner_lr=rate), 4, sync_every * rounds + LEAD_STEPS)["Decoupled"]
+        cells += [
+            replace(ours, name=label, settings=settings),
+            replace(ours, name=f"{label}, without flattening", settings={**settings, **NOT_FLATTENED}),
+        ]
+    return Suite(
+        name=name,
+        asks="Does flattening do harm if a run has few rounds or a long interval?",
+        cells=tuple(cells),
+        contrasts=tuple(Contrast(cell=a.name, against=b.name) for a, b in zip(cells[::2], cells[1::2], strict=True)),
+        tunes=False,
+        core_hours=0.2,
+    )
+
+
+def _momentum(name: str) -> Suite:
+    task = replace(SMALL, batch_sequences=2, inner_lr=0.003)
+    plain = Cell(name="no momentum", method="decoupled", learners=8, steps=200 * 24 + LEAD_STEPS, task=task)
+    variants = (
+        replace(plain, name="momentum 0.3", settings={"outer_momentum": 0.3}),
+        replace(plain, name="momentum 0.8, outer lr 0.4", settings={"outer_momentum": 0.8, "outer_lr": 0.4}),
+    )
+    return Suite(
+        name=name,
+        asks="Does outer momentum add to flattening, with eight learners and 200 rounds?",
+        cells=(plain, *variants),
+        contrasts=tuple(Contrast(cell=cell.name, against=plain.name) for cell in variants),
+        seeds=1,
+        tunes=False,
+        core_hours=0.2,
     )
 
 
@@ -100,40 +171,41 @@ def _default_model(name: str) -> Suite:
 
 def _long_run(name: str) -> Suite:
     task = replace(SMALL, batch_sequences=2, inner_lr=0.003)
-    plain = Cell(name="no momentum", method="decoupled", steps=500 * 24 + LEAD_STEPS, task=task)
-    nesterov = replace(plain.with_rate(0.0015), name="outer lr 0.7, momentum 0.9", settings=NESTEROV)
-    frequent = replace(plain, name="H=12", settings={"sync_every": 12}, rate_from=plain.name)
+    ours = Cell(name="defaults", method="decoupled", steps=500 * 24 + LEAD_STEPS, task=task)
+    plain = replace(ours, name="without flattening", settings=NOT_FLATTENED)
     return Suite(
         name=name,
-        asks="Do the published Nesterov momentum or more frequent merges pay off in a run of 500 rounds?",
-        cells=(plain, nesterov, frequent),
-        contrasts=tuple(Contrast(cell=cell.name, against=plain.name) for cell in (nesterov, frequent)),
-        core_hours=0.5,
+        asks="Does flattening still pay off in a run of 500 rounds, with two learners?",
+        cells=(ours, plain),
+        contrasts=(Contrast(cell=ours.name, against=plain.name),),
+        seeds=1,
+        tunes=False,
+        core_hours=0.1,
     )
 
 
 def _defaults(name: str) -> Suite:
-    """Change one setting at a time. Only the changes that can move the best learning rate are tuned again."""
-    base = replace(_methods(SMALL, 4, T)["Decoupled"], name="defaults")
-    often = replace(base, name="H=12", settings={"sync_every": 12})
-    int2 = {"sync_every": 12, "codec_up": "int2", "codec_down": "int2"}
-    changed = (
-        often,
-        replace(base, name="auto", settings={"sync_every": AUTO, "adopt": "hybrid"}, rate_from=often.name),
-        replace(base, name="int2, H=12", settings=int2, rate_from=often.name),
-        replace(base, name="f32", settings={"codec_up": "f32", "codec_down": "f32"}, rate_from=base.name),
-        replace(base, name="rebase", settings={"adopt": "rebase"}, rate_from=base.name),
-        replace(base, name="mean instead of RDA", variant=Ablation(merge="mean")),
-        replace(base.with_rate(0.012), name="outer lr 0.7, momentum 0.9", settings=NESTEROV),
-        replace(base, name="Muon", task=replace(SMALL, inner_optimizer="muon")),
-    )
+    """Change one setting at a time, at the rate that is best for a lone learner."""
+    base = replace(_methods(SMALL, 4, T)["Decoupled"].with_rate(0.012), name="defaults")
+    settings: dict[str, Mapping[str, Any]] = {
+        "without flattening": NOT_FLATTENED,
+        "Nesterov instead of flattening": NESTEROV,
+        "H=12": {"sync_every": 12},
+        "auto": {"sync_every": AUTO, "adopt": "hybrid"},
+        "int2, H=12": {"sync_every": 12, "codec_up": "int2", "codec_down": "int2"},
+        "f32": {"codec_up": "f32", "codec_down": "f32"},
+        "rebase": {"adopt": "rebase"},
+    }
+    changed = [replace(base, name=label, settings=each) for label, each in settings.items()]
+    changed.append(replace(base, name="Muon", task=replace(base.task, inner_optimizer="muon")))
     return Suite(
         name=name,
         asks="Does any other setting beat the defaults, with four learners and 20 rounds?",
         cells=(base, *changed),
         contrasts=tuple(Contrast(cell=cell.name, against=base.name) for cell in changed),
+        tunes=False,
         columns=("bytes_sent", "useful_share"),
-        core_hours=0.2,
+        core_hours=0.15,
     )
 
 
@@ -227,8 +299,7 @@ def _wall_time(name: str) -> Suite:
         if "megabit" in cluster:  # separates the gain of the codec from that of the overlap
             int4 = {"codec_up": "int4", "codec_down": "int4"}
             baselines.append(replace(methods["DiLoCo"], name=f"{setting}: DiLoCo with int4", settings=int4))
-        if "slowest" in cluster:  # shows that the plateau in the middle of the run comes from RDA
-            baselines.append(replace(ours, name=f"{setting}: Decoupled without RDA", variant=Ablation(merge="mean")))
+        ours = replace(ours, rate_from=baselines[0].name)
         cells += [*baselines, ours]
         contrasts += [Contrast(cell=ours.name, against=cell.name, equal="neither") for cell in baselines]
     return Suite(
@@ -243,14 +314,15 @@ def _wall_time(name: str) -> Suite:
 
 def _scavenging(name: str) -> Suite:
     """arXiv 2604.21428, Table 4: four learners train on half of the tokens, and more learners join for the rest."""
-    cells, contrasts = [], []
-    for method in ("data-parallel", "Decoupled"):
-        base = replace(_methods(SMALL, 4, T)[method], name=f"{method}, 4 learners")
+    methods = _methods(SMALL, 4, T)
+    cells, contrasts = [methods["one learner"]], []
+    for method, rate_from in (("data-parallel", ""), ("Decoupled", "one learner")):
+        base = replace(methods[method], name=f"{method}, 4 learners", rate_from=rate_from)
         cells.append(base)
         for late in (4, 12):
             steps, cluster = T // 2 + T // 2 * 4 // (4 + late), {"late": late, "late_seconds": T / 2}
             joined = f"{method}, {late} more join"
-            cells.append(replace(base, name=joined, steps=steps, cluster=cluster, rate_from=base.name))
+            cells.append(replace(base, name=joined, steps=steps, cluster=cluster, rate_from=rate_from or base.name))
             contrasts.append(Contrast(cell=joined, against=base.name))
     return Suite(
         name=name,
@@ -266,9 +338,12 @@ SUITES: dict[str, Callable[[str], Suite]] = {
     "quick": _quick,
     "speedup": _speedup,
     "default-model": _default_model,
+    "larger-model": _larger_model,
     "wall-time": _wall_time,
     "defaults": _defaults,
     "long-run": _long_run,
+    "momentum": _momentum,
+    "intervals": _intervals,
     "scavenging": _scavenging,
     "mixture-of-experts": workloads.mixture_of_experts,
     "image-captioning": workloads.image_captioning,

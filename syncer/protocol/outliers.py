@@ -18,13 +18,12 @@ MIN_DELTAS = 8
 """Clipping is judged over a learner's deltas of one cycle, but over at least this many."""
 HEAVY_CLIP = 2 / 3
 """A learner is named if most of its deltas are shortened to less than this. Unequal batches cause milder clipping."""
-LOSS_REPORTS, HIGH_LOSS_REPORTS = 10, 8
-"""A learner is named if eight of the last ten losses that it reported were far above its peers'."""
-LOSS_RATIO, PEER_REPORTS = 1.5, 5
-"""A loss is far above a peer's if it exceeds 1.5 times the highest of that peer's last five. Noisy losses therefore
-need a larger gap."""
-LOSS_FLOOR = 0.1
-"""The difference must also be this fraction of the run's first loss, since ratios of losses near zero mean little."""
+LOSS_REPORTS, PEER_REPORTS = 10, 5
+"""A learner is named if each of its last ten losses was far above the highest of the median peer's last five. Noisy
+losses therefore need a larger gap."""
+LOSS_MARGIN = 0.1
+"""That gap, as a fraction of the peer's loss or of the run's first loss, whichever is larger. It is small because a bad
+learner raises its peers' losses too."""
 
 
 @dataclass
@@ -46,7 +45,7 @@ class _Record:
                 f"the deltas of {name} are {CLIP_RATIO / clip:,.0f} times as large as its peers', so they are clipped "
                 "and count for less; check that it has the same learning rate and optimizer as the others"
             )
-        if sum(self.was_high) >= HIGH_LOSS_REPORTS:
+        if sum(self.was_high) == LOSS_REPORTS:
             return (
                 f"the training loss of {name} stays near {median(self.losses):.3g}, while its peers' is below "
                 f"{self.peer_loss:.3g}; its deltas are still merged and can ruin the model, so stop it and check its "
@@ -57,7 +56,8 @@ class _Record:
     @property
     def is_sound(self) -> bool:
         """Stricter than having no warning, so that a borderline learner is not named again and again."""
-        return len(self.clips) == self.clips.maxlen and median_low(self.clips) == 1 and not any(self.was_high)
+        is_unclipped = len(self.clips) == self.clips.maxlen and median_low(self.clips) == 1
+        return is_unclipped and sum(self.was_high) < LOSS_REPORTS / 2
 
 
 class OutlierMonitor:
@@ -129,5 +129,5 @@ class OutlierMonitor:
                 self._first_loss = loss
             if peers := [peak for peak, name in peaks if name != member.name]:
                 record.peer_loss = peers[(len(peers) - 1) // 2]
-                margin = max((LOSS_RATIO - 1) * abs(record.peer_loss), LOSS_FLOOR * abs(self._first_loss))
+                margin = LOSS_MARGIN * max(abs(record.peer_loss), abs(self._first_loss))
                 record.was_high.append(loss > record.peer_loss + margin)
