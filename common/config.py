@@ -257,9 +257,9 @@ class RunSettings(Settings):
     """How deltas are weighted in a merge. clipped: by tokens, or by dataset size if the data is private, and a delta
     that is far larger than its peers' is clipped. paper: by tokens squared over steps, without clipping."""
     flatten_gain: float = setting(2.2, at_least=0, at_most=10)
-    """When several deltas are merged, the update of each hidden weight matrix is flattened (its singular values are
-    made equal) and lengthened. This is the factor with four learners; it is 24% lower with two, and 32% higher with
-    eight or more. LoRA factors are only lengthened, by less. 0 = neither."""
+    """When several deltas are merged, the singular values of each hidden weight matrix's update are raised to this
+    multiple of their RMS, and LoRA updates are lengthened. The value is for four learners; it is scaled by 0.76 for
+    two, and by 1.32 for eight or more. 0 = no flattening."""
     outer_optimizer: str = "nesterov"
     """Outer optimizer: nesterov, or one that was added to syncer/model/outer_optimizer.py."""
     outer_lr: float = setting(1.0, above=0, at_most=100)

@@ -27,18 +27,17 @@ class Ablation:
     moments: Moments = "fresh"
     """Optimizer state of a learner that returns: new, its own as of its failure, or a copy of a live peer's."""
     strip_rows: int = 0
-    """Flatten every matrix as a very wide one is flattened, in strips of this many rows. 0 = as usual."""
+    """Flatten in strips of this many rows, to imitate a wider model. 0 = as usual."""
 
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Apply `strip_rows` to all merges of this process."""
-        usual = flatten.EXACT_ROWS, flatten.STRIP_ROWS
-        if self.strip_rows:
-            flatten.EXACT_ROWS, flatten.STRIP_ROWS = 0, self.strip_rows
+        usual = flatten.STRIP_ROWS
+        flatten.STRIP_ROWS = self.strip_rows or usual
         try:
             yield
         finally:
-            flatten.EXACT_ROWS, flatten.STRIP_ROWS = usual
+            flatten.STRIP_ROWS = usual
 
 
 UNCHANGED = Ablation()

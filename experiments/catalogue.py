@@ -88,8 +88,8 @@ def _speedup(name: str) -> Suite:
         replace(parallel, name="data-parallel Muon, M=4", task=replace(MEDIUM, inner_optimizer="muon")),
         replace(diloco, name="DiLoCo with Nesterov momentum, M=4"),
         replace(four, name="Decoupled without flattening, M=4", settings=NOT_FLATTENED),
-        # A matrix of width 2048 is flattened in two strips.
-        replace(four, name="Decoupled in strips, M=4", variant=Ablation(strip_rows=MEDIUM.width // 2)),
+        # A matrix of width 2048 is flattened in four strips.
+        replace(four, name="Decoupled in strips, M=4", variant=Ablation(strip_rows=MEDIUM.width // 4)),
     )
     return Suite(
         name=name,

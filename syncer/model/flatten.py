@@ -1,9 +1,9 @@
-"""Flattens the merged update of each hidden weight matrix, and lengthens it (docs/concepts/merge.md).
+"""Flattens the merged update of each hidden weight matrix (docs/concepts/merge.md).
 
 The learners agree on a few stiff directions of a matrix, and have already moved as far along them as is useful. These
-directions dominate the merged update, so a longer step would overshoot. Equal singular values shift the update to the
-many other directions, where a longer step pays. This is the idea of Muon and of IsoLoCo (arXiv 2607.03011), without
-their momentum. It is not part of arXiv 2604.21428.
+directions dominate the merged update, so a longer step would overshoot. Flattening lengthens the step only in the many
+other directions, by raising their singular values to a common level. This is the idea of Muon and of IsoLoCo (arXiv
+2607.03011), without their momentum. It is not part of arXiv 2604.21428.
 
 Results do not depend on the number of threads, but they do depend on the processor and its BLAS library in the last
 bits. Recovery is unaffected, because the log stores the resulting steps.
@@ -21,11 +21,9 @@ from torch import Tensor
 from ...common.tensors.fragments import Fragment
 from .parallel import run_tasks
 
-EXACT_ROWS = 512
-"""Matrices whose shorter side is at most this long are flattened exactly, in up to 100 ns per parameter. The cost of an
-eigendecomposition grows with the width, and reaches 500 ns at 2048."""
-STRIP_ROWS = 1024
-"""Wider matrices are flattened in strips of at most this many rows, in about 50 ns per parameter at any width."""
+STRIP_ROWS = 512
+"""A matrix is flattened in strips of at most this many rows, which bounds the cost per parameter at any width. A whole
+matrix of width 2048 would take ten times as long."""
 RIDGE = 1e-3
 """Added to each squared singular value, relative to their mean, so that rounding errors are not amplified."""
 LORA_EXPONENT = 0.43
@@ -47,54 +45,46 @@ def gain_for(weights: Sequence[float], reference_gain: float) -> float:
 
 
 def flatten_update(fragment: Fragment, delta: Tensor, gain: float, pool: Executor | None = None) -> None:
-    """Flatten and lengthen a merged outer gradient in place, according to each tensor's merge method.
+    """Flatten a merged outer gradient in place, according to each tensor's merge method.
 
     Args:
         fragment: The fragment's layout.
         delta: The merged outer gradient: f32 or f64, [fragment.length].
-        gain: The factor by which the norm of each hidden matrix's update grows.
+        gain: The level to which the singular values of each hidden matrix are raised, relative to their RMS.
         pool: Threads that may share the work.
     """
     strips: list[Tensor] = []
-    is_exact: list[bool] = []
     for span in fragment.spans:
         update, method = delta[span.offset : span.stop].view(span.shape), span.tensor.merge
         if method == "lora":
-            update.mul_(gain**LORA_EXPONENT)
+            update.mul_(max(1.0, gain) ** LORA_EXPONENT)
         elif method in ("hidden", "experts"):
             for matrix in update.unbind() if method == "experts" else [update.flatten(1)]:
                 wide = matrix if matrix.shape[0] <= matrix.shape[1] else matrix.T
-                parts = wide.tensor_split(math.ceil(len(wide) / STRIP_ROWS))
-                strips += parts
-                is_exact += [len(wide) <= EXACT_ROWS] * len(parts)
+                strips += wide.tensor_split(math.ceil(len(wide) / STRIP_ROWS))
 
     def flatten_strips(first: int, last: int) -> None:
-        for index in range(first, last):
-            _flatten(strips[index], gain, is_exact=is_exact[index])
+        for strip in strips[first:last]:
+            _flatten(strip, gain)
 
     run_tasks(flatten_strips, range(len(strips) + 1), pool)
 
 
-def _flatten(strip: Tensor, gain: float, *, is_exact: bool) -> None:
-    """Give `strip`, [rows, columns] with rows <= columns, equal singular values and `gain` times its norm."""
+def _flatten(strip: Tensor, gain: float) -> None:
+    """Raise the singular values of `strip`, [rows, columns] with rows <= columns, to `gain` times their RMS."""
     largest = max(-float(strip.min()), float(strip.max()))
     if not torch.finfo(torch.float32).tiny < largest < math.inf:  # the outer step reports values that are not finite
         return
     rows = (strip / largest).float()  # so that the squares neither overflow nor underflow
-    gram = rows @ rows.T
-    squared_norm = float(gram.trace())
-    ridge = RIDGE * squared_norm / len(rows)
-    if is_exact:
-        # The nearest matrix with orthogonal rows: U V^T, if the strip is U S V^T.
-        squares, vectors = torch.linalg.eigh(gram)
-        flat = ((vectors * (squares.clamp_min(0) + ridge).rsqrt()) @ vectors.T) @ rows
-    else:
-        # Gram-Schmidt by Cholesky factorization also makes the rows orthogonal, but turns them further. It is cheap
-        # enough for strips of twice the height, which matters more (docs/results.md).
-        gram.diagonal().add_(ridge)
-        factor, failed = torch.linalg.cholesky_ex(gram)
-        if failed:  # rounding has outweighed the ridge, so the strip has almost no rank to flatten
-            return
-        flat = torch.linalg.solve_triangular(factor, rows, upper=False)
-    flat *= gain * math.sqrt(squared_norm) / float(flat.norm())
-    strip.copy_(flat).mul_(largest)
+    try:
+        squares, vectors = torch.linalg.eigh(rows @ rows.T)
+    except (
+        torch.linalg.LinAlgError
+    ):  # LAPACK may not converge if many eigenvalues are equal; RDA's result is still valid
+        return
+    mean_square = squares.mean()
+    stretch = gain * (mean_square / (squares.clamp_min(0) + RIDGE * mean_square)).sqrt()
+    # Larger singular values are kept. On an easy task, a few directions carry all of the progress: lowering them to the
+    # common level made the loss of examples/quickstart.py five times as high.
+    stretch.clamp_(min=1)
+    torch.mul((vectors * stretch) @ vectors.T @ rows, largest, out=strip)
