@@ -86,6 +86,7 @@ nav:
   - Concepts:
       - concepts/architecture.md
       - concepts/life-of-a-fragment.md
+      - concepts/merge.md
       - concepts/quorum.md
       - failures.md
       - Security: repository/SECURITY.md

@@ -13,7 +13,7 @@ from ..common.config import RunSettings
 from ..common.tensors import kernels
 from ..common.tensors.codec import CODECS
 from ..common.tensors.fragmentation import balanced_plan
-from ..common.tensors.fragments import ALIGN, Layout, TensorSpec
+from ..common.tensors.fragments import ALIGN, Layout, MergeKind, TensorSpec
 from ..syncer.model.global_model import GlobalModel
 from .codec import without_kernels
 from .result import Result
@@ -21,6 +21,7 @@ from .settings import WIDTH, MergeBench
 from .timing import COPY_BYTES, medians
 
 LEARNERS = (2, 4, 8, 16)
+HIDDEN_WIDTH = 2048
 
 
 def bench_merge(plan: MergeBench) -> Result:
@@ -38,7 +39,10 @@ def bench_merge(plan: MergeBench) -> Result:
         calls[f"{count}"], least[f"{count}"] = merge, 16 + (count + 1) * len(payloads[0]) / len(public)
         if kernels.int4 is not None:
             calls[f"{count}, torch"], least[f"{count}, torch"] = partial(without_kernels, merge), least[f"{count}"]
+    hidden, hidden_payloads = _fragment(round(plan.million * 1e6), HIDDEN_WIDTH, "hidden")
+    calls["4, flattened"], least["4, flattened"] = partial(hidden.merge, 0, hidden_payloads[:4], [1.0] * 4), least["4"]
     seconds = medians(calls, public.device, rounds=3)
+    seconds["4, flattened"] *= len(public) / len(hidden.public[0])  # whole matrices make the fragments differ in size
     rows: dict[str, Any] = {
         name: {
             "ns_per_parameter": round(seconds[name] / len(public) * 1e9, 2),
@@ -54,14 +58,18 @@ def bench_merge(plan: MergeBench) -> Result:
         columns=("learners", "ns/parameter", "copies", "floor"),
         rows=[(name, *(f"{value:.2f}" for value in row.values())) for name, row in rows.items()],
         note="copies: time relative to a plain copy of the f32 fragment. floor: bytes that must be read and "
-        "written, relative to that copy. torch: without the compiled kernels.",
+        "written, relative to that copy. torch: without the compiled kernels. flattened: hidden matrices of "
+        f"width {HIDDEN_WIDTH}, if the fragment is large enough; the other rows have none.",
     )
 
 
-def _fragment(parameters: int) -> tuple[GlobalModel, list[Tensor]]:
+def _fragment(parameters: int, width: int = WIDTH, merge: MergeKind = "rda") -> tuple[GlobalModel, list[Tensor]]:
     """Return a single-fragment model and int4 payloads for the largest learner count."""
-    generator, width = torch.Generator().manual_seed(0), min(WIDTH, max(1, round(parameters**0.5)))
-    tensors = [TensorSpec(name=f"{i}", shape=(width, width), dtype="float32") for i in range(parameters // width**2)]
+    generator, width = torch.Generator().manual_seed(0), min(width, max(1, int(parameters**0.5)))
+    tensors = [
+        TensorSpec(name=f"{i}", shape=(width, width), dtype="float32", merge=merge)
+        for i in range(parameters // width**2)
+    ]
     fragments = balanced_plan(Layout(tuple(tensors)), 1)
     length = fragments.fragments[0].length
     delta = torch.zeros(length)

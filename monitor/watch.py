@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 
@@ -34,6 +34,7 @@ SHARES = {
     "merge_participation": "of the live learners per merge, on average",
     "uptime": "of the time, merges were on schedule",
 }
+COLUMNS = ("steps", "ms/step", "loss", "merged", "weight", "RTT ms", "Mbit/s up", "up", "down")
 STATES = {"live": "green", "stalled": "yellow", "lost": "red", "left": "dim"}
 
 
@@ -215,36 +216,25 @@ def table(status: RunStatus) -> RenderableType:
 
 @dataclass(frozen=True)
 class _Learners:
-    """The table of learners. Names often differ only at the end, so a narrow terminal loses the traffic instead."""
+    """The table of learners. Names often differ only at the end, so a narrow terminal loses columns instead."""
 
     status: RunStatus
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        full = _learners(self.status, traffic=True)
-        fits = console.measure(full, options=options.update_width(options.max_width + 1)).maximum <= options.max_width
-        yield full if fits else _learners(self.status, traffic=False)
+        unlimited = options.update_width(options.max_width + 1)
+        tables = [_learners(self.status, COLUMNS[:count]) for count in (len(COLUMNS), -2, -3)]
+        fitting = (each for each in tables if console.measure(each, options=unlimited).maximum <= options.max_width)
+        yield next(fitting, tables[-1])
 
 
-def _learners(status: RunStatus, *, traffic: bool) -> Table:
-    names = (
-        "steps",
-        "ms/step",
-        "loss",
-        "merged",
-        "weight",
-        "RTT ms",
-        "Mbit/s up",
-        *(("up", "down") if traffic else ()),
-    )
-    numbers = [Column(name, justify="right") for name in names]
+def _learners(status: RunStatus, columns: Sequence[str]) -> Table:
+    numbers = [Column(name, justify="right") for name in columns]
     rows = Table(
         Column("learner", overflow="fold"), "state", *numbers, box=None, padding=(0, 1, 0, 0), header_style="dim"
     )
     for row in status.learners:
         state, step, loss = row.state or "", row.step_seconds, row.loss
-        rows.add_row(
-            row.name,
-            styled(state, STATES.get(state, "")),
+        cells = (
             _number(row.local_steps or 0, ","),
             _number(1000 * step if step else None, ".0f"),
             _number(loss, ".3f" if abs(loss or 0) < 1e6 else ".3g"),
@@ -252,9 +242,11 @@ def _learners(status: RunStatus, *, traffic: bool) -> Table:
             _number(row.weight_share, ".0%"),
             _number(row.rtt_ms, ".0f"),
             _number(row.uplink_mbit, "g"),
-            *((size(row.bytes_up), size(row.bytes_down)) if traffic else ()),
+            size(row.bytes_up),
+            size(row.bytes_down),
         )
-    if traffic and len(status.learners) > 1:
+        rows.add_row(row.name, styled(state, STATES.get(state, "")), *cells[: len(columns)])
+    if "down" in columns and len(status.learners) > 1:
         rows.add_row("all", *[""] * 8, size(status.figures.bytes_up), size(status.figures.bytes_down), style="dim")
     return rows
 

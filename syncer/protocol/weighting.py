@@ -85,6 +85,8 @@ class Weigher:
         self._plan, self._settings = plan, settings
         self._usual: list[Size | None] = [None] * plan.P
         """The median delta of each fragment's last round."""
+        self._clipped: set[str] = set()
+        """The learners whose latest delta was clipped."""
 
     def weigh(self, answers: Sequence[Contribution], members: Mapping[str, Member]) -> Weighting:
         """Return the weighting of a closed round. Call it once per round, in the order in which rounds close.
@@ -93,20 +95,26 @@ class Weigher:
             answers: The round's deltas, all of one fragment and with at least one step and one token.
             members: Every learner that has joined the run, by name.
         """
-        clips = [1.0] * len(answers)
+        names, clips = [answer.who[0] for answer in answers], [1.0] * len(answers)
+        is_averaged = self._plan.fragments[answers[0].fragment].is_averaged
+        weights = data_weights(answers, members)
         if self._settings.weighting == "paper":
             weights = [paper_weight(answer.tokens, answer.steps) for answer in answers]
+        elif is_averaged:
+            # Buffers are values, which cannot be shortened. Those of a clipped learner describe a model that the run
+            # has rejected: its variances can be thousands of times too high. So they are left out, if there are others.
+            sound = [0.0 if name in self._clipped else weight for name, weight in zip(names, weights, strict=True)]
+            weights = sound if any(sound) else weights
         else:
-            present = {name for name, member in members.items() if member.state != "left"}
-            clips = self._clips(answers, has_peers=len(present | {answer.who[0] for answer in answers}) > 1)
+            present = {name for name, member in members.items() if member.state != "left"}.union(names)
+            clips = self._clips(answers, has_peers=len(present) > 1)
+            self._clipped = (self._clipped & present).difference(names)
+            self._clipped.update(name for name, clip in zip(names, clips, strict=True) if clip < 1)
             # RDA normalizes each delta, so shortening one would leave its pull on the direction unchanged.
-            weights = [weight * clip for weight, clip in zip(data_weights(answers, members), clips, strict=True)]
-        total = math.fsum(weights)
-        shares = tuple(weight / total for weight in weights)
-        if self._plan.fragments[answers[0].fragment].is_averaged:  # these are values, which must not be scaled
-            return Weighting(shares, (1.0,) * len(answers))
-        scale = step_scale([answer.steps for answer in answers], weights) if self._settings.max_lead else 1.0
-        return Weighting(shares, tuple(clips), scale)
+            weights = [weight * clip for weight, clip in zip(weights, clips, strict=True)]
+        total, steps = math.fsum(weights), [answer.steps for answer in answers]
+        scale = step_scale(steps, weights) if self._settings.max_lead and not is_averaged else 1.0
+        return Weighting(tuple(weight / total for weight in weights), tuple(clips), scale)
 
     def _clips(self, answers: Sequence[Contribution], *, has_peers: bool) -> list[float]:
         """Return the factor for each delta, and update the fragment's usual size. A lone learner is not clipped.
@@ -119,8 +127,8 @@ class Weigher:
         """
         fragment = self._plan.fragments[answers[0].fragment]
         usual = self._usual[fragment.index]
-        sizes = [Size(a.norm / math.sqrt(fragment.parameters), 1 if fragment.is_averaged else a.steps) for a in answers]
-        history = [size for size in (usual, None if fragment.is_averaged else self._typical()) if size is not None]
+        sizes = [Size(a.norm / math.sqrt(fragment.parameters), a.steps) for a in answers]
+        history = [size for size in (usual, self._typical()) if size is not None]
 
         # A median by count, not by weight: a learner with most of the tokens must not be its own reference.
         moving = sorted((size for size in sizes if size.rms > 0), key=lambda size: size.speed)
@@ -145,8 +153,7 @@ class Weigher:
 
     def _typical(self) -> Size | None:
         """Return the median of the trained fragments' usual sizes."""
-        pairs = zip(self._usual, self._plan.fragments, strict=True)
-        known = [(size.speed, size) for size, fragment in pairs if size is not None and not fragment.is_averaged]
+        known = [(size.speed, size) for size in self._usual if size is not None]
         return median_low(known)[1] if known else None
 
     def to_json(self) -> list[Any]:

@@ -23,7 +23,7 @@ from ...common.run.folder import MANIFEST, STATE, TENSORS
 from .backend import Bytes, Storage
 from .tensor_file import read_tensors, tensor_chunks
 
-FORMAT = 5
+FORMAT = 6
 """Increase it when the content of a checkpoint or its meaning changes. Other formats are refused."""
 
 

@@ -87,10 +87,10 @@ def prometheus(folder: Path, intervals: dict[int, str]) -> Iterator[Prometheus]:
             child.kill()
 
 
-def train(broker: str, run: str, name: str, step_seconds: float, stop: threading.Event) -> bool:
+def train(broker: str, run: str, name: str, step_seconds: float, stop: threading.Event, *, rate: float) -> bool:
     """Train until the run ends or `stop` is set, and return whether the run has finished."""
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    optimizer = torch.optim.SGD(model.parameters(), lr=rate)
     options: dict[str, Any] = {"join_timeout_seconds": START_SECONDS, "notice_seconds": 1}
     with join(broker, model, optimizer, run=run, name=name, **options) as session:
         while not (stop.wait(step_seconds) or session.finished):
@@ -112,9 +112,9 @@ def test_each_alert_fires_on_its_fault_and_none_fires_in_a_healthy_or_finished_r
             command = (*arguments, "--metrics-address", str(ports[name]))
             return stack.enter_context(Process(tmp_path / name, *command))
 
-        def learner(run: str, name: str, step_seconds: float = 0.05) -> threading.Event:
+        def learner(run: str, name: str, step_seconds: float = 0.05, rate: float = 0.01) -> threading.Event:
             stop = threading.Event()
-            stack.callback(threads.submit(train, address, run, name, step_seconds, stop).result)
+            stack.callback(threads.submit(train, address, run, name, step_seconds, stop, rate=rate).result)
             stack.callback(stop.set)
             return stop
 
@@ -123,7 +123,7 @@ def test_each_alert_fires_on_its_fault_and_none_fires_in_a_healthy_or_finished_r
         syncer += ["--sync-every", "10", "--fragments", "2", "--overlap", "1", "--codec-up=f32", "--codec-down=f32"]
         healthy = start("healthy", *syncer, "--run", "healthy")
         faulty = start("faulty", *syncer, "--run", "faulty", "--max-lead", "0", "--grace-seconds", "0")
-        threads = stack.enter_context(ThreadPoolExecutor(5))
+        threads = stack.enter_context(ThreadPoolExecutor(6))
         stops = {(run, name): learner(run, name) for run in ("healthy", "faulty") for name in "ab"}
         for run, process in (("healthy", healthy), ("faulty", faulty)):
             process.wait_for_output("syncer merged")
@@ -140,6 +140,10 @@ def test_each_alert_fires_on_its_fault_and_none_fires_in_a_healthy_or_finished_r
         for name in ("broker", "healthy"):
             promtool("check", "metrics", stdin=get(ports[name]))
         stop_slow.set()
+
+        stop_wild = learner("faulty", "wild", rate=0.1)
+        assert [row["learner"] for row in server.wait_firing("DilocoLearnerOutlier")] == ["wild"]
+        stop_wild.set()
 
         ending = stack.enter_context(Process(tmp_path / "stop", "stop", "healthy", "--broker", address))
         storage = tmp_path / "faulty" / "run" / "global"

@@ -53,7 +53,7 @@ def test_codec() -> None:
 def test_merge() -> None:
     figures = measured("merge", "--million", "1")
     assert figures["parameters"] == 1_000_064
-    assert {"2", "4", "8", "16", "2, torch"} <= set(figures["learners"])
+    assert {"2", "4", "8", "16", "2, torch", "4, flattened"} <= set(figures["learners"])
     assert all(row["copies"] > row["floor_copies"] > 0 for row in figures["learners"].values())
 
 

@@ -77,6 +77,8 @@ def test_the_ledger_of_a_finished_run_agrees_to_the_token(finished: Run) -> None
             "tokens_merged",
             "stall_share",
             "merged_share",
+            "weight_share",
+            "outlier_reason",
             "rtt_ms",
             "uplink_mbit",
         }

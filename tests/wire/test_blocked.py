@@ -15,7 +15,7 @@ from decoupled_diloco.common.net.messages import Beat, Call, Welcome
 from decoupled_diloco.common.registry.registry import read_status
 from decoupled_diloco.common.tensors.fragments import Layout
 from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
-from decoupled_diloco.syncer.protocol import core, deltas, rejections, stall_diagnosis
+from decoupled_diloco.syncer.protocol import core, rejections, stall_diagnosis
 from decoupled_diloco.syncer.rounds import membership
 from scripted_learner import LAYOUT, ScriptedLearner
 from syncer_run import SyncerRun, settings, syncer_run
@@ -55,8 +55,11 @@ def joined(run: SyncerRun, names: str) -> list[ScriptedLearner]:
     return learners
 
 
-def trains(learners: list[ScriptedLearner], values: dict[str, float], enough: Callable[[], Any]) -> Callable[[], Any]:
-    """A predicate for `wait_for`: each learner reports and answers every attempt, until `enough` is true."""
+def trains(learners: list[ScriptedLearner], broken: set[str], enough: Callable[[], Any]) -> Callable[[], Any]:
+    """A predicate for `wait_for`: each learner reports and answers every attempt, until `enough` is true.
+
+    The deltas of the learners in `broken` have a scale that is not a number.
+    """
     answered: set[tuple[str, int, int]] = set()
 
     def predicate() -> Any:
@@ -64,34 +67,36 @@ def trains(learners: list[ScriptedLearner], values: dict[str, float], enough: Ca
             learner.listen()
             newest = next((m for m in reversed(learner.heard) if isinstance(m, Beat)), None)
             for call in newest.calls if newest else ():
-                answer(learner, learner.newest(call), values.get(learner.name, 0.01))
+                answer(learner, learner.newest(call))
             learner.alive()
         return enough()
 
-    def answer(learner: ScriptedLearner, call: Call, value: float) -> None:
+    def answer(learner: ScriptedLearner, call: Call) -> None:
         turn = (learner.name, call.slot, call.attempt)
         if turn not in answered:
             answered.add(turn)
             learner.versions[call.fragment] = call.version
             learner.step()
-            learner.bulk.send(learner.delta(call, value))
+            payload = bytes(learner.delta(call).payload)
+            learner.bulk.send(
+                learner.delta(call, payload=b"\xc0\x7f" + payload[2:] if learner.name in broken else payload)
+            )
 
     return predicate
 
 
-def test_one_of_three_beyond_the_usual_norm_blocks_a_quorum_of_three_and_is_named_in_store_events_and_notice(
-    tmp_path: Path, store: str, monkeypatch: pytest.MonkeyPatch
+def test_one_of_three_with_invalid_deltas_blocks_a_quorum_of_three_and_is_named_in_store_events_and_notice(
+    tmp_path: Path, store: str
 ) -> None:
-    monkeypatch.setattr(deltas, "NORM_AFTER", 1)
     with syncer_run(tmp_path, store, quorum=3, fragments=1, overlap=1) as run:
         learners = joined(run, "abc")
-        wild: dict[str, float] = {}
+        wild: set[str] = set()
 
         def seen() -> dict[str, Any]:
             return read_status(store, "run")
 
         wait_for(trains(learners, wild, lambda: sum(run.coordinator.rounds.versions) >= 1), "it merges")
-        wild["c"] = 1e4
+        wild.add("c")
 
         def told() -> Any:
             status = seen()  # 0 of 3 in the moment after an attempt began
@@ -100,12 +105,12 @@ def test_one_of_three_beyond_the_usual_norm_blocks_a_quorum_of_three_and_is_name
 
         status = wait_for(trains(learners, wild, told), "the run says that it is blocked")
         assert "those of c are rejected" in status["run"]["blocked"]
-        assert "norm: 1" in status["run"]["blocked"]
-        assert status["learners"]["c"]["rejected_reason"].startswith("delta norm: ")
+        assert "scale" in status["run"]["blocked"]
+        assert status["learners"]["c"]["rejected_reason"].startswith("delta scale")
         assert status["learners"]["c"]["rejected"] >= rejections.REPEATED
         assert status["learners"]["a"]["rejected_reason"] == ""
         notice = learners[2].wait(Welcome, lambda w: w.verdict == "notice")
-        assert "delta norm" in notice.reason
+        assert "delta scale" in notice.reason
         wild.clear()
         kinds = wait_for(
             trains(learners, wild, lambda: [e["kind"] for e in seen()["events"] if "blocked" in e["kind"]][1:]),
@@ -123,7 +128,7 @@ def test_a_run_whose_learners_report_no_tokens_reports_it(tmp_path: Path, monkey
             notices = [m for m in learners[0].heard if isinstance(m, Welcome) and m.verdict == "notice"]
             return notices if "those of a, b do not count, because 0 tokens are reported" in block.text else []
 
-        [notice] = wait_for(trains(learners, {}, told), "both hear why")
+        [notice] = wait_for(trains(learners, set(), told), "both hear why")
         assert "empty: it covers 0 tokens" in notice.reason
 
 
@@ -142,7 +147,7 @@ def test_a_learner_whose_reports_cannot_be_read_hears_it_and_the_run_names_it(
         wait_for(told, "the run says why it does not move")
         assert "a has been silent for" in block.text
         assert what in a.wait(Welcome, lambda w: w.verdict == "notice").reason
-        wait_for(trains([a], {}, lambda: not block.text), "reports that can be read make it move")
+        wait_for(trains([a], set(), lambda: not block.text), "reports that can be read make it move")
 
 
 def test_a_flood_is_answered_by_one_notice_and_who_never_said_hello_by_none(run: SyncerRun) -> None:
@@ -179,7 +184,7 @@ def test_a_learner_that_was_chosen_to_begin_the_run_and_sends_nothing_is_named(r
     what = "a was chosen to send version 0 and has sent nothing for"
     wait_for(lambda: a.hello().verdict == "seed" and what in block.text, "it is named")
     a.join()
-    wait_for(trains([a], {}, lambda: not block.text), "it moves")
+    wait_for(trains([a], set(), lambda: not block.text), "it moves")
 
 
 def test_a_broker_that_is_away_is_reported_and_its_return(tmp_path: Path) -> None:
@@ -195,7 +200,7 @@ def test_a_broker_that_is_away_is_reported_and_its_return(tmp_path: Path) -> Non
         wait_for(lambda: f"the broker at tcp://127.0.0.1:{port} does not respond" in block.text, "it says so")
         broker = Broker(BrokerConfig(port=port))
         broker.start()
-        wait_for(trains([a], {}, lambda: not block.text), "it moves again")
+        wait_for(trains([a], set(), lambda: not block.text), "it moves again")
     finally:
         run.close()
         broker.stop()
@@ -216,7 +221,7 @@ def test_a_broker_that_does_not_move_is_named_by_the_syncer_although_its_connect
             assert run.syncer.transport.proven
             assert f"nothing returns from the broker at {run.address}" in block.text
             broker.go_on()
-            wait_for(trains([learner], {}, lambda: not block.text), "it moves again")
+            wait_for(trains([learner], set(), lambda: not block.text), "it moves again")
         finally:
             broker.go_on()
             run.close()

@@ -111,6 +111,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "epochs_per_step": SECONDS,
     "in_epochs": st.booleans(),
     "shared_data": st.booleans(),
+    "dataset_size": st.integers(0, 2**53),
     "remaining": st.none() | tuples(FRAGMENTS),
     "batches": tuples(st.integers(0, 2**32 - 1)),
     "fragments": FRAGMENTS,

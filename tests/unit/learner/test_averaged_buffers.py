@@ -19,7 +19,7 @@ SPREAD = torch.tensor([1e-4, 1.0, 30.0, 1e3])
 NOISE = torch.Generator().manual_seed(0)
 BATCHES = {"a": torch.randn(8, 4, generator=NOISE) * SPREAD, "b": torch.randn(24, 4, generator=NOISE) * 3 + SPREAD}
 VAR, MEAN = (
-    (one + 9 * other) / 10  # tokens x tokens a step
+    (one + 3 * other) / 4  # by tokens
     for one, other in zip(*(torch.var_mean(batch, dim=0) for batch in BATCHES.values()), strict=True)
 )
 

@@ -62,7 +62,7 @@ def test_a_merge_of_three_batch_sizes_is_their_mean_weighted_by_tokens() -> None
     for learner, tokens_per_step in zip(learners.values(), (4, 8, 16), strict=True):
         assert learner.first_merge is not None
         steps = learner.first_merge[1]
-        weight = steps * tokens_per_step * tokens_per_step  # tokens x tokens per step
+        weight = steps * tokens_per_step
         weighted, total = weighted + weight * learner.history[steps - 1], total + weight
     for learner in learners.values():
         assert learner.first_merge is not None

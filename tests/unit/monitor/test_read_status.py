@@ -71,7 +71,7 @@ def test_a_learner_that_is_down_is_an_alert_for_a_while_or_for_good_if_up_starte
 
 def test_the_stall_share_is_of_each_learner_and_of_all() -> None:
     told = status(learners=[learner("a"), learner("b", session_seconds=3.0)]).results()
-    unmeasured = dict.fromkeys(("merged_share", "rtt_ms", "uplink_mbit"))
+    unmeasured = dict.fromkeys(("merged_share", "weight_share", "outlier_reason", "rtt_ms", "uplink_mbit"))
     assert told["learners"] == [
         {
             "name": "a",

@@ -18,6 +18,7 @@ from decoupled_diloco.simulator.network import NetworkPath, VirtualNetwork
 from decoupled_diloco.simulator.replay import replay_decisions
 from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
 from decoupled_diloco.simulator.virtual_run import VirtualRun, counting_run, in_cluster
+from decoupled_diloco.syncer.protocol.weighting import Weighting
 from decoupled_diloco.syncer.rounds.types import ClosedRound
 from logged import logged
 
@@ -36,9 +37,9 @@ def last_cycles(run: VirtualRun, cycles: int = 3) -> list[ClosedRound]:
     """Run to the end, and return the rounds of the last regular cycles in slot order."""
     rounds, merge = [], run.store.merge
 
-    def record(closed: ClosedRound) -> Any:
+    def record(closed: ClosedRound, weighting: Weighting) -> Any:
         rounds.append(closed)
-        return merge(closed)
+        return merge(closed, weighting)
 
     run.store.merge = record  # type: ignore[method-assign, assignment]
     run.run()

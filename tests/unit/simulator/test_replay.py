@@ -16,7 +16,7 @@ from decoupled_diloco.common.run.journal import JournalWriter, read_journal
 from decoupled_diloco.simulator.replay import Verdict, replay, replay_decisions
 from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
 from decoupled_diloco.simulator.virtual_run import run
-from decoupled_diloco.syncer.protocol import deltas
+from decoupled_diloco.syncer.protocol import weighting
 from hostile import ALL_AT_ONCE, check_shown
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -61,25 +61,13 @@ def test_a_tape_gives_the_same_decisions_and_bits(taped: tuple[Path, dict[str, A
     assert replay_decisions(read_journal(tape)) == Verdict(verdict.decisions, verdict.merges, 0, "", True)
 
 
-def test_a_tape_of_learners_who_insisted_on_their_norms_is_done_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_replay_clips_the_same_deltas(
+    taped: tuple[Path, dict[str, Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who was refused stands on no tape, and a replay must not refuse the one who was then taken."""
-    monkeypatch.setattr(deltas, "NORM_FACTOR", 1.0)
-    monkeypatch.setattr(deltas, "PERSISTENT_AFTER", 2)
-    refusals, is_implausible = [0], deltas.NormFilter.is_implausible
-
-    def counted(self: deltas.NormFilter, *given: Any) -> bool:
-        refused = is_implausible(self, *given)
-        refusals[0] += refused
-        return refused
-
-    monkeypatch.setattr(deltas.NormFilter, "is_implausible", counted)
-    told = make(tmp_path, steps=32)
-    assert refusals[0] > 10
-    seen = refusals[0]
+    monkeypatch.setattr(weighting, "CLIP_RATIO", 0.5)
+    told = make(tmp_path)
+    assert told["model_hash"] != taped[1]["model_hash"]
     assert replay(read_journal(tmp_path), None).model_hash == told["model_hash"]
-    assert refusals[0] == seen
 
 
 @pytest.mark.parametrize(

@@ -170,6 +170,17 @@ def test_epochs_over_shared_data_are_divided(options: dict[str, Any], shared: bo
     assert replay_decisions(read_journal(tmp_path)).complete
 
 
+@pytest.mark.parametrize("announced", [0, 2])
+@pytest.mark.parametrize("sizes", [(800, 40), (40, 800)])
+def test_the_largest_private_site_sets_the_length(sizes: tuple[int, int], announced: int) -> None:
+    run = Run(learners=announced)
+    for at, size in enumerate(sizes):
+        length = script_length(None, 2, size / 20, shared_data=False, dataset_size=size)
+        run.add(f"site-{size}", length, lambda me: me.train(0.05), at)
+    run.finish(*run.learners)
+    assert run.rounds.t == 80
+
+
 def test_slow_far_and_late_learners_do_not_change_the_pace() -> None:
     results = []
     for length in (ScriptLength(), ScriptLength(150)):

@@ -190,7 +190,7 @@ def test_a_learner_that_is_refused_three_times_for_what_it_sends_starts_over(mon
     def refuse(delta: Delta, live: list[str]) -> Contribution | None:
         if delta.name == "l1" and len(refused) < 6:
             refused.append(delta)
-            raise Malformed("norm")
+            raise Malformed("scale")
         return assemble(delta, live)
 
     def deliver_too(self: Mailbox, arrivals: Sequence[Arrival], *, reset: bool = False) -> None:

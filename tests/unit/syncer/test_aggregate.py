@@ -14,7 +14,7 @@ from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Fragment, Layout, TensorSpec
 from decoupled_diloco.syncer.model import aggregate
-from decoupled_diloco.syncer.model.aggregate import step_scale, token_weight
+from decoupled_diloco.syncer.model.aggregate import paper_weight, step_scale
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from searching import examples
@@ -169,14 +169,14 @@ def test_only_the_ratio_of_weights_matters_however_large_they_are() -> None:
 
 @pytest.mark.parametrize(("tokens", "steps", "weight"), [(0, 0, 0.0), (0, 5, 0.0), (100, 0, 0.0), (100, 5, 2000.0)])
 def test_a_weight_is_tokens_times_tokens_a_step(tokens: int, steps: int, weight: float) -> None:
-    assert token_weight(tokens, steps) == weight
+    assert paper_weight(tokens, steps) == weight
 
 
 def test_the_largest_counters_still_have_a_finite_weight() -> None:
-    weight = token_weight(2**53, 1)
+    weight = paper_weight(2**53, 1)
     assert math.isfinite(weight * 10_000)
     deltas = [random_delta(MATRIX, 1), random_delta(MATRIX, 2)]
-    assert merge(MATRIX, deltas, [weight, token_weight(1, 1)]).isfinite().all()
+    assert merge(MATRIX, deltas, [weight, paper_weight(1, 1)]).isfinite().all()
 
 
 # --- what has no direction -------------------------------------------------------------------------------------------
@@ -265,7 +265,7 @@ def test_the_merge_leaves_its_inputs_alone() -> None:
     [([24], 1), ([23, 24, 24], 1), ([24, 24, 16, 16], 24 / 20.8), ([24, 4, 4, 4, 4], 1.2), ([40, 24, 24], 1)],
 )
 def test_short_deltas_do_not_shorten_the_outer_step(steps: list[int], expected: float) -> None:
-    weights = [token_weight(512 * count, count) for count in steps]
+    weights = [paper_weight(512 * count, count) for count in steps]
     scale = step_scale(steps, weights)
     assert scale == pytest.approx(expected)
     deltas = [torch.full((MATRIX.length,), float(count)) for count in steps]

@@ -9,6 +9,7 @@ import pytest
 from decoupled_diloco.common.errors import MergeFailed
 from decoupled_diloco.syncer.loop import MergeWorkers
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
+from decoupled_diloco.syncer.protocol.weighting import Weighting
 from waiting import wait_for
 
 
@@ -18,7 +19,7 @@ class SlowStore:
     def __init__(self) -> None:
         self.may_end = threading.Event()
 
-    def merge(self, merge: Any, _pool: object) -> Any:
+    def merge(self, merge: Any, _weighting: Weighting, _pool: object) -> Any:
         self.may_end.wait(30)
         if isinstance(merge, Exception):
             raise merge
@@ -29,7 +30,7 @@ def started(*merges: Any) -> tuple[MergeWorkers, SlowStore, threading.Event]:
     woken, store = threading.Event(), SlowStore()
     workers = MergeWorkers(2, woken.set)
     for merge in merges:
-        workers.start(cast("FragmentStore", store), merge)
+        workers.start(cast("FragmentStore", store), merge, Weighting((1.0,), (1.0,)))
     return workers, store, woken
 
 

@@ -125,14 +125,11 @@ def test_tokens_that_were_never_reported_do_not_count(tmp_path: Path) -> None:
         wait_for(lambda: run.rejected["unreported"], "the liar is named")
 
 
-def test_a_norm_far_beyond_the_usual_is_rejected_and_three_in_a_row_reset_the_learner(run: SyncerRun) -> None:
+def test_three_deltas_in_a_row_that_are_not_finite_reset_the_learner(run: SyncerRun) -> None:
     a = run.learner("a")
     a.join()
     call = a.call(0)
-    for _ in range(9):
-        a.answer(call)
-        call = a.call(0, after=call.slot)
-    a.provoke("norm", call, times=3, value=1e4)
+    a.provoke("scale", call, times=3, payload=b"\xc0\x7f" + bytes(a.delta(call).payload)[2:])
     a.wait(Welcome, lambda w: w.verdict == "reset")
     a.answer(call)
 

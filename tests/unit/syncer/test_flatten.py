@@ -1,0 +1,118 @@
+"""Flattening, and its place in a merge."""
+
+from __future__ import annotations
+
+import math
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+import torch
+from decoupled_diloco.common.config import RunSettings, preset
+from decoupled_diloco.common.errors import MergeFailed
+from decoupled_diloco.common.tensors.codec import CODECS
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import Layout, MergeKind, Plan, TensorSpec
+from decoupled_diloco.syncer.model.flatten import flatten_update, gain_for
+from decoupled_diloco.syncer.model.global_model import GlobalModel
+from torch import Tensor
+
+
+def plan_of(shape: tuple[int, ...], merge: MergeKind) -> Plan:
+    return balanced_plan(Layout((TensorSpec(name="weight", shape=shape, dtype="float32", merge=merge),)), 1)
+
+
+def flattened(update: Tensor, merge: MergeKind = "hidden", **options: Any) -> Tensor:
+    delta = update.flatten().clone()
+    flatten_update(plan_of(tuple(update.shape), merge).fragments[0], delta, 2.0, **options)
+    return delta.view(update.shape)
+
+
+def with_spectrum(rows: int, columns: int, seed: int = 0) -> tuple[Tensor, Tensor]:
+    """Return a matrix with singular values from 0.3 to 10, and the result of flattening it with gain 2."""
+    noise = torch.randn(rows, columns, generator=torch.Generator().manual_seed(seed))
+    left, _, right = torch.linalg.svd(noise, full_matrices=False)
+    values = torch.linspace(1, 0.3, min(rows, columns))
+    values[0] = 10
+    return left * values @ right, left * values.clamp_min(2 * float(values.square().mean().sqrt())) @ right
+
+
+def distance(ours: Tensor, expected: Tensor) -> float:
+    return float((ours - expected).double().norm() / expected.double().norm())
+
+
+@pytest.mark.parametrize("shape", [(32, 32), (32, 96), (96, 32)])
+@pytest.mark.parametrize("scale", [1e-30, 1, 1e30])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_small_singular_values_are_raised_and_large_ones_kept(
+    shape: tuple[int, int], scale: float, dtype: torch.dtype
+) -> None:
+    update, expected = with_spectrum(*shape)
+    assert distance(flattened((update * scale).to(dtype)), expected * scale) < 0.01
+
+
+def test_a_convolution_is_one_matrix_and_each_expert_is_its_own() -> None:
+    update, expected = with_spectrum(32, 16 * 9)
+    assert distance(flattened(update.view(32, 16, 3, 3)), expected.view(32, 16, 3, 3)) < 0.01
+    experts = flattened(torch.stack([update, update * 1e-6, update * 0]), "experts")
+    assert max(distance(experts[0], expected), distance(experts[1], expected * 1e-6)) < 0.01
+    assert not experts[2].any()
+
+
+def test_other_tensors_are_not_flattened() -> None:
+    update, _ = with_spectrum(32, 32)
+    assert torch.equal(flattened(update, "rda"), update)
+    assert torch.equal(flattened(update, "mean"), update)
+    assert distance(flattened(update, "lora"), 1.35 * update) < 0.01
+
+
+def test_a_wide_matrix_is_flattened_in_strips_with_the_same_bits_on_any_number_of_threads() -> None:
+    (top, flat_top), (bottom, flat_bottom) = with_spectrum(260, 640), with_spectrum(260, 640, seed=1)
+    alone = flattened(torch.cat([top, bottom]))
+    assert distance(alone, torch.cat([flat_top, flat_bottom])) < 0.01
+    with ThreadPoolExecutor(3) as pool:
+        assert torch.equal(flattened(torch.cat([top, bottom]), pool=pool), alone)
+
+
+@pytest.mark.parametrize(
+    "update", [torch.ones(64, 64), torch.arange(64.0).outer(torch.arange(128.0).sin()), torch.eye(1, 4096).view(64, 64)]
+)
+def test_an_update_of_rank_one_is_kept(update: Tensor) -> None:
+    assert distance(flattened(update), update) < 1e-3
+
+
+def test_the_gain_grows_with_the_effective_number_of_learners() -> None:
+    gains = [gain_for([3.0] * count, 2.2) for count in (2, 4, 8, 1000)]
+    assert gains == pytest.approx([1.67, 2.2, 2.9, 2.9], abs=0.01)
+    assert gain_for([1, 1, 1e-9, 1e-9], 2.2) == pytest.approx(gains[0])
+
+
+def step_of(deltas: list[Tensor], clips: tuple[float, ...] = (), **changes: Any) -> Tensor:
+    """Merge equally weighted deltas into a hidden matrix of zeros, and return the step."""
+    settings = RunSettings(**{"codec_down": "f32", "flatten_gain": 2.0, **changes})
+    model = GlobalModel.from_version_zero(plan_of((32, 32), "hidden"), settings, [torch.zeros(1024)], b"")
+    return -model.merge(0, [each.flatten() for each in deltas], [1.0] * len(deltas), clips=clips).public.view(32, 32)
+
+
+def test_a_merge_flattens_several_deltas_but_not_a_single_one_and_not_with_the_paper_preset() -> None:
+    update, expected = with_spectrum(32, 32)
+    assert distance(step_of([update] * 4), expected) < 0.01
+    assert torch.equal(step_of([update]), update)
+    assert distance(step_of([update] * 4, **preset("paper", 4)), 0.7 * 1.9 * update) < 1e-6
+
+
+@pytest.mark.parametrize("codec", ["f32", "int4"])
+def test_a_clipped_delta_is_merged_like_a_shorter_one(codec: str) -> None:
+    def sent(delta: Tensor) -> Tensor:
+        return CODECS["int4"].encode_delta(delta.flatten(), torch.zeros(1024)) if codec == "int4" else delta
+
+    one, other = with_spectrum(32, 32)[0], with_spectrum(32, 32, seed=1)[0]
+    expected = step_of([sent(one), sent(other)])
+    assert distance(step_of([sent(one), sent(other * 1024)], clips=(1, 1 / 1024)), expected) < 1e-4
+
+
+def test_a_step_beyond_the_range_of_f32_fails_the_merge_and_infinite_values_are_left_to_that_check() -> None:
+    with pytest.raises(MergeFailed):
+        step_of([torch.eye(32) * 3e38] * 4)
+    assert flattened(torch.full((32, 32), math.inf)).isinf().all()
+    assert flattened(torch.full((32, 32), math.nan)).isnan().all()

@@ -1,0 +1,241 @@
+"""The weights and clipping of deltas, and the warnings about outliers."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Sequence
+from random import Random
+from typing import Any
+
+import pytest
+from decoupled_diloco.common.config import RunSettings, preset
+from decoupled_diloco.common.net.messages import Alive
+from decoupled_diloco.common.tensors.fragmentation import balanced_plan
+from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
+from decoupled_diloco.syncer.protocol.outliers import OutlierMonitor
+from decoupled_diloco.syncer.protocol.weighting import Weigher, Weighting
+from decoupled_diloco.syncer.rounds.membership import Member
+from decoupled_diloco.syncer.rounds.types import Contribution
+
+TRAINED, BUFFERS = 4, 4
+"""The number of trained fragments, and the index of the averaged one."""
+PLAN = balanced_plan(
+    Layout(
+        (
+            *(TensorSpec(name=f"{p}", shape=(128,), dtype="float32") for p in range(TRAINED)),
+            TensorSpec(name="variance", shape=(128,), dtype="float32", kind="averaged", merge="mean"),
+        )
+    ),
+    TRAINED + 1,
+)
+
+
+class Run:
+    """Learners a, b, ... whose deltas have the given norms. None stands for a learner that misses the round."""
+
+    def __init__(self, learners: int, **settings: Any) -> None:
+        self.members = {name: Member(name, 1, 0.0, 0.0) for name in "abcdefgh"[:learners]}
+        self.weigher, self.monitor = Weigher(PLAN, RunSettings(**settings)), OutlierMonitor(PLAN.P)
+        self.named: list[str] = []
+
+    def round(
+        self, *norms: float | None, fragment: int = 0, steps: Sequence[int] = (), tokens: Sequence[int] = ()
+    ) -> Weighting:
+        steps = steps or [24] * len(norms)
+        call = {"fragment": fragment, "slot": 0, "attempt": 1, "base_version": 0, "tokens_from": 0, "steps_from": 0}
+        answers = [
+            Contribution(who=(name, 1), norm=norm, steps_to=count, tokens_to=size, **call)
+            for name, norm, count, size in zip(self.members, norms, steps, tokens or steps, strict=True)
+            if norm is not None
+        ]
+        weighting = self.weigher.weigh(answers, self.members)
+        self.monitor.record_merge(answers, weighting)
+        self._judge()
+        return weighting
+
+    def cycles(self, count: int, *norms: float | None, **options: Any) -> Weighting:
+        return [self.round(*norms, fragment=p, **options) for _ in range(count) for p in range(TRAINED)][-1]
+
+    def report(self, *losses: float) -> None:
+        times = dict.fromkeys(("last_step_age_seconds", "inner_seconds", "session_seconds"), 0.0)
+        counters: dict[str, Any] = {"local_steps": 1, "tokens": 1, "step_seconds": 1.0, "since_first_step_seconds": 1.0}
+        for member, loss in zip(self.members.values(), losses, strict=True):
+            member.alive = Alive(run="run", name=member.name, incarnation=1, epoch=1, loss=loss, **counters | times)
+        self._judge()
+
+    def with_sizes(self, *sizes: int, shared: str = "") -> Run:
+        for member, size in zip(self.members.values(), sizes, strict=True):
+            member.shared_data, member.dataset_size = member.name in shared, size
+        return self
+
+    def _judge(self) -> None:
+        self.named += [member.name for member, _ in self.monitor.update(list(self.members.values()))]
+
+
+# --- weights ----------------------------------------------------------------------------------------------------------
+def test_four_times_the_batch_has_four_times_the_weight_and_sixteen_in_the_paper() -> None:
+    assert Run(2).round(1, 1, tokens=(400, 100)).shares == pytest.approx((4 / 5, 1 / 5))
+    assert Run(2, **preset("paper", 2)).round(1, 1, tokens=(400, 100)).shares == pytest.approx((16 / 17, 1 / 17))
+
+
+@pytest.mark.parametrize(
+    ("sizes", "shared", "shares"),
+    [
+        ((800, 40, 160), "", (0.8, 0.04, 0.16)),
+        ((0, 0, 0), "", (1 / 3, 1 / 3, 1 / 3)),
+        ((100, 300, 0), "", (1 / 6, 3 / 6, 2 / 6)),
+        ((100, 100, 100), "ab", (1 / 8, 3 / 8, 1 / 2)),
+        ((1, 2**53, 5), "abc", (0.1, 0.3, 0.6)),
+        ((1, 2**53, 1), "", (0, 1, 0)),
+    ],
+)
+def test_sites_are_weighted_by_their_data_and_their_learners_by_tokens(
+    sizes: tuple[int, ...], shared: str, shares: tuple[float, ...]
+) -> None:
+    weighting = Run(3).with_sizes(*sizes, shared=shared).round(1, 1, 1, tokens=(100, 300, 600))
+    assert weighting.shares == pytest.approx(shares)
+
+
+# --- clipping ---------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("factor", [10, 100, 1e30])
+@pytest.mark.parametrize("tokens", [(1, 1, 1), (1, 1, 10)])
+def test_one_of_three_is_clipped_from_the_start_whatever_its_weight(factor: float, tokens: tuple[int, ...]) -> None:
+    run = Run(3)
+    for weighting in (run.round(1, 1, factor, tokens=tokens), run.cycles(20, 1, 1, factor, tokens=tokens)):
+        assert weighting.clips == pytest.approx((1, 1, 2 / factor), rel=1e-9, abs=0)
+        assert weighting.shares[2] / weighting.shares[0] == pytest.approx(tokens[2] * 2 / factor, rel=1e-9, abs=0)
+    assert run.named == ["c"]
+
+
+@pytest.mark.parametrize("first", [1, None])
+def test_the_history_decides_between_two_learners(first: float | None) -> None:
+    run = Run(2)
+    run.cycles(2, 1, first)
+    assert run.round(None, 100).clips == pytest.approx((0.02,))
+    assert run.cycles(20, 1, 100).clips == pytest.approx((1, 0.02))
+    assert run.named == ["b"]
+
+
+def test_a_learner_that_grows_slowly_is_clipped_too() -> None:
+    run = Run(2)
+    assert [run.cycles(1, 1, 1.1**n) for n in range(50)][-1].clips == pytest.approx((1, 2 / 1.1**49))
+
+
+@pytest.mark.parametrize("norms", [(1, 0), (1, 0, 0), (1, 1e-9), (1, 1, 1e-9, 1e-9), (0, 0)])
+def test_zero_and_tiny_deltas_do_not_shrink_the_others(norms: tuple[float, ...]) -> None:
+    run = Run(len(norms))
+    assert {run.cycles(1, *norms).clips for _ in range(10)} == {(1,) * len(norms)}
+
+
+def test_a_majority_that_joins_with_tiny_deltas_does_not_shrink_the_first_learner() -> None:
+    run = Run(3)
+    run.cycles(1, 1, None, None)
+    assert run.cycles(20, 1, 1e-3, 1e-3).clips == (1, 1, 1)
+
+
+def test_one_site_may_be_the_only_one_that_moves_an_expert() -> None:
+    run = Run(3)
+    for _ in range(10):
+        for fragment in range(TRAINED - 1):
+            run.round(1, 1, 1, fragment=fragment)
+        assert run.round(1, 1e-4, 1e-4, fragment=TRAINED - 1).clips == (1, 1, 1)
+
+
+@pytest.mark.parametrize("exponent", [0.5, 0.75, 1])
+@pytest.mark.parametrize("steps", [(24, 2, 2), (24, 24, 1), (2400, 2400, 2400)])
+def test_unequal_speeds_and_outages_are_not_clipped(exponent: float, steps: tuple[int, ...]) -> None:
+    run = Run(3)
+    run.cycles(1, *[24**exponent] * 3)
+    assert {run.cycles(1, *(n**exponent for n in steps), steps=steps).clips for _ in range(3)} == {(1, 1, 1)}
+
+
+def test_claiming_many_steps_raises_the_limit_only_so_far() -> None:
+    assert Run(3).round(1, 1, 1e9, steps=(24, 24, 2**50)).clips[2] * 1e9 <= 2 * 64 * 1.001
+
+
+def test_all_learners_may_speed_up_together_and_a_lone_one_is_never_clipped() -> None:
+    two, one = Run(2), Run(1)
+    for norm in (1e-6, 1e-3, 1, 1e3, 1):
+        assert two.cycles(1, norm, 1.5 * norm).clips == (1, 1)
+        assert one.cycles(1, norm) == Weighting((1,), (1,), 1)
+
+
+def test_a_lasting_change_is_accepted_even_if_every_delta_is_clipped_at_first() -> None:
+    run = Run(2)
+    run.cycles(1, 1, 1)
+    weightings = [run.cycles(1, 100, None) for _ in range(7)]
+    assert weightings[0].clips[0] < 0.1
+    assert weightings[-1].clips == (1,)
+    assert {each.shares for each in weightings} == {(1,)}
+
+
+def test_buffers_may_differ_widely_but_those_of_a_clipped_learner_are_left_out() -> None:
+    run = Run(3)
+    assert run.round(1, 1, 50, fragment=BUFFERS, tokens=(1, 1, 2)) == Weighting((0.25, 0.25, 0.5), (1, 1, 1), 1)
+    run.round(1, 1, 10)
+    assert run.round(1, 1, 50, fragment=BUFFERS) == Weighting((0.5, 0.5, 0), (1, 1, 1), 1)
+    assert run.round(None, None, 50, fragment=BUFFERS).shares == (1,)
+    run.round(1, 1, 1)
+    assert run.round(1, 1, 50, fragment=BUFFERS).shares == pytest.approx([1 / 3] * 3)
+
+
+def test_the_paper_preset_clips_nothing() -> None:
+    assert Run(3, **preset("paper", 3)).cycles(3, 1, 1, 100).clips == (1, 1, 1)
+
+
+def test_a_restarted_syncer_keeps_the_history_the_shares_and_the_warnings() -> None:
+    before, after = Run(2), Run(2)
+    before.cycles(1, 1, 1)
+    before.cycles(3, 1, 100)
+    after.weigher.load_json(json.loads(json.dumps(before.weigher.to_json())))
+    after.monitor.load_json(json.loads(json.dumps(before.monitor.to_json())))
+    assert after.monitor.metrics("b") == before.monitor.metrics("b")
+    assert after.round(1, 100).clips == pytest.approx((1, 0.02))
+    assert list(after.monitor.warnings) == ["b"]
+
+
+# --- reports ----------------------------------------------------------------------------------------------------------
+def test_shares_follow_recent_merges_and_count_a_missed_round_as_zero() -> None:
+    run = Run(2)
+    run.cycles(1, 1, 1, tokens=(3, 1))
+    assert run.monitor.shares == pytest.approx({"a": 0.75, "b": 0.25})
+    run.cycles(20, None, 1)
+    assert run.monitor.shares == pytest.approx({"a": 0, "b": 1}, abs=0.001)
+
+
+def test_a_spike_names_nobody_and_a_warning_ends_with_its_cause() -> None:
+    run = Run(3)
+    run.cycles(3, 1, 1, 1)
+    run.round(1, 1, 1000)
+    run.cycles(3, 1, 1, 2.5)
+    assert run.named == []
+    run.cycles(3, 1, 1, 10)
+    assert "10 times" in run.monitor.metrics("c")["outlier_reason"]
+    run.cycles(3, 1, 1, 1)
+    assert (run.named, run.monitor.warnings) == (["c"], {})
+
+
+@pytest.mark.parametrize(("shared", "named"), [("abcd", ["d"]), ("", []), ("abc", [])])
+def test_a_loss_far_above_the_peers_is_named_only_on_shared_data(shared: str, named: list[str]) -> None:
+    run, noise = Run(4).with_sizes(0, 0, 0, 0, shared=shared), Random(0)
+    for second in range(40):
+        sound = 4 + 1.5 * math.exp(-second / 3)
+        run.report(*(noise.gauss(loss, 0.05) for loss in (sound, sound, sound, 5.55)))
+    assert run.named == named
+
+
+@pytest.mark.parametrize(("mean", "spreads"), [(2.5, (0.02, 0.02, 0.5)), (0.01, (1e-3, 1e-3, 0.05)), (-3, (0.3,) * 3)])
+def test_noisy_losses_name_nobody(mean: float, spreads: tuple[float, ...]) -> None:
+    run, noise = Run(3), Random(0)
+    run.report(2.5, 2.5, 2.5)
+    for _ in range(5000):
+        run.report(*(noise.gauss(mean, spread) for spread in spreads))
+    assert run.named == []
+
+
+def test_an_old_loss_that_heartbeats_repeat_names_nobody() -> None:
+    run = Run(2)
+    for second in range(100):
+        run.report(5 / (1 + second), 5)
+    assert run.named == []

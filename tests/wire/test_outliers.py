@@ -1,0 +1,87 @@
+"""Unlike learners on real sockets: what is merged, and who is told."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import decoupled_diloco
+import pytest
+import torch
+from decoupled_diloco.common.registry.registry import read_status
+from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.monitor.read_status import RunSource
+from logged import logged
+from syncer_run import syncer_run
+from torch import nn
+from waiting import wait_for
+
+
+class Learners:
+    """Learners that step in turn. Each step adds the learner's rate to every weight."""
+
+    def __init__(self, stack: ExitStack, address: str, rates: dict[str, float], **options: dict[str, Any]) -> None:
+        self.rates, self.models = rates, {name: nn.ParameterList(torch.zeros(128) for _ in "abc") for name in rates}
+        self.sessions = {
+            name: stack.enter_context(
+                decoupled_diloco.join(address, model, None, name=name, notice_seconds=0, **options.get(name, {}))
+            )
+            for name, model in self.models.items()
+        }
+
+    def step(self, tokens: dict[str, int] | None = None) -> None:
+        for name, session in self.sessions.items():
+            for parameter in self.models[name].parameters():
+                parameter.data += self.rates[name]
+            session.step(tokens=(tokens or {}).get(name, 1))
+
+
+def test_a_mistyped_rate_is_clipped_and_named_in_redis_the_status_and_the_learners_log(tmp_path: Path) -> None:
+    with (
+        logged(tmp_path) as events,
+        EmbeddedRedis(tmp_path) as redis,
+        syncer_run(tmp_path, redis.url, steps=10**6, sync_every=4, quorum=3) as run,
+        ExitStack() as stack,
+    ):
+        learners = Learners(stack, run.address, {"a": 1, "b": 1, "wild": 1e4})
+        source = RunSource(run.settings.run, redis.url)
+
+        def is_reported() -> bool:
+            learners.step()
+            return len(events("outlier")) == 2 and any(alert.kind == "outlier" for alert in source.read().alerts)
+
+        wait_for(is_reported, "the syncer and the learner log it", pause_seconds=0.02)
+        assert [event["learner"] for event in events("outlier")] == ["wild", "wild"]
+        rows = read_status(redis.url, run.settings.run)["learners"]
+        assert [name for name, row in rows.items() if row["outlier_reason"]] == ["wild"]
+        assert rows["wild"]["weight_share"] < 0.01
+        assert rows["a"]["weight_share"] + rows["b"]["weight_share"] > 0.99
+        sound = learners.sessions["a"]
+        with sound.global_weights():
+            assert 0 < float(learners.models["a"][0].detach().max()) < 1.5 * sound.local_steps
+
+
+def test_private_sites_are_weighted_by_their_datasets_and_not_by_their_batches(tmp_path: Path) -> None:
+    with (
+        EmbeddedRedis(tmp_path) as redis,
+        syncer_run(tmp_path, redis.url, steps=10**6, sync_every=4, quorum=2, max_lead=0.0) as run,
+        ExitStack() as stack,
+    ):
+        sizes = {name: {"shared_data": False, "dataset_size": size} for name, size in (("large", 900), ("small", 100))}
+        learners = Learners(stack, run.address, {"large": 1, "small": 1}, **sizes)
+
+        def shares() -> dict[str, float] | None:
+            learners.step(tokens={"small": 64})
+            status = read_status(redis.url, run.settings.run)
+            has_merged = (status["run"].get("merges") or 0) >= 20
+            return {name: row["weight_share"] for name, row in status["learners"].items()} if has_merged else None
+
+        found = wait_for(shares, "merges", pause_seconds=0.02)
+        assert found == pytest.approx({"large": 0.9, "small": 0.1}, abs=0.05)
+
+
+@pytest.mark.parametrize("size", [0, -1, float("nan"), float("inf"), 2**60, "800", [800]])
+def test_an_absurd_dataset_size_is_refused_before_joining(size: Any) -> None:
+    with pytest.raises(decoupled_diloco.SettingError, match="dataset_size"):
+        decoupled_diloco.join("tcp://127.0.0.1:1", nn.Linear(2, 2), None, shared_data=False, dataset_size=size)
