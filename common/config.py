@@ -101,7 +101,7 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
 }
 """Overrides of the defaults. "paper" is the published schedule (arXiv 2604.21428) with Nesterov momentum; that paper
 gives no values, so they are DiLoCo's (arXiv 2311.08105). Streaming DiLoCo sends fragments and waits for all learners,
-and DiLoCo also sends the whole model at once. These two keep the default outer step and adoption (docs/results.md)."""
+and DiLoCo also sends the whole model at once. These two keep the default merge, outer step and adoption."""
 ENV_PREFIX = "DILOCO_"
 COPY_VARIABLE = "DILOCO_COPY"
 """The variable that holds the 1-based index of a copy started by `diloco up -- COMMAND`."""

@@ -16,7 +16,7 @@ from ..common.tensors.fragments import Plan
 from .arguments import address_text
 from .checks.owner import Owner
 from .model.base import with_base
-from .model.layout import BufferChoice, inventory
+from .model.layout import BufferChoice, Merge, inventory
 from .model.local_model import LocalModel, outside_inference_mode
 from .net.connect import connect
 from .state.timing import Progress
@@ -36,6 +36,7 @@ class Observer:
         run: The run's name, as in `join`.
         name: The observer's name, as in `join`.
         key: Path to a key file with the observer or learner role, if the broker requires one.
+        merge: The value that the run's learners pass to `join`.
         buffers: The value that the run's learners pass to `join`.
         send_frozen: The value that the run's learners pass to `join`.
         join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
@@ -62,12 +63,13 @@ class Observer:
         run: str = "",
         name: str | None = None,
         key: Path | str | None = None,
+        merge: Merge = None,
         buffers: BufferChoice = "local",
         send_frozen: bool = False,
         join_timeout_seconds: float = 60.0,
     ) -> None:
         self._link, joined = connect(
-            with_base(model, inventory(model, buffers=buffers), send_frozen=send_frozen),
+            with_base(model, inventory(model, merge=merge, buffers=buffers), send_frozen=send_frozen),
             address_text(address),
             run=run,
             name=name,

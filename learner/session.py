@@ -155,7 +155,8 @@ def join(
             with the largest dataset sets the run's length.
         dataset_size: The size of this learner's training set, in any unit that all learners use, such as rows. Learners
             with private data that give no size have equal weights.
-        data_hash: SHA-256 of the dataset, if the run checks it.
+        data_hash: SHA-256 of the dataset, if the run checks it. With `dataset_size`, learners of different hashes are
+            weighted like private sites.
         key: Path to a key file, if the broker requires one (see `diloco keys new`). Defaults to DILOCO_KEY.
         join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
         orphan_timeout_seconds: Seconds to train without a syncer heartbeat before step() raises Orphaned.

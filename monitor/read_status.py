@@ -165,7 +165,7 @@ class RunStatus:
         allocated = len(self.requested) * (figures.seconds or 0) or _sum(learners, "since_first_step_seconds")
         return {name: getattr(figures, name) for name in SYNCER_FIGURES} | {
             "steps": figures.step,
-            "learners": [row.work() | row.link() | {"stall_share": _stall_share([row])} for row in learners],
+            "learners": [row.work() | row.contribution() | {"stall_share": _stall_share([row])} for row in learners],
             "val_loss_first": first,
             "val_loss_last": last,
             **(perplexities if loss_unit(self.evaluations) == "token" else {}),

@@ -222,7 +222,9 @@ class _Learners:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         unlimited = options.update_width(options.max_width + 1)
-        tables = [_learners(self.status, COLUMNS[:count]) for count in (len(COLUMNS), -2, -3)]
+        tables = [
+            _learners(self.status, COLUMNS[: COLUMNS.index(last) + 1]) for last in ("down", "Mbit/s up", "RTT ms")
+        ]
         fitting = (each for each in tables if console.measure(each, options=unlimited).maximum <= options.max_width)
         yield next(fitting, tables[-1])
 
@@ -247,7 +249,8 @@ def _learners(status: RunStatus, columns: Sequence[str]) -> Table:
         )
         rows.add_row(row.name, styled(state, STATES.get(state, "")), *cells[: len(columns)])
     if "down" in columns and len(status.learners) > 1:
-        rows.add_row("all", *[""] * 8, size(status.figures.bytes_up), size(status.figures.bytes_down), style="dim")
+        totals = {"up": size(status.figures.bytes_up), "down": size(status.figures.bytes_down)}
+        rows.add_row("all", "", *(totals.get(name, "") for name in columns), style="dim")
     return rows
 
 

@@ -64,7 +64,11 @@ _LEARNER = (
     ),
     _Spec("diloco_learner_work_wasted", lambda row: bool(row.lost_reason), "1 if its work is lost, repeated or empty."),
     _Spec("diloco_learner_weight_ratio", "weight_share", "Its share of the weight in recent merges."),
-    _Spec("diloco_learner_outlier", lambda row: bool(row.outlier_reason), "1 if its deltas or loss are far too high."),
+    _Spec(
+        "diloco_learner_outlier",
+        lambda row: row.state == "live" and bool(row.outlier_reason),
+        "1 if its deltas or loss are far too high.",
+    ),
     _Spec("diloco_learner_trained_tokens_total", "tokens_reported", "Tokens trained on."),
     _Spec("diloco_learner_merged_tokens_total", "tokens_merged", "Tokens whose work is in the global model."),
     _Spec("diloco_learner_lost_tokens_total", "tokens_lost", "Tokens whose work was discarded."),

@@ -230,7 +230,7 @@ class LearnerFigures(_Figures):
             return "stalled"
         return "losing" if self.lost_reason else "training"
 
-    def link(self) -> dict[str, Any]:
+    def contribution(self) -> dict[str, Any]:
         """Its shares, any warning about its deltas, and its link measurements, for `--json`."""
         names = ("merged_share", "weight_share", "outlier_reason", "rtt_ms", "uplink_mbit")
         return {name: getattr(self, name) for name in names}

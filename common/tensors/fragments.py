@@ -180,6 +180,11 @@ class Layout:
     def parameters(self) -> int:
         return sum(t.numel for t in self.trainable)
 
+    @property
+    def hidden_share(self) -> float:
+        """The share of the trainable parameters that is in hidden matrices, whose updates are flattened."""
+        return sum(t.numel for t in self.trainable if t.merge in ("hidden", "experts")) / self.parameters
+
     @cached_property
     def fingerprint(self) -> str:
         """sha256 (hex) over the structure of each tensor, in order."""

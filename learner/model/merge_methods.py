@@ -20,6 +20,7 @@ MIN_WIDTH = 16
 """A matrix with a shorter side is usually a router, an adapter or a small head, and has few directions to equalize."""
 
 _OUTPUT = re.compile(r"(?<!multi)(?<!multi_)head|classifier|logit|score|predict|unembed|router|^(cls|final\w*)$")
+_GATE = re.compile(r"gate|gating\w*|w_gate|wg|switch")
 _LORA_FACTOR = re.compile(r"lora_?(a|b|up|down)(_\w+)?")
 _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 
@@ -95,11 +96,12 @@ def _layers_of(path: list[str], module: nn.Module) -> list[_Layer]:
 def _is_hidden(layer: _Layer, consumed: set[int]) -> bool:
     """Whether other layers build on this one's output. `consumed` holds the input widths of all layers."""
     # In a SwiGLU block, the gate widens its input. A gate that narrows it is the router of a mixture of experts.
-    is_router = layer.path[-1] in ("gate", "gating", "wg") and layer.outputs < layer.inputs
+    is_router = any(map(_GATE.fullmatch, layer.path[-2:])) and layer.outputs < layer.inputs
     if layer.width < MIN_WIDTH or is_router or _has_output_name(layer.path):
         return False
     # Fused and grouped-query projections have widths that no layer consumes, but they occur inside numbered blocks.
-    if any(part.isdigit() for part in layer.path[:-1]):
+    # They have names, unlike the members of a list of output layers.
+    if any(part.isdigit() for part in layer.path) and not layer.path[-1].isdigit():
         return True
     return layer.outputs in consumed and layer.path[-1] not in ("out", "output")
 

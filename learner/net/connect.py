@@ -94,6 +94,7 @@ def await_joined(link: Link) -> Joined:
                     run=config.run,
                     learner=config.name,
                     fragments=joined.plan.P,
+                    hidden=f"{joined.plan.layout.hidden_share:.0%}",
                     t=joined.t,
                     seconds=round(now - start, 3),
                 )

@@ -61,13 +61,10 @@ def main(
         log.info("text_ready", source=work.data.source, size=work.data.tokens, sha256=work.data.sha256[:16])
         if work.data.warning:
             log.warning("data_warning", sentence=work.data.warning)
-        data_differs = beat.data_hash not in ("", work.data.sha256)
-        # The default text differs slightly between versions of Python, which does not make it private.
-        is_private = data_differs and data is not None
-        if data_differs:
-            weighted = ", each weighted by its size" if is_private else ""
-            sentence = f"the run started with a different dataset; it now trains on both{weighted}"
-            log.warning("text_differs", run=beat.run, sentence=sentence)
+        if beat.data_hash not in ("", work.data.sha256):
+            log.warning(
+                "text_differs", run=beat.run, sentence="the run started with a different dataset; it now trains on both"
+            )
         seed = RunSettings.from_map(beat.settings).seed
         model = work.model_on(seed, torch_device)
         optimizers = work.optimizers(model)
@@ -80,8 +77,8 @@ def main(
             optimizers,
             name=config.name,
             run=beat.run,
-            shared_data=not is_private,
-            dataset_size=work.data.tokens or None,
+            # The default text differs slightly between versions of Python. Without a size, it still counts as shared.
+            dataset_size=None if data is None else work.data.tokens or None,
             data_hash=work.data.sha256,
             key=config.key,
             join_timeout_seconds=config.join_timeout_seconds,

@@ -87,7 +87,11 @@ def status_view(status: RunStatus, records: Sequence[Record]) -> dict[str, Any]:
 
 def _learner(row: LearnerFigures) -> dict[str, Any]:
     names = ("name", "activity", "host", "device", "loss", "tokens_lost")
-    return {name: getattr(row, name) for name in names} | row.link() | {"tokens_per_second": tokens_per_second(row)}
+    return (
+        {name: getattr(row, name) for name in names}
+        | row.contribution()
+        | {"tokens_per_second": tokens_per_second(row)}
+    )
 
 
 def _past_alerts(status: RunStatus, records: Sequence[Record]) -> list[Alert]:

@@ -1,4 +1,4 @@
-"""Aggregate outer gradients with token weights and Radial-Directional Averaging (RDA) (arXiv 2604.21428, section 3).
+"""Aggregate outer gradients with weighted Radial-Directional Averaging (RDA) (arXiv 2604.21428, section 3).
 
 RDA averages the directions and the norms of each tensor separately. M nearly orthogonal outer gradients of norm R
 therefore yield norm R, whereas the plain mean yields R / sqrt(M). Both are weighted sums of the outer gradients; RDA's
@@ -101,7 +101,8 @@ def merge(
         clips: M positive factors by which the deltas are multiplied first. Empty if they are all 1.
 
     Returns:
-        The merged outer gradient and its norm. With `scale` = 1, a single contributing delta is returned bit for bit.
+        The merged outer gradient and its norm. Without scaling or clipping, a single contributing delta is returned
+        bit for bit.
 
     Raises:
         Malformed: All weights are 0, or a weight is negative or not finite.

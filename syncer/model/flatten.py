@@ -78,10 +78,8 @@ def _flatten(strip: Tensor, gain: float) -> None:
     rows = (strip / largest).float()  # so that the squares neither overflow nor underflow
     try:
         squares, vectors = torch.linalg.eigh(rows @ rows.T)
-    except (
-        torch.linalg.LinAlgError
-    ):  # LAPACK may not converge if many eigenvalues are equal; RDA's result is still valid
-        return
+    except torch.linalg.LinAlgError:
+        return  # LAPACK may not converge if many eigenvalues are equal. RDA's result is still valid.
     mean_square = squares.mean()
     stretch = gain * (mean_square / (squares.clamp_min(0) + RIDGE * mean_square)).sqrt()
     # Larger singular values are kept. On an easy task, a few directions carry all of the progress: lowering them to the

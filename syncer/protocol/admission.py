@@ -25,7 +25,7 @@ from ...common.tensors.fragments import Layout, Plan, Provenance
 from ..model import spill
 from ..model.global_model import GlobalModel
 from ..rounds.journal import Join
-from ..rounds.membership import SILENCE_SECONDS, Membership
+from ..rounds.membership import PRIVATE_SITE, SHARED_SITE, SILENCE_SECONDS, Membership
 from .actions import Actions, ReadModel, StoreVersionZero
 from .coordinator import Coordinator
 from .rejections import SENDERS
@@ -278,12 +278,19 @@ class Admission:
 
     def _join(self, hello: Hello, coordinator: Coordinator, now: float) -> None:
         is_new = (known := coordinator.members.get(hello.who)) is None or known.is_restored
-        member = coordinator.handle(Join(now, hello.name, hello.incarnation, hello.shared_data, hello.dataset_size))
+        member = coordinator.handle(Join(now, hello.name, hello.incarnation, _site_of(hello), hello.dataset_size))
         member.host, member.device, member.pid = hello.host, hello.device, hello.pid
         if is_new:
             self._actions.event("joined", learner=hello.name, incarnation=hello.incarnation, host=hello.host)
             if self._config.data_hash and hello.data_hash not in ("", self._config.data_hash):
                 self._actions.warn("data_differs", learner=hello.name)
+
+
+def _site_of(hello: Hello) -> str:
+    """Identify a learner's dataset. A hash counts only with a size, since sites are weighted by their sizes."""
+    if not hello.shared_data:
+        return PRIVATE_SITE + hello.name
+    return f"hash/{hello.data_hash}" if hello.data_hash and hello.dataset_size else SHARED_SITE
 
 
 def _adapter_difference(task: TaskSettings | None, hello: Hello) -> str:

@@ -105,6 +105,7 @@ class SyncerCore:
         self._lost_causes = LostTokenCauses()
         self.duplicates = DuplicateWork()
         self.outliers = OutlierMonitor(fragments=1)
+        """Empty until `serve` replaces it with one for the model's fragments."""
         self.logged_metrics = LoggedMetrics()
         self.stall_monitor = StallMonitor()
         self.broker_problem = "it has not responded yet"
@@ -168,8 +169,8 @@ class SyncerCore:
     def resume(self, bookkeeping: dict[str, Any], real: float) -> None:
         """After `serve`: continue from the bookkeeping that `wal.replay` returned."""
         assert self.coordinator is not None  # noqa: S101 `serve` comes first
-        self.store.weigher.load_json(bookkeeping.get("usual_sizes", ()))
-        self.outliers.load_json(bookkeeping.get("outliers", {}))
+        self.store.weigher.load_json(bookkeeping.get("weigher", {}))
+        self.outliers.load_json(bookkeeping.get("outliers", ()))
         self.logged_metrics.restore(bookkeeping.get("logged", {}))
         metrics, was_stopped = self.coordinator.metrics, bookkeeping["phase"] == Phase.STOPPING.value
         self._lost_causes.resume(self.coordinator.rounds, metrics.now, was_stopped=was_stopped)
@@ -579,7 +580,7 @@ class SyncerCore:
         return {
             "phase": (Phase.FINISHED if self.coordinator.rounds.state == "drained" else self.phase).value,
             "epoch": self.epoch,
-            "usual_sizes": self.store.weigher.to_json(),
+            "weigher": self.store.weigher.to_json(),
             "outliers": self.outliers.to_json(),
             **self.coordinator.bookkeeping([(merge.closed, merge.computed_at, merge.seconds) for merge in merges]),
         }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from statistics import median, median_low
@@ -19,11 +19,11 @@ MIN_DELTAS = 8
 HEAVY_CLIP = 2 / 3
 """A learner is named if most of its deltas are shortened to less than this. Unequal batches cause milder clipping."""
 LOSS_REPORTS, PEER_REPORTS = 10, 5
-"""A learner is named if each of its last ten losses was far above the highest of the median peer's last five. Noisy
-losses therefore need a larger gap."""
+"""A learner is named after ten high losses in a row. Each is compared with the peak of a peer's last five losses, so
+noisy losses need a larger gap. Of several peers, the one with the median peak counts."""
 LOSS_MARGIN = 0.1
-"""That gap, as a fraction of the peer's loss or of the run's first loss, whichever is larger. It is small because a bad
-learner raises its peers' losses too."""
+"""A loss is high if it exceeds that peak by this fraction of the peak, or of the run's first loss if that is larger.
+The margin is small because a bad learner raises its peers' losses too."""
 
 
 @dataclass
@@ -84,7 +84,11 @@ class OutlierMonitor:
     def update(self, live: Sequence[Member]) -> Iterator[tuple[Member, str]]:
         """Judge the live learners, once per heartbeat. Yields each one that has just become an outlier, and why."""
         training = [member for member in live if member.state == "live" and not member.is_idle]
-        self._compare_losses([member for member in training if member.shared_data])
+        sites = defaultdict[str, list[Member]](list)
+        for member in training:
+            sites[member.site].append(member)
+        for members in sites.values():
+            self._compare_losses(members)
         for member in training:
             record, was_named = self._record(*member.who), member.name in self.warnings
             if warning := record.warning(member.name):
@@ -103,12 +107,14 @@ class OutlierMonitor:
         for table in (self.shares, self.warnings, self._records):
             table.pop(name, None)
 
-    def to_json(self) -> dict[str, Any]:
-        return {"shares": dict(self.shares), "warnings": dict(self.warnings), "merges": self._merges}
+    def to_json(self) -> list[Any]:
+        return [dict(self.shares), dict(self.warnings), self._merges, self._first_loss]
 
-    def load_json(self, rows: dict[str, Any]) -> None:
+    def load_json(self, rows: Sequence[Any]) -> None:
+        """Continue from `to_json`. A rescued run has no history, and passes an empty sequence."""
         if rows:
-            self.shares, self.warnings, self._merges = dict(rows["shares"]), dict(rows["warnings"]), rows["merges"]
+            shares, warnings, self._merges, self._first_loss = rows
+            self.shares, self.warnings = dict(shares), dict(warnings)
 
     def _record(self, name: str, incarnation: int) -> _Record:
         record = self._records.get(name)
@@ -122,7 +128,8 @@ class OutlierMonitor:
         peaks = sorted((max(each.losses), name) for name, each in records.items() if len(each.losses) == PEER_REPORTS)
         for member in members:
             record, loss = records[member.name], member.alive.loss if member.alive else None
-            if loss is None or (record.losses and loss == record.losses[-1]):  # heartbeats repeat the latest loss
+            # Heartbeats repeat the latest loss, which may be old. So a loss counts only when it has changed.
+            if loss is None or (record.losses and loss == record.losses[-1]):
                 continue
             record.losses.append(loss)
             if self._first_loss is None:

@@ -28,7 +28,10 @@ def run_length(starters: Sequence[Hello]) -> ScriptLength:
     lengths = [length_of(hello) for hello in starters]
     if all(length.shared_data for length in lengths):
         return lengths[0]
-    return max(lengths, key=lambda length: (length.steps > 0, length.dataset_size, length.steps))
+    declared = [length for length in lengths if length.steps] or lengths
+    if all(length.dataset_size for length in declared):
+        return max(declared, key=lambda length: (length.dataset_size, length.steps))
+    return max(declared, key=lambda length: length.steps)  # a stream has no size, but may well be the largest
 
 
 class StartGate:

@@ -7,23 +7,29 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from statistics import fmean, median_low
+from collections.abc import Callable, Mapping, Sequence
+from statistics import fmean, median_high, median_low
 from typing import Any, NamedTuple
 
 from ...common.config import RunSettings
 from ...common.tensors.fragments import Plan
 from ..model.aggregate import paper_weight, step_scale
-from ..rounds.membership import Member
+from ..rounds.membership import PRIVATE_SITE, SHARED_SITE, Member
 from ..rounds.types import Contribution
 
 CLIP_RATIO = 2.0
 """A delta is clipped to this multiple of the size that its peers lead one to expect."""
 TINY_RATIO = 1 / 4
 """A delta below this fraction of the usual size says nothing about the others: its learner may be warming up."""
+FADE = 0.7
+"""While most deltas are tiny, the usual size falls by this factor per round. A warm-up ends before that matters, but a
+lasting majority prevails over a learner with a wrong rate that joined first."""
+NEGLIGIBLE_RATIO, NEGLIGIBLE_SPEED = 1 / 500, 1e-8
+"""A delta counts as zero below this fraction of the usual size, or if its steps are near the rounding error of f32."""
 MAX_STEP_RATIO = 64
-"""A delta is credited with at most this multiple of a peer's steps, since claiming more would raise its limit."""
-_SHARED_SITE = ""
+"""Step counts are taken to differ by at most this factor, so that a false count cannot move a limit far."""
+PEER_SECONDS = 300.0
+"""A lost learner still counts as a peer for this long, since it may return."""
 
 
 class Weighting(NamedTuple):
@@ -34,7 +40,7 @@ class Weighting(NamedTuple):
     clips: tuple[float, ...]
     """The factor by which each delta is shortened; 1 if it is not clipped."""
     scale: float = 1.0
-    """Factor for the merged delta; see `step_scale`."""
+    """Factor for the merged delta: `step_scale`, times the share of the data that took part."""
 
 
 class Size(NamedTuple):
@@ -55,27 +61,38 @@ class Size(NamedTuple):
         with Adam's momentum, the first ten steps are nearly parallel. So a delta of 24 steps may be 3.5 to 12 times as
         long as a slow peer's delta of 2 steps.
         """
-        ratio = min(steps / self.steps, MAX_STEP_RATIO)
+        ratio = min(max(steps / self.steps, 1 / MAX_STEP_RATIO), MAX_STEP_RATIO)
         least, greatest = sorted((ratio, math.sqrt(ratio)))
         return self.rms * least, self.rms * greatest
 
 
 def data_weights(answers: Sequence[Contribution], members: Mapping[str, Member]) -> list[float]:
-    """Return each delta's weight before clipping.
+    """Return each delta's share of the run's data.
 
-    A *site* is one learner with private data, or all learners on the shared data together. Sites are weighted by the
-    sizes of their datasets, as in FedAvg (arXiv 1602.05629, algorithm 1), and a site's learners by their tokens. A site
-    that gave no size gets the mean size of the others.
+    Sites are weighted by the sizes of their datasets, as in FedAvg (arXiv 1602.05629, algorithm 1), and the learners of
+    one site by their tokens. A site that gave no size gets the mean size of the others. The shares add up to less than
+    1 if a live site has missed the round.
     """
-    sites, sizes, tokens = [], Counter[str](), Counter[str]()
-    for answer in answers:
-        member = members.get(answer.who[0])
-        site = _SHARED_SITE if member is None or member.shared_data else member.name
-        sites.append(site)
-        sizes[site] = max(sizes[site], member.dataset_size if member else 0)
+    names = [answer.who[0] for answer in answers]
+    present = [member for member in members.values() if member.state == "live" or member.name in names]
+    site_of = _sites(present)
+    sites = [site_of.get(name, SHARED_SITE) for name in names]
+    sizes, tokens = dict.fromkeys([*sites, *site_of.values()], 0), Counter[str]()
+    for member in present:
+        sizes[site_of[member.name]] = max(sizes[site_of[member.name]], member.dataset_size)
+    for site, answer in zip(sites, answers, strict=True):
         tokens[site] += answer.tokens
-    default_size = fmean([size for size in sizes.values() if size] or [1])
-    return [(sizes[site] or default_size) * a.tokens / tokens[site] for site, a in zip(sites, answers, strict=True)]
+    default = fmean([size for size in sizes.values() if size] or [1])
+    total = math.fsum(size or default for size in sizes.values())
+    return [(sizes[site] or default) / total * a.tokens / tokens[site] for site, a in zip(sites, answers, strict=True)]
+
+
+def _sites(members: Sequence[Member]) -> dict[str, str]:
+    """Return each learner's site. If one on shared data has no hash, it may have any of the hashed datasets."""
+    sites = {member.name: member.site for member in members}
+    if SHARED_SITE not in sites.values():
+        return sites
+    return {name: site if site.startswith(PRIVATE_SITE) else SHARED_SITE for name, site in sites.items()}
 
 
 class Weigher:
@@ -95,31 +112,39 @@ class Weigher:
             answers: The round's deltas, all of one fragment and with at least one step and one token.
             members: Every learner that has joined the run, by name.
         """
-        names, clips = [answer.who[0] for answer in answers], [1.0] * len(answers)
+        names, clips, scale = [answer.who[0] for answer in answers], [1.0] * len(answers), 1.0
         is_averaged = self._plan.fragments[answers[0].fragment].is_averaged
-        weights = data_weights(answers, members)
         if self._settings.weighting == "paper":
             weights = [paper_weight(answer.tokens, answer.steps) for answer in answers]
         elif is_averaged:
             # Buffers are values, which cannot be shortened. Those of a clipped learner describe a model that the run
             # has rejected: its variances can be thousands of times too high. So they are left out, if there are others.
+            weights = data_weights(answers, members)
             sound = [0.0 if name in self._clipped else weight for name, weight in zip(names, weights, strict=True)]
             weights = sound if any(sound) else weights
         else:
-            present = {name for name, member in members.items() if member.state != "left"}.union(names)
-            clips = self._clips(answers, has_peers=len(present) > 1)
+            heard_since = max((member.heard_at for member in members.values()), default=0.0) - PEER_SECONDS
+            peers = [member for member in members.values() if member.state != "left" and member.heard_at >= heard_since]
+            present = {member.name for member in peers}.union(names)
+            has_sites = len(set(_sites(peers).values())) > 1
+            clips = self._clips(answers, has_peers=len(present) > 1, has_sites=has_sites)
             self._clipped = (self._clipped & present).difference(names)
             self._clipped.update(name for name, clip in zip(names, clips, strict=True) if clip < 1)
+            weights = data_weights(answers, members)
+            # A site that has missed the round counts as a zero delta, so that a small site cannot take over the model.
+            has_all_sites = math.isclose(math.fsum(weights), 1)
+            scale = 1.0 if has_all_sites else math.fsum(weights)
             # RDA normalizes each delta, so shortening one would leave its pull on the direction unchanged.
             weights = [weight * clip for weight, clip in zip(weights, clips, strict=True)]
-        total, steps = math.fsum(weights), [answer.steps for answer in answers]
-        scale = step_scale(steps, weights) if self._settings.max_lead and not is_averaged else 1.0
+        if self._settings.max_lead and not is_averaged:
+            scale *= step_scale([answer.steps for answer in answers], weights)
+        total = math.fsum(weights)
         return Weighting(tuple(weight / total for weight in weights), tuple(clips), scale)
 
-    def _clips(self, answers: Sequence[Contribution], *, has_peers: bool) -> list[float]:
+    def _clips(self, answers: Sequence[Contribution], *, has_peers: bool, has_sites: bool) -> list[float]:
         """Return the factor for each delta, and update the fragment's usual size. A lone learner is not clipped.
 
-        A delta is clipped only if it is too large by all three of these measures:
+        A delta is clipped only if it is too large by every one of these references that exists:
 
         * The round's median. This lets all learners speed up together, as in a warm-up.
         * The fragment's last round. This decides if a delta has no peer, or only tiny ones.
@@ -127,41 +152,66 @@ class Weigher:
         """
         fragment = self._plan.fragments[answers[0].fragment]
         usual = self._usual[fragment.index]
-        sizes = [Size(a.norm / math.sqrt(fragment.parameters), a.steps) for a in answers]
+        sizes = [Size(answer.norm / math.sqrt(fragment.parameters), answer.steps) for answer in answers]
         history = [size for size in (usual, self._typical()) if size is not None]
-
-        # A median by count, not by weight: a learner with most of the tokens must not be its own reference.
-        moving = sorted((size for size in sizes if size.rms > 0), key=lambda size: size.speed)
+        moving = [size for size in sizes if size.speed > NEGLIGIBLE_SPEED]
         if not moving:
             return [1.0] * len(answers)
+
+        # Medians are by count, not by weight: a learner with most of the tokens must not be its own reference.
         if usual is None:
             # Of two unlike deltas, either may be the wrong one. Without a history, trust the larger one.
-            median = moving[len(moving) // 2]
+            voters, median = moving, _median(moving, median_high)
             references = [median, *history]
         else:
-            voters = [size for size in moving if not _is_tiny(size, history)] or moving
-            median = voters[(len(voters) - 1) // 2]
+            voters = [size for size in moving if not _is_below(size, TINY_RATIO, history)] or moving
+            median = _median(voters, median_low)
             references = [median, *history] if len(voters) > 1 else history
 
         def clip(size: Size) -> float:
             limit = CLIP_RATIO * max(reference.range_after(size.steps)[1] for reference in references)
             return limit / size.rms if has_peers and size.rms > limit else 1.0
 
-        # If the median itself is clipped, the usual size still doubles. A lasting change is thus accepted in time.
-        self._usual[fragment.index] = median._replace(rms=median.rms * clip(median))
+        def accepted(size: Size) -> Size:
+            # If the median itself is clipped, the usual size still doubles, so a lasting change is accepted in time.
+            return size._replace(rms=max(size.rms * clip(size), NEGLIGIBLE_SPEED))
+
+        upper = _median(voters, median_high)
+        tiny = [size for size in moving if size not in voters and not _is_below(size, NEGLIGIBLE_RATIO, history)]
+        if usual is None:
+            usual = median
+        elif has_sites:
+            # Sites with easy data converge, and their deltas shrink. That says nothing about the other sites.
+            usual = max(usual, accepted(median), key=lambda size: size.speed)
+        elif len(tiny) > len(voters):
+            usual = usual._replace(rms=usual.rms * FADE)
+        elif clip(upper) == 1:
+            # The history breaks a tie: one of two learners cannot pull the usual size away from the other.
+            usual = _median([median, usual, upper], median_low)
+        else:
+            usual = accepted(median)
+        self._usual[fragment.index] = usual
         return [clip(size) for size in sizes]
 
     def _typical(self) -> Size | None:
-        """Return the median of the trained fragments' usual sizes."""
-        known = [(size.speed, size) for size in self._usual if size is not None]
-        return median_low(known)[1] if known else None
+        """Return the median of the fragments' usual sizes."""
+        known = [size for size in self._usual if size is not None]
+        return _median(known, median_low) if known else None
 
-    def to_json(self) -> list[Any]:
-        return list(self._usual)
+    def to_json(self) -> dict[str, Any]:
+        return {"usual": list(self._usual), "clipped": sorted(self._clipped)}
 
-    def load_json(self, rows: Sequence[Any]) -> None:
-        self._usual = [row and Size(*row) for row in rows] or self._usual
+    def load_json(self, rows: Mapping[str, Any]) -> None:
+        """Continue from `to_json`. A rescued run has no history, and passes an empty mapping."""
+        if rows:
+            self._usual = [None if row is None else Size(*row) for row in rows["usual"]]
+            self._clipped = set(rows["clipped"])
 
 
-def _is_tiny(size: Size, history: Sequence[Size]) -> bool:
-    return size.rms < TINY_RATIO * min(reference.range_after(size.steps)[0] for reference in history)
+def _median(sizes: Sequence[Size], pick: Callable[[list[tuple[float, Size]]], tuple[float, Size]]) -> Size:
+    return pick([(size.speed, size) for size in sizes])[1]
+
+
+def _is_below(size: Size, ratio: float, history: Sequence[Size]) -> bool:
+    """Whether a delta is below `ratio` times the least size that the history could explain."""
+    return size.rms < ratio * min(reference.range_after(size.steps)[0] for reference in history)

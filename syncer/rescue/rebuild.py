@@ -27,7 +27,7 @@ from ..model.global_model import GlobalModel
 from ..protocol.admission import COPIES
 from ..protocol.coordinator import Coordinator
 from ..protocol.fragment_store import FragmentStore
-from ..protocol.start_gate import length_of
+from ..protocol.start_gate import run_length
 from ..protocol.write_ahead import WriteAhead
 from ..storage import lease, run_setup
 from ..storage.backend import PROBE, Storage, open_storage, reported
@@ -213,7 +213,8 @@ def bookkeeping(decision: Decision, alive: Mapping[str, Alive], epoch: int) -> d
         for p, (merged, mark) in enumerate(witness.inventory.merged):
             rounds.ledger.merge(who, p, mark - merged, mark)
     if starters:
-        rounds.set_length(settings.steps, starters, length_of(first.hello).passes_per_step(starters))
+        length = run_length([first.hello, *(witness.hello for witness in witnesses)])
+        rounds.set_length(settings.steps, starters, length.passes_per_step(starters))
     if H := decision.chosen_sync_every:
         rounds.set_interval(H, f"--sync-every auto chose {H} before the run was rescued")
     elif not starters:  # the slot is the clock of a timed run, and restarts may have skipped some

@@ -83,12 +83,12 @@ class Join(RoundEvent):
     at: float
     learner: str
     incarnation: int
-    shared_data: bool = True
+    site: str = ""
     dataset_size: int = 0
 
     def apply(self, rounds: Rounds) -> Member:
         member = rounds.join(self.learner, self.incarnation, self.at)
-        member.shared_data, member.dataset_size = self.shared_data, self.dataset_size
+        member.site, member.dataset_size = self.site, self.dataset_size
         return member
 
 

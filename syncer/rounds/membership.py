@@ -103,6 +103,8 @@ STEP_SECONDS_FLOOR, UNCONFIRMED_STEP_SECONDS, MAX_RTT_SECONDS = 1e-6, 1e-3, 30.0
 """Bounds on plausible reported values."""
 REMEMBERED = 256
 """Maximum number of names that left or were lost and are still listed; the oldest are forgotten first."""
+SHARED_SITE, PRIVATE_SITE = "", "private/"
+"""A learner's site is the shared one, this prefix followed by its name, or the hash of its dataset."""
 
 
 RESET_AFTER = 3
@@ -125,7 +127,8 @@ class Member:
     host: str = ""
     device: str = ""
     pid: int = 0
-    shared_data: bool = True
+    site: str = SHARED_SITE
+    """Identifies its dataset. Learners of the same site draw from the same data."""
     dataset_size: int = 0
     """As passed to join(); 0 if unknown."""
     alive: Alive | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import sys
 from pathlib import Path
@@ -54,3 +55,43 @@ def test_diloco_stop_finishes_a_run_with_keys(tmp_path: Path) -> None:
             assert stop.wait(START_SECONDS) == 0, stop.output
         assert [row[:2] for row in results(tmp_path, up)] == [("learner-1", "True"), ("learner-2", "False")], up.output
     assert re.search(r"finished at step \d+ of 1000000;", stop.output)
+
+
+SITES = """
+import os, time, torch
+from torch.utils.data import DataLoader
+from decoupled_diloco.adapters import huggingface, lightning
+import lightning as L, transformers
+
+class Model(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 1)
+    def forward(self, x):
+        time.sleep(0.05)
+        return {"loss": self.layer(x).square().mean()}
+    def training_step(self, batch, _):
+        return self(**batch)
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), 1e-3)
+
+if os.environ["DILOCO_COPY"] == "1":
+    callback, rows = lightning.DilocoCallback(shared_data=False), [{"x": x} for x in torch.randn(80, 4)]
+    trainer = L.Trainer(max_epochs=2, callbacks=[callback], logger=False, enable_checkpointing=False, accelerator="cpu")
+    trainer.fit(Model(), DataLoader(rows, batch_size=40, shuffle=True))
+else:
+    callback, rows = huggingface.DilocoCallback(shared_data=False), [{"x": x} for x in torch.randn(320, 4)]
+    args = transformers.TrainingArguments(
+        "out", num_train_epochs=2, learning_rate=1e-3, lr_scheduler_type="constant", save_strategy="no", use_cpu=True
+    )
+    transformers.Trainer(Model(), args, train_dataset=rows, callbacks=[callback]).train()
+"""
+
+
+def test_both_callbacks_supply_the_size_of_their_private_data(tmp_path: Path) -> None:
+    (tmp_path / "sites.py").write_text(SITES)
+    with start(tmp_path, "--quorum", "2", "--", sys.executable, "sites.py") as up:
+        assert up.wait(3 * START_SECONDS) == 0, up.output
+    summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
+    assert summary["steps"] == 2 * 320 // 8
+    assert [row["weight_share"] for row in summary["learners"]] == pytest.approx([0.2, 0.8], abs=0.1)

@@ -62,13 +62,17 @@ def test_a_mistyped_rate_is_clipped_and_named_in_redis_the_status_and_the_learne
             assert 0 < float(learners.models["a"][0].detach().max()) < 1.5 * sound.local_steps
 
 
-def test_private_sites_are_weighted_by_their_datasets_and_not_by_their_batches(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_declared", [True, False], ids=["shared_data=False", "different hashes"])
+def test_sites_are_weighted_by_their_datasets_and_not_by_their_batches(tmp_path: Path, is_declared: bool) -> None:
     with (
         EmbeddedRedis(tmp_path) as redis,
         syncer_run(tmp_path, redis.url, steps=10**6, sync_every=4, quorum=2, max_lead=0.0) as run,
         ExitStack() as stack,
     ):
-        sizes = {name: {"shared_data": False, "dataset_size": size} for name, size in (("large", 900), ("small", 100))}
+        sizes = {
+            name: {"dataset_size": size} | ({"shared_data": False} if is_declared else {"data_hash": name})
+            for name, size in (("large", 900), ("small", 100))
+        }
         learners = Learners(stack, run.address, {"large": 1, "small": 1}, **sizes)
 
         def shares() -> dict[str, float] | None:

@@ -27,6 +27,11 @@ def test_the_output_layer_is_found_by_its_position_its_name_or_its_width() -> No
     assert named(nn.ModuleDict({name: nn.Linear(*widths) for name, widths in layers.items()})) == {"body"}
 
 
+def test_every_tower_of_a_model_with_several_outputs_ends_in_an_output_layer() -> None:
+    towers = nn.ModuleList(nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 20)) for _ in range(2))
+    assert named(towers) == {"0.0", "1.0"}
+
+
 def test_an_output_layer_that_is_tied_to_an_embedding_is_averaged() -> None:
     model = nn.Sequential(nn.Linear(32, 32), nn.Embedding(32, 32), nn.Linear(32, 32), nn.Linear(32, 32))
     model[0].weight = model[1].weight

@@ -139,11 +139,11 @@ def test_the_first_steps_of_newcomers_are_waited_for_before_that_is_reported() -
 def test_one_of_three_whose_answers_are_rejected_at_a_quorum_of_three_is_named_with_the_reason() -> None:
     scenario = StallScenario("abc", quorum=3)
     assert [scenario.answer(name) for name in "ab"] == ["", ""]
-    scenario.reject("c", "delta", "norm: 1e+04, over 100 times", times=7)
+    scenario.reject("c", "delta", "scale: not finite", times=7)
     fragment = next(iter(scenario.rounds.calls))
     assert scenario.text() == (
         f"fragment {fragment} has 2 of the 3 answers that --quorum requires, at attempt 1; those of c are "
-        "rejected, norm: 1e+04, over 100 times"
+        "rejected, scale: not finite"
     )
 
 

@@ -15,7 +15,7 @@ from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
 from decoupled_diloco.syncer.protocol.outliers import OutlierMonitor
 from decoupled_diloco.syncer.protocol.weighting import Weigher, Weighting
-from decoupled_diloco.syncer.rounds.membership import Member
+from decoupled_diloco.syncer.rounds.membership import PRIVATE_SITE, SHARED_SITE, Member
 from decoupled_diloco.syncer.rounds.types import Contribution
 
 TRAINED, BUFFERS = 4, 4
@@ -66,7 +66,10 @@ class Run:
 
     def with_sizes(self, *sizes: int, shared: str = "") -> Run:
         for member, size in zip(self.members.values(), sizes, strict=True):
-            member.shared_data, member.dataset_size = member.name in shared, size
+            member.site, member.dataset_size = (
+                SHARED_SITE if member.name in shared else PRIVATE_SITE + member.name,
+                size,
+            )
         return self
 
     def _judge(self) -> None:
@@ -97,6 +100,23 @@ def test_sites_are_weighted_by_their_data_and_their_learners_by_tokens(
     assert weighting.shares == pytest.approx(shares)
 
 
+def test_hashes_separate_sites_only_if_every_learner_on_shared_data_has_one() -> None:
+    run = Run(3).with_sizes(3000, 1000, 1000)
+    for member, site in zip(run.members.values(), ("hash/1", "hash/2", "hash/2"), strict=True):
+        member.site = site
+    assert run.round(1, 1, 1).shares == pytest.approx((3 / 4, 1 / 8, 1 / 8))
+    run.members["c"].site, run.members["c"].dataset_size = SHARED_SITE, 10
+    assert run.round(1, 1, 1).shares == pytest.approx([1 / 3] * 3)
+
+
+def test_a_small_site_takes_a_small_step_if_a_large_live_one_misses_the_round() -> None:
+    run = Run(2).with_sizes(900, 100)
+    assert run.round(None, 1).scale == pytest.approx(0.1)
+    run.members["a"].state = "lost"
+    assert run.round(None, 1).scale == 1
+    assert Run(3).with_sizes(900, 100, 7, shared="abc").round(None, 1, 1, tokens=(1, 3, 7)).scale == 1
+
+
 # --- clipping ---------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("factor", [10, 100, 1e30])
 @pytest.mark.parametrize("tokens", [(1, 1, 1), (1, 1, 10)])
@@ -122,7 +142,7 @@ def test_a_learner_that_grows_slowly_is_clipped_too() -> None:
     assert [run.cycles(1, 1, 1.1**n) for n in range(50)][-1].clips == pytest.approx((1, 2 / 1.1**49))
 
 
-@pytest.mark.parametrize("norms", [(1, 0), (1, 0, 0), (1, 1e-9), (1, 1, 1e-9, 1e-9), (0, 0)])
+@pytest.mark.parametrize("norms", [(1, 0), (1, 0, 0), (1, 1e-3), (1, 1, 1e-3, 1e-3), (1, 1e-9, 1e-9), (0, 0)])
 def test_zero_and_tiny_deltas_do_not_shrink_the_others(norms: tuple[float, ...]) -> None:
     run = Run(len(norms))
     assert {run.cycles(1, *norms).clips for _ in range(10)} == {(1,) * len(norms)}
@@ -132,6 +152,51 @@ def test_a_majority_that_joins_with_tiny_deltas_does_not_shrink_the_first_learne
     run = Run(3)
     run.cycles(1, 1, None, None)
     assert run.cycles(20, 1, 1e-3, 1e-3).clips == (1, 1, 1)
+
+
+def test_a_majority_that_warms_up_does_not_shrink_the_first_learner() -> None:
+    run = Run(3)
+    run.cycles(1, 1, None, None)
+    assert {run.cycles(1, 1, ramp, ramp).clips for ramp in (0.02, 0.3, 0.6, 1)} == {(1, 1, 1)}
+
+
+@pytest.mark.parametrize("factor", [10, 100])
+@pytest.mark.parametrize("first", [1, None])
+def test_a_sound_majority_prevails_over_a_wrong_rate_that_joined_first(first: float | None, factor: float) -> None:
+    run = Run(3)
+    run.cycles(2, first, None, factor)
+    assert run.cycles(15, 1, 1, factor).clips == pytest.approx((1, 1, 2 / factor))
+    assert run.named == ["c"]
+
+
+def test_one_of_two_learners_that_fades_does_not_shrink_the_other() -> None:
+    run = Run(2)
+    assert {run.cycles(1, 1, 0.8**n).clips for n in range(40)} == {(1, 1)}
+
+
+def test_one_of_two_learners_stays_clipped_while_both_rates_decay() -> None:
+    run = Run(2)
+    run.cycles(1, 1, 1)
+    assert [run.cycles(1, 0.8**n, 10 * 0.8**n) for n in range(40)][-1].clips[1] < 0.3
+
+
+def test_sites_that_converge_do_not_shrink_the_others_but_a_wrong_rate_is_still_clipped() -> None:
+    run = Run(4).with_sizes(20_000, 64, 64, 64)
+    for n in range(40):
+        assert run.cycles(1, 1, 0.8**n, 0.8**n, 100).clips == pytest.approx((1, 1, 1, 0.02))
+
+
+def test_a_learner_whose_peer_was_lost_long_ago_is_alone() -> None:
+    run = Run(2)
+    run.cycles(1, 1, 1)
+    run.members["b"].state, run.members["a"].heard_at = "lost", 1000.0
+    assert run.round(100, None).clips == (1,)
+
+
+def test_false_step_counts_cannot_drive_the_limit_to_zero() -> None:
+    run = Run(2)
+    for n in range(400):
+        assert run.cycles(1, 1e9, None, steps=((2**53, 1)[n % 2], 1)).shares == (1,)
 
 
 def test_one_site_may_be_the_only_one_that_moves_an_expert() -> None:
