@@ -72,8 +72,8 @@ def main_input(batch: Any) -> Tensor | None:
 def count_rows(loaders: Iterable[Any]) -> int | None:
     """Return the total length of the loaders' datasets, or None if any length is unknown."""
     try:
-        return sum(len(getattr(loader, "dataset", None)) for loader in loaders) or None  # type: ignore[arg-type]
-    except (TypeError, NotImplementedError):  # a stream, or a loader without a dataset
+        return sum(len(loader.dataset) for loader in loaders) or None
+    except (AttributeError, TypeError, NotImplementedError):  # a stream, or a loader without a dataset
         return None
 
 

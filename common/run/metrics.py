@@ -185,7 +185,7 @@ class LearnerFigures(_Figures):
     weight_share: float | None = None
     """Its share of the weight in the merges of about the last two cycles, after clipping."""
     outlier_reason: str | None = None
-    """Finding and remedy, if its deltas are clipped repeatedly or its loss is far above its peers'; otherwise empty."""
+    """Finding and remedy, if it is clipped repeatedly, has a far higher loss than its peers, or has diverged."""
     rtt_ms: float | None = None
     """Round-trip time to the syncer, through the broker."""
     uplink_mbit: float | None = None

@@ -78,7 +78,7 @@ def _flatten(strip: Tensor, gain: float) -> None:
     rows = (strip / largest).float()  # so that the squares neither overflow nor underflow
     try:
         squares, vectors = torch.linalg.eigh(rows @ rows.T)
-    except torch.linalg.LinAlgError:
+    except torch.linalg.LinAlgError:  # type: ignore[attr-defined]
         return  # LAPACK may not converge if many eigenvalues are equal. RDA's result is still valid.
     mean_square = squares.mean()
     stretch = gain * (mean_square / (squares.clamp_min(0) + RIDGE * mean_square)).sqrt()

@@ -370,6 +370,8 @@ class SyncerCore:
         self._attribute_lost_tokens(coordinator, now)  # it may rejoin before the next heartbeat
         self.wal.is_requested = True  # nobody would repeat these counters to the next syncer
         self.actions.event("left", learner=goodbye.name, reason=goodbye.reason, tokens=goodbye.tokens)
+        if goodbye.reason == "diverged":
+            self.outliers.record_divergence(goodbye.name)
         if goodbye.reason == "finished" and not confirms:
             self.actions.warn("model_hash_differs", learner=goodbye.name, theirs=goodbye.model_hash[:16])
         self.actions.append(PublishStatus())

@@ -43,7 +43,8 @@ class _Record:
         if len(self.clips) == self.clips.maxlen and (clip := median_low(self.clips)) < HEAVY_CLIP:
             return (
                 f"the deltas of {name} are {CLIP_RATIO / clip:,.0f} times as large as its peers', so they are clipped "
-                "and count for less; check that it has the same learning rate and optimizer as the others"
+                "and count for less; check that it has the same learning rate and optimizer as the others, and similar "
+                "data"
             )
         if sum(self.was_high) == LOSS_REPORTS:
             return (
@@ -97,6 +98,11 @@ class OutlierMonitor:
                     yield member, warning
             elif was_named and record.is_sound:
                 del self.warnings[member.name]
+
+    def record_divergence(self, name: str) -> None:
+        """Name a learner that has left because its loss was not finite. It may have sent no delta to judge it by."""
+        self._records.pop(name, None)
+        self.warnings[name] = f"{name} has diverged and left the run; check its learning rate and its data"
 
     def metrics(self, name: str) -> dict[str, Any]:
         """Return a learner's `weight_share` and `outlier_reason`."""

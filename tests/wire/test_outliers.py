@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -83,6 +84,21 @@ def test_sites_are_weighted_by_their_datasets_and_not_by_their_batches(tmp_path:
 
         found = wait_for(shares, "merges", pause_seconds=0.02)
         assert found == pytest.approx({"large": 0.9, "small": 0.1}, abs=0.05)
+
+
+def test_a_learner_that_diverges_stays_named_after_it_has_left(tmp_path: Path) -> None:
+    with syncer_run(tmp_path, steps=10**6) as run:
+        model = nn.ParameterList(torch.zeros(128) for _ in "abc")
+
+        def train() -> None:
+            with decoupled_diloco.join(run.address, model, None, name="me") as session:
+                wait_for(lambda: not session.step(tokens=1, loss=float("nan")), "it diverges")
+
+        with pytest.raises(decoupled_diloco.Diverged):
+            train()
+        wait_for(lambda: run.coordinator.members.by_name["me"].state == "left", "it leaves")
+    (row,) = json.loads(next(tmp_path.rglob("summary.json")).read_text())["learners"]
+    assert "diverged" in row["outlier_reason"]
 
 
 @pytest.mark.parametrize("size", [0, -1, float("nan"), float("inf"), 2**60, "800", [800]])
