@@ -259,7 +259,7 @@ class RunSettings(Settings):
     flatten_gain: float = setting(2.2, at_least=0, at_most=10)
     """When several deltas are merged, the singular values of each hidden weight matrix's update are raised to this
     multiple of their RMS, and LoRA updates are lengthened. The value is for four learners; it is scaled by 0.76 for
-    two, and by 1.32 for eight or more. 0 = no flattening."""
+    two, and by 1.32 for eight or more, and it falls if deltas cover over 96 steps. 0 = no flattening."""
     outer_optimizer: str = "nesterov"
     """Outer optimizer: nesterov, or one that was added to syncer/model/outer_optimizer.py."""
     outer_lr: float = setting(1.0, above=0, at_most=100)

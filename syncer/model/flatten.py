@@ -30,18 +30,23 @@ LORA_EXPONENT = 0.43
 """Each LoRA factor is lengthened by the gain to this power (1.4 for 2.2), because the adapter is a product of two."""
 REFERENCE_LEARNERS, MAX_LEARNERS, GAIN_EXPONENT = 4, 8, 0.4
 """The best gains were about 1.7, 2.2 and 3 with two, four and eight learners. More learners have not been tried."""
+LONG_DELTA_STEPS = 96
+"""The gain of longer deltas falls with the square root of their steps, because the learners converge in more and more
+directions on their own. At 384 steps, the full gain raised the loss by 1%."""
 
 
-def gain_for(weights: Sequence[float], reference_gain: float) -> float:
+def gain_for(weights: Sequence[float], steps: float, reference_gain: float) -> float:
     """Return the gain of a merge. An average of more deltas is less noisy, so it can be extended further.
 
     Args:
         weights: The deltas' non-negative weights. Unequal deltas count as (sum w)^2 / sum w^2 equal ones.
-        reference_gain: The gain for four deltas of equal weight.
+        steps: The inner steps that a typical delta covers.
+        reference_gain: The gain for four short deltas of equal weight.
     """
     total = math.fsum(weights)
     learners = 1 / math.fsum((weight / total) ** 2 for weight in weights)
-    return reference_gain * math.pow(min(learners, MAX_LEARNERS) / REFERENCE_LEARNERS, GAIN_EXPONENT)
+    gain = reference_gain * math.pow(min(learners, MAX_LEARNERS) / REFERENCE_LEARNERS, GAIN_EXPONENT)
+    return gain * math.sqrt(LONG_DELTA_STEPS / max(steps, LONG_DELTA_STEPS))
 
 
 def flatten_update(fragment: Fragment, delta: Tensor, gain: float, pool: Executor | None = None) -> None:

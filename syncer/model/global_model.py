@@ -196,6 +196,7 @@ class GlobalModel:
         pool: Executor | None = None,
         *,
         clips: Sequence[float] = (),
+        steps: float = 1.0,
     ) -> MergeResult:
         """Aggregate outer gradients, take the outer step and encode it (arXiv 2604.21428, algorithm 2).
 
@@ -209,6 +210,7 @@ class GlobalModel:
             scale: Factor for the merged outer gradient. It does not apply to averaged buffers.
             pool: Threads that may share the work.
             clips: One factor per delta by which it is shortened first. Empty if none is.
+            steps: The inner steps that a typical delta covers, which limits the gain of flattening.
 
         Raises:
             MergeFailed: The result is not finite in f32 or in the parameters' dtypes.
@@ -220,7 +222,7 @@ class GlobalModel:
         try:
             delta, delta_norm = merge_deltas(part, deltas, weights, scale, pool, clips=clips)
             if self.settings.flatten_gain and len(deltas) > 1:
-                flatten_update(part, delta, gain_for(weights, self.settings.flatten_gain), pool)
+                flatten_update(part, delta, gain_for(weights, steps, self.settings.flatten_gain), pool)
             step = optimizer.encoded_step(
                 part, old, self.residual[fragment], delta, self.optimizer_state[fragment], codec=codec, pool=pool
             )

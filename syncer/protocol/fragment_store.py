@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Collection
 from concurrent.futures import Executor
 from functools import cached_property
+from statistics import fmean
 
 from ...common.errors import Malformed
 from ...common.net.frames import split
@@ -69,9 +70,16 @@ class FragmentStore:
 
         """
         deltas = [a.outer_gradient for a in closed.answers]
+        steps = fmean([a.steps for a in closed.answers], weighting.shares)
         with spill.merging():
             return self.model.merge(
-                closed.call.fragment, deltas, weighting.shares, weighting.scale, pool, clips=weighting.clips
+                closed.call.fragment,
+                deltas,
+                weighting.shares,
+                weighting.scale,
+                pool,
+                clips=weighting.clips,
+                steps=steps,
             )
 
     def update_of(self, closed: ClosedRound, result: MergeResult, t: int) -> Update:

@@ -81,10 +81,11 @@ def test_an_update_of_rank_one_is_kept(update: Tensor) -> None:
     assert distance(flattened(update), update) < 1e-3
 
 
-def test_the_gain_grows_with_the_effective_number_of_learners() -> None:
-    gains = [gain_for([3.0] * count, 2.2) for count in (2, 4, 8, 1000)]
+def test_the_gain_grows_with_the_effective_number_of_learners_and_falls_for_long_deltas() -> None:
+    gains = [gain_for([3.0] * count, 24, 2.2) for count in (2, 4, 8, 1000)]
     assert gains == pytest.approx([1.67, 2.2, 2.9, 2.9], abs=0.01)
-    assert gain_for([1, 1, 1e-9, 1e-9], 2.2) == pytest.approx(gains[0])
+    assert gain_for([1, 1, 1e-9, 1e-9], 24, 2.2) == pytest.approx(gains[0])
+    assert [gain_for([1] * 4, steps, 2.2) for steps in (1, 96, 384)] == pytest.approx([2.2, 2.2, 1.1])
 
 
 def step_of(deltas: list[Tensor], clips: tuple[float, ...] = (), **changes: Any) -> Tensor:
