@@ -40,8 +40,8 @@ MAX_TENSORS = 100_000
 """Maximum number of tensors in a model."""
 BEAT_SECONDS = 1.0
 """Interval between the syncer's heartbeats."""
-MOMENTUM_ROUNDS = 500
-"""Rounds per fragment in the longest runs that compared outer momentum with no momentum. Momentum did not improve the
+MOMENTUM_ROUNDS = 200
+"""Rounds per fragment in the longest runs that compared outer momentum with no momentum. Momentum hardly changed the
 final loss in those runs; longer runs were not measured (docs/results.md)."""
 MAX_LAG = 2
 """Maximum number of versions by which a delta's anchor may lag. A stale delta does little harm, while discarding it
@@ -265,8 +265,8 @@ class RunSettings(Settings):
     outer_lr: float = setting(1.0, above=0, at_most=100)
     """Learning rate of the outer optimizer. 1 = apply the merged update in full."""
     outer_momentum: float = setting(0.0, at_least=0, at_most=0.999)
-    """Nesterov momentum of the outer optimizer. 0 = none; no other value improved the final loss in runs of up to 500
-    rounds."""
+    """Nesterov momentum of the outer optimizer. 0 = none; other values gained at most 0.2% in runs of up to 200 rounds.
+    It lengthens the step, so lower --outer-lr with it, or pass --flatten-gain 0."""
     adopt: AdoptName = "overwrite"
     """How a learner adopts a merged fragment. overwrite: replace its parameters. rebase: replace them, but a
     contributor keeps its steps since the merged delta. hybrid: rebase if those are at most 4 steps, otherwise
@@ -302,8 +302,8 @@ class RunSettings(Settings):
         if self.outer_optimizer == "nesterov" and self.outer_momentum > 0 and rounds <= MOMENTUM_ROUNDS:
             sentence = (
                 f"--outer-momentum {self.outer_momentum} with {rounds} rounds per fragment is unlikely to help: in "
-                f"comparisons of up to {MOMENTUM_ROUNDS} rounds, momentum 0.9 did not improve the final loss, even "
-                "with a lower --inner-lr; leave it at 0, or compare both"
+                f"comparisons of up to {MOMENTUM_ROUNDS} rounds, momentum gained at most 0.2% of the final loss, and "
+                "0.9 was worse; leave it at 0, or compare both"
             )
             return [sentence]
         return []

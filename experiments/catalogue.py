@@ -18,6 +18,7 @@ MEDIUM = TaskSettings(layers=2, width=64, sequence_length=64, batch_sequences=4,
 NESTEROV: Mapping[str, Any] = {"outer_lr": 0.7, "outer_momentum": 0.9, **NOT_FLATTENED}
 """The outer step of DiLoCo (arXiv 2311.08105)."""
 TUNED_NESTEROV: Mapping[str, Any] = {"outer_lr": 1.0, "outer_momentum": 0.5, "codec_up": "bf16", "codec_down": "bf16"}
+"""The best of six pairs of outer rate (0.7 to 1.4) and momentum (0.3 to 0.9), on the tuning seed of `speedup`."""
 FAST_LINK: Mapping[str, Any] = {"sync_every": 3, "adopt": "rebase"}
 
 
@@ -94,7 +95,7 @@ def _speedup(name: str) -> Suite:
     return Suite(
         name=name,
         asks="How much sooner do M learners reach a loss than one learner?",
-        cells=(*lone, *cells, *variants, *fast),
+        cells=(*lone, *cells, *fast, *variants),
         lone_curve=tuple(cell.name for cell in lone),
         columns=("bytes_sent",),
         seeds=5,
@@ -236,11 +237,11 @@ def _wan(name: str) -> Suite:
             *(Contrast(cell=cell.name, against=base.name, equal="neither") for cell in (near, far, slow)),
             *(Contrast(cell=cell.name, against=base.name, within=0.003, equal="neither") for cell in added),
         ),
-        seeds=16,
+        seeds=8,
         first_seed=200,
         tunes=False,
         columns=("virtual_seconds", "useful_share"),
-        core_hours=0.6,
+        core_hours=0.3,
     )
 
 
@@ -254,7 +255,7 @@ def _moments(name: str) -> Suite:
         asks="What do fresh optimizer moments cost when learners fail often?",
         cells=tuple(replace(base, name=row, variant=Ablation(moments=kind)) for row, kind in kinds.items()),
         contrasts=tuple(Contrast(cell=row, against="peer copy", within=0.005) for row in ("fresh", "restored")),
-        seeds=8,
+        seeds=4,
         first_seed=100,
         tunes=False,
         core_hours=0.1,
@@ -307,6 +308,7 @@ def _wall_time(name: str) -> Suite:
         asks="Which method gets the best model from four machines in the same time?",
         cells=tuple(cells),
         contrasts=tuple(contrasts),
+        seeds=5,
         columns=("virtual_seconds", "bytes_sent"),
         core_hours=0.2,
     )

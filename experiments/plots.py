@@ -53,6 +53,8 @@ def _speedups(found: Sequence[Speedup]) -> Figure:
     colors: list[str | None] = []
     for method in dict.fromkeys(each.cell.rpartition(", M=")[0] for each in found):
         own = [each for each in found if each.cell.rpartition(", M=")[0] == method and math.isfinite(each.mean)]
+        if len(own) == 1 and len(counts) > 2:  # a variant with one cluster size has no curve, and is left to the table
+            continue
         x, y = [1, *(each.learners for each in own)], [1.0, *(each.mean for each in own)]
         color = _color(method)
         axes.plot(x, y, ("o-", "s--", "^-.")[colors.count(color) % 3], color=color, label=method, markersize=4)

@@ -420,4 +420,4 @@ def full_fine_tuning(name: str) -> Suite:
         name="one learner", method="lone", learners=1, steps=120, tuning_steps=40, task=task, workload=PretrainedModel
     )
     asks = "Does flattening help if all weights of distilgpt2 are fine-tuned?"
-    return _with_and_without_flattening(name, asks, alone, seeds=1, core_hours=0.25)
+    return _with_and_without_flattening(name, asks, alone, seeds=1, core_hours=0.4)

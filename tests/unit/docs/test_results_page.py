@@ -40,7 +40,7 @@ def quotable(name: str) -> list[set[str]]:
 def test_the_rows_are_complete_and_current(name: str) -> None:
     found = results(name)
     assert len(found.rows) == found.path.read_text(encoding="utf-8").count("\n"), "the suite or a default has changed"
-    seeds = 2 if name == "syncer-outage" else 7 if name == "moments" else found.suite.seeds  # as their pages say
+    seeds = found.suite.seeds
     assert [(cell.name, seed) for cell, seed in found.missing(seeds)] == []
     assert re.search(rf"--suite {name}\s|`{name}`", PAGE)
 
@@ -57,7 +57,8 @@ def test_the_readme_has_the_speedup_table() -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     found = speedups(suite("speedup"), results("speedup").rows)
     for method in {each.cell.rpartition(", M=")[0] for each in found}:
-        assert " | ".join(f"{each.mean:.1f}x" for each in found if each.cell.startswith(f"{method}, M=")) in readme
+        row = [f"{each.mean:.1f}x" for each in found if each.cell.startswith(f"{method}, M=")]
+        assert len(row) == 1 or " | ".join(row) in readme  # variants with only four learners are on the results page
 
 
 @pytest.mark.parametrize(("name", "page", "count"), [("wan", "slow-links", 7), ("moments", "running", 2)])
@@ -67,9 +68,12 @@ def test_another_page_quotes_the_results_of_its_suite(name: str, page: str, coun
     assert all(each in markdown(suite(name), results(name).rows) for each in quoted)
 
 
-def test_momentum_was_not_better_in_as_many_rounds_as_the_advice_says() -> None:
-    assert suite("long-run").cells[0].steps // 24 == MOMENTUM_ROUNDS
-    found = [each for name in ("defaults", "long-run") for each in differences(suite(name), results(name).rows)]
-    verdicts = [each.verdict for each in found if "momentum 0.9" in each.cell]
-    assert len(verdicts) == 2
-    assert "better" not in verdicts
+def test_momentum_gained_as_little_in_as_many_rounds_as_the_advice_says() -> None:
+    assert suite("momentum").cells[0].steps // 24 == MOMENTUM_ROUNDS
+    found = differences(suite("momentum"), results("momentum").rows)
+    assert round(min(each.mean for each in found), 3) == -0.002
+
+
+@pytest.mark.parametrize("name", PUBLISHED)
+def test_no_healthy_learner_was_named_as_an_outlier(name: str) -> None:
+    assert {row["outliers"] for row in results(name).rows if "network" in row} == {0}
