@@ -12,7 +12,7 @@ from decoupled_diloco.simulator.settings import FailureModel
 from decoupled_diloco.simulator.virtual_run import version_zero
 
 
-@pytest.mark.parametrize("name", sorted(SUITES.keys() - {"pretrained"}))  # that one needs transformers
+@pytest.mark.parametrize("name", sorted(SUITES.keys() - {"pretrained", "full-fine-tuning"}))  # need transformers
 def test_every_cell_of_a_suite_can_be_planned(name: str) -> None:
     made = suite(name)
     assert made.asks.endswith("?")
