@@ -80,7 +80,10 @@ def entries_of(model: nn.Module) -> list[Entry]:
     Names that refer to the same memory, through one object or through identical views, share one entry.
     """
     entries: dict[Any, Entry] = {}
-    for name, given_name, tensor, kind, merge in named_tensors(model):
+    named = list(named_tensors(model))  # first, because resharding replaces the parameters of FSDP2 modules
+    modules = dict(model.named_modules(remove_duplicate=False))
+    methods = merge_methods({name: modules[path] for path, name in own_paths(modules).items()})
+    for name, given_name, tensor, kind in named:
         key: Any = id(tensor)
         if not is_lazy(tensor) and tensor.layout is torch.strided and not tensor.is_meta:
             part = own_part(tensor)
@@ -93,7 +96,7 @@ def entries_of(model: nn.Module) -> list[Entry]:
         if all(tensor is not known for known in entry.objects):
             entry.objects.append(tensor)
         # Views of one memory can play different roles. The mean of an embedding wins, and otherwise plain RDA.
-        is_first_role = len(entry.given_names) == 1
+        merge, is_first_role = methods.get(id(tensor), "rda"), len(entry.given_names) == 1
         if is_first_role or merge == "mean":
             entry.merge = merge
         elif entry.merge not in (merge, "mean"):
@@ -110,7 +113,6 @@ class _Named(NamedTuple):
     given_name: str
     tensor: Tensor
     kind: Kind
-    merge: MergeKind = "rda"
 
 
 def named_tensors(model: nn.Module) -> Iterator[_Named]:
@@ -118,12 +120,10 @@ def named_tensors(model: nn.Module) -> Iterator[_Named]:
     modules = dict(model.named_modules(remove_duplicate=False))
     shards_again(modules.values())
     own = own_paths(modules)
-    methods = merge_methods({own[path]: module for path, module in modules.items()})
     for path, module in modules.items():
         for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
             kind: Kind = "trainable" if parameter.requires_grad else "frozen"
-            merge = methods.get(id(parameter), "rda")
-            yield _Named(_join(own[path], name), _join(path, name), parameter, kind, merge)
+            yield _Named(_join(own[path], name), _join(path, name), parameter, kind)
     for path, module in modules.items():
         for name, buffer in module._buffers.items():  # noqa: SLF001 - torch has no public way to ask what is persistent
             if buffer is not None and name not in module._non_persistent_buffers_set:  # noqa: SLF001
