@@ -12,13 +12,14 @@ PROMETHEUS := $(VENV)/.prometheus-installed
 WITH_HELM := PATH="$$PATH:$(abspath $(VENV))/helm/bin"
 CONDA_TOOL ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 INSTALL := pip install --quiet --disable-pip-version-check --constraint constraints.txt
+TRANSFORMERS ?= <6
 UPGRADE ?= --upgrade
 # Tests spend much of their time waiting, so use three workers even on two cores: one file each, slowest first.
 SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Without bytecode caches, each of the hundreds of test processes would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
+.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-transformers test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -80,6 +81,11 @@ $(EXTRAS): $(DONE)
 
 test-extras: $(EXTRAS) ## install the supported training libraries and test the adapters
 	$(BIN)/pytest -m extras tests/extras
+
+test-transformers: $(EXTRAS) ## test DilocoCallback with another release: make test-transformers TRANSFORMERS='==5.3.0'
+	rm -rf $(VENV)/other-transformers
+	$(BIN)/pip install --quiet --disable-pip-version-check --target $(VENV)/other-transformers 'transformers$(TRANSFORMERS)'
+	PYTHONPATH=$(abspath $(VENV))/other-transformers $(BIN)/pytest -m extras tests/extras/test_huggingface.py tests/extras/test_length.py
 
 test-extras-smoke: $(EXTRAS) ## like test-extras, but one smoke test per library
 	$(BIN)/pytest -m 'extras and smoke' tests/extras

@@ -1,7 +1,8 @@
 """Callback that turns a Hugging Face Trainer into a learner.
 
-The Trainer's hooks cannot see a batch or an error, or add an epoch. So the callback also wraps a few methods of its own
-Trainer instance until training ends.
+It uses the Trainer's hooks where one exists. They cannot see a batch, an error or the Trainer itself, add an epoch, or
+enclose an evaluation. So the callback finds its Trainer on the call stack, and wraps a few methods of that instance
+until training ends. Three of them are private, which is why the supported versions of transformers are bounded.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from .batches import count_rows, count_tokens, is_stream, reseed_loader, reseed_
 from .training import Training, copy_number
 
 if find_spec("transformers") is None:
-    raise MissingLibrary.of(__name__, "transformers[torch]>=5.3", extra="huggingface")
+    raise MissingLibrary.of(__name__, "transformers[torch]>=5.3,<6", extra="huggingface")
 
 import transformers
 from transformers import DefaultFlowCallback, Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
@@ -69,7 +70,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         """Micro-batches of the current step."""
         self._loss: float | None = None
         """The loss logged since the last step, if any."""
-        self._epoch_began_at = 0
+        self._epoch_began_at = self._resumed_step = 0
         if copy_number() > 1:  # train() looks for the checkpoint before it calls any hook
             vars(sys.modules[Trainer.__module__])["get_last_checkpoint"] = _last_own_checkpoint
 
@@ -82,8 +83,6 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             "_run_epoch": self._run_epochs,
             "get_batch_samples": self._fetch,
             "_maybe_log_save_evaluate": self._with_global_weights,
-            "_load_best_model": self._load_best,
-            "_load_rng_state": self._load_rng_state,
             "_finalize_training": self._finalize,
         }
         if missing := [name for name in wrappers if not hasattr(trainer, name)]:
@@ -108,7 +107,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         options["dataset_size"] = count_rows([train_dataloader])
         training = Training(trainer.model, trainer.optimizer, state.global_step, options | self._options)
         self._training = training
-        self.session, self._loss = training.session, None
+        self.session, self._loss, self._resumed_step = training.session, None, state.global_step
         training.cleanup.callback(weakref.finalize(self, self.session.close, "failed").detach)
         training.follow(trainer.lr_scheduler)
         training.report_copies(handler.callbacks)
@@ -139,6 +138,9 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_epoch_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         self._epoch_began_at = state.global_step
+
+    def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        self._reseed_if_resumed()
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         loss, self._loss = self._loss, None
@@ -198,13 +200,25 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._training.conclude(stopped_early=False)
         if self.session.preempted:  # or the Trainer would load the best checkpoint, and might delete the newest
             self._trainer.state.best_model_checkpoint = None
+        if self._trainer.args.load_best_model_at_end and (best := self._trainer.state.best_model_checkpoint):
+            self._training.leave()  # before the Trainer replaces the weights
+            self._training.warn(
+                "best_checkpoint_loaded",
+                f"load_best_model_at_end: the model holds the global weights of {best}, the best that this learner "
+                "evaluated; the run's final model and other learners' models may differ",
+            )
         return finalize(*args, **kwargs)
 
-    def _load_rng_state(self, load: Callable[[str], None], checkpoint: str) -> None:
-        load(checkpoint)
-        reseed_process(self.session.data_seed)  # or all learners that resume from it would draw the same numbers
+    def _reseed_if_resumed(self) -> None:
+        """Undo the Trainer's loading of a checkpoint's generators, or all learners would draw the same numbers.
+
+        It loads them before or after fetching the first batch, depending on where in an epoch it resumes.
+        """
+        if self._trainer.state.global_step == self._resumed_step > 0:
+            reseed_process(self.session.data_seed)
 
     def _fetch(self, get_batch_samples: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._reseed_if_resumed()
         try:
             self._batches, items = get_batch_samples(*args, **kwargs)
         except ValueError as error:  # how accelerate reports a stream that cannot be read twice
@@ -225,16 +239,6 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             log_save_evaluate(*args, **kwargs)
             self._trainer.optimizer.train()  # a schedule-free optimizer shifts the weights when its mode changes
         self._training.set_rates()
-
-    def _load_best(self, load: Callable[[], None]) -> None:
-        self._training.conclude(stopped_early=False)
-        self._training.leave()
-        load()
-        self._training.warn(
-            "best_checkpoint_loaded",
-            f"load_best_model_at_end: the model holds the global weights of {self._trainer.state.best_model_checkpoint}"
-            ", the best that this learner evaluated; the run's final model and other learners' models may differ",
-        )
 
     def _end(self, on_train_end: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._training.conclude(stopped_early=False)  # a subclass with its own loop has not called _run_epoch()

@@ -42,7 +42,8 @@ HELLO_HEADER_BYTES = 8192
 """The largest header of an observer's Hello that is parsed."""
 CONTROL_A_SECOND, CONTROL_AT_ONCE = 500, 2000
 """Sustained rate and burst of control messages per key, except the syncer's. A learner sends one per second, or a few
-dozen while it fetches. Without a limit, one key could fill the syncer's queue and displace the others.
+dozen while it fetches. Hellos have a budget of their own. Without a limit, one key could fill the syncer's queue and
+displace the others.
 """
 NAME = "[a-z0-9][a-z0-9-]{0,39}"
 PROBE = re.compile(f"{NAME}/probe/".encode())

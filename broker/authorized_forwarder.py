@@ -77,7 +77,9 @@ class AuthorizedForwarder(Forwarder):
         reason = self._access.refusal(rule, topic, header)
         if reason or rule is None or self._rate_limit is None or rule.grant.role == "syncer":
             return reason
-        return "" if self._rate_limit.take(rule.grant.public, time.monotonic()) else "rate"
+        # Replicas share a key. When hundreds of them join at once, their Hellos must not displace the heartbeats.
+        bucket = rule.grant.public + ("/hello" if topic.split(b"/")[1] == b"hello" else "")
+        return "" if self._rate_limit.take(bucket, time.monotonic()) else "rate"
 
     def _drop(self, reason: str, first: zmq.Frame) -> None:
         super()._drop(reason, first)

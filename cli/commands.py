@@ -48,6 +48,7 @@ from .simulate import compare, replay, simulate
 
 if TYPE_CHECKING:
     from ..monitor.doctor.checks import Check
+    from ..syncer.storage.catalog import KeptModel, Wanted
 
 _EVALUATOR_NICENESS = 10
 """On a busy machine a learner's thread gets about ten times as much CPU time as the evaluator."""
@@ -119,7 +120,7 @@ def up(context: click.Context, /, **_options: Any) -> int:
     """Train on this machine, with one process per component.
 
     Starts Redis, the broker, the syncer, the evaluator and the learners, and restarts any that fail. The first Ctrl-C
-    finishes the open round, saves and exits; the second kills everything. `--resume NAME` continues a stopped run.
+    merges the learners' work, saves and exits; the second kills everything. `--resume NAME` continues a stopped run.
 
     With a COMMAND, each learner runs that command on its own GPUs. The script calls join(model, optimizer) or uses
     DilocoCallback(), which find the run through the environment. {learner} in COMMAND is replaced by the learner's
@@ -142,7 +143,7 @@ def up(context: click.Context, /, **_options: Any) -> int:
 def broker(context: click.Context, /, **options: Any) -> int:
     """Run the message broker that all other processes connect to.
 
-    It forwards messages between the syncer, the learners and observers, on four consecutive TCP ports.
+    It forwards messages between the syncer, the learners and observers, on one TCP port.
 
     Example: diloco broker --host 0.0.0.0 --keys keys
     """
@@ -155,6 +156,7 @@ def broker(context: click.Context, /, **options: Any) -> int:
 
 @group.command()
 @options_of(SyncerConfig, "broker", "redis", "init", "key", "threads", "memory_gb", "tape", "stop_redis", "learners")
+@options_of(SyncerConfig, "keep_gb")
 @options_of(SyncerConfig, "measure_learners", "lease_seconds", "keep_serving", "metrics_address", "tensorboard")
 @options_of(UpConfig, "directory", "storage", "data", "preset")
 @click.option(
@@ -192,7 +194,7 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
 @group.command()
 @click.option("--run", default="", help="Name of the run. Defaults to the name in the key, the storage or the folder.")
 @options_of(SyncerConfig, "broker", "redis", "key", "threads", "memory_gb", "lease_seconds", "stop_redis")
-@options_of(SyncerConfig, "metrics_address", "tensorboard")
+@options_of(SyncerConfig, "metrics_address", "tensorboard", "keep_gb")
 @options_of(UpConfig, "directory", "storage")
 @click.option(
     "--exclude", multiple=True, metavar="NAME", help="Ignore this learner's copy of the model. Can be repeated."
@@ -390,24 +392,40 @@ def stop(run: str, broker: str | None, key: Path | None, timeout_seconds: float)
 @group.command()
 @_RUN_ARGUMENT
 @_REDIS_TO_READ
+@click.option(
+    "--storage", default="", help="List the checkpoints in this storage. Defaults to that of the run's folder."
+)
 @AS_JSON
-def status(run: str, redis: str | None, *, as_json: bool) -> None:
-    """Show the state of a run.
+def status(run: str, redis: str | None, storage: str, *, as_json: bool) -> None:
+    """Show the state of a run, and its checkpoints with their losses.
 
     RUN is a run name or folder. Defaults to the active run on this machine, or else the most recent one.
 
     Example: diloco status my-run --json
     """
+    from ..monitor import checkpoints
+    from ..monitor.console_without_markup import PlainConsole
+    from ..monitor.dashboard.view import RunView
     from ..monitor.read_status import find_source
     from ..monitor.watch import table
 
-    now = find_source(run, redis).read()
+    view = RunView(find_source(run, redis))
+    now, models = view.source.read(), []
+    try:
+        models = checkpoints.read_checkpoints(view.source.folder, storage)
+    except DilocoError as error:
+        echo(f"diloco: the checkpoints cannot be listed: {error}", err=True)
     if as_json:
-        echo(json_line(now.to_json()))
-    else:
-        from ..monitor.console_without_markup import PlainConsole
-
-        PlainConsole().print(table(now))
+        echo(json_line(now.to_json() | {"checkpoints": [checkpoints.to_json(model) for model in models]}))
+        return
+    console = PlainConsole()
+    console.print(table(now))
+    if models:
+        console.print()
+        console.print(checkpoints.checkpoint_table(models))
+    view.read()
+    if view.verdict.alert is not None:
+        console.print(f"warning: {view.verdict.alert.message}", style="yellow", soft_wrap=True)
 
 
 @group.command()
@@ -464,7 +482,9 @@ def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
 )
 @click.option("--merge", is_flag=True, help="Merge a LoRA adapter into its base model and write the full model.")
 @click.option("--model", default="", help="Hub name or folder of the original model. Defaults to the run's model.")
-def export(run: str, storage: str, to: Path | None, model: str, *, merge: bool) -> None:
+@click.option("--step", type=click.IntRange(0), help="Export the checkpoint of this step. `diloco status` lists them.")
+@click.option("--best", is_flag=True, help="Export the model with the lowest evaluation loss.")
+def export(run: str, storage: str, to: Path | None, model: str, *, merge: bool, **which: Any) -> None:
     """Export a run's global model to a file or a Hugging Face folder.
 
     RUN is a run name or folder. Defaults to the most recent run in runs/. An unfinished run exports its last published
@@ -472,41 +492,48 @@ def export(run: str, storage: str, to: Path | None, model: str, *, merge: bool) 
 
     Example: diloco export my-run --to my-model
 
+    Example: diloco export my-run --best
+
     Example: diloco export --storage s3://bucket/my-run --to model.safetensors
     """
+    from ..compose.local.final_report import find_kept
     from ..compose.local.run_storage import borrowed_folder
     from ..syncer.model import spill
 
+    if which["best"] and which["step"] is not None:
+        raise SettingError("--step and --best both choose the checkpoint; omit one of them")
+    wanted: Wanted | None = "best" if which["best"] else which["step"]
     with borrowed_folder(storage, run, to) if storage else nullcontext(find_run(run)) as folder:
         spill.configure(folder.path, stopped=lambda: True)  # a full disk is an error here, not a reason to wait
+        kept = None if wanted is None else find_kept(folder, wanted)
         if to == Path("-"):
             reject_options(("model", "merge"), _NEEDS_FOLDER)
-            _export_to_stdout(folder)
+            _export_to_stdout(folder, kept)
         else:
-            _export(folder, to, model, merge=merge)
+            _export(folder, to, model, kept, merge=merge)
 
 
-def _export_to_stdout(folder: RunFolder) -> None:
+def _export_to_stdout(folder: RunFolder, kept: KeptModel | None) -> None:
     from ..compose.local.final_report import export_model
 
     if sys.stdout.isatty():
         raise SettingError("--to - writes binary data; redirect it, as in `> model.safetensors`")
     with TemporaryDirectory(prefix=".export-", dir=folder.path) as scratch:
-        file = export_model(folder, Path(scratch) / "model.safetensors")
+        file = export_model(folder, Path(scratch) / "model.safetensors", kept)
         _note_missing_base(file)
         with file.open("rb") as source:
             shutil.copyfileobj(source, sys.stdout.buffer)
 
 
-def _export(folder: RunFolder, to: Path | None, model: str, *, merge: bool) -> None:
+def _export(folder: RunFolder, to: Path | None, model: str, kept: KeptModel | None, *, merge: bool) -> None:
     from ..compose.local.final_report import export_folder, export_model, exports_as_folder
 
     is_file = to is not None and to.suffix == ".safetensors"
     if not is_file and (merge or model or exports_as_folder(folder, to)):
-        echo(display_path(export_folder(folder, to, model, merge=merge)))
+        echo(display_path(export_folder(folder, to, model, merge=merge, kept=kept)))
         return
     reject_options(("model", "merge"), _NEEDS_FOLDER)
-    echo(display_path(file := export_model(folder, to)))
+    echo(display_path(file := export_model(folder, to, kept)))
     _note_missing_base(file)
 
 

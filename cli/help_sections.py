@@ -40,8 +40,8 @@ OPTIONS = {
         --max-lead --gamma --measure-learners""",
     "Merge, outer optimizer and adoption": """--weighting --flatten-gain --outer-lr --outer-momentum --outer-optimizer
         --adopt --mix-alpha""",
-    "Checkpoints and failures": """--dir --storage --checkpoint-every --save-state --lease-seconds --keep-serving
-        --join-timeout --orphan-timeout --notice-seconds""",
+    "Checkpoints and failures": """--dir --storage --checkpoint-every --keep-gb --save-state --lease-seconds
+        --keep-serving --join-timeout --orphan-timeout --notice-seconds""",
     "Services and resources": "--broker-port --redis --redis-port --stop-redis --threads --memory-gb",
     "Chip failures": """--chips --mtbi-years --slice-chips --downscale-seconds --upscale-seconds --restart-seconds
         --return-seconds --return-shape --return-power --speed-spread --slowdowns-a-chip-year --slowdown-seconds

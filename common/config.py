@@ -48,8 +48,8 @@ MAX_LAG = 2
 wastes work."""
 SILENT_BEATS = 3
 """A peer is considered lost after this many heartbeat intervals of silence."""
-DERIVED = ("model_commit", "model_signature")
-"""Settings without an option: they are derived from --model when a run is created."""
+DERIVED = ("model_commit", "model_signature", "start_step")
+"""Settings without an option: they are derived from --model or --init when a run is created."""
 MODEL_SETTINGS = (
     "model",
     "revision",
@@ -62,7 +62,8 @@ MODEL_SETTINGS = (
     "columns",
     "hold_out",
     "eval_sequences",
-    *DERIVED,
+    "model_commit",
+    "model_signature",
 )
 """Task settings that apply only with --model."""
 FLAGS = {
@@ -274,11 +275,16 @@ class RunSettings(Settings):
     mix_alpha: float = setting(0.5, at_least=0, at_most=1)
     """With --adopt mix: fraction of its own parameters that a learner keeps, from 0 to 1."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
-    """Global steps between the syncer's checkpoints. 0 = checkpoint only at the end."""
+    """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,
+    and adds one whenever its log grows long. 0 = only those, and the final one."""
+    start_step: int = setting(0, at_least=0, at_most=MAX_STEPS)
+    """The global step at which the run begins: 0, or the step of --init RUN@STEP."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_name("--run", self.run)
+        if self.start_step >= self.steps:
+            raise SettingError(f"the run would start at step {self.start_step} of {self.steps}; raise --steps")
         if self.fragments:
             check_schedule(self.initial_sync_every, self.fragments, self.overlap)
 
@@ -338,12 +344,26 @@ class ScriptLength(NamedTuple):
         """Describe a run of this script that has `steps` global steps and starts with `learners` learners."""
         passes, data = steps * self.passes_per_step(learners), "the" if self.shared_data else "a learner's own"
         text = f"the run has {steps} global steps and started with {learners} learner{'s' * (learners > 1)}"
-        if not passes:
-            return text
-        text = f"{text}: {passes:.3g} passes over {data} data"
-        if self.shared_data and learners > 1 and (unseen := max(0.0, 1 - passes / learners) ** learners) >= 0.01:
+        if passes:
+            text = f"{text}: {passes:.3g} passes over {data} data"
+        if (
+            passes
+            and self.shared_data
+            and learners > 1
+            and (unseen := max(0.0, 1 - passes / learners) ** learners) >= 0.01
+        ):
             text += f"; learners that shuffle independently leave about {unseen:.0%} of the rows unseen"
         return text
+
+    def trade_off(self, steps: int, learners: int) -> str:
+        """Explain the cost of dividing the epochs, if that is why the run has `steps` global steps; else ''."""
+        if not steps == self.global_steps(learners) < self.steps:
+            return ""
+        return (
+            f"{learners} learners divide the script's epochs, so the run has {steps} steps instead of {self.steps}, "
+            "with a shorter schedule. It ends sooner, but fewer steps can give a worse model than one machine's, "
+            f"especially in a short run. To keep the script's step count, start the run with --steps {self.steps}"
+        )
 
 
 def check_schedule(sync_every: int, fragments: int, overlap: int) -> None:
@@ -519,8 +539,12 @@ class SyncerConfig(Settings):
     """URL of the Redis or Valkey server to publish the run's state to, such as redis://HOST:6379/0. If omitted, nothing
     is published."""
     init: Path | None = None
-    """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. Defaults to the first
-    learner's weights."""
+    """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. RUN@STEP or RUN@best
+    continues from a checkpoint of another run (its name, folder or storage), at that step and with that run's settings
+    unless you override them. Defaults to the first learner's weights."""
+    keep_gb: float = setting(10.0, at_least=0, at_most=10**6)
+    """Storage in GB for older checkpoints, but at most a quarter of a folder's file system. The last two checkpoints
+    and the best one are always kept, and do not count."""
     data_hash: str = ""
     """SHA-256 of the run's dataset. Every learner's hash must match."""
     open_length: bool = False

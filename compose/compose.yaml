@@ -165,6 +165,8 @@ services:
       <<: [*client, *settings]
       DILOCO_MEASURE_LEARNERS:
       DILOCO_KEY: /keys/syncer/key
+      DILOCO_INIT:
+      DILOCO_KEEP_GB:
       DILOCO_STORAGE:
       AWS_ACCESS_KEY_ID:
       AWS_SECRET_ACCESS_KEY:

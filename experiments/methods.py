@@ -67,6 +67,7 @@ _HASHED_IF_SET = (
     "max_lead",
     "weighting",
     "flatten_gain",
+    "start_step",
     "machines",
     "storage_seconds",
     "kill_seconds",

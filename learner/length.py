@@ -58,19 +58,14 @@ def announce_length(learner: str, length: ScriptLength, beat: Beat) -> None:
                 "follows the run's progress is stretched"
             )
             log.info("schedule_scaled", learner=learner, sentence=sentence)
-        elif own != beat.steps:
+        elif beat.steps not in (own, length.steps):
             sentence = (
                 f"this script implies {own} global steps, but the run has {beat.steps}; the run's length applies, and "
                 "a schedule that follows the run's progress is scaled to it"
             )
             log.warning("length_differs", learner=learner, sentence=sentence)
-        elif own != length.steps:
-            sentence = (
-                f"{learners} learners share the epochs, so the script's {length.steps} steps become {own} global "
-                f"steps; a schedule that follows the run, including its warm-up, shrinks to {own / length.steps:.0%} "
-                "of its steps; to keep it, give the length in steps"
-            )
-            log.info("schedule_scaled", learner=learner, sentence=sentence)
+        elif sentence := length.trade_off(beat.steps, learners):
+            log.warning("epochs_divided", learner=learner, sentence=sentence)
     elif length.in_epochs:
         sentence = (
             f"the number of steps in an epoch is unknown, so the run ends after {beat.steps} global steps, or earlier "

@@ -6,6 +6,8 @@ fragments that the syncer has called for. It waits for the network only after it
 
 from __future__ import annotations
 
+import os
+import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -16,12 +18,12 @@ from typing import Any, Self, cast
 import torch
 from torch import Tensor, nn
 
-from ..common.config import RunSettings, TaskSettings
+from ..common.config import COPY_VARIABLE, RunSettings, TaskSettings
 from ..common.errors import DilocoError, Diverged, Orphaned, SettingError
 from ..common.log import get_logger
 from ..common.net.messages import FINGERPRINTED_BATCHES, Call
 from ..common.process import outcome
-from ..common.process.signals import on_first_sigterm
+from ..common.process.signals import is_killed_by_sigterm, on_first_sigterm
 from ..common.tensors.fragments import MergeKind, Plan
 from .arguments import resolve_target, with_leading_address
 from .checks.loaded_weights import LoadedWeights
@@ -162,7 +164,8 @@ def join(
         orphan_timeout_seconds: Seconds to train without a syncer heartbeat before step() raises Orphaned.
         leave_on_sigterm: If True, SIGTERM makes the next step() return False, so that the loop ends and close()
             uploads the unmerged work. A handler that is already installed is still called. A second SIGTERM exits
-            immediately, unless it arrives within 2 s of the first. Requires the main thread.
+            immediately, unless it arrives within 2 s of the first. Requires the main thread. If False, a script under
+            `diloco up` or `diloco learner` that has no handler uploads its work too, and step() raises SystemExit(143).
         notice_seconds: Seconds that close() may spend uploading unmerged work. With `leave_on_sigterm`, the time is
             measured from the signal.
         directory: Where step() saves the parameters before raising Orphaned. Defaults to the working directory.
@@ -242,7 +245,10 @@ def join(
         log.info("buffers_stay_local", buffers=len(live), first=live[0], sentence=_LOCAL_BUFFERS)
     if link.mailbox.beat is not None:  # in a mesh, only on rank 0
         announce_length(session.name, length, link.mailbox.beat)
-    if leave_on_sigterm:
+    # Under our own launchers, SIGTERM would kill the script and its unmerged work. It still exits, but uploads first.
+    is_launched = COPY_VARIABLE in os.environ or outcome.VARIABLE in os.environ
+    session._exits_if_preempted = is_launched and not leave_on_sigterm and is_killed_by_sigterm()  # noqa: SLF001
+    if leave_on_sigterm or session._exits_if_preempted:  # noqa: SLF001
         session._restore_sigterm = on_first_sigterm(lambda: link.mailbox.preempt(link.now()))  # noqa: SLF001
     return session
 
@@ -288,6 +294,9 @@ class Session:
         self._restored_steps, self._checkpoint_step, self._has_idle_ranks = 0, joined.t, False
         self._abandoned_because = ""
         self._reset_at: int | None = None
+        self._shown: tuple[int, tuple[int, ...]] | None = None
+        """Global step and versions of the last global_weights(), until the next step."""
+        self._exits_if_preempted = False
         adoption = AdoptionCheck(max(local_model.sources(self.plan.fragments[0]), key=Tensor.numel))
         own = () if self._mailbox.final else own_statistics(local_model)
         if own:
@@ -366,6 +375,7 @@ class Session:
         self._timer.leave(self._link.now())
         if pending.is_over:
             self._await_end(has_data=True)
+        self._exit_if_preempted()
         return not (self.finished or self.preempted)
 
     def log(self, metrics: Mapping[str, float | Tensor] | None = None, /, **values: float | Tensor) -> None:
@@ -374,6 +384,9 @@ class Session:
         Values are recorded at the current global step and sent in the background: the newest value of each name, at
         most once per second. This method never waits for the network, and it ignores an invalid name or value with a
         warning. Any thread may call it. In a mesh, only the values of the learner's first rank are sent.
+
+        Log the validation loss as `eval_loss` or `val_loss`, inside global_weights() or right after it. The syncer then
+        keeps the weights with the lowest value, for `diloco export --best`.
 
         Once a learner has called log(), even without values, the syncer of a finished run waits for it to close its
         session (for 30 s at most), so that an evaluation of the final model is recorded too.
@@ -396,7 +409,8 @@ class Session:
         if not isinstance(metrics, Mapping | None):
             pending.warn(type(metrics).__name__, "values need names, as in session.log(eval_loss=0.5)")
         elif not self._closed:
-            pending.put({**(metrics or {}), **values}, self._mailbox.progress(self._link.now()).step)
+            step, versions = self._shown or (self._mailbox.progress(self._link.now()).step, self.versions)
+            pending.put({**(metrics or {}), **values}, step, versions)
         else:
             for name in (*(metrics or ()), *values):
                 pending.warn(str(name), "the session is closed; call log() before close()")
@@ -429,7 +443,15 @@ class Session:
             self._mailbox.agree_to_finish()
             log.info("waiting_for_final_model", learner=self.name, local_steps=self.local_steps)
             self._await_end(has_data=False)
+        self._exit_if_preempted()
         return self.finished
+
+    def _exit_if_preempted(self) -> None:
+        """End a script that did not ask to handle SIGTERM. It would mistake a return from step() for the run's end."""
+        has_signal = self.preempted or (self.finished and self._mailbox.preempted_at is not None)
+        if self._exits_if_preempted and has_signal:
+            self.close()
+            raise SystemExit(128 + signal.SIGTERM)
 
     @outcome.records_errors
     def stop_run(self) -> bool:
@@ -599,6 +621,7 @@ class Session:
         public = self._mailbox.newest()
         kept = self._local_model.keep_parameters()
         self._swapped = True
+        self._shown = self._mailbox.progress(entered).step, tuple(fragment.version for fragment in public)
         self._checks.steps.before_swap()
         shown = self._link.now()
         try:
@@ -709,7 +732,7 @@ class Session:
 
     def _take(self, pending: Boundary, *, is_idle: bool = False) -> None:
         """Count the step, adopt the fragments that have arrived, and answer the syncer's calls."""
-        was_resetting, self._has_idle_ranks = self._resetting, bool(pending.exhausted)
+        was_resetting, self._has_idle_ranks, self._shown = self._resetting, bool(pending.exhausted), None
         if pending.tokens is not None:
             self._counters.count(pending.tokens)
         if pending.failure is not None:

@@ -15,7 +15,17 @@ RECENTLY_DOWN_SECONDS = 900.0
 """How long a learner that is down stays an alert, unless `diloco up` started it. Spot machines rarely return."""
 
 Kind = Literal[
-    "source", "failed", "ended_early", "blocked", "storage", "work_lost", "outlier", "quorum", "rejected", "down"
+    "source",
+    "failed",
+    "ended_early",
+    "blocked",
+    "storage",
+    "work_lost",
+    "outlier",
+    "quorum",
+    "rejected",
+    "down",
+    "model",
 ]
 
 
@@ -39,6 +49,8 @@ def run_alerts(run: RunFigures, trouble: str, blocked: str, saving: str) -> Iter
         yield Alert(
             "ended_early", "info", "The run is shorter than planned", f"ended early: {printable(run.ended_early)}"
         )
+    if run.missing_work:
+        yield Alert("work_lost", "warning", "The final model lacks work", printable(run.missing_work))
     if blocked and is_disk_full(blocked):
         yield Alert("storage", "critical", "The disk is full, and merging has stopped", blocked)
     elif blocked and run.log_error:

@@ -170,6 +170,7 @@ class RunStatus:
             "val_loss_last": last,
             **(perplexities if loss_unit(self.evaluations) == "token" else {}),
             **({"logged": {name: each._asdict() for name, each in self.logged.items()}} if self.logged else {}),
+            **({"missing_work": figures.missing_work} if figures.missing_work else {}),
             "faults": self.faults,
             "goodput": _share(worked, allocated),
             "stall_share": _stall_share(learners),

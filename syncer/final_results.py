@@ -39,6 +39,8 @@ def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, tel
             "steps": core.settings.steps,
             "t": rounds.t,
             "model_hash": model.model_hash(),
+            "versions": model.versions,
+            "missing_work": core.end_of_run.missing_work,
             "learners": [row.lasting() | core.outliers.metrics(row.name) for row in learner_rows(rounds)],
             "logged": core.logged_metrics.to_json(),
             "rejected": telemetry.rejection_counts(),

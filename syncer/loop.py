@@ -18,11 +18,13 @@ import torch
 
 from ..common.config import SyncerConfig
 from ..common.errors import DilocoError, MergeFailed, SaveFailed, SettingError, Superseded
+from ..common.files import LineTail
 from ..common.log import Repeats
-from ..common.net.messages import Plane
+from ..common.net.messages import Hello, Plane
 from ..common.process.limits import usable_cores
 from ..common.registry.client import redis_advice
-from ..common.run.folder import RunFolder
+from ..common.run.evaluation import from_evaluator
+from ..common.run.folder import RunFolder, parse_evaluations
 from ..common.tensors.kernels import load_kernels
 from .epoch_discovery import EpochDiscovery
 from .final_results import export, upload, warn_buffers, warn_outliers, warn_unconfirmed
@@ -56,6 +58,9 @@ SAVED_SECONDS = 0.05
 """Polling interval while the end of the run is waiting for a write."""
 REPLAY_KERNELS_FROM = 10**8
 """Model size, in parameters, from which recovery waits for the compiled kernels to speed up the replay."""
+HELLO_SECONDS = 0.05
+"""Time per loop iteration for joins. Further Hellos are dropped, and their senders repeat them. So a crowd of joiners
+cannot delay heartbeats and deltas, and leaves no backlog."""
 PAUSE_SECONDS = 2.0
 """A loop iteration longer than this counts as a pause (suspended, swapped out, or a very long merge)."""
 
@@ -76,7 +81,7 @@ class Syncer:
         self._results_are_saved = results_are_saved
         torch.set_num_threads(1)
         self.config, self.transport, self.telemetry = config, transport, telemetry
-        self.checkpoints = Checkpoints(open_storage(config.storage_location))
+        self.checkpoints = Checkpoints(open_storage(config.storage_location), config.keep_gb * 1e9)
         self.writer = CheckpointWriter(self.checkpoints)
         self.workers = MergeWorkers(config.threads, transport.wake)
         spill.configure(config.directory, config.memory_gb, lambda: self._stop_requested or self.workers.is_closed)
@@ -90,6 +95,7 @@ class Syncer:
         self._log_writer: LogWriter
         self._log_reader: LogReader
         self._error: DilocoError | None = None
+        self._evaluations = LineTail(RunFolder(config.directory.parent).evaluations_file)
 
     def run(self) -> None:
         """Serve the run until it finishes or a stop is requested.
@@ -115,7 +121,7 @@ class Syncer:
         core.end_of_run.serves_until_stopped = self._results_are_saved and self.finished
         self._discovery.close()
         # The epoch comes last, so that Redis switches from the predecessor's state to this one's in one transaction.
-        self.telemetry.publish_status(core, self.writer, self.clock.now())
+        self._publish_status(core)
         self.telemetry.registry.write_epoch(log.epoch)
         self.transport.on_malformed = lambda topic, wrong: core.undecodable(topic, wrong, self.clock.now())
         self._log_reader = LogReader(log, self.transport.wake)
@@ -143,6 +149,7 @@ class Syncer:
         telemetry, restored, t = self.telemetry, self.startup.restore(), 0
         config = self.config = self.startup.config
         core = SyncerCore(config, log.epoch, secrets.randbits(53), time.monotonic())
+        core.optional = telemetry.optional
         if restored is not None:
             for warning in restored.warnings:
                 telemetry.warn("checkpoint_damaged", sentence=warning)
@@ -157,6 +164,7 @@ class Syncer:
             t = self._serve(core, store, resumed)
             if resumed is not None:
                 core.resume(resumed, time.monotonic())
+                telemetry.keep_published_step(core.steps)
         telemetry.event("syncer_started", epoch=log.epoch, resumed=restored is not None, step=t)
         if core.phase is Phase.FINISHED:
             sentence = (
@@ -204,7 +212,7 @@ class Syncer:
         coordinator = Coordinator(
             model.settings, sizes, epoch, tape, versions=model.versions, resumed=resumed, now=self.clock.now()
         )
-        core.serve(coordinator, store)
+        core.serve(coordinator, store, self.clock.now())
         self.telemetry.publish_fragments(model, coordinator.rounds.t)
         return coordinator.rounds.t
 
@@ -220,13 +228,24 @@ class Syncer:
         self._take_logged(core)
         for entry, updates in self._log_reader.finished():
             core.store.retransmissions.loaded(entry, updates)
-        for message in self.transport.receive():
-            core.receive(message, now, real)
-            self._carry_out(core)
+        self._receive(core, now, real)
         self._take_written(core)
         core.bulk_blocked = self.transport.blocked
         core.tick(now, real)
         self._carry_out(core)
+
+    def _receive(self, core: SyncerCore, now: float, real: float) -> None:
+        hello_seconds = 0.0
+        for message in self.transport.receive():
+            began = time.monotonic()
+            if isinstance(message, Hello) and hello_seconds >= HELLO_SECONDS:
+                continue
+            core.receive(message, now, real)
+            self._carry_out(core)
+            if isinstance(message, Hello):
+                hello_seconds += time.monotonic() - began
+        if self.transport.reconnect_if_silent():
+            self.telemetry.log.info("reconnecting", broker=self.config.broker)
 
     def _idle_seconds(self, core: SyncerCore) -> float:
         waits_for_disk = core.awaits_save or core.end_of_run.buffers.checking is not None
@@ -274,6 +293,7 @@ class Syncer:
                 case actions.StoreVersionZero(model, source):
                     self._lease.busy()
                     self._store_version_zero(model)
+                    RunFolder(self.config.directory.parent).initial_model.unlink(missing_ok=True)
                     self._serve(core, FragmentStore(model, core.epoch))
                     telemetry.event("seeded", source=source, fragments=model.plan.P, parameters=model.plan.parameters)
                 case actions.StoreLength(steps):
@@ -282,18 +302,39 @@ class Syncer:
                     self.writer.submit(snapshot, bookkeeping, t=t)
                 case actions.StoreBuffers() as action:
                     self.writer.store_buffers(action)
-                case actions.Event(kind, fields, is_warning):
-                    (telemetry.warn if is_warning else telemetry.event)(kind, **fields)
-                case actions.Rejected(learner, reason, fields):
-                    telemetry.reject(learner, reason, **fields)
-                case actions.RecordMetrics(learner, values):
-                    telemetry.record_logged(self.config.directory.parent, learner, values)
-                case actions.PublishStatus(forgotten):
-                    for name in forgotten:
-                        telemetry.registry.forget_learner(name)
-                    telemetry.publish_status(core, self.writer, self.clock.now())
+                case actions.RecordEvaluation() as action:
+                    self.writer.record_evaluation(action)
                 case actions.End(error):
                     self._error = error
+                case report:
+                    with telemetry.optional("metrics"):
+                        self._report(core, report)
+
+    def _report(self, core: SyncerCore, action: actions.Action) -> None:
+        """Execute an action that merging does not depend on."""
+        telemetry = self.telemetry
+        match action:
+            case actions.Event(kind, fields, is_warning):
+                (telemetry.warn if is_warning else telemetry.event)(kind, **fields)
+            case actions.Rejected(learner, reason, fields):
+                telemetry.reject(learner, reason, **fields)
+            case actions.RecordMetrics(learner, values):
+                telemetry.record_logged(self.config.directory.parent, learner, values)
+            case actions.PublishStatus(forgotten):
+                for name in forgotten:
+                    telemetry.registry.forget_learner(name)
+                self._publish_status(core)
+                self._take_evaluations(core)
+
+    def _publish_status(self, core: SyncerCore, state: str | None = None) -> None:
+        with self.telemetry.optional("status"):
+            self.telemetry.publish_status(core, self.writer, self.clock.now(), state)
+
+    def _take_evaluations(self, core: SyncerCore) -> None:
+        """Read what an evaluator has added to the run's folder. After a restart, that is its whole file."""
+        if core.coordinator is not None and (new := from_evaluator(parse_evaluations(self._evaluations.read()))):
+            for evaluation in dict.fromkeys([min(new, key=lambda each: each.loss), new[-1]]):
+                core.evaluated(evaluation)
 
     def _store_version_zero(self, model: GlobalModel) -> None:
         config = self.config
@@ -314,8 +355,9 @@ class Syncer:
 
     def _take_merged(self, core: SyncerCore) -> None:
         """Process the results of the merge threads."""
-        core.spill_problem = spill.problem()
-        for closed, result, seconds in self.workers.finished():
+        results = self.workers.finished()
+        core.spill_problem, core.spill_aborted = spill.problem(), self.workers.has_aborted
+        for closed, result, seconds in results:
             core.merged(closed, result, self.clock.now(), seconds)
             self._carry_out(core)
 
@@ -331,7 +373,9 @@ class Syncer:
             merges = core.logged(number, self.clock.now())
             self._carry_out(core)
             for merge in merges:
-                self.telemetry.report_merge(core.store.model, merge.closed, merge.result, merge.update.t, merge.seconds)
+                with self.telemetry.optional("metrics"):
+                    model = core.store.model
+                    self.telemetry.report_merge(model, merge.closed, merge.result, merge.update.t, merge.seconds)
 
     # --- the end -----------------------------------------------------------------------------------------------------
     def _flush_log(self, core: SyncerCore) -> str:
@@ -370,7 +414,9 @@ class Syncer:
             self.transport.send(core.beat(self.clock.now()), Plane.CONTROL)
         if core.coordinator is not None:
             if not outage:
-                core.save()  # before closing the ledger, or a learner that returns later would be counted twice
+                self._take_evaluations(core)
+                # Before closing the ledger, or a learner that returns later would be counted twice.
+                core.save(self.clock.now())
             if self.finished:
                 core.coordinator.handle(CloseLedger())
             core.coordinator.close()
@@ -396,7 +442,7 @@ class Syncer:
         warn_buffers(core, telemetry)
         cause = {"error": str(self._error)} if self._error else {}
         telemetry.event("syncer_stopped", state="finished" if self.finished else "stopped", saved=saved, **cause)
-        telemetry.publish_status(core, self.writer, self.clock.now(), None if self.finished else "stopped")
+        self._publish_status(core, None if self.finished else "stopped")
         if outage:
             raise SaveFailed(
                 f"the syncer stopped while its log could not be written ({outage}); every published update was stored "
@@ -442,7 +488,7 @@ class MergeWorkers:
     def __init__(self, threads: int, wake: Callable[[], object]) -> None:
         """Create up to `threads` threads (0 = one per core). `wake` is called from a worker after each merge."""
         self._wake = wake
-        self.is_closed = False
+        self.is_closed = self.has_aborted = False
         self._threads = ThreadPoolExecutor(threads or usable_cores(), "merges")
         self._in_flight: list[Future[WorkerResult | None]] = []
 
@@ -455,7 +501,9 @@ class MergeWorkers:
         """Return the merges completed since the last call. Re-raises any exception other than MergeFailed."""
         done = [future for future in self._in_flight if future.done()]
         self._in_flight = [future for future in self._in_flight if future not in done]
-        return [result for future in done if not future.cancelled() and (result := future.result())]
+        results = [future.result() for future in done if not future.cancelled()]
+        self.has_aborted |= None in results
+        return [result for result in results if result]
 
     def close(self) -> None:
         """Wait for the merges in flight, and cancel those that have not started."""

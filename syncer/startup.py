@@ -16,10 +16,13 @@ from ..common.registry.keys import RedisKeys
 from ..common.run.folder import RunFolder
 from ..common.run.journal import Row
 from .epoch_discovery import EpochDiscovery, KnownEpochs, is_ahead
+from .storage.backend import open_storage, reported
 from .storage.checkpoint import Checkpoints, Restored
 from .storage.lease import Leader, LeaseWatch
 from .storage.log import RESCUE
-from .storage.model_file import check_model_file
+from .storage.model_file import check_model_file, save_model
+from .storage.origin import find_origin
+from .storage.published import read_kept
 from .storage.run_setup import read_setup
 from .telemetry import Telemetry
 
@@ -127,8 +130,7 @@ class Startup:
         if self._checkpoints.is_seeded():
             is_new, known = False, self._discovery.survey(self._stopped, 0.0 if watch.is_local else HEARTBEAT_SECONDS)
         else:
-            if self.config.init is not None:
-                check_model_file(self.config.init)
+            self._prepare_init()
             is_new, known = True, self._discovery.survey(self._stopped)
         self._redis_epoch, stored = registry.stored_epoch(), registry.stored_versions()
         self._redis_versions = [stored.get(p, 0) for p in range(max(stored, default=-1) + 1)]
@@ -145,6 +147,25 @@ class Startup:
         finally:
             watch.restart()  # if writes fail, they probably fail for the leader too
         return True
+
+    def _prepare_init(self) -> None:
+        """Check --init. For RUN@STEP, export that model to a file, which then serves like any other."""
+        config, start = self.config, self.config.settings.start_step
+        if (origin := find_origin(config.init, (config.directory.parent, config.storage))) is not None:
+            if origin.model.step != start:
+                raise SettingError(
+                    f"--init {origin.init} is now step {origin.model.step}, but run {config.settings.run} was created "
+                    f"at step {start}; stop the old run, and choose a different --run"
+                )
+            with reported(open_storage(origin.storage_location)) as storage:
+                restored = read_kept(storage, origin.setup.settings, origin.model)
+            file = RunFolder(config.directory.parent).initial_model
+            save_model(restored.state, file)
+            self.config = replace(config, init=file)
+        elif config.init is not None:
+            check_model_file(config.init)
+        elif start:
+            raise SettingError(f"run {config.settings.run} has no model yet; pass its --init RUN@{start} again")
 
     def _refuse_to_begin_again(self, known: KnownEpochs) -> None:
         config = self.config

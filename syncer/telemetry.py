@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -47,7 +47,28 @@ class Telemetry:
         self._reports: defaultdict[tuple[str, str], Repeats] = defaultdict(lambda: Repeats(REJECT_LOG_SECONDS))
         self._write_failures = Repeats(60.0)
         self._history = HistoryRecorder()
+        self.failures: dict[str, str] = {}
+        """The latest exception in each part that is `optional`."""
+        self._failure_reports: defaultdict[str, Repeats] = defaultdict(lambda: Repeats(60.0))
+        self._published_step = 0
         self._began_at = self._merged_at = round(time.time(), 3)
+
+    @contextmanager
+    def optional(self, part: str) -> Iterator[None]:
+        """Log an exception in code that merging does not depend on, and carry on."""
+        try:
+            yield
+        except Exception as error:
+            self.failures[part] = repr(error)
+            if self._failure_reports[part].due(time.monotonic()):
+                sentence = (
+                    f"the syncer's {part} failed and may be incomplete, but merging continues; please report this"
+                )
+                self.log.exception("telemetry_failed", sentence=sentence)
+
+    def keep_published_step(self, steps: int) -> None:
+        """Never publish a lower step than the previous syncer did. The log only has the step of the last merge."""
+        self._published_step = min(self.registry.stored_step(), steps)
 
     def event(self, kind: str, /, **fields: Any) -> None:
         """One event: a log line and an entry of the Redis stream."""
@@ -105,7 +126,8 @@ class Telemetry:
     def record_logged(self, folder: Path, learner: str, values: Mapping[str, LoggedValue]) -> None:
         """Append a learner's values to the history in the run's folder. A full disk only loses them."""
         if self._exporters is not None:
-            self._exporters.record_logged(learner, values)
+            with self.optional("exporters"):
+                self._exporters.record_logged(learner, values)
         about = {"at": round(time.time(), 3), "learner": learner}
         lines = [json.dumps(about | {"name": name, **value._asdict()}) for name, value in values.items()]
         file = RunFolder(folder).logged_file
@@ -162,7 +184,7 @@ class Telemetry:
                 run=settings.run,
                 state=state,
                 epoch=core.epoch,
-                step=0,
+                step=settings.start_step,
                 steps_total=core.steps,
                 quorum=settings.quorum,
                 learners_live=0,
@@ -170,9 +192,11 @@ class Telemetry:
             )
             self._publish(figures, [])
             return
+        step = coordinator.rounds.step(now)
         figures = replace(
             run_figures(coordinator.rounds, coordinator.metrics, state, now),
-            step=coordinator.rounds.t if core.ended else core.wal.durable.t,  # so that a restart cannot lower it
+            step=max(step, self._published_step) if state == "running" else step,
+            missing_work=core.end_of_run.missing_work,
             steps_total=core.steps,
             sync_choice=core.sync_choice,
             model_hash=core.end_of_run.model_hash,
@@ -206,7 +230,8 @@ class Telemetry:
     def _publish(self, run: RunFigures, learners: list[LearnerFigures]) -> None:
         self.registry.publish_run(**vars(run))
         if self._exporters is not None:
-            self._exporters.publish(Status(time.time(), run, learners))
+            with self.optional("exporters"):
+                self._exporters.publish(Status(time.time(), run, learners))
 
     def rejection_counts(self) -> dict[str, int]:
         """Number of rejected messages, by `learner:reason`."""

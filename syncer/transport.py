@@ -84,6 +84,7 @@ class Transport:
         self._waker = sockets.Waker()
         self._poller.register(self._waker.socket, zmq.POLLIN)
         self._ready: set[Any] = set()
+        self._silence = sockets.SilenceWatch()
 
     @property
     def proven(self) -> bool:
@@ -118,6 +119,10 @@ class Transport:
         for up in self._up.values():
             if up.socket in self._ready:
                 up.read_subscriptions()
+
+    def reconnect_if_silent(self) -> bool:
+        """Reconnect if not even the syncer's own heartbeats have come back for a while. Returns whether it did."""
+        return self._silence.check(self._all)
 
     def wake(self) -> None:
         """Interrupt the current or next `wait`. Thread-safe."""

@@ -13,7 +13,7 @@ from ..config import CODEC_NAMES, MAX_DATASET_SIZE, MAX_FRAGMENTS, MAX_STEPS, MA
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 12
+PROTOCOL = 13
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -43,6 +43,8 @@ METRICS_SECONDS = 1.0
 """Minimum interval between two Metrics messages of a learner, except for its last one."""
 MetricRow = tuple[str, int, float | None]
 """(name, global step, value); the value is None if it is not finite."""
+EvaluationRow = tuple[str, int, float, tuple[int, ...]]
+"""(name, global step, loss, version of each fragment)."""
 LAST_DELTA = 0
 """The `attempt` of a Delta that a leaving learner sends without a call. Its `slot` is the fragment's index."""
 Who = tuple[str, int]
@@ -287,6 +289,8 @@ class Beat(Message, kind="beat"):
     data_hash: str = _f(_digest, default="")
     model_hash: str = _f(_digest, default="")
     """sha256 over all final fragments; set when finished."""
+    missing_work: str = _f(_text(1000), default="")
+    """When finished: how much work the final model lacks, if that is more than usual."""
     buffer_source: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
     """(name, incarnation) of the learner requested to send its Buffers, after the end of the run."""
     buffers_held: bool = _f(_flag, default=False)
@@ -364,7 +368,7 @@ class Welcome(Identified, kind="welcome"):
     messages are rejected and why. advice: `reason` says why most of its work is lost. The learner only logs these two.
     duplicate: `reason` says whose batches it repeats; it is only logged, too.
     outlier: `reason` says that its deltas are clipped or that its loss is high; it is only logged, too.
-    receipt: do not send the last delta of fragment `received` again.
+    receipt: do not send the last delta of fragment `received` again. If it was discarded, `reason` says why.
     """
     reason: str = _f(_text(1000), default="")
     occupied: bool = _f(_flag, default=False)
@@ -438,6 +442,13 @@ class Metrics(Identified, kind="metrics"):
     values: tuple[MetricRow, ...] = _f(
         _list(_tuple(_metric_name, _count, _or_none(_real(-MAX_METRIC_VALUE, MAX_METRIC_VALUE))), MAX_METRIC_NAMES)
     )
+    evaluation: EvaluationRow | None = _f(
+        _or_none(
+            _tuple(_metric_name, _count, _real(-MAX_METRIC_VALUE, MAX_METRIC_VALUE), _list(_version, MAX_FRAGMENTS))
+        ),
+        default=None,
+    )
+    """The lowest evaluation loss since the last such message, and the model that it belongs to."""
     leaving: bool = _f(_flag, default=False)
     """No more values will follow. Once the run has finished, the syncer waits for a sender until it says so."""
 

@@ -7,6 +7,7 @@ exhaust the file descriptors and the CPU that training needs. This server bounds
 from __future__ import annotations
 
 import errno
+import ipaddress
 import math
 import socket
 import sys
@@ -20,6 +21,7 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from typing import Any
+from urllib.parse import urlsplit
 
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector, generate_latest
 from prometheus_client.core import InfoMetricFamily
@@ -36,6 +38,7 @@ MAX_CONNECTIONS = 16
 """A further connection closes the oldest one."""
 ACCEPT_PAUSE_SECONDS, CACHE_SECONDS = 0.02, 0.5
 """These limit the CPU time that a flood of requests can take."""
+_PRIVATE_DOMAINS = (".svc", ".local", ".internal", ".localhost")
 MAX_SCRAPE_INTERVAL_SECONDS = 60.0
 """Prometheus's default interval, which is assumed until a second scrape shows the actual one."""
 
@@ -78,7 +81,7 @@ class MetricsServer(ThreadingTCPServer):
         host, port = listener.getsockname()[:2]
         super().__init__((host, port), _Handler, bind_and_activate=False)
         self.socket.close()
-        self.socket = listener
+        self.socket, self.host = listener, parse_metrics_address(address)[0]
         self._registry = CollectorRegistry()
         self._registry.register(_Metrics(collect))
         ProcessCollector(registry=self._registry)
@@ -137,11 +140,26 @@ class MetricsServer(ThreadingTCPServer):
             log.warning("metrics_failed", sentence=f"a request for /metrics failed: {error!r}")
 
 
+def _is_known_host(header: str, own: str) -> bool:
+    """Refuse names from the public DNS, which a web page could point at this server (DNS rebinding)."""
+    try:
+        name = urlsplit(f"//{header}").hostname or ""
+    except ValueError:
+        return False
+    with suppress(ValueError):
+        return bool(ipaddress.ip_address(name))
+    is_private = "." not in name or name.endswith(_PRIVATE_DOMAINS)
+    return is_private or name in (own.lower(), socket.gethostname().lower()) or name == socket.getfqdn().lower()
+
+
 class _Handler(BaseHTTPRequestHandler):
     server: MetricsServer
     timeout = 10
 
     def do_GET(self) -> None:
+        if not _is_known_host(self.headers.get("Host", ""), self.server.host):
+            self.send_error(HTTPStatus.BAD_REQUEST, "Unknown host name: use an IP, or the HOST of --metrics-address")
+            return
         if self.path.partition("?")[0] != "/metrics":
             self.send_error(HTTPStatus.NOT_FOUND, "The metrics are at /metrics")
             return

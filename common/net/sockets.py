@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import math
 import re
 import socket as network
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
@@ -42,6 +43,9 @@ which a load balancer keeps routing that attempt to a broker that is gone."""
 HEARTBEAT_SECONDS = 5.0
 SILENCE_SECONDS = 60.0
 """A connection without any traffic for this time, not even a heartbeat, is closed and its queue is freed."""
+RECONNECT_SECONDS = 8.0
+"""A client that receives nothing for this time reconnects, once. A router may have forgotten its connections without
+closing them, as happens while a laptop sleeps, and libzmq would notice only after SILENCE_SECONDS."""
 SENDERS_REMEMBERED = 65_536
 """Maximum number of (sender, kind) pairs whose gaps a receiver counts; beyond it the oldest is forgotten, since names
 can be invented."""
@@ -189,6 +193,10 @@ class BrokerConnection:
             self.socket.setsockopt(zmq.IPV6, family == network.AF_INET6)
             self._monitor.reconnect()
 
+    def reconnect(self) -> None:
+        """Replace the connection. Messages in flight are lost."""
+        self._monitor.reconnect()
+
     @property
     def refusal(self) -> Refusal | None:
         """Why the broker rejects the connection; None if it does not, or is not reachable."""
@@ -213,6 +221,29 @@ def refusal_of(connections: Iterable[BrokerConnection], broker: str, key: Path |
 def unresolved_of(connections: Iterable[BrokerConnection]) -> str:
     """Return a message if the broker's host name cannot be resolved; "" otherwise."""
     return next((each.unresolved for each in connections if each.unresolved), "")
+
+
+class SilenceWatch:
+    """Reconnects a client's sockets when they have been silent for RECONNECT_SECONDS."""
+
+    def __init__(self) -> None:
+        self._received, self._silent_seconds, self._checked_at = 0, -math.inf, time.monotonic()
+
+    def check(self, connections: Sequence[BrokerConnection]) -> bool:
+        """Reconnect if it is due, and return whether it was. Call it often, after receiving."""
+        received = sum(each.messages for each in connections if isinstance(each, SubscribeSocket))
+        now = time.monotonic()
+        # The time in which this process was suspended or busy says nothing about the connections.
+        self._silent_seconds += min(now - self._checked_at, 1.0)
+        self._checked_at = now
+        if received != self._received:
+            self._received, self._silent_seconds = received, 0.0
+        if self._silent_seconds < RECONNECT_SECONDS:
+            return False
+        self._silent_seconds = -math.inf  # from here on, libzmq retries by itself
+        for connection in connections:
+            connection.reconnect()
+        return True
 
 
 # --- sending ---------------------------------------------------------------------------------------------------------
@@ -307,6 +338,8 @@ class SubscribeSocket(BrokerConnection):
         super().__init__(context, socket, endpoint, key)
         self.on_malformed = on_malformed
         self.bytes_received = 0
+        self.messages = 0
+        """Valid messages, without the heartbeats that the broker repeats for each new connection."""
         self.rejected: Counter[str] = Counter()
         """Malformed messages by reason."""
         self.gaps = 0
@@ -332,6 +365,7 @@ class SubscribeSocket(BrokerConnection):
                 self.on_malformed(bytes(frames[0][:256]), wrong)
                 continue
             if not self._note_sequence(message):
+                self.messages += 1
                 return message
         return None
 

@@ -51,6 +51,12 @@ class ExitOnSecondSigterm:
             os._exit(128 + number)
 
 
+def is_killed_by_sigterm() -> bool:
+    """Return whether SIGTERM has no handler, and this thread could install one."""
+    is_main = threading.current_thread() is threading.main_thread()
+    return is_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
+
 def on_first_sigterm(callback: Callable[[], object]) -> Callable[[], None]:
     """Call `callback` at the next SIGTERM, followed by the handler that is installed now, if any.
 

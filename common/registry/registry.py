@@ -40,7 +40,7 @@ _FRAGMENTS_AT_ONCE = 256
 
 
 class Registry:
-    """The syncer's side. Only `stored_epoch`, `stored_versions` and `close` wait; no method fails because of Redis."""
+    """The syncer's side. Only reads and `close` wait; no method fails because of Redis."""
 
     def __init__(self, url: str | None, run: str, log: FilteringBoundLogger) -> None:
         """With `url` None, every method is a no-op. Raises SettingError for a malformed URL or name."""
@@ -116,6 +116,10 @@ class Registry:
     def stored_epoch(self) -> int:
         """The epoch in Redis; 0 if there is none or Redis does not answer within a second."""
         return parse_counter(self._read(lambda view: view.read([("get", self._keys.epoch)])[0]))
+
+    def stored_step(self) -> int:
+        """The global step in Redis; 0 if there is none or Redis does not answer within a second."""
+        return parse_counter(self._read(lambda view: view.read([("hget", self._keys.run, "step")])[0]))
 
     def stored_versions(self) -> dict[int, int]:
         """Fragment -> version, as far as Redis has them; empty if it does not answer within a second."""

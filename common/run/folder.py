@@ -110,6 +110,11 @@ class RunFolder:
         return self.path / "model.safetensors"
 
     @property
+    def initial_model(self) -> Path:
+        """The model of --init RUN@STEP, until it is stored as version 0."""
+        return self.path / ".init.safetensors"
+
+    @property
     def evaluations_file(self) -> Path:
         return self.path / "evaluations.jsonl"
 
@@ -254,6 +259,7 @@ class RunFolder:
         val_loss      nats per byte; with --model per token
         perplexity    only with --model
         cpu_seconds   CPU time of this evaluation
+        versions      of each fragment; only in the rows that compete for the best checkpoint
         """
         try:
             return parse_evaluations(self.evaluations_file.read_bytes().splitlines())

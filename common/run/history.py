@@ -17,6 +17,7 @@ from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from .evaluation import is_evaluation_loss
 from .metrics import LearnerFigures, LoggedValue, RunFigures, newest_logged
 
 Record = dict[str, Any]
@@ -28,6 +29,8 @@ EVENTS = frozenset(
         "syncer_stopped",
         "finished",
         "ended_early",
+        "work_missing",
+        "pace_limited",
         "sync_every_chosen",
         "blocked",
         "unblocked",
@@ -72,6 +75,8 @@ class HistoryRecorder:
         self._norms: dict[int, float] = {}
         self._peak_norm: float | None = None
         self._logged: dict[str, LoggedValue] = {}
+        self._evaluators: dict[str, str] = {}
+        """The learner from which each evaluation loss is taken."""
         self._run_state = ""
         self._allowance = MAX_BETWEEN_SAMPLES
         self._first_at: float | None = None
@@ -140,10 +145,22 @@ class HistoryRecorder:
     def _new_logged_values(self, learners: Sequence[LearnerFigures]) -> dict[str, list[float | None]]:
         new = {}
         for name, logged in newest_logged(learners).items():
+            if is_evaluation_loss(name):
+                logged = self._of_one_learner(name, learners)  # noqa: PLW2901
             if logged != self._logged.get(name):  # the final model's evaluation may repeat the previous step
                 self._logged[name] = logged
                 new[name] = [logged.step, _short(logged.value)]
         return new
+
+    def _of_one_learner(self, name: str, learners: Sequence[LearnerFigures]) -> LoggedValue:
+        """Follow one learner while it is live, since learners may evaluate on different data."""
+        rows = {row.name: row for row in learners if name in row.logged}
+        newest = max(rows.values(), key=lambda row: row.logged[name].step)
+        row = rows.get(self._evaluators.get(name, ""), newest)
+        if row.state not in ("live", "stalled") and newest.logged[name].step > row.logged[name].step:
+            row = newest
+        self._evaluators[name] = row.name
+        return row.logged[name]
 
 
 def _short(value: float | None) -> float | None:

@@ -86,6 +86,8 @@ class RunFigures(_Figures):
     """Passes over the data in T steps, if the first learner's script has declared the size of an epoch."""
     ended_early: str | None = None
     """Why the run ended before step T; otherwise empty."""
+    missing_work: str | None = None
+    """How much work the final model lacks, if that is more than usual; otherwise empty."""
     sync_every: int | None = None
     """Global steps between two merges of the same fragment, H."""
     sync_choice: str | None = None

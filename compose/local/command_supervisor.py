@@ -156,6 +156,8 @@ class CommandSupervisor(Supervisor):
             kind, name = event.get("event"), event.get("learner", "")
             if kind in ("finished", "already_finished"):
                 self._has_final_model = True
+            elif kind == "pace_limited":
+                self._show(f"note: {event.get('sentence')}")
             elif kind in ("left", "lost"):
                 self._others.discard(name)
             elif kind in ("joined", "joined_after_end", "returned"):

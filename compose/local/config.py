@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ...common.config import LocalOptions, PresetName, RunSettings, is_hub_dataset, setting
+from ...common.config import LocalOptions, PresetName, RunSettings, SyncerConfig, is_hub_dataset, setting
 from ...common.errors import SettingError
 
 
@@ -50,8 +50,13 @@ class UpConfig(LocalOptions):
     OWNER/NAME[:SUBSET[:SPLIT]].
     """
     init: Path | None = None
-    """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. Defaults to a newly
-    initialized model.
+    """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. RUN@STEP or RUN@best
+    continues from a checkpoint of another run (its name, folder or storage), at that step and with that run's settings
+    and command unless you override them. Defaults to a newly initialized model.
+    """
+    keep_gb: float = setting(SyncerConfig.keep_gb, at_least=0, at_most=10**6)
+    """Storage in GB for older checkpoints, but at most a quarter of a folder's file system. The last two checkpoints
+    and the best one are always kept, and do not count.
     """
     directory: Path | None = None
     """Run folder. Defaults to runs/NAME."""
@@ -113,9 +118,10 @@ class UpConfig(LocalOptions):
         names = ("learners", "host", "device", "threads", "eval_every", "eval_device", "evaluator", "tape", "memory_gb")
         paths = {"data": self.data, "eval_data": self.eval_data, "init": self.init}
         absolute = {
-            name: path and str(path if is_hub_dataset(path) else path.absolute()) for name, path in paths.items()
+            name: path and str(path if is_hub_dataset(path) or ":/" in str(path) else path.absolute())
+            for name, path in paths.items()
         }
         return {
             name: getattr(self, name)
-            for name in (*names, "save_state", "measure_learners", "metrics_address", "tensorboard")
+            for name in (*names, "save_state", "measure_learners", "metrics_address", "tensorboard", "keep_gb")
         } | absolute

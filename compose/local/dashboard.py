@@ -18,6 +18,7 @@ from .ports import LOOPBACK, choose_port
 log = get_logger("up")
 
 FALSE_STARTS = 3
+_TOKEN = variable("dashboard_token")
 
 
 class Dashboard:
@@ -31,17 +32,19 @@ class Dashboard:
         if not (find_spec("starlette") and find_spec("uvicorn")):
             return "not installed; to add it, run: pip install 'decoupled-diloco[dashboard]'"
 
+        token = os.environ.get(_TOKEN, "")
+
         def launch() -> subprocess.Popen[bytes]:
             program = [sys.executable, "-P", "-m", "decoupled_diloco.cli", "--parent", str(os.getpid())]
             command = [*program, "dashboard", str(self._folder.path), "--port", str(port)]
-            return spawn(command, self._folder.stderr("dashboard"), 1, {variable("redis"): redis})
+            return spawn(command, self._folder.stderr("dashboard"), 1, {variable("redis"): redis, _TOKEN: token})
 
         try:
             port = choose_port(port, DASHBOARD_PORT, "--dashboard-port")
             self._processes.add("dashboard", launch)
         except (DilocoError, OSError) as error:
             return f"not started: {error}"
-        return f"http://{LOOPBACK}:{port}/"
+        return f"http://{LOOPBACK}:{port}/" + (f"?token=${_TOKEN}" if token else "")
 
     def check(self) -> list[str]:
         """Restart the dashboard if necessary. Return a message once it is given up."""

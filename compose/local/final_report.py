@@ -8,26 +8,35 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from rich.table import Table
 
 from ...common.config import NO_OPTIONS, LearnerConfig, LocalOptions, check_bounds
 from ...common.errors import DilocoError, PeerLost, SettingError
 from ...common.log import get_logger
+from ...common.printable import printable
 from ...common.process.stdio import echo
 from ...common.run.folder import REPORTED_PART, RunFolder, display_path
 from ...monitor.alerts import outlier_alerts
+from ...monitor.checkpoints import read_checkpoints
 from ...monitor.console_without_markup import PlainConsole
 from ...monitor.dashboard.report import write_report
+from ...monitor.dashboard.view import RunView
 from ...monitor.read_status import RunSource, RunStatus, read_summary
 from ...monitor.watch import efficiency_rows, logged_rows
 from ...syncer.storage.backend import open_storage, reported
+from ...syncer.storage.catalog import KeptModel, Wanted, find_model
 
 log = get_logger("evaluator")
 
 _RESULT_FILES = ("model.safetensors", "report.html", "metrics.csv", "summary.json", "logs", "global", "tape")
 _PICKLED = (".pt", ".pth", ".bin", ".ckpt")
 """Suffixes of files that users would pass to `torch.load`."""
+_BUFFERS_OF_THE_END = (
+    "buffers such as {} are from the end of the run, because checkpoints hold only merged tensors; "
+    "join(buffers='mean') merges them too"
+)
 _SAMPLE_BYTES = 200
 _SUMMARY_SECONDS = 60.0
 """How long to wait for the syncer's summary after the run ends."""
@@ -68,6 +77,28 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
         console.print(f"warning: {alert.message}", style="yellow", soft_wrap=True)
 
 
+def show_verdict(source: RunSource, console: PlainConsole) -> None:
+    """Print what is wrong with the model, if anything, and name the best checkpoint if that may not be the last."""
+    view = RunView(source)
+    view.read()
+    figures, alert, folder = view.status.figures, view.verdict.alert, source.folder
+    for message in (figures.missing_work, alert and alert.message):
+        if message:
+            console.print(f"warning: {printable(message)}", style="yellow", soft_wrap=True)
+    if folder is None:
+        return
+    try:
+        models = read_checkpoints(folder)
+    except DilocoError as error:
+        console.print(f"the checkpoints cannot be listed: {error}", soft_wrap=True)
+        return
+    best = next((model for model in models if model.is_best), None)
+    is_final_worse = best is not None and best is not models[-1] and models[-1].is_evaluated
+    if best is not None and (figures.ended_early or alert or is_final_worse):
+        command = f"diloco export {shlex.quote(folder.name)} --best"
+        console.print(f"the best checkpoint is {_describe(best)}; export it with: {command}", soft_wrap=True)
+
+
 def show_unconfirmed(folder: RunFolder, console: PlainConsole) -> None:
     """Print which learners did not confirm the final model, and why."""
     missing = folder.summary().get("unconfirmed")
@@ -94,6 +125,7 @@ def show_results(folder: RunFolder, console: PlainConsole, data: Path | None) ->
         console.print(f"export it with: diloco export {shlex.quote(folder.name)} --to FOLDER", soft_wrap=True)
     else:
         _show_sample(folder, console, "def " if data is None else "\n")
+    show_verdict(RunSource.of_summary(folder), console)
     files = ", ".join(name for name in _RESULT_FILES if (folder.path / name).exists())
     console.print(f"in {folder.name}: {files}", soft_wrap=True)
 
@@ -121,27 +153,27 @@ def judge_final(folder: RunFolder, data: Path | None, local: LocalOptions | None
 
     task, seed = make_task(setup.task, data, local or folder.local_options), setup.settings.seed
     model = task.model_on(seed, check_device(task.local.eval_device))
-    evaluator = Evaluator(folder.path, task, model, seed)
+    evaluator = Evaluator(folder.path, task, model, seed, start_step=setup.settings.start_step)
+    versions = folder.summary().get("versions", [])
     if not evaluator.has_version_zero and evaluator.load_version_zero():
-        evaluator.evaluate(REPORTED_PART, "full", 0)
+        evaluator.evaluate_in_full([REPORTED_PART], evaluator.start_step, [0] * len(versions))
     load_weights(model, folder.model)
-    for part in task.parts:
-        evaluator.evaluate(part, "full", t)
+    evaluator.evaluate_in_full(task.parts, t, versions)
 
 
-def export_model(folder: RunFolder, to: Path | None = None) -> Path:
-    """Write the last published model as a safetensors file. Raises SettingError if there is none."""
+def export_model(folder: RunFolder, to: Path | None = None, kept: KeptModel | None = None) -> Path:
+    """Write the last published model, or else `kept`, as a safetensors file. Raises SettingError if there is none."""
     from ...syncer.model import spill
     from ...syncer.storage.model_file import save_model
-    from ...syncer.storage.published import read_published
+    from ...syncer.storage.published import read_kept, read_published
 
-    target = to or folder.model
+    target = to or (folder.model.with_stem(f"model-step-{kept.step}") if kept else folder.model)
     if target.suffix in _PICKLED:
         raise SettingError(
             f"torch.load() could not read {target}, because the export is in safetensors format; use the "
             ".safetensors extension"
         )
-    if _has_final_model(folder):
+    if kept is None and _has_final_model(folder):
         try:
             with suppress(shutil.SameFileError):
                 shutil.copyfile(folder.model, target)
@@ -150,26 +182,52 @@ def export_model(folder: RunFolder, to: Path | None = None) -> Path:
         return target
     spill.configure(target.parent, stopped=lambda: True)  # a full disk is an error here
     with reported(open_storage(folder.storage_location)) as storage:
-        restored = read_published(storage, folder.setup().settings)
+        settings = folder.setup().settings
+        restored = read_kept(storage, settings, kept) if kept else read_published(storage, settings)
     if restored is None:
         raise SettingError(
             f"{folder.setup().storage or folder.name} has no model yet; wait until its first learner has joined"
         )
     for warning in restored.warnings:
         echo(f"diloco: {warning}", err=True)
+    is_earlier = kept is not None and list(kept.versions) != folder.summary().get("versions")
+    if is_earlier and (origin := restored.state.static_origin) and origin.names:
+        echo(f"diloco: {_BUFFERS_OF_THE_END.format(origin.names[0])}", err=True)
     save_model(restored.state, target)
     return target
 
 
-def export_folder(folder: RunFolder, to: Path | None = None, model: str = "", *, merge: bool = False) -> Path:
-    """Write the last published model as a folder that transformers or peft can load, and return its path.
+def find_kept(folder: RunFolder, wanted: Wanted) -> KeptModel:
+    """Return the checkpoint for `diloco export --step` or `--best`, and say which one it is. Raises SettingError."""
+    models = read_checkpoints(folder)
+    kept = find_model(models, wanted, folder.setup().settings.run)
+    note = f"exporting {_describe(kept)}"
+    if wanted == "best" and not models[-1].is_evaluated:
+        note += f"; the newer model of step {models[-1].step} has not been evaluated"
+    echo(f"diloco: {note}", err=True)
+    return kept
+
+
+def _describe(kept: KeptModel) -> str:
+    evaluation = kept.evaluation if kept.is_evaluated else None
+    return f"step {kept.step}" + (f" ({printable(evaluation.metric)} {evaluation.loss:.4g})" if evaluation else "")
+
+
+def export_folder(
+    folder: RunFolder, to: Path | None = None, model: str = "", *, merge: bool = False, kept: KeptModel | None = None
+) -> Path:
+    """Write the last published model, or else `kept`, as a folder for transformers or peft, and return its path.
 
     `model` and `merge` are the options of `diloco export`.
     """
     from .export import write_folder
 
-    target = to or folder.path / ("merged" if merge else "hf")
-    write_folder(folder, _newest_model(folder), target, model, merge=merge)
+    target = to or folder.path / (("merged" if merge else "hf") + (f"-step-{kept.step}" if kept else ""))
+    if kept is None:
+        write_folder(folder, _newest_model(folder), target, model, merge=merge)
+        return target
+    with TemporaryDirectory(prefix=".export-", dir=folder.path) as scratch:
+        write_folder(folder, export_model(folder, Path(scratch, "model.safetensors"), kept), target, model, merge=merge)
     return target
 
 
@@ -217,6 +275,7 @@ def show_report(source: RunSource, to: Path | None) -> None:
     for path in write_report(source, to):
         console.print(display_path(path), soft_wrap=True)
     show_summary(source.read(), console)
+    show_verdict(source, console)
     if source.folder is not None:
         show_unconfirmed(source.folder, console)
 

@@ -28,6 +28,7 @@ from ...common.run.folder import RUNS, RunFolder, Setup, find_run
 from ...common.run.tensorboard import check_installed
 from ...common.tensors.fragmentation import balanced_plan
 from ...learner.task.hub import full_name, model_folder, new_task_settings
+from ...syncer.storage.origin import Origin, find_origin, split_init
 from .command import Command
 from .config import UpConfig
 from .hub import local_host
@@ -41,6 +42,9 @@ from .run_storage import (
     save_setup,
     stored_setup,
 )
+
+_MODEL_SHAPE = ("task", "layers", "width", "model", "revision", "from_scratch", "lora", "lora_alpha", "lora_targets")
+"""The task settings that a checkpoint's tensors depend on."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,16 +112,24 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
             f"{config.storage} already holds a run; add `--resume {stored.settings.run}` to continue it, "
             "or choose a different --storage"
         )
-    command = _given_command(given, config)
-    own_model = command is not None or not (config.learners or _task_options(given))
+    if (origin := find_origin(config.init, (config.directory, config.storage))) is not None:
+        given = {**given, "init": origin.init}
+        config = _with_remembered(origin.folder.setup() if origin.folder else origin.setup, given)
+        command = _inherited_command(origin.folder, origin.setup, given, config)
+        own_model = origin.setup.task is None
+    else:
+        command = _given_command(given, config)
+        own_model = command is not None or not (config.learners or _task_options(given))
     if own_model:
-        config = replace(config, evaluator=False, device=given.get("device", "cuda"))
+        config = replace(config, evaluator=False, device=config.device if origin else given.get("device", "cuda"))
     elif config.model and not (config.data or config.eval_data):  # only the remote learners have data
         config = replace(config, evaluator=False)
     learners = given.get("quorum") if config.is_hub else config.learners
     setup = new_setup({"run": new_name(), **given, "own_model": own_model}, learners, config.remembered())
     config.check(setup.settings)
     _check_exporters(config)
+    if origin is not None and setup.task is not None and not setup.task.model:
+        setup = replace(setup, data_hash=_hash_text(config.data, setup.task))
     _check_task(setup, config)
     config = _with_ports(config, setup.settings.run, {})
     folder = create_run(config.directory or RUNS / setup.settings.run, setup, config.storage)
@@ -143,14 +155,25 @@ def _given_command(given: Mapping[str, Any], config: UpConfig) -> Command | None
     return command
 
 
-def _resumed_command(folder: RunFolder, given: Mapping[str, Any], config: UpConfig) -> Command | None:
-    command = _given_command(given, config)
-    if folder.setup().task is not None:
+def _with_remembered(setup: Setup, given: Mapping[str, Any]) -> UpConfig:
+    """Return the options with which `diloco up` started the run of `setup`, overridden by the `given` ones."""
+    remembered = dict(setup.local or ({} if setup.task else {"device": "cuda"}))
+    for name in ("data", "eval_data", "init"):
+        remembered[name] = Path(remembered[name]) if remembered.get(name) else None
+    return UpConfig.of({**remembered, **given})
+
+
+def _inherited_command(
+    folder: RunFolder | None, setup: Setup, given: Mapping[str, Any], config: UpConfig
+) -> Command | None:
+    """Return the command for learners that continue the run of `setup`: the given one, or else that run's."""
+    command, name = _given_command(given, config), folder.name if folder else setup.settings.run
+    if setup.task is not None:
         if command is not None:
-            raise SettingError(f"{folder.name} is trained by the built-in learner; omit the command")
-    elif config.learners and (command := command or Command.load(folder)) is None:
+            raise SettingError(f"{name} is trained by the built-in learner; omit the command")
+    elif config.learners and (command := command or (Command.load(folder) if folder else None)) is None:
         raise SettingError(
-            f"the learners of {folder.name} bring their own model; add `-- COMMAND` to start them here, or "
+            f"the learners of {name} bring their own model; add `-- COMMAND` to start them here, or "
             "--learners 0 if they are started elsewhere"
         )
     return command
@@ -166,12 +189,9 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
         lock = stack.enter_context(_lock(folder))
         setup = continued_setup(folder.name, current_setup(folder, given.get("storage", "")), given)
         refuse_if_served(folder, setup)
-        remembered = dict(setup.local or ({} if setup.task else {"device": "cuda"}))
-        for name in ("data", "eval_data", "init"):
-            remembered[name] = Path(remembered[name]) if remembered.get(name) else None
-        config = UpConfig.of({**remembered, **given})
+        config = _with_remembered(setup, given)
         config.check(setup.settings)
-        command = _resumed_command(folder, given, config)
+        command = _inherited_command(folder, setup, given, config)
         if folder.has_finished(setup.settings.steps):
             done = folder.summary().get("t")
             raise SettingError(
@@ -214,7 +234,7 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
     is_new = not folder.holds_run
     before = stored_setup(storage) if is_new else current_setup(folder, storage, waits=True)
     if before is None:
-        setup = new_setup({**given, "run": run}, given.get("quorum"))
+        setup = new_setup({**given, "run": run, "directory": folder.path}, given.get("quorum"))
     else:
         if is_new:
             check_run_name(replace(before, storage=storage), key.run if key else given.get("run", ""))
@@ -251,6 +271,8 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
             --fragments.
     """
     options = {**preset(given.get("preset", "decoupled"), learners), **auto_defaults(given), **given}
+    if (origin := find_origin(given.get("init"), (given.get("directory"), given.get("storage")))) is not None:
+        return _setup_from(origin, options, local)
     for name in ("init", "own_model"):
         if given.get("model") and given.get(name):
             raise SettingError(f"--model and {flag(name)} both choose the run's model; omit one of them")
@@ -278,12 +300,42 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
     return Setup(settings=settings, task=task, data_hash=data_hash, local=local)
 
 
+def _setup_from(origin: Origin, options: Mapping[str, Any], local: Mapping[str, Any] | None) -> Setup:
+    """Build the setup for --init RUN@STEP: the old run's, with the changes in `options` that its model allows."""
+    old, run = origin.setup, options.get("run", RunSettings.run)
+    if run == old.settings.run:
+        raise SettingError(f"--init starts a new run, so it needs a name other than {run}; choose a different --run")
+    inherited = vars(old.settings) | {"run": run, "start_step": origin.model.step}
+    settings, task, data_hash = RunSettings.of({**inherited, **options}), old.task, old.data_hash
+    if task is None:
+        if own := _task_options(options):
+            raise SettingError(f"the learners of {old.settings.run} bring their own model; omit {own[0]}")
+    elif options.get("own_model"):
+        raise SettingError(f"{old.settings.run} trains the built-in model; omit --own-model")
+    else:
+        changes = {**options, "model": full_name(options["model"])} if options.get("model") else options
+        for name in _MODEL_SHAPE:
+            if changes.get(name, getattr(task, name)) != getattr(task, name):
+                raise SettingError(f"the checkpoint of {old.settings.run} fixes the model; omit {flag(name)}")
+        task = TaskSettings.of({**vars(task), **changes})
+        if "data" in options and not task.model:
+            data_hash = _hash_text(options["data"], task)
+    return Setup(settings=settings, task=task, data_hash=data_hash, local=local)
+
+
 def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup:
     """Return the setup for resuming the run in `where`: its saved setup, with --steps raised if `given`.
 
     Raises:
         SettingError: Any other given option would change the run.
     """
+    if (init := split_init(given.get("init"))) is not None:
+        # A restart repeats the --init that created the run. Any other one would be ignored without notice.
+        start, is_itself = setup.settings.start_step, init[0].rstrip("/").rpartition("/")[2] == setup.settings.run
+        if is_itself or init[1] not in ("best", start):
+            raise SettingError(
+                f"--init {init[0]}@{init[1]} starts a new run, but {where} exists already; choose a different --run"
+            )
     implied = preset(given.get("preset", "decoupled"), setup.settings.quorum)
     if any(name not in given and getattr(setup.settings, name) != value for name, value in implied.items()):
         raise SettingError(f"{where} continues with its own settings; omit --preset")
@@ -298,6 +350,8 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup
                     f", or keep the weights: `diloco export {where} --to model.safetensors`, "
                     "then start a new run with --init model.safetensors"
                 )
+            if name not in ("run", *_MODEL_SHAPE):
+                remedy += f", or continue from a checkpoint in a new run, with --init {setup.settings.run}@STEP"
             new, old = ((value or "auto") if name == "sync_every" else value for value in (given[name], has))
             raise SettingError(f"{option} {new} cannot change {where}, which has {old}; {remedy}")
     before = setup.settings.steps

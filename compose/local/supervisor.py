@@ -41,7 +41,7 @@ FALSE_STARTS_LATER = 10
 _SYNCER_STOP_SECONDS, _LEARNERS_STOP_SECONDS, _REST_STOP_SECONDS = 600.0, 2.0, 1.0
 """Shutdown timeout of each group, in order. The syncer saves about 1 GB per 100 million parameters."""
 _LEARNERS_SAVE_SECONDS = 30.0
-"""Shutdown timeout for learners that may be saving their state."""
+"""Shutdown timeout for learners that may be uploading their work and saving their state."""
 _LEARNERS_FINISH_SECONDS, _EVALUATOR_FINISH_SECONDS = 20.0, 120.0
 """How long the learners and the evaluator get to exit on their own after the syncer has finished."""
 
@@ -120,6 +120,7 @@ class Supervisor:
         self._add("broker", ["--port", str(config.broker_port), *public])
         init = [] if config.init is None else ["--init", str(config.init)]
         options = ["--learners", str(config.learners), "--memory-gb", str(config.memory_gb), *init, *self._tape_options]
+        options += ["--keep-gb", str(config.keep_gb)]
         options += _options(metrics_address=config.metrics_address) + ["--tensorboard"] * config.tensorboard
         if not self.prepared.setup.settings.sync_every:
             options += ["--measure-learners", str(config.learners_to_measure)]
@@ -336,12 +337,12 @@ class Supervisor:
         return 0
 
     def stop(self) -> None:
-        """Stop the syncer (which finishes its round and saves), then the learners, then the rest."""
-        killed = self.processes.stop(["syncer"], time.monotonic() + _SYNCER_STOP_SECONDS)
+        """Stop the learners, which upload their work; then the syncer, which merges it and saves; then the rest."""
         saving = [name for name in self.learners if self.prepared.command is not None or self._has_joined(name)]
         others = [name for name in (*self.learners, "evaluator") if name not in saving]
-        killed += self.processes.stop(saving, time.monotonic() + _LEARNERS_SAVE_SECONDS)
+        killed = self.processes.stop(saving, time.monotonic() + _LEARNERS_SAVE_SECONDS)
         killed += self.processes.stop(others, time.monotonic() + _LEARNERS_STOP_SECONDS)
+        killed += self.processes.stop(["syncer"], time.monotonic() + _SYNCER_STOP_SECONDS)
         killed += self.processes.stop(["broker", "redis"], time.monotonic() + _REST_STOP_SECONDS)
         if killed:
             log.warning("processes_killed", names=killed)

@@ -11,20 +11,21 @@ from typing import Any
 
 from ...common.config import TaskSettings, is_hub_dataset, variable
 from ...common.errors import DilocoError, SettingError
-from ...common.log import configure, get_logger
+from ...common.log import Repeats, configure, get_logger
 from ...common.printable import json_line
 from ...common.process.signals import stop_exit_code
 from ...common.process.stdio import deliver, make_stdout_expendable
 from ...common.registry.client import redis_advice
 from ...common.registry.keys import RedisKeys
 from ...common.run.folder import display_path
+from ...common.run.metrics import RunFigures
 from ...monitor.console_without_markup import PlainConsole
-from ...monitor.read_status import RunSource, read_summary
+from ...monitor.read_status import RunSource, RunStatus, read_summary
 from ...monitor.watch import Display, open_display
 from .command_supervisor import CommandSupervisor
 from .config import UpConfig
 from .dashboard import Dashboard
-from .final_report import judge_final, save_report, show_results
+from .final_report import judge_final, save_report, show_results, show_verdict
 from .hub import REMOTE, key_file, public_address
 from .ports import port_of
 from .preflight import Prepared, prepare
@@ -103,7 +104,7 @@ def _serve(supervisor: Supervisor, dashboard: Dashboard, stop_request: StopReque
                 display.note("training has ended; evaluating the final model")
             supervisor.finish(is_interrupted=lambda: stop_request.requested)
         else:
-            display.note("stopping: finishing the open round and saving (press Ctrl-C again to kill the run)")
+            display.note("stopping: merging the learners' work and saving (press Ctrl-C again to kill the run)")
             supervisor.stop()
             supervisor.check_saved()
 
@@ -111,6 +112,8 @@ def _serve(supervisor: Supervisor, dashboard: Dashboard, stop_request: StopReque
 def _print_start(supervisor: Supervisor, dashboard: Dashboard, console: PlainConsole) -> None:
     settings, folder = supervisor.prepared.setup.settings, supervisor.folder
     lines = [f"run {settings.run} in {folder.name}, broker {supervisor.broker}"]
+    if settings.start_step and supervisor.prepared.fresh:
+        lines += [f"  starts at:    step {settings.start_step} of {settings.steps}"]
     if (config := supervisor.prepared.config).dashboard:
         lines += [f"  dashboard:    {dashboard.start(config.dashboard_port, supervisor.redis)}"]
     lines += _how_to_join(supervisor)
@@ -159,13 +162,19 @@ def join_inputs(task: TaskSettings, config: UpConfig) -> list[str]:
 def _supervise(supervisor: Supervisor, dashboard: Dashboard, stop_request: StopRequest, display: Display) -> None:
     """Restart processes and show progress until the run finishes or a stop is requested."""
     source = RunSource(supervisor.prepared.setup.settings.run, supervisor.redis, supervisor.folder, is_url_given=True)
-    now, shown_at, sync_choice = source.read(), 0.0, ""
+    now, shown_at, sync_choice = RunStatus(figures=RunFigures(run=source.run, state="starting")), 0.0, ""
+    failures = Repeats(60.0)
     while not (supervisor.is_done or stop_request.requested):
         for sentence in (*supervisor.check_processes(merged=bool(now.figures.merges)), *dashboard.check()):
             display.note(sentence)
         if time.monotonic() - shown_at >= _DISPLAY_SECONDS:
-            now, shown_at = source.read(), time.monotonic()
-            display.show(now)
+            shown_at = time.monotonic()
+            try:
+                display.show(now := source.read())
+            except Exception:  # a bug in the display must not end the run
+                if failures.due(shown_at):
+                    log.exception("display_failed")
+                    display.note("the progress display has failed (see logs/up.jsonl), but the run continues")
             if now.sync_choice not in ("", sync_choice):
                 display.note(sync_choice := now.sync_choice)
         time.sleep(_POLL_SECONDS)
@@ -197,6 +206,7 @@ def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConso
         console.print("stopped before training began; the run's folder was removed")
     else:
         save_report(folder, console)
+        show_verdict(RunSource.of_summary(folder), console)
         console.print(f"stopped at step {final.figures.step or 0}; {_how_to_continue(supervisor)}", soft_wrap=True)
     if config.as_json:
         _deliver(json_line(final.results()), folder.name)

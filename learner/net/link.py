@@ -32,6 +32,7 @@ from ...common.net.sockets import (
     BrokerConnection,
     Context,
     PublishSocket,
+    SilenceWatch,
     SubscribeSocket,
     Waker,
     check_sockets,
@@ -200,7 +201,7 @@ class Link:
             Plane.BULK: PublishSocket(context, address.bulk_in, hwm_messages=UP_MESSAGES, key=self._key),
         }
         connections: list[BrokerConnection] = [*down.values(), *up.values()]
-        poller = zmq.Poller()
+        poller, silence = zmq.Poller(), SilenceWatch()
         for socket in (*(connection.socket for connection in connections), self._waker.socket):
             poller.register(socket, zmq.POLLIN)
         try:
@@ -214,6 +215,11 @@ class Link:
                     self._receive(down)
                     self._answer_calls()
                     with self._control_lock:
+                        # The syncer is also silent while it stores version 0, whose upload must not be cut.
+                        if self.core.public_model is not None and silence.check(
+                            [*connections, *brokers.downlinks.values()]
+                        ):
+                            log.info("reconnecting", learner=self.me.name, broker=str(address))
                         self._send_control(up, down)
                     self._send_bulk(up[Plane.BULK])
         finally:

@@ -239,7 +239,7 @@ class LearnerCore:
             return
         if welcome.verdict == "receipt":
             if (last := self._departure.last_deltas) is not None:
-                last.acknowledge(welcome.received, now)
+                last.acknowledge(welcome.received, now, welcome.reason)
             return
         if welcome.verdict in _WARNINGS:
             log.warning(_WARNINGS[welcome.verdict], learner=self.me.name, sentence=welcome.reason)
@@ -409,6 +409,8 @@ class LearnerCore:
             self._reset()
             return
         self.log_finished(own_hash)
+        if beat.missing_work:
+            log.warning("work_missing", learner=self.me.name, sentence=beat.missing_work)
         self.phase, self._final_hash = Phase.FINISHED, own_hash
         self._drop_work()
         self.mailbox.finish(fragments)

@@ -121,12 +121,12 @@ class Heartbeats:
             is_due = is_heard and (asks_to_wait or (pending.has_values and now >= self._metrics_due))
         if not is_due:
             return
-        values = pending.take()
+        values, evaluation = pending.take()
         self._metrics_due, self._is_awaited = now + METRICS_SECONDS, is_finished and not is_last
         if values and not is_heard:
             log.warning("metrics_not_sent", learner=self._me.name, first=values[0][0], sentence=_TOO_LATE)
         if self._is_member:
-            yield Metrics(**self._me.sender, values=values, leaving=is_last)
+            yield Metrics(**self._me.sender, values=values, evaluation=evaluation, leaving=is_last)
 
     def current(self, model: PublicModel, traffic: ByteCounts, now: float) -> Alive | None:
         """Return a member's report, whether or not one is due. Changes no state."""
@@ -199,11 +199,16 @@ class Departure:
             return None
         last = self.last_deltas = self.last_deltas or LastDeltas(work)
         last.skip(outdated)
-        if not is_current or self._mailbox.failure or beat.state not in ("running", "draining"):
+        why = ""
+        if not is_current or self._mailbox.failure or beat.state == "finished":
             last.cancel()
-        elif last.missing and (now >= work.deadline or not self._contact.is_live(now)):
+        elif beat.state == "stopping":
+            why = "the syncer is stopping; stop the learners first"
+        elif now >= work.deadline:
             why = "the notice period ended; raise --notice-seconds, or notice_seconds= of join() or the callback"
-            why = why if now >= work.deadline else "the syncer is silent"
+        elif not self._contact.is_live(now):
+            why = "the syncer is silent"
+        if why and last.missing:
             log.warning("last_deltas_unconfirmed", learner=self._me.name, fragments=len(last.missing), sentence=why)
             last.cancel()
         return None if self._outbox.queue or not is_member else last.next_capture(now)

@@ -24,6 +24,8 @@ class LastDeltas:
         """Unacknowledged fragments, most unmerged work first."""
         self.queue = deque(self.missing)
         """Fragments that remain in the current pass."""
+        self._discarded: list[str] = []
+        """The reason for each delta that will not be merged."""
         self._active_at, self._wait_seconds = 0.0, RESEND_SECONDS
 
     def next_capture(self, now: float) -> Capture | None:
@@ -37,18 +39,29 @@ class LastDeltas:
         """Postpone the next pass."""
         self._active_at = max(self._active_at, now)
 
-    def acknowledge(self, fragment: int, now: float) -> None:
+    def acknowledge(self, fragment: int, now: float, why_discarded: str = "") -> None:
+        """Handle the syncer's receipt."""
         self.note_activity(now)
-        if self.missing.pop(fragment, None) is not None and not self.missing:
-            log.info("last_deltas_delivered", fragments=len(self.work.calls))
-        if fragment in self.queue:
-            self.queue.remove(fragment)
+        self._settle(fragment, why_discarded)
 
     def skip(self, fragments: Collection[int]) -> None:
         for fragment in fragments:
-            self.missing.pop(fragment, None)
-            if fragment in self.queue:
-                self.queue.remove(fragment)
+            self._settle(fragment, "a new syncer has a different version of the fragment")
+
+    def _settle(self, fragment: int, why_discarded: str) -> None:
+        if fragment in self.queue:
+            self.queue.remove(fragment)
+        if self.missing.pop(fragment, None) is None:
+            return
+        self._discarded += [why_discarded] if why_discarded else []
+        if self.missing:
+            return
+        count, discarded = len(self.work.calls), self._discarded
+        if discarded:
+            sentence = f"the unmerged work on {len(discarded)} of {count} fragments is lost: {discarded[0]}"
+            log.warning("last_deltas_discarded", fragments=len(discarded), sentence=sentence)
+        else:
+            log.info("last_deltas_delivered", fragments=count)
 
     def cancel(self) -> None:
         self.missing.clear()

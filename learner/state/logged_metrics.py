@@ -11,7 +11,15 @@ from typing import Any
 from torch import Tensor
 
 from ...common.log import get_logger
-from ...common.net.messages import MAX_METRIC_NAMES, MAX_METRIC_VALUE, METRIC_CHARACTERS, METRIC_NAME, MetricRow
+from ...common.net.messages import (
+    MAX_METRIC_NAMES,
+    MAX_METRIC_VALUE,
+    METRIC_CHARACTERS,
+    METRIC_NAME,
+    EvaluationRow,
+    MetricRow,
+)
+from ...common.run.evaluation import is_evaluation_loss
 
 log = get_logger("learner")
 
@@ -27,10 +35,13 @@ class PendingMetrics:
         """Whether the script has called log()."""
         self._lock = threading.Lock()
         self._rows: dict[str, MetricRow] = {}
+        self._evaluation: EvaluationRow | None = None
+        self._evaluation_name = ""
         self._names: set[str] = set()
         self._warned: set[str] = set()
 
-    def put(self, values: Mapping[Any, Any], step: int) -> None:
+    def put(self, values: Mapping[Any, Any], step: int, versions: tuple[int, ...] = ()) -> None:
+        """Store the values that were measured at global step `step`, on the fragments with these `versions`."""
         self.is_used = True
         for key, value in values.items():
             name, number = _OTHER_CHARACTER.sub("_", str(key)), as_number(value)
@@ -40,15 +51,27 @@ class PendingMetrics:
                 self.warn(name, f"its value must be a number or a one-element tensor, not a {type(value).__name__}")
             elif not self._store((name, step, number if abs(number) <= MAX_METRIC_VALUE else None)):
                 self.warn(name, f"a run can have {MAX_METRIC_NAMES} metric names; log fewer")
+            elif is_evaluation_loss(name) and abs(number) <= MAX_METRIC_VALUE:
+                self._keep_lowest((name, step, number, versions))
 
     @property
     def has_values(self) -> bool:
         return bool(self._rows)
 
-    def take(self) -> tuple[MetricRow, ...]:
+    def take(self) -> tuple[tuple[MetricRow, ...], EvaluationRow | None]:
+        """Remove and return the newest values, and the lowest evaluation loss."""
         with self._lock:
             rows, self._rows = self._rows, {}
-        return tuple(rows.values())
+            evaluation, self._evaluation = self._evaluation, None
+        return tuple(rows.values()), evaluation
+
+    def _keep_lowest(self, row: EvaluationRow) -> None:
+        """Only the first evaluation loss that a script logs counts: a later test loss is on different data."""
+        name, _, loss, _ = row
+        with self._lock:
+            self._evaluation_name = self._evaluation_name or name
+            if name == self._evaluation_name and (self._evaluation is None or loss < self._evaluation[2]):
+                self._evaluation = row
 
     def warn(self, name: str, reason: str) -> None:
         """Report an ignored metric once."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
@@ -59,13 +59,13 @@ def main(
     torch.set_num_threads(1)
     try:
         beat = discover(config.broker, config.run, config.join_timeout_seconds, config.key)
-        task, seed = task_of(beat, data, local), RunSettings.from_map(beat.settings).seed
+        task, settings = task_of(beat, data, local), RunSettings.from_map(beat.settings)
         if beat.data_hash and beat.data_hash != task.data.sha256:
             raise SettingError(
                 f"run {beat.run} trains on a different dataset than {task.data.source}; pass the run's --data"
             )
-        model = task.model_on(seed, check_device(local.eval_device))
-        evaluator = Evaluator(config.directory or Path(), task, model, seed)
+        model = task.model_on(settings.seed, check_device(local.eval_device))
+        evaluator = Evaluator(config.directory or Path(), task, model, settings.seed, start_step=settings.start_step)
         evaluator.write_data_facts()
         with Observer(
             config.broker,
@@ -92,7 +92,7 @@ def follow(observer: Observer, evaluator: Evaluator, every_seconds: float) -> No
     If merging has begun, version 0 is read from the run's folder; on a different machine it is skipped.
     """
     if not evaluator.has_version_zero and (not any(observer.load()) or evaluator.load_version_zero()):
-        evaluator.evaluate(REPORTED_PART, "full", 0)
+        evaluator.evaluate_in_full([REPORTED_PART], evaluator.start_step, [0] * len(observer.versions))
     while not observer.finished:
         due = time.monotonic() + every_seconds
         while not observer.finished and time.monotonic() < due:
@@ -100,26 +100,30 @@ def follow(observer: Observer, evaluator: Evaluator, every_seconds: float) -> No
             time.sleep(POLL_SECONDS)
         if not observer.finished:
             t = observer.progress.step
-            observer.load()
-            evaluator.evaluate(REPORTED_PART, "small", t)
-    observer.load()
-    for part in evaluator.parts:
-        evaluator.evaluate(part, "full", observer.progress.step)
+            evaluator.evaluate(REPORTED_PART, "small", t, observer.load())
+    evaluator.evaluate_in_full(evaluator.parts, observer.progress.step, observer.load())
 
 
 class Evaluator:
     """Evaluates a model and appends the results to the run's folder, after those of any earlier evaluator."""
 
     def __init__(
-        self, folder: Path, task: Task, model: nn.Module, seed: int, clock: Callable[[], float] = time.monotonic
+        self,
+        folder: Path,
+        task: Task,
+        model: nn.Module,
+        seed: int,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        start_step: int = 0,
     ) -> None:
         self._folder, self._task, self._model, self._seed = folder, task, model, seed
-        self.parts = task.parts
+        self.parts, self.start_step = task.parts, start_step
         self._path = folder / "evaluations.jsonl"
         with suppress(FileNotFoundError):  # a killed evaluator may have left a partial line
             os.truncate(self._path, self._path.read_bytes().rfind(b"\n") + 1)
         earlier = RunFolder(folder).evaluations()
-        self.has_version_zero = any(row["t"] == 0 and row["size"] == "full" for row in earlier)
+        self.has_version_zero = any(row["t"] == start_step and row["size"] == "full" for row in earlier)
         events = RunFolder(folder).tensorboard  # a syncer with --tensorboard has created it
         self._events = EventWriter(events) if events.is_dir() and is_installed() else None
         self._clock = clock
@@ -142,8 +146,19 @@ class Evaluator:
         LocalModel(self._model, plan).show([tensors[f"public.{p}"] for p in range(plan.P)])
         return True
 
-    def evaluate(self, part: Part, size: Size, t: int) -> None:
-        """Evaluate the model of global step `t` on the held-out `part`, and append the result."""
+    def evaluate_in_full(self, parts: Sequence[Part], t: int, versions: Sequence[int]) -> None:
+        """Evaluate the first or the last model on `parts`, and once such that it compares with those in between."""
+        if self._task.has_small_evaluations:
+            self.evaluate(REPORTED_PART, "small", t, versions)
+        for part in parts:
+            is_comparable = part == REPORTED_PART and not self._task.has_small_evaluations
+            self.evaluate(part, "full", t, versions if is_comparable else ())
+
+    def evaluate(self, part: Part, size: Size, t: int, versions: Sequence[int] = ()) -> None:
+        """Evaluate the model of global step `t` on the held-out `part`, and append the result.
+
+        With the fragments' `versions`, the result competes for the best checkpoint.
+        """
         before = time.process_time()
         loss = self._task.evaluate(self._model, part, size, self._seed)
         row: dict[str, object] = {
@@ -157,7 +172,7 @@ class Evaluator:
         if self._task.reports_perplexity:
             row["perplexity"] = perplexity(loss)
         with self._path.open("ab", buffering=0) as file:
-            file.write(json.dumps(row).encode() + b"\n")
+            file.write(json.dumps(row | ({"versions": list(versions)} if versions else {})).encode() + b"\n")
         if self._events is not None and part == REPORTED_PART:
             self._events.write(f"evaluator/{size}", t, {"loss/validation": loss})
         del row["part"]  # the log uses this key for the component that writes

@@ -35,6 +35,7 @@ class HuggingFaceTask(Task):
 
     parts = (REPORTED_PART,)
     reports_perplexity = True
+    has_small_evaluations = False
 
     def check(self) -> None:
         require("transformers", "datasets", *(["peft"] if self.settings.lora else []))

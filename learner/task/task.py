@@ -63,6 +63,8 @@ class Task(ABC):
     """The held-out parts on which the final model is evaluated."""
     reports_perplexity: ClassVar[bool] = False
     """Whether losses are in nats per token, so that perplexity is reported too."""
+    has_small_evaluations: ClassVar[bool] = True
+    """Whether a "small" evaluation uses less data than a "full" one."""
     pass_tokens: ClassVar[int] = 2**12
     """Tokens per forward pass during evaluation: enough to keep a core busy, few enough to fit in its cache."""
 

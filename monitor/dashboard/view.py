@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,6 +21,7 @@ from ...common.version import __version__
 from ..alerts import MAX_PER_KIND, OVER, Alert, exit_alerts, lost_work_alert
 from ..history import History, finite
 from ..read_status import RunSource, RunStatus, loss_unit, tokens_per_second
+from ..verdict import Verdict, judge
 
 MAX_POINTS = 400
 """Points per curve."""
@@ -37,17 +39,19 @@ class RunView:
     def __init__(self, source: RunSource) -> None:
         self.source = source
         self._history = History(source.folder.history_file if source.folder else None)
-        self._status = RunStatus(figures=RunFigures(run=source.run, state="starting"))
+        self.status = RunStatus(figures=RunFigures(run=source.run, state="starting"))
         self._records: list[Record] = []
         self._charts: dict[str, Any] = {"revision": None}
+        self.verdict = Verdict("neutral", None, "", "")
+        """As of the last `read`, like `status`."""
         self._started_at = time.time_ns()
 
     def read(self) -> dict[str, Any]:
         """Return the current view. A source that cannot be read becomes an alert."""
         try:
-            status = self._status = self.source.read()
+            status = self.status = self.source.read()
         except DilocoError as error:
-            status = replace(self._status, trouble=str(error))
+            status = replace(self.status, trouble=str(error))
         with suppress(DilocoError):  # the status reports that Redis does not answer
             self._history.refresh(self.source.live_url, self.source.run)
         revision = f"{self._started_at}-{self._history.revision}-{len(status.evaluations)}"
@@ -59,8 +63,13 @@ class RunView:
                 "validation": _validation(status.evaluations),
                 "baselines": _baselines(self.source.folder.path) if self.source.folder else {},
             }
+        folder = self.source.folder
+        self.verdict = judge(status, self._records, shlex.quote(folder.name) if folder else self.source.run)
         status = replace(status, evaluations=status.evaluations[-1:])  # a long run has tens of thousands
-        return status_view(status, self._records) | {"is_live": bool(self.source.live_url), "history": self._charts}
+        view = status_view(status, self._records) | {"is_live": bool(self.source.live_url), "history": self._charts}
+        view["learning"] = self.verdict[:4]
+        view["alerts"] += [asdict(self.verdict.alert)] if self.verdict.alert else []
+        return view
 
 
 def status_view(status: RunStatus, records: Sequence[Record]) -> dict[str, Any]:
@@ -219,7 +228,7 @@ def _thinned(points: Sequence[T]) -> list[T]:
 
 
 def _validation(evaluations: Sequence[Mapping[str, Any]]) -> list[list[float | None]]:
-    rows = _thinned([row for row in evaluations if row["part"] == REPORTED_PART])
+    rows = _thinned(list({row["t"]: row for row in evaluations if row["part"] == REPORTED_PART}.values()))
     return [[row["t"], finite(row["val_loss"])] for row in rows if finite(row["t"]) is not None]
 
 

@@ -44,6 +44,8 @@ RESERVED_BYTES = 10**9
 """The part of the budget for Python, PyTorch, socket queues and recent updates."""
 MERGE_VECTORS = 6
 """The part of the budget for each merge in flight, in f32 copies of the largest fragment."""
+INCOMING_SHARE = 1 / 8
+"""Incomplete deltas may take this share of the budget. Their senders decide how many there are."""
 RETRY_SECONDS, WARN_SECONDS = 0.5, 60.0
 
 
@@ -162,7 +164,7 @@ def zeros(length: int) -> Tensor:
 
 
 def _spilled(tensor: Tensor, directory: Path) -> Tensor:
-    file = _SpillFile(directory, tensor.nbytes)
+    file = SpillFile(directory, tensor.nbytes)
     file.write(0, bytes_of(tensor))
     return file.map(tensor.dtype).view(tensor.shape)
 
@@ -192,7 +194,7 @@ class VectorWriter:
 
     def __init__(self, length: int) -> None:
         vector = new_vector(length)  # takes no memory until it is written
-        self._target = vector if _budget.admit(vector) else _SpillFile(_budget.directory, vector.nbytes)
+        self._target = vector if _budget.admit(vector) else SpillFile(_budget.directory, vector.nbytes)
 
     def write(self, offset_bytes: int, content: bytes | memoryview) -> None:
         if isinstance(self._target, Tensor):
@@ -207,7 +209,20 @@ class VectorWriter:
         return self._target
 
 
-class _SpillFile:
+def file_for_payload(size: int, in_memory_bytes: int) -> SpillFile | None:
+    """Return a file in which to collect an incoming payload, or None if it may be collected in memory.
+
+    `in_memory_bytes` is the size of the other incomplete payloads there. Raises OSError.
+    """
+    if not in_memory_bytes or in_memory_bytes + size <= INCOMING_SHARE * _budget.limit_bytes:
+        return None
+    raise_file_limit()
+    return SpillFile(_budget.directory, size)
+
+
+class SpillFile:
+    """A nameless file that is written in pieces, and then mapped. Methods raise OSError."""
+
     def __init__(self, directory: Path, size: int) -> None:
         release_unused()
         directory = nearest_existing(directory)

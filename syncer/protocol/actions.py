@@ -10,6 +10,7 @@ from typing import Any
 
 from ...common.errors import DilocoError, Malformed
 from ...common.net.messages import Message, Plane, Who
+from ...common.run.evaluation import Evaluation
 from ...common.run.metrics import LoggedValue
 from ...common.tensors.fragments import Plan
 from ..model.global_model import GlobalModel, Snapshot
@@ -132,6 +133,14 @@ class RecordMetrics:
 
 
 @dataclass(frozen=True)
+class RecordEvaluation:
+    """Keep the evaluated model if it is the best so far. The log up to entry `log_position` contains it."""
+
+    evaluation: Evaluation
+    log_position: int
+
+
+@dataclass(frozen=True)
 class PublishStatus:
     """Write the run's status to the registry."""
 
@@ -159,6 +168,7 @@ Action = (
     | Event
     | Rejected
     | RecordMetrics
+    | RecordEvaluation
     | PublishStatus
     | End
 )

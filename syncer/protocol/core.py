@@ -10,9 +10,12 @@ or the ledger, such as heartbeats, keyframes and checkpoints, therefore sees onl
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from enum import Enum
+from operator import le
+from statistics import fmean
 from typing import Any
 
 from ...common.config import BEAT_SECONDS, SyncerConfig
@@ -34,20 +37,25 @@ from ...common.net.messages import (
     Plane,
     Seed,
     Stop,
+    Who,
 )
+from ...common.printable import first_names
+from ...common.run.evaluation import Evaluation
 from ...common.version import __version__
 from ..model.global_model import MergeResult
 from ..rounds.interval import MEASURING, IntervalChooser
 from ..rounds.journal import End as RunEnded
 from ..rounds.journal import EndEarly, Failed, Forget, Leave, Pause, Reconnect, SetInterval, SetLength, Tick
-from ..rounds.membership import RESET_AFTER, Member
-from ..rounds.types import Called, ClosedRound, Drained, Lost, Unmet
+from ..rounds.length import MAX_SPEEDUP
+from ..rounds.membership import PRIVATE_SITE, RESET_AFTER, Member
+from ..rounds.types import Called, ClosedRound, Contribution, Drained, Lost, Unmet
 from .actions import (
     Actions,
     AppendLog,
     End,
     PublishStatus,
     ReadLog,
+    RecordEvaluation,
     RecordMetrics,
     Rejected,
     Save,
@@ -58,7 +66,7 @@ from .actions import (
 from .admission import Admission, Reply
 from .coordinator import Coordinator
 from .duplicate_work import DuplicateWork
-from .end_of_run import EndOfRun
+from .end_of_run import EndOfRun, describe_missing_work
 from .fragment_store import FragmentStore
 from .logged_metrics import LoggedMetrics
 from .lost_work import LostTokenCauses, LostWorkMonitor
@@ -66,7 +74,9 @@ from .outliers import OutlierMonitor
 from .rejections import SETTLING_ROUND_TRIPS, Rejections, describe_rejection, sender_from_topic
 from .stall_diagnosis import StallMonitor, StallReason, broker_stall, seed_stall, stall_reason, storage_stall
 from .start_gate import run_length
-from .write_ahead import Milestone, PendingMerge, Records, WriteAhead, encode_entry
+from .write_ahead import REQUEST_SECONDS, Milestone, PendingMerge, Records, WriteAhead, encode_entry
+
+RECENT_LOSS_SECONDS = 30.0
 
 
 class Phase(Enum):
@@ -114,7 +124,13 @@ class SyncerCore:
         """Why the log cannot be written; '' while it can. Set by the caller."""
         self.spill_problem = ""
         """Why a merge is waiting for disk space; '' if none is. Set by the caller."""
+        self.spill_aborted = False
+        """A merge gave up waiting for disk space, because the syncer is stopping. Set by the caller."""
+        self.optional: Callable[[str], AbstractContextManager[object]] = nullcontext
+        """Encloses work that merging does not depend on. A syncer logs its failures; a simulation raises them."""
         self._lacked_broker = False
+        self._too_fast: Who | None = None
+        """The senior learner at the last warning about the pace."""
         self.bulk_blocked = False
         """The bulk socket is full, so fetches wait and updates go first. Set by the caller."""
         self.ended = False
@@ -158,12 +174,13 @@ class SyncerCore:
         is_measuring = not self.settings.sync_every and self.wal.durable.state == "running"
         return self.wal.durable.sync_choice or is_measuring * MEASURING.format(self._chooser.required)
 
-    def serve(self, coordinator: Coordinator, store: FragmentStore) -> None:
+    def serve(self, coordinator: Coordinator, store: FragmentStore, now: float = 0.0) -> None:
         """Start serving a new or resumed model. Learners can be admitted from now on."""
         self.coordinator, self._store, self._saved_step = coordinator, store, coordinator.rounds.t
         self.admission.plan, self.admission.seeding = store.model.plan, None
         self.admission.gate.is_open = coordinator.rounds.slot > 0 or coordinator.rounds.starters > 0
         self.wal.durable = Milestone.of(coordinator.rounds)
+        self.wal.start_clock(now)
         self.outliers = OutlierMonitor(store.model.plan.P)
 
     def resume(self, bookkeeping: dict[str, Any], real: float) -> None:
@@ -172,6 +189,8 @@ class SyncerCore:
         self.store.weigher.load_json(bookkeeping.get("weigher", {}))
         self.outliers.load_json(bookkeeping.get("outliers", ()))
         self.logged_metrics.restore(bookkeeping.get("logged", {}))
+        if self.coordinator.rounds.state != "running":
+            self.end_of_run.missing_work = bookkeeping.get("missing_work", "")
         metrics, was_stopped = self.coordinator.metrics, bookkeeping["phase"] == Phase.STOPPING.value
         self._lost_causes.resume(self.coordinator.rounds, metrics.now, was_stopped=was_stopped)
         if was_stopped:
@@ -190,9 +209,11 @@ class SyncerCore:
         self._beat_at = real
         if not is_resumed:
             self.actions.event("finished", step=self.coordinator.rounds.t, model_hash=model_hash)
+            if self.end_of_run.missing_work:
+                self.actions.warn("work_missing", sentence=self.end_of_run.missing_work)
 
     def stop(self, real: float) -> None:
-        """Request a stop: finish the open rounds, then exit."""
+        """Request a stop: finish the open rounds, merge the last deltas that are held, then exit."""
         if self._stop_at is None:
             self._stop_at = real
             if self.coordinator is not None:
@@ -258,30 +279,31 @@ class SyncerCore:
     def _delta(self, delta: Delta, coordinator: Coordinator) -> bool:
         """Add a chunk and return whether it completes the delta. Raises Malformed."""
         coordinator.check_header(delta)
-        contribution = self.store.assemble(delta, [member.name for member in coordinator.members.live()])
+        contribution = self.store.assemble(delta, {member.name for member in coordinator.members.live()})
         if contribution is not None and coordinator.accept(contribution):
             self.rejections.accepted(delta.who, delta.KIND)
         return contribution is not None
 
     def _last_delta(self, delta: Delta, coordinator: Coordinator) -> None:
         """Add a chunk of a last delta, and send a receipt once resending the delta would change nothing."""
-        is_settled = False
+        is_settled, why_discarded = False, ""
         try:
             is_settled = self._delta(delta, coordinator)
         except Malformed as error:
-            is_settled = delta.chunk == delta.chunks - 1 and error.reason not in ("early", "stranger", "epoch")
-            if error.reason != "unwanted":  # not the sender's fault: it cannot know what is held or merged
+            is_settled = delta.chunk == delta.chunks - 1 and error.reason not in ("early", "stranger", "epoch", "disk")
+            if error.reason != "unwanted":
+                why_discarded = describe_rejection(error.reason, str(error)[:200])
                 raise
+            # This is not the sender's fault: it cannot know what is held or merged.
+            if not coordinator.rounds.has_work_of(Contribution.announced(delta)):
+                why_discarded = "the fragment has moved on, or the syncer holds too many last deltas of it"
         finally:
             if is_settled:
-                self.admission.welcome(delta.who, Reply("receipt", received=delta.fragment))
+                self.admission.welcome(delta.who, Reply("receipt", why_discarded, received=delta.fragment))
 
     def _hello(self, hello: Hello, now: float, real: float) -> None:
         self.end_of_run.requested_at = now
-        was_live = self._is_live(hello)
         reply = self.admission.hello(hello, self.coordinator, now, finished=self.phase is Phase.FINISHED)
-        if self._is_live(hello) and not was_live:
-            self.actions.append(PublishStatus())
         if reply is not None and reply.verdict == "finished":
             reply = self.end_of_run.hello(hello, real)
         if self.coordinator is not None and (starters := self.admission.gate.release()):
@@ -292,19 +314,18 @@ class SyncerCore:
             is_admitted = reply.verdict in ("welcome", "finished")
             self.admission.welcome(hello.who, reply, self.store.model if is_admitted else None)
 
-    def _is_live(self, sender: Identified) -> bool:
-        member = self.coordinator.members.get(sender.who) if self.coordinator else None
-        return member is not None and member.state == "live"
-
     def _start(self, starters: list[Hello], coordinator: Coordinator, now: float, real: float) -> None:
         """Determine the run's length, and welcome its first learners together."""
         length, count = run_length(starters), len(starters)
         is_news = length.steps or not self.steps
         self._fix_length(length.global_steps(count))
         if length.steps:
-            coordinator.handle(SetLength(self.steps, count, length.passes_per_step(count)))
+            has_keys = self.config.key is not None  # without keys, anyone may end the run anyway
+            coordinator.handle(SetLength(self.steps, count, length.passes_per_step(count), limits_pace=has_keys))
         if is_news:
             self.actions.event("run_length", steps=self.steps, sentence=length.describe(self.steps, count))
+        if trade_off := length.trade_off(self.steps, count):
+            self.actions.event("epochs_divided", sentence=trade_off)
         for hello in starters:
             self._hello(hello, now, real)
 
@@ -340,24 +361,36 @@ class SyncerCore:
             raise Malformed("stranger", "not a member")
         if was_lost:
             self.actions.event("returned", learner=member.name)
-        if warning := self.duplicates.check(alive):
-            self.actions.warn("duplicate_batches", learner=member.name, sentence=warning)
-            self.admission.welcome(member.who, Reply("duplicate", warning))
+        with self.optional("advice"):
+            if warning := self.duplicates.check(alive):
+                self.actions.warn("duplicate_batches", learner=member.name, sentence=warning)
+                self.admission.welcome(member.who, Reply("duplicate", warning))
         if alive.epoch == self.epoch and self.store.differs(alive):
             self._reset(member, "its copy of the public model differs from the run's", now)
 
     def _metrics(self, message: Metrics, now: float) -> None:
-        if self.coordinator is None or self.coordinator.members.get(message.who) is None:
+        if self.coordinator is None or (member := self.coordinator.members.get(message.who)) is None:
             raise Malformed("stranger", "not a member")
         values = self.logged_metrics.accept(message, self.steps or self.settings.steps, now)
         if values:
             self.actions.append(RecordMetrics(message.name, values))
+        if message.evaluation is not None:
+            metric, step, loss, versions = message.evaluation
+            # Private sites have validation sets of their own, whose losses cannot be compared.
+            source = member.name if member.site.startswith(PRIVATE_SITE) else ""
+            self.evaluated(Evaluation(min(step, self.steps), loss, metric, source, versions))
         if message.leaving:
             self.end_of_run.evaluating.discard(message.name)
         elif self.phase is Phase.FINISHED:
             self.end_of_run.evaluating.add(message.name)
         if dropped := [name for name, *_ in message.values if name not in values]:
             raise Malformed("names", f"the run already has {MAX_METRIC_NAMES} metric names, so {dropped[0]} is ignored")
+
+    def evaluated(self, evaluation: Evaluation) -> None:
+        """Handle an evaluation of the global model, from a learner or from the evaluator's file."""
+        versions = self.store.model.versions
+        if len(evaluation.versions) == len(versions) and all(map(le, evaluation.versions, versions)):
+            self.actions.append(RecordEvaluation(evaluation, self.wal.position))
 
     def _goodbye(self, goodbye: Goodbye, now: float) -> None:
         coordinator = self.coordinator
@@ -367,14 +400,13 @@ class SyncerCore:
         if coordinator is None or member is None or member.state == "left":
             return  # a repeated Goodbye
         coordinator.handle(Leave(*goodbye.who, goodbye.local_steps, goodbye.tokens))
-        self._attribute_lost_tokens(coordinator, now)  # it may rejoin before the next heartbeat
+        self._lost_causes.note_departure(coordinator.rounds, goodbye.name)
         self.wal.is_requested = True  # nobody would repeat these counters to the next syncer
         self.actions.event("left", learner=goodbye.name, reason=goodbye.reason, tokens=goodbye.tokens)
         if goodbye.reason == "diverged":
             self.outliers.record_divergence(goodbye.name)
         if goodbye.reason == "finished" and not confirms:
             self.actions.warn("model_hash_differs", learner=goodbye.name, theirs=goodbye.model_hash[:16])
-        self.actions.append(PublishStatus())
 
     def _other_beat(self, beat: Beat, real: float) -> None:
         """Handle a syncer heartbeat: our own confirms the broker, and one with a higher epoch supersedes us.
@@ -441,7 +473,7 @@ class SyncerCore:
         self._log_if_due(self.coordinator, now)
 
     def _log_if_due(self, coordinator: Coordinator, now: float) -> None:
-        if self.wal.is_due(coordinator.rounds):
+        if self.wal.is_due(coordinator.rounds, now):
             self.wal.begin(coordinator.rounds, now)
             self.actions.append(AppendLog())
 
@@ -464,7 +496,8 @@ class SyncerCore:
     def _commit(self, coordinator: Coordinator, merge: PendingMerge, now: float) -> None:
         closed, fragment, log_seconds = merge.closed, merge.result.fragment, now - merge.computed_at
         was_outage = log_seconds >= coordinator.rounds.outage_seconds
-        self._lost_causes.before_merge(coordinator.rounds, closed)
+        with self.optional("metrics"):
+            self._lost_causes.before_merge(coordinator.rounds, closed)
         coordinator.commit(closed, merge.result.digest, now, merge.seconds, log_seconds)
         first = replace(merge.update, delayed=was_outage, sent_at=now)
         for update in self.store.commit(first, merge.result, self.wal.position, now):
@@ -495,6 +528,8 @@ class SyncerCore:
         due = [self._beat_at - real if self._announcements() == self._published else 0.0]
         if self.coordinator is not None and self.phase is not Phase.FINISHED:
             due.append(self.coordinator.rounds.next_deadline(now) - now)
+        if self.wal.is_requested and not self.wal.is_writing:
+            due.append(self.wal.began_at + REQUEST_SECONDS - now + 1e-3)
         if self.coordinator is not None and self.store.retransmissions.pending and not self.bulk_blocked:
             return 0.0
         return max(0.0, min(due))
@@ -535,19 +570,23 @@ class SyncerCore:
                 case Drained():
                     if reason := coordinator.rounds.ended_early:
                         self.actions.event("ended_early", step=coordinator.rounds.t, reason=reason)
-                    self.save()
+                    end = self.end_of_run
+                    end.missing_work = end.missing_work or describe_missing_work(coordinator.rounds)
+                    self.save(now)
         if coordinator.rounds.state != "running":
-            self.end_of_run.confirmations.expect(member.who for member in coordinator.members.live())
+            members = (*coordinator.members.live(), *coordinator.rounds.missing_at_end())
+            self.end_of_run.confirmations.expect(member.who for member in members)
         every = self.settings.checkpoint_every
-        is_due = every and self.wal.durable.t // every > self._saved_step // every
-        if is_due or self.wal.needs_checkpoint(coordinator.metrics.parameters):
-            self.save()
+        is_step_due = every > 0 and self.wal.durable.t // every > self._saved_step // every
+        if self.wal.needs_checkpoint(coordinator.metrics.parameters, now, is_step_due=is_step_due):
+            self.save(now)
 
     def _start_merge(self, closed: ClosedRound, coordinator: Coordinator) -> None:
         weighting = self.store.weigher.weigh(closed.answers, coordinator.members.by_name)
         self.actions.append(StartMerge(closed, weighting))
         if not self.store.model.plan.fragments[closed.call.fragment].is_averaged:
-            self.outliers.record_merge(closed.answers, weighting)
+            with self.optional("metrics"):
+                self.outliers.record_merge(closed.answers, weighting)
 
     def _end_if_over(self, now: float, real: float) -> None:
         """Exit if all learners know that the run has finished, or if a stop was requested and no round is open."""
@@ -558,23 +597,33 @@ class SyncerCore:
             if self.end_of_run.is_complete(live, now, real) or self._stop_at is not None:
                 self._end()
         elif self._stop_at is not None:
-            in_time = real - self._stop_at < self.config.stop_seconds
-            if coordinator is None or not coordinator.rounds.calls or coordinator.rounds.hopeless() or not in_time:
+            if coordinator is None:
+                self._end()
+                return
+            rounds, is_overdue = coordinator.rounds, real - self._stop_at >= self.config.stop_seconds
+            if is_overdue and not rounds.is_overdue:
+                coordinator.handle(Pause(is_overdue=True))
+            # Merging the last deltas has no deadline, since their learners are gone and cannot send them again.
+            is_storage_failing = self.spill_aborted or (is_overdue and bool(self.storage_problem))
+            is_merging_last_deltas = any(rounds.held) and not is_storage_failing
+            if not is_merging_last_deltas and (is_overdue or not rounds.calls or rounds.hopeless()):
                 self._end()
 
     def _end(self, error: DilocoError | None = None) -> None:
         self.ended = True
         self.actions.append(End(error))
 
-    def save(self) -> None:
+    def save(self, now: float) -> None:
         """Write a checkpoint."""
         if self.coordinator is not None:
             self._saved_step = self.coordinator.rounds.t
-            self.wal.note_checkpoint()
+            self.wal.note_checkpoint(now)
             digests = [self.store.model.version_digest(p) for p in range(self.store.model.plan.P)]
             bookkeeping = self._bookkeeping() | {"log_position": self.wal.position, "digests": digests}
             bookkeeping["log_index"] = self.store.retransmissions.log_index
             bookkeeping["logged"] = self.logged_metrics.to_json()
+            bookkeeping["log_bytes"] = self.wal.total_bytes
+            bookkeeping["training_loss"] = _training_loss(self.coordinator, now)
             self.actions.append(Save(self.store.model.snapshot(), bookkeeping, self._saved_step))
 
     def _bookkeeping(self, merges: Sequence[PendingMerge] = ()) -> dict[str, Any]:
@@ -584,6 +633,7 @@ class SyncerCore:
             "epoch": self.epoch,
             "weigher": self.store.weigher.to_json(),
             "outliers": self.outliers.to_json(),
+            "missing_work": self.end_of_run.missing_work,
             **self.coordinator.bookkeeping([(merge.closed, merge.computed_at, merge.seconds) for merge in merges]),
         }
 
@@ -591,7 +641,7 @@ class SyncerCore:
     def beat(self, now: float) -> Beat:
         """Build the heartbeat that announces the run's state."""
         coordinator, buffers = self.coordinator, self.end_of_run.buffers
-        model: dict[str, Any] = {"t": 0, "step_seconds": 0.0}
+        model: dict[str, Any] = {"t": self.settings.start_step, "step_seconds": 0.0}
         if coordinator is not None:
             model = {
                 "t": coordinator.rounds.step(now),
@@ -609,6 +659,7 @@ class SyncerCore:
             state=self.phase.value,
             steps=self.steps,
             model_hash=self.end_of_run.model_hash,
+            missing_work=self.end_of_run.missing_work,
             buffer_source=buffers.source,
             buffers_held=buffers.held,
             sent_at=now,
@@ -625,48 +676,64 @@ class SyncerCore:
         counting = (rounds.pacer and rounds.pacer.who, self.wal.durable.state) if rounds and rounds.starters else None
         return buffers.source, buffers.held, self.steps, has_started, counting, self.wal.durable.sync_choice
 
-    def _attribute_lost_tokens(self, coordinator: Coordinator, now: float, *, is_outage: bool = False) -> None:
-        rounds, metrics = coordinator.rounds, coordinator.metrics
-        metrics.lost_by_cause = self._lost_causes.update(rounds, metrics.lost_by_cause, now, is_outage=is_outage)
-        if is_outage:
-            self.lost_work.skip_outage(rounds)
-
     def _publish_beat(self, now: float, real: float) -> None:
         self._published, self._beat_at = self._announcements(), real + self._beat_seconds
-        beat = self.beat(now)
+        beat, coordinator = self.beat(now), self.coordinator
         self.actions.send(beat, Plane.CONTROL)
         self.actions.send(beat, Plane.BULK)
-        if self.coordinator is not None and now - self.wal.began_at >= self._beat_seconds / 2:
-            self.wal.is_requested |= Milestone.of(self.coordinator.rounds) != self.wal.durable
+        if coordinator is not None and not self.wal.is_writing:
+            self.wal.is_requested |= self.wal.durable.is_outdated(coordinator.rounds)
         if self.phase in (Phase.FINISHED, Phase.STOPPING):
             self.stall_monitor = StallMonitor()
         else:
-            rounds = self.coordinator.rounds if self.coordinator else None
-            reason = broker_stall(self.config.broker, self.broker_problem, real - self._echo_at)
-            if reason is None and self.spill_problem:
-                reason = StallReason("storage", self.spill_problem, 0.0)
-            if reason is None and rounds and self.wal.is_writing:
-                reason = storage_stall(self.storage_problem, now - self.wal.began_at, rounds.outage_seconds)
-            if reason is None:
-                reason = (
-                    stall_reason(rounds, self.rejections, now) if rounds else seed_stall(self.admission.seeding, now)
-                )
-            change = self.stall_monitor.update(reason, rounds and sum(rounds.versions), real)
-            if change is not None:
-                self.actions.append(change)
-            if self.coordinator is not None:
-                is_outage = reason is not None and reason.kind in ("broker", "storage")
-                self._attribute_lost_tokens(self.coordinator, now, is_outage=is_outage)
-            for who, warning in self.lost_work.update(rounds, now) if rounds else ():
-                self.actions.warn("work_lost", learner=who[0], sentence=warning)
-                self.admission.welcome(who, Reply("advice", warning))
-            for member, warning in self.outliers.update(rounds.members.live()) if rounds else ():
-                self.actions.warn("outlier", learner=member.name, sentence=warning)
-                self.admission.welcome(member.who, Reply("outlier", warning))
-            if self.coordinator is not None:
-                self._choose_interval(self.coordinator, now)
-        forgotten = self.coordinator.handle(Forget()) if self.coordinator else ()
+            with self.optional("advice"):
+                self._advise(now, real)
+            if coordinator is not None:
+                self._choose_interval(coordinator, now)
+        forgotten = coordinator.handle(Forget()) if coordinator else ()
         for member in forgotten:
             self.logged_metrics.forget(member.name)
             self.outliers.forget(member.name)
         self.actions.append(PublishStatus(tuple(member.name for member in forgotten)))
+
+    def _advise(self, now: float, real: float) -> None:
+        """Explain stalls and lost work, and warn about learners. No decision depends on this."""
+        rounds = self.coordinator.rounds if self.coordinator else None
+        reason = broker_stall(self.config.broker, self.broker_problem, real - self._echo_at)
+        if reason is None and self.spill_problem:
+            reason = StallReason("storage", self.spill_problem, 0.0)
+        if reason is None and rounds and self.wal.is_writing:
+            reason = storage_stall(self.storage_problem, now - self.wal.began_at, rounds.outage_seconds)
+        if reason is None:
+            reason = stall_reason(rounds, self.rejections, now) if rounds else seed_stall(self.admission.seeding, now)
+        if (change := self.stall_monitor.update(reason, rounds and sum(rounds.versions), real)) is not None:
+            self.actions.append(change)
+        if self.coordinator is None or rounds is None:
+            return
+        metrics, is_outage = self.coordinator.metrics, reason is not None and reason.kind in ("broker", "storage")
+        metrics.lost_by_cause = self._lost_causes.update(rounds, metrics.lost_by_cause, now, is_outage=is_outage)
+        if is_outage:
+            self.lost_work.skip_outage(rounds)
+        for who, warning in self.lost_work.update(rounds, now):
+            self.actions.warn("work_lost", learner=who[0], sentence=warning)
+            self.admission.welcome(who, Reply("advice", warning))
+        for member, warning in self.outliers.update(rounds.members.live()):
+            self.actions.warn("outlier", learner=member.name, sentence=warning)
+            self.admission.welcome(member.who, Reply("outlier", warning))
+        senior = rounds.pace_limit and rounds.pace_limit.senior
+        names = [member.name for member in rounds.members.live() if member.is_too_fast]
+        if senior and names and senior.who != self._too_fast:
+            self._too_fast = senior.who
+            sentence = (
+                f"the steps of {first_names(names)} do not count toward the run's length, because they claim over "
+                f"{MAX_SPEEDUP} times the speed of {senior.name}, which joined earlier; if that is true, stop "
+                f"{senior.name}, and otherwise revoke their key"
+            )
+            self.actions.warn("pace_limited", sentence=sentence)
+
+
+def _training_loss(coordinator: Coordinator, now: float) -> float | None:
+    """Return the mean of the losses that learners have reported recently."""
+    recent = (m.alive for m in coordinator.members.by_name.values() if now - m.heard_at < RECENT_LOSS_SECONDS)
+    losses = [alive.loss for alive in recent if alive is not None and alive.loss is not None]
+    return fmean(losses) if losses else None

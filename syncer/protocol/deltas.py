@@ -9,10 +9,14 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import TypeVar
 
+import torch
+
+from ...common.config import CHUNK_BYTES
 from ...common.errors import Malformed
 from ...common.net.frames import Assembly
-from ...common.net.messages import LAST_DELTA, RESEND_CHUNKS, Delta, Resend, Who
+from ...common.net.messages import LAST_DELTA, RESEND_CHUNKS, Chunked, Delta, Resend, Who
 from ...common.tensors.codec import CODECS
+from ...common.tensors.flat_vectors import bytes_of
 from ..model import spill
 from ..model.global_model import GlobalModel
 from ..rounds.types import ClosedRound, Contribution
@@ -48,30 +52,35 @@ class ZeroDeltaWatch:
         return self.ADVICE if self._zero.get(name) == self._trained else ""
 
 
-def _add_chunk(
-    assemblies: dict[Key, tuple[tuple[int, int, int], Assembly]], key: Key, turn: tuple[int, int, int], delta: Delta
-) -> memoryview | None:
-    """Add a chunk to the assembly at `key`, replacing one of a different `turn`. Returns the payload once complete."""
-    known = assemblies.get(key)
-    if known is None or known[0] != turn:
-        known = assemblies[key] = (turn, Assembly(delta.size))
-    if not known[1].add(delta):
-        return None
-    del assemblies[key]
-    return known[1].payload
+class _Payload(Assembly):
+    """The chunks of one delta so far. `turn` tells it apart from its sender's other deltas."""
+
+    def __init__(self, turn: tuple[int, int, int], size: int, file: spill.SpillFile | None) -> None:
+        super().__init__(size)
+        self.turn, self.file = turn, file
+
+    def _store(self, message: Chunked) -> None:
+        if self.file is None:
+            super()._store(message)
+            return
+        self.file.write(message.chunk * CHUNK_BYTES, memoryview(message.payload))
+        if len(self.missing) == 1:
+            self._payload = bytes_of(self.file.map(torch.uint8))
 
 
 class DeltaAssembler:
-    """Assembles deltas from chunks. Memory: at most one payload for each member and open call, and one last delta
-    for each live name.
+    """Assembles deltas from chunks.
+
+    It holds at most one payload for each member and open call, and one last delta for each live name. Beyond a share
+    of the memory budget, they are collected in files.
     """
 
     def __init__(self, model: GlobalModel) -> None:
         self._model = model
         self.zero_watch = ZeroDeltaWatch([f.index for f in model.plan.fragments if not f.is_averaged])
-        self._assemblies: dict[tuple[Who, int], tuple[tuple[int, int, int], Assembly]] = {}
+        self._assemblies: dict[tuple[Who, int], _Payload] = {}
         """One assembly per learner and fragment, with its slot, attempt and size."""
-        self._last: dict[str, tuple[tuple[int, int, int], Assembly]] = {}
+        self._last: dict[str, _Payload] = {}
         """The last delta in flight from each name, with its incarnation, fragment and size."""
 
     def take(self, delta: Delta, live: Collection[str]) -> Contribution | None:
@@ -92,7 +101,7 @@ class DeltaAssembler:
             epoch=delta.epoch,
             slot=delta.slot,
             attempt=delta.attempt,
-            chunks=tuple(sorted(known[1].missing)[:RESEND_CHUNKS]),
+            chunks=tuple(sorted(known.missing)[:RESEND_CHUNKS]),
         )
 
     def merged(self, closed: ClosedRound) -> None:
@@ -107,8 +116,24 @@ class DeltaAssembler:
         if delta.size > most_bytes or delta.codec != codec:
             raise Malformed("size", f"{delta.size} bytes of {delta.codec}, expected {codec} of at most {most_bytes}")
         if delta.attempt == LAST_DELTA:
-            return _add_chunk(self._last, delta.name, (delta.incarnation, delta.fragment, delta.size), delta)
-        return _add_chunk(self._assemblies, (delta.who, delta.fragment), (delta.slot, delta.attempt, delta.size), delta)
+            return self._add(self._last, delta.name, (delta.incarnation, delta.fragment, delta.size), delta)
+        return self._add(self._assemblies, (delta.who, delta.fragment), (delta.slot, delta.attempt, delta.size), delta)
+
+    def _add(
+        self, payloads: dict[Key, _Payload], key: Key, turn: tuple[int, int, int], delta: Delta
+    ) -> memoryview | None:
+        """Add a chunk to the payload at `key`, replacing one of a different `turn`. Returns it once it is complete."""
+        try:
+            if key not in payloads or payloads[key].turn != turn:
+                payloads.pop(key, None)
+                in_memory = sum(
+                    each.size for each in (*self._last.values(), *self._assemblies.values()) if not each.file
+                )
+                file = spill.file_for_payload(delta.size, in_memory) if delta.chunks > 1 else None
+                payloads[key] = _Payload(turn, delta.size, file)
+            return payloads.pop(key).payload if payloads[key].add(delta) else None
+        except OSError as error:  # the chunk stays missing, so it is sent again
+            raise Malformed("disk", spill.describe_failure(error)) from error
 
     def _decoded(self, announced: Contribution, codec: str, payload: memoryview) -> Contribution:
         gradient, length = self._model.decode(announced.fragment, codec, payload, announced.base_version)

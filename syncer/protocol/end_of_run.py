@@ -10,6 +10,7 @@ from ...common.errors import Malformed
 from ...common.net.messages import Buffers, Goodbye, Hello, Who
 from ...common.printable import first_names
 from ..model.global_model import GlobalModel
+from ..rounds.rounds import Rounds
 from .actions import Actions, StoreBuffers, StoredBuffers
 from .admission import Reply
 from .final_buffers import FinalBuffers
@@ -22,6 +23,8 @@ still be starting.
 """
 MAX_EXPECTED = 1_000
 """Maximum number of names to wait for. It exceeds any real run, and keeps invented names from exhausting memory."""
+NOTABLE_SHARE = 0.01
+"""Work that misses the last rounds is reported from this share of the run's tokens on."""
 SILENT = "no goodbye"
 OTHER_MODEL = "different final model"
 
@@ -35,6 +38,8 @@ class EndOfRun:
         self.buffers = FinalBuffers()
         self.model_hash = ""
         """Hash of the final model; '' until the run finishes."""
+        self.missing_work = ""
+        """See `describe_missing_work`."""
         self.is_resumed = False
         """The run was finished before this syncer started."""
         self.serves_until_stopped = False
@@ -165,3 +170,30 @@ class Confirmations:
 def describe_missing(missing: Mapping[str, str]) -> str:
     """List the first few unconfirmed learners with their reasons, and count the rest."""
     return first_names([f"{name} ({reason})" for name, reason in missing.items()])
+
+
+def describe_missing_work(rounds: Rounds) -> str:
+    """After the last rounds, say how much work is not in the final model; '' if that is no more than usual.
+
+    The count is a lower bound, since a learner that was cut off has not reported its latest steps.
+    """
+    silent, P = rounds.missing_at_end(), rounds.schedule.P
+    tokens = {member.name: rounds.ledger.unmerged(member.who, rounds.unmet) for member in rounds.members.live()}
+    for member in silent:
+        missed = [p for p in range(P) if p in rounds.unmet or member.who not in rounds.contributors[p]]
+        tokens[member.name] = rounds.ledger.unmerged(member.who, missed)
+    total, reported = sum(tokens.values()), rounds.ledger.total().reported
+    parts = []
+    if untrained := [p for p, version in enumerate(rounds.versions) if not version]:
+        share = sum(rounds.sizes[p] for p in untrained) / sum(rounds.sizes)
+        parts.append(f"{len(untrained)} of {P} fragments ({share:.0%} of the parameters) were never trained")
+    elif rounds.unmet and (silent or total):
+        parts.append(f"the last round of {len(rounds.unmet)} of {P} fragments did not reach the quorum")
+    if total and (parts or total >= NOTABLE_SHARE * reported):
+        names = first_names([name for name, count in tokens.items() if count])
+        parts.append(f"at least {total:,} tokens of {names} ({total / reported:.1%} of the run's) were not merged")
+    if not parts:
+        return ""
+    cause = f"{first_names([member.name for member in silent])} did not answer in time; " if silent else ""
+    remedy = f"to train further, resume the run with --steps above {rounds.settings.steps}"
+    return f"the final model lacks work: {', and '.join(parts)}; {cause}{remedy}"

@@ -76,6 +76,11 @@ class LostTokenCauses:
             else:
                 losses.outage_until_slot = _end_of_aftermath(rounds)
 
+    def note_departure(self, rounds: Rounds, name: str) -> None:
+        """Remember that a learner said goodbye, since it may rejoin before the next `update`."""
+        if (losses := self._names.get(name)) is not None:
+            losses.cause, losses.until_slot = "left", _end_of_aftermath(rounds)
+
     def before_merge(self, rounds: Rounds, closed: ClosedRound) -> None:
         """Note the work that misses this merge. What its contributors lose is overwritten at adoption instead."""
         contributors, fragment = {answer.who for answer in closed.answers}, closed.call.fragment
@@ -160,7 +165,7 @@ class LostWorkMonitor:
 
     def update(self, rounds: Rounds, now: float) -> Iterator[tuple[Who, str]]:
         """Close the windows that are over, and yield the warnings that are new to their learners."""
-        if rounds.state != "running" or rounds.slot < self._next_slot:
+        if rounds.state != "running" or rounds.slot < self._next_slot or not rounds.step_seconds:
             return
         self._next_slot = rounds.slot + rounds.schedule.P / CHECKS_PER_CYCLE
         members = rounds.members.by_name

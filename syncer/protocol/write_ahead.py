@@ -24,6 +24,11 @@ from .fragment_store import FragmentStore
 
 MAX_ENTRIES, MAX_BYTES_PER_PARAMETER, MIN_BYTES = 1000, 16, 2**28
 """Log growth that triggers a checkpoint regardless of --checkpoint-every. It bounds disk use and recovery time."""
+REQUEST_SECONDS = 0.25
+"""Minimum time before an entry without a merge, so that learners that leave together share one."""
+CHECKPOINT_BYTES_PER_SECOND, MAX_CHECKPOINT_SECONDS = 2 * 10**6, 3600.0
+"""--checkpoint-every writes no more than this on average, but need not wait longer than this. The log makes every merge
+durable, so a later checkpoint loses nothing."""
 MAX_ENTRY_BYTES = 2**28
 """Limit of an entry with several updates, since recovery reads a whole entry into memory."""
 _HEADER = ("run", "epoch", "slot", "t", "fragment", "version", "base_version", "contributors", "codec", "digest")
@@ -62,19 +67,27 @@ class PendingMerge(NamedTuple):
 
 
 class Milestone(NamedTuple):
-    """The part of the bookkeeping that gets an entry of its own when it changes between merges."""
+    """The part of the bookkeeping that gets an entry of its own when it changes between merges.
+
+    The global step and the token counters get none: they change with every heartbeat, and learners repeat them.
+    """
 
     t: int = 0
     state: str = "running"
     ended_early: str = ""
     starters: int = 0
-    members: tuple[tuple[int, str, int], ...] = ()
+    members: tuple[tuple[int, str], ...] = ()
     sync_choice: str = ""
 
     @classmethod
     def of(cls, rounds: Rounds) -> Milestone:
-        members = tuple((m.incarnation, m.state, m.tokens) for m in rounds.members.by_name.values())
+        members = tuple(
+            (m.incarnation, "live" if m.state == "stalled" else m.state) for m in rounds.members.by_name.values()
+        )
         return cls(rounds.t, rounds.state, rounds.ended_early, rounds.starters, members, rounds.sync_choice)
+
+    def is_outdated(self, rounds: Rounds) -> bool:
+        return self.of(rounds)._replace(t=self.t) != self
 
 
 class WriteAhead:
@@ -93,15 +106,19 @@ class WriteAhead:
         self._in_flight: Milestone | None = None
         self._entries = self._bytes = 0
         """Growth since the last checkpoint."""
+        self.total_bytes = 0
+        """Size of all updates that the run has logged."""
+        self._checkpoint_at = 0.0
 
     @property
     def is_writing(self) -> bool:
         return self._in_flight is not None
 
-    def is_due(self, rounds: Rounds) -> bool:
+    def is_due(self, rounds: Rounds, now: float) -> bool:
         urgent = attrgetter("state", "starters", "sync_choice")
         has_changed = urgent(rounds) != urgent(self.durable)
-        return not self.is_writing and (bool(self.waiting) or self.is_requested or has_changed)
+        is_request_due = self.is_requested and now - self.began_at >= REQUEST_SECONDS
+        return not self.is_writing and (bool(self.waiting) or is_request_due or has_changed)
 
     def begin(self, rounds: Rounds, now: float) -> None:
         sizes = accumulate(len(merge.result.payload) for merge in self.waiting)
@@ -117,11 +134,20 @@ class WriteAhead:
         self._advance(number, [merge.result.payload for merge in merges])
         return merges
 
-    def needs_checkpoint(self, parameters: int) -> bool:
-        return self._entries >= MAX_ENTRIES or self._bytes >= max(MIN_BYTES, MAX_BYTES_PER_PARAMETER * parameters)
+    def needs_checkpoint(self, parameters: int, now: float, *, is_step_due: bool) -> bool:
+        """Whether the log has grown too long, or --checkpoint-every asks for one and the last is old enough.
 
-    def note_checkpoint(self) -> None:
-        self._entries = self._bytes = 0
+        A checkpoint of 1 M parameters has 8 MB, so it may be written every 4 s; one of 124 M, every 8 minutes.
+        """
+        is_long = self._entries >= MAX_ENTRIES or self._bytes >= max(MIN_BYTES, MAX_BYTES_PER_PARAMETER * parameters)
+        pause = min(8 * parameters / CHECKPOINT_BYTES_PER_SECOND, MAX_CHECKPOINT_SECONDS)
+        return is_long or (is_step_due and now - self._checkpoint_at >= pause)
+
+    def note_checkpoint(self, now: float) -> None:
+        self._entries, self._bytes, self._checkpoint_at = 0, 0, now
+
+    def start_clock(self, now: float) -> None:
+        self._checkpoint_at = now
 
     def replay(
         self, store: FragmentStore, bookkeeping: Row | None, entries: Iterable[tuple[int, Records]]
@@ -141,7 +167,7 @@ class WriteAhead:
 
         """
         if bookkeeping is not None:
-            self.position = bookkeeping["log_position"]
+            self.position, self.total_bytes = bookkeeping["log_position"], bookkeeping.get("log_bytes", 0)
             store.model.restore_digests(bookkeeping["digests"])
             for row in bookkeeping.get("log_index", ()):
                 store.retransmissions.note_logged(*row)
@@ -163,4 +189,5 @@ class WriteAhead:
     def _advance(self, number: int, payloads: Records) -> None:
         self.position = number
         self._entries += 1
-        self._bytes += sum(map(len, payloads))
+        self._bytes += (size := sum(map(len, payloads)))
+        self.total_bytes += size

@@ -31,6 +31,7 @@ from ..protocol.start_gate import run_length
 from ..protocol.write_ahead import WriteAhead
 from ..storage import lease, run_setup
 from ..storage.backend import PROBE, Storage, open_storage, reported
+from ..storage.catalog import BEST
 from ..storage.checkpoint import BUFFERS, RESULTS, Checkpoints
 from ..storage.log import PREFIX
 from ..transport import Transport
@@ -40,7 +41,7 @@ from .vote import Decision
 log = get_logger("syncer")
 
 ARCHIVE = "before-rescue-"
-_RUN_FILES = (PREFIX, CHECKPOINT, f"{VERSION_ZERO}/", BUFFERS, RESULTS)
+_RUN_FILES = (PREFIX, CHECKPOINT, f"{VERSION_ZERO}/", BUFFERS, RESULTS, BEST)
 POLL_SECONDS = 0.1
 
 
@@ -84,7 +85,8 @@ def rebuild(config: SyncerConfig, exclude: Collection[str], timeout_seconds: flo
                 storage.delete(key)
             run_setup.write_setup(storage, decision.witnesses[0].setup)
             checkpoints.write_version_zero(model)
-            rows = bookkeeping(decision, core.alive, epoch) | {"log_position": checkpoints.log.position}
+            rows = bookkeeping(decision, core.alive, epoch, has_keys=config.key is not None)
+            rows["log_position"] = checkpoints.log.position
             checkpoints.save(model.snapshot(), rows)
         finally:
             held.release()
@@ -194,7 +196,9 @@ def _archive(storage: Storage, most_bytes: int) -> list[str]:
     return keys
 
 
-def bookkeeping(decision: Decision, alive: Mapping[str, Alive], epoch: int) -> dict[str, Any]:
+def bookkeeping(
+    decision: Decision, alive: Mapping[str, Alive], epoch: int, *, has_keys: bool = False
+) -> dict[str, Any]:
     """Return a checkpoint's bookkeeping, with the schedule, members and ledger as the learners remember them."""
     witnesses, first, copies = decision.witnesses, decision.witnesses[0], decision.copies[:-1]
     settings, sizes = first.setup.settings, [fragment.parameters for fragment in first.plan.fragments]
@@ -214,14 +218,12 @@ def bookkeeping(decision: Decision, alive: Mapping[str, Alive], epoch: int) -> d
             rounds.ledger.merge(who, p, mark - merged, mark)
     if starters:
         length = run_length([first.hello, *(witness.hello for witness in witnesses)])
-        rounds.set_length(settings.steps, starters, length.passes_per_step(starters))
+        rounds.set_length(settings.steps, starters, length.passes_per_step(starters), limits_pace=has_keys)
     if H := decision.chosen_sync_every:
         rounds.set_interval(H, f"--sync-every auto chose {H} before the run was rescued")
     elif not starters:  # the slot is the clock of a timed run, and restarts may have skipped some
-        steps_between = rounds.schedule.steps_between
-        rounds.slot = min(
-            max(rounds.slot, int(decision.t / steps_between)), math.ceil((decision.t + 1) / steps_between)
-        )
+        steps_between, taken = rounds.schedule.steps_between, decision.t - settings.start_step
+        rounds.slot = min(max(rounds.slot, int(taken / steps_between)), math.ceil((taken + 1) / steps_between))
     reasons = [witness.inventory.ended_early for witness in witnesses if witness.inventory.ended_early]
     if decision.t >= settings.steps:
         rounds.end(0.0)

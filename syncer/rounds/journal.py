@@ -222,9 +222,10 @@ class SetLength(RoundEvent):
     steps: int
     starters: int
     passes_per_step: float
+    limits_pace: bool = False
 
     def apply(self, rounds: Rounds) -> None:
-        rounds.set_length(self.steps, self.starters, self.passes_per_step)
+        rounds.set_length(self.steps, self.starters, self.passes_per_step, limits_pace=self.limits_pace)
 
 
 @dataclass(frozen=True)
@@ -251,12 +252,13 @@ class EndEarly(RoundEvent):
 
 @dataclass(frozen=True)
 class Pause(RoundEvent):
-    """No more slots are opened."""
+    """The syncer is stopping: no more slots are opened, and the last deltas that it holds are merged."""
 
     what = "pause"
+    is_overdue: bool = False
 
     def apply(self, rounds: Rounds) -> None:
-        rounds.paused = True
+        rounds.paused, rounds.is_overdue = True, self.is_overdue
 
 
 @dataclass(frozen=True)

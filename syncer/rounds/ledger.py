@@ -111,6 +111,13 @@ class Ledger:
         """Reported tokens that are neither merged into the fragment nor overwritten."""
         return self._counters(who).pending(fragment)
 
+    def unmerged(self, who: Who, fragments: Collection[int]) -> int:
+        """Reported tokens since the learner's last merged interval in `fragments`, weighted by their parameters."""
+        if (counters := self._open.get(who)) is None:
+            return 0
+        total = sum(self._parameters[p] * (counters.reported - counters.mark[p]) for p in fragments)
+        return total // sum(self._parameters)
+
     def account(self, name: str) -> TokenAccount:
         """Return the sum over all incarnations of `name`."""
         return sum(

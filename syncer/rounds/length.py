@@ -6,6 +6,9 @@ step time and any pause, which a clock is not. Rounds are still scheduled by tim
 
 from __future__ import annotations
 
+import math
+
+from ...common.config import BEAT_SECONDS
 from .membership import Member, Membership
 
 PACER_TOLERANCE, PACER_SECONDS = 1.5, 3.0
@@ -15,6 +18,43 @@ RETURN_SECONDS = 300.0
 """How long learners that are out of data wait for one that still had data: enough to replace a preempted machine."""
 REJOIN_SECONDS = 30.0
 """How long they wait for others to reconnect to a restarted syncer."""
+MAX_SPEEDUP, SPARE_STEPS = 32, 2
+"""With keys, the run counts at most this many steps for each step of its senior learner, plus a few per heartbeat."""
+
+
+class PaceLimit:
+    """Keeps one key from ending a run by claiming steps.
+
+    A key can use any number of names and claim any number of tokens, so it can win every vote. It cannot forge
+    seniority. The *senior* is the learner that joined first among those that are training. A learner that claims to be
+    more than MAX_SPEEDUP times as fast is marked `is_too_fast`: its deltas are merged, but it does not set the pace.
+    """
+
+    def __init__(self) -> None:
+        self.senior: Member | None = None
+        self._senior_steps = 0
+        self._max_step = math.inf
+        """Rises only when the senior reports, so that sending more messages gains nothing."""
+
+    def allows(self, member: Member, step: int) -> bool:
+        """Whether `member` can plausibly have reached global step `step`."""
+        return member is self.senior or (not member.is_too_fast and step <= self._max_step)
+
+    def check(self, members: Membership, member: Member, t: int) -> None:
+        """Take the latest report of `member` at global step `t`, and set its `is_too_fast`."""
+        training = (m for m in members.by_name.values() if m.state in ("live", "stalled") and not m.is_idle)
+        senior, report = next((m for m in training if m.step_seconds and not m.leaving), None), member.alive
+        if senior is None or report is None:
+            self.senior, self._max_step, member.is_too_fast = None, math.inf, False
+        elif member is senior:
+            # After an outage, one report covers many steps. Without an earlier report, trust the senior's own estimate.
+            taken = report.local_steps - self._senior_steps if senior is self.senior else 0
+            reached = t if senior is self.senior else max(t, report.t)
+            self._max_step = reached + MAX_SPEEDUP * max(taken, BEAT_SECONDS / senior.step_seconds) + SPARE_STEPS
+            self.senior, self._senior_steps, member.is_too_fast = senior, report.local_steps, False
+        else:
+            claims_speed = 0 < MAX_SPEEDUP * member.credible_step_seconds < senior.step_seconds
+            member.is_too_fast = (bool(member.step_seconds) and claims_speed) or report.t > self._max_step
 
 
 def choose_pacer(members: Membership, current: Member | None, quorum: int, now: float) -> Member | None:
@@ -30,7 +70,7 @@ def choose_pacer(members: Membership, current: Member | None, quorum: int, now: 
         ratio = member.credible_step_seconds / typical if typical and member.step_seconds else 1.0
         return max(ratio, 1 / ratio) / (PACER_TOLERANCE if member is current else 1.0)
 
-    best = min(candidates, key=deviation)
+    best = min(candidates, key=lambda member: (member.is_too_fast, deviation(member)))
     best.best_pacer_at = now
     is_able = any(member is current for member in candidates)
     return current if current is not None and is_able and now - current.best_pacer_at < PACER_SECONDS else best

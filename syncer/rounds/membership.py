@@ -14,6 +14,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import reduce
+from operator import attrgetter
 from statistics import median_high, median_low
 from typing import Any, Literal
 
@@ -144,6 +145,8 @@ class Member:
     """Its reported step time, checked against its step counter."""
     best_pacer_at: float = float("-inf")
     """When it was last the best choice of pacer (length.py)."""
+    is_too_fast: bool = False
+    """Its claims exceed the run's `PaceLimit`, so it has no say in the run's pace."""
     leaving: bool = False
     """It has stopped training and is uploading its last deltas."""
     is_restored: bool = False
@@ -223,7 +226,7 @@ class Membership:
 
     def live(self) -> list[Member]:
         """Return the members heard within 3 heartbeat intervals, including stalled ones, sorted by name."""
-        return [m for _, m in sorted(self.by_name.items()) if m.state in ("live", "stalled")]
+        return sorted((m for m in self.by_name.values() if m.state in ("live", "stalled")), key=attrgetter("name"))
 
     def awaited(self) -> list[Member]:
         """Members that a round waits for: live, neither stalled nor leaving, and idle or with a timed step."""
@@ -315,7 +318,7 @@ class Membership:
 
     def typical_step_seconds(self) -> float:
         """Median step time of the awaited members, weighted by token rate; 0 while there are none."""
-        members = self.awaited()
+        members = [m for m in self.awaited() if not m.is_too_fast]
         members = [m for m in members if not m.is_idle] or members
         # A step time that no counter has confirmed counts only at the start, and can speed up the clock only so far.
         members = [m for m in members if m.step_rate.is_measured] or members

@@ -36,7 +36,7 @@ from ...common.net.messages import MAX_SECONDS, Alive, Call, Who
 from ...common.numerics import Ema
 from .lead_times import RoundPlan, plan_last_round, plan_round
 from .ledger import Ledger
-from .length import choose_pacer, is_out_of_data
+from .length import PaceLimit, choose_pacer, is_out_of_data
 from .membership import SILENCE_SECONDS, Member, Membership
 from .types import Action, Called, ClosedRound, Contribution, Drained, Lost, OpenCall, Unmet
 
@@ -57,10 +57,12 @@ CLOCK_SLEW = 2.0
 """Maximum factor by which the global step time may change per second, and the stretch per round."""
 HORIZON_GROWTH = 0.05
 """Share of an interval by which a round may be postponed to make room for longer lead times."""
-MAX_HELD_INT4, MAX_HELD_DECODED = 16, 2
-"""Maximum number of last deltas held per fragment. Only int4 deltas stay encoded, so the other codecs need far more
-memory.
+MAX_HELD, MIN_HELD, HELD_DECODED_BYTES = 16, 2, 4 * 10**9
+"""Limits of the last deltas held per fragment. Only int4 deltas stay encoded; other codecs are held as f32, so a large
+model gets as many as fit in these bytes.
 """
+MANY_MEMBERS, SURVEY_SECONDS = 64, 0.2
+"""With more members than this, the clock and the pacer are updated at this interval instead of at every report."""
 RECONNECT_SECONDS = 8.0
 """How long a restarted syncer waits for the next of the learners that were live before."""
 OUTAGE_SECONDS, OUTAGE_LATENCIES = 3.0, 3
@@ -95,7 +97,7 @@ class Rounds:
         self.sync_choice = ""
         """Describes the choice of --sync-every auto, once it is made."""
         self.epoch = epoch
-        self.schedule = Schedule(self.settings.sync_every, P)
+        self.schedule = Schedule(self.settings.sync_every, P, first_step=settings.start_step)
         self.tau = settings.resolved_overlap(P)
         self.members = Membership()
         self.ledger = Ledger(parameters)
@@ -107,7 +109,7 @@ class Rounds:
         self.state: RoundState = "running"
         self.slot = 0
         """The next slot to open."""
-        self.t = 0
+        self.t = settings.start_step
         # the paper does not state its EMA factor
         self.xi_quorum, self.xi_sync, self.xi_answer = (Ema(share=0.25) for _ in range(3))
         """EMAs in seconds: from a call to its quorum, the duration of a merge, and from an attempt to its quorum."""
@@ -128,15 +130,21 @@ class Rounds:
         """The clock may jump until this time, because the first reports have not been verified yet."""
         self._drain_at: float | None = None
         self._drained: set[int] = set()
+        self._ended_at = math.inf
+        self.unmet: set[int] = set()
+        """Fragments whose last round was abandoned below the quorum."""
         self._crowded = False
         """Whether some of the last calls are waiting because a heartbeat cannot list more."""
         self._retired: set[Who] = set()
         self._forgotten: set[str] = set()
         self.paused = False
         """Whether new slots are suspended because the syncer is stopping."""
+        self.is_overdue = False
+        """Whether a stopping syncer has waited long enough for answers."""
         self.starters, self.passes_per_step = 0, 0.0
         """Learners at the start of a run that counts its pacer's steps (length.py); 0 = global steps are timed."""
         self.pacer: Member | None = None
+        self.pace_limit: PaceLimit | None = None
         self.ended_early = ""
         self.returning: set[str] = set()
         """Learners that were live under the previous syncer and have not reported to this one yet."""
@@ -148,8 +156,9 @@ class Rounds:
         self._merged_slot = -1
 
     # --- length ------------------------------------------------------------------------------------------------------
-    def set_length(self, steps: int, starters: int, passes_per_step: float) -> None:
+    def set_length(self, steps: int, starters: int, passes_per_step: float, *, limits_pace: bool = False) -> None:
         self.settings = replace(self.settings, steps=steps)
+        self.pace_limit = PaceLimit() if limits_pace else None
         self.starters, self.passes_per_step = starters, passes_per_step
 
     def set_interval(self, sync_every: int, sync_choice: str) -> None:
@@ -166,13 +175,15 @@ class Rounds:
         if self.state == "running":
             self.t = self.step(now) if early_because else self.settings.steps
             self.ended_early = early_because if self.t < self.settings.steps else ""
-            self.state, self._drain_at = "draining", now
+            self.state, self._drain_at, self._ended_at = "draining", now, now
 
     def _count(self, member: Member | None, local_steps: int) -> None:
         """Advance the global step if this is the pacer. Only its heartbeat is exact enough to end the run."""
         if self.state == "running" and member is self.pacer and member is not None and member.alive is not None:
             ahead = local_steps - member.alive.local_steps
-            self.t = max(self.t, min(member.alive.t + ahead, self.settings.steps - bool(ahead)))
+            step = min(member.alive.t + ahead, self.settings.steps - bool(ahead))
+            if self.pace_limit is None or self.pace_limit.allows(member, step):
+                self.t = max(self.t, step)
 
     def _choose_pacer(self, now: float) -> None:
         pacer = self.pacer
@@ -191,7 +202,8 @@ class Rounds:
         member = self.members.join(name, incarnation, now)
         self._retired.discard(member.who)
         self._retired |= {other for other in self.ledger.open_incarnations(name) if other != member.who}
-        self._choose_pacer(now)
+        if self._is_survey_due(now):
+            self._choose_pacer(now)
         return member
 
     def alive(self, alive: Alive, now: float) -> Member | None:
@@ -202,11 +214,23 @@ class Rounds:
                 self.returning.remove(member.name)
                 self._after_outage = set(range(self.schedule.P))
             self.ledger.report(member.who, alive.tokens)
-            self._set_clock(now)
+            if self.pace_limit is not None:
+                self.pace_limit.check(self.members, member, self.t)
             self._count(member, alive.local_steps)
             member.heard_step = self.t
-            self._choose_pacer(now)
+            if self._is_survey_due(now):
+                self._set_clock(now)
+                self._choose_pacer(now)
         return member
+
+    def _is_survey_due(self, now: float) -> bool:
+        """Whether to look at all members now. Doing so for every message would take quadratic time."""
+        return len(self.members.by_name) <= MANY_MEMBERS or now - self._clock_set_at >= SURVEY_SECONDS
+
+    def missing_at_end(self) -> list[Member]:
+        """Return the learners that fell silent shortly before the last rounds, or during them. They may return."""
+        silent = (m for m in self.members.by_name.values() if m.state == "lost" and not (m.is_restored or m.leaving))
+        return [member for member in silent if member.heard_at > self._ended_at - DRAIN_SECONDS]
 
     def left(self, who: Who, local_steps: int, tokens: int) -> None:
         """Record that a learner left, with its final counters."""
@@ -257,9 +281,18 @@ class Rounds:
             return "empty"
         if not self.counts(delta):
             return "early"  # it may have overtaken the report of its work
-        limit = MAX_HELD_INT4 if self.settings.codec_up == "int4" else MAX_HELD_DECODED
-        has_room = delta.who[0] not in held and len(held) < limit
+        limit = MAX_HELD
+        if self.settings.codec_up != "int4":
+            limit = min(MAX_HELD, max(MIN_HELD, HELD_DECODED_BYTES // (4 * sum(self.sizes))))
+        has_room = delta.who[0] not in held and len(held) < limit and not self.is_overdue
         return "" if has_room and self._is_mergeable(delta) else "unwanted"
+
+    def has_work_of(self, delta: Contribution) -> bool:
+        """Whether the work in a last delta is already held or merged, so that refusing the delta loses nothing."""
+        p, held = delta.fragment, self.held[delta.fragment].get(delta.who[0])
+        is_in_newer_version = self.versions[p] > delta.base_version and delta.who in self.contributors[p]
+        is_merged = is_in_newer_version or not self.ledger.accepts(delta.who, p, delta.tokens_from)
+        return is_merged or (held is not None and held.who == delta.who)
 
     def _is_mergeable(self, delta: Contribution) -> bool:
         """Whether a last delta can be part of its fragment's next merge.
@@ -316,6 +349,8 @@ class Rounds:
             actions += self._open_due(now)
         if self.state == "draining" and not (self.paused or self.returning):
             actions += self._drain(now)
+        if self.paused:
+            actions += self._call_held(now)
         self._close_books()
         return actions
 
@@ -452,9 +487,13 @@ class Rounds:
         counted = [a for _, a in sorted(call.answers.items()) if self.counts(a)]
         done = {m.who for m in awaited if m.is_done_with(call.fragment)}  # their answers would be empty
         answered = {a.who for a in counted} | done
+        has_held = bool(self.held[call.fragment])
         if counted and len({name for name, _ in answered}) >= self.settings.quorum:
             plan = call.plan
-            complete = called <= answered | plan.optional and self._with_outage_work(call, now) <= answered
+            required = (called - plan.optional) | self._with_outage_work(call, now)
+            if call.drains and self.starters:  # the others have stopped training, so waiting costs them no work
+                required |= self._missing_with_work(call)
+            complete = required <= answered or (self.is_overdue and has_held)
             if call.quorum_at is None and (complete or not answered <= plan.leads.keys()):
                 self._quorum_met(call, now)
             elif call.closes_at is None:
@@ -467,8 +506,10 @@ class Rounds:
                 counted += [a for a in self.held[call.fragment].values() if a.who not in answered]
                 call.merge = ClosedRound(call, tuple(sorted(counted, key=lambda a: a.who)), unreported)
                 yield call.merge
-        elif self.state == "draining" and self._gives_up(call, done, now):
-            yield from self._close_unanswered(call, len(done))
+        elif self.paused and has_held and (self.is_overdue or called <= answered):
+            yield from self._close_below_quorum(call, counted, done)  # the held deltas would not survive the stop
+        elif self.state == "draining" and not self.paused and self._gives_up(call, answered, done, now):
+            yield from self._close_below_quorum(call, counted, done)
         elif now >= call.retry_at(self.attempt_seconds()):
             enough = self.may_answer() >= self.settings.quorum
             yield self._attempt_again(call, now, 2 * call.patience if enough else 1.0)
@@ -480,18 +521,24 @@ class Rounds:
         called = {m.who for m in self.members.live() if m.step_seconds and not m.leaving} - call.plan.skipped
         return {who for who in called if self.ledger.pending(who, call.fragment) > 0}
 
-    def _close_unanswered(self, call: OpenCall, done: int) -> Iterator[Action]:
-        """No more answers will come at the end of the run. `done` learners had nothing left to send."""
+    def _missing_with_work(self, call: OpenCall) -> set[Who]:
+        return {member.who for member in self.missing_at_end() if not member.is_done_with(call.fragment)}
+
+    def _close_below_quorum(self, call: OpenCall, counted: list[Contribution], done: set[Who]) -> Iterator[Action]:
+        """No more answers will come, so last deltas count toward the quorum. `done` had nothing left to send."""
         held = self.held[call.fragment]
-        is_met = done + len(held) >= self.settings.quorum
-        if held and is_met:
-            call.merge = ClosedRound(call, tuple(delta for _, delta in sorted(held.items())), ())
+        deltas = {a.who: a for a in (*held.values(), *counted)}
+        is_met = len({name for name, _ in (*deltas, *done)}) >= self.settings.quorum
+        if deltas and is_met:
+            call.merge = ClosedRound(call, tuple(deltas[who] for who in sorted(deltas)), ())
             yield call.merge
             return
         del self.calls[call.fragment]
-        self._drained.add(call.fragment)
         held.clear()
+        if not self.paused:  # otherwise the next syncer repeats the round
+            self._drained.add(call.fragment)
         if not is_met:
+            self.unmet.add(call.fragment)
             yield Unmet(call)
 
     def _quorum_met(self, call: OpenCall, now: float) -> None:
@@ -629,12 +676,29 @@ class Rounds:
             self.state = "drained"
             yield Drained()
 
-    def _gives_up(self, call: OpenCall, done: set[Who], now: float) -> bool:
+    def _call_held(self, now: float) -> Iterator[Action]:
+        """Before a stop, give one more round to each fragment that has last deltas, since they are not saved."""
+        room = max(self.tau, most_calls(self.schedule.P, len(self.members.by_name))) - len(self.calls)
+        for p in [p for p, held in enumerate(self.held) if held and p not in self.calls][: max(0, room)]:
+            members = self.members.awaited()
+            plan = plan_last_round(self.settings, self.sizes[p], members, step=self._step_seconds, now=now)
+            is_timed = self.state == "running" and not self.starters
+            t = min(self.schedule.step_of(self.slot), self.settings.steps - 1) if is_timed else self.t
+            call = self._open(p, t, plan, now, now)
+            self.schedule = replace(self.schedule, first_slot=self.slot, first_step=t)  # this slot takes no steps
+            yield Called(call)
+            yield from self._settle(call, now)
+
+    def _gives_up(self, call: OpenCall, answered: set[Who], done: set[Who], now: float) -> bool:
+        """Whether to stop waiting for the quorum of a last round: nobody else can answer, or the time is up."""
         patience = max(DRAIN_SECONDS, DRAIN_ATTEMPTS * self.attempt_seconds(), 2 * call.plan.response)
         late = self._drain_at is not None and now - self._drain_at >= patience
         # A counted run can reach its end without any merge. Giving up would discard work that can still be delivered.
         is_owed = len(done) < self.settings.quorum <= sum(member.is_idle for member in self.members.awaited())
-        return (late and not is_owed) or all(member.who in done for member in self.members.live())
+        outstanding = ({member.who for member in self.members.live()} | self._missing_with_work(call)) - answered
+        can_merge = len(answered) + len(self.held[call.fragment]) >= self.settings.quorum
+        # Answers that are too few by themselves wait for the deadline, in case a learner joins.
+        return (late and not is_owed) or (not outstanding and (can_merge or answered == done))
 
     def _close_books(self) -> None:
         held = {who for call in self.calls.values() for who in call.answers}
@@ -669,6 +733,7 @@ class Rounds:
             "t": self.t,
             "length": [self.settings.steps, self.starters, self.passes_per_step, self.ended_early],
             **({"interval": interval} if self.sync_choice or self.schedule.first_slot else {}),
+            "limits_pace": self.pace_limit is not None,
             "drained": None if self.state == "running" else sorted(self._drained),
             "versions": list(self.versions),
             "contributors": list(self.contributors),
@@ -684,10 +749,12 @@ class Rounds:
     def load_json(self, rows: dict[str, Any], now: float = 0.0) -> None:
         self.slot, self.t = rows["slot"], min(rows["t"], self.settings.steps)
         steps, self.starters, self.passes_per_step, ended_early = rows["length"]
+        self.pace_limit = PaceLimit() if rows["limits_pace"] else None
         if "interval" in rows:
             self._reschedule(*rows["interval"])
         if rows["drained"] is not None and steps >= self.settings.steps:  # only a higher --steps continues the run
             self.state, self.ended_early, self._drained = "draining", ended_early, set(rows["drained"])
+            self._ended_at = now
         elif rows["drained"] is not None:  # the last rounds used up slots, but no steps
             self.schedule = replace(self.schedule, first_slot=self.slot, first_step=self.t)
         self.versions = list(rows["versions"])

@@ -13,17 +13,18 @@ import errno
 import json
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from blake3 import blake3
-from torch import Tensor
 
 from ...common.errors import Malformed, SettingError
 from ...common.run.folder import MANIFEST, STATE, TENSORS
 from .backend import Bytes, Storage
-from .tensor_file import read_tensors, tensor_chunks
 
-FORMAT = 6
+if TYPE_CHECKING:  # `diloco status` reads only the JSON, and must not wait for torch
+    from torch import Tensor
+
+FORMAT = 7
 """Increase it when the content of a checkpoint or its meaning changes. Other formats are refused."""
 
 
@@ -43,6 +44,8 @@ def write_folder(
         FileExistsError: Another writer has completed the folder.
         OSError: The storage failed.
     """
+    from .tensor_file import tensor_chunks  # noqa: PLC0415
+
     document, listed = json.dumps(state).encode(), {}
 
     def hashed(file: str, chunks: Iterable[Bytes]) -> Iterator[Bytes]:
@@ -99,6 +102,8 @@ def read_folder(
             )
         state, tensors = json.loads(b"".join(checked(STATE))), {}
         for file in files:
+            from .tensor_file import read_tensors  # noqa: PLC0415
+
             with closing(checked(file)) as content:
                 tensors.update(read_tensors(content, manifest["files"][file][0]))
         return tensors, state

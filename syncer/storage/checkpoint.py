@@ -1,7 +1,8 @@
 """A run's version 0, checkpoints and results on its `Storage`.
 
     version-0/             layout, version 0 of every fragment, static tensors; written once
-    checkpoint-E-N-L/      public, residual, optimizer state, versions and the loop's bookkeeping; the last two
+    checkpoint-E-N-L/      public, residual, optimizer state, versions and the loop's bookkeeping; see retention.py
+    best.json              which checkpoint and log entries give the best evaluated model; see catalog.py
     buffers-E-N-L/         static tensors as one learner's training had left them at the end
     results-E-N-L/         model.safetensors and summary.json of a finished run, with --storage only
 
@@ -13,14 +14,15 @@ what it had found obsolete before it last confirmed its leadership.
 from __future__ import annotations
 
 import errno
-import re
+import shutil
 import time
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
+from operator import le
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -28,30 +30,33 @@ from torch import Tensor
 from ...common.config import RunSettings
 from ...common.errors import DilocoError, Malformed, SettingError
 from ...common.log import get_logger
+from ...common.run.evaluation import Evaluation
 from ...common.run.folder import CHECKPOINT, MANIFEST, TENSORS, VERSION_ZERO
 from ...common.tensors.fragments import Layout, Provenance
 from ...common.tensors.static_tensor_format import replaced
 from ..model.global_model import GlobalModel, Snapshot
 from ..protocol.admission import plan_for
 from .atomic_folder import read_folder, remove_folder, write_folder
-from .backend import CHUNK_BYTES, Storage, patiently, reported
+from .backend import CHUNK_BYTES, FolderStorage, Storage, patiently, reported
+from .catalog import (
+    FolderName,
+    KeptModel,
+    best_model,
+    describe_checkpoint,
+    list_folders,
+    list_steps,
+    read_best,
+    read_checkpoint,
+    write_best,
+)
 from .log import RESCUE, Log
+from .retention import evaluation_window, thin
 
 BUFFERS, RESULTS = "buffers-", "results-"
 STATIC = "static.safetensors"
 """A separate file, so that restoring a checkpoint does not read version 0's fragments."""
-
-
-class _Name(NamedTuple):
-    """A folder's name. Newer folders of a kind sort last."""
-
-    kind: str
-    epoch: int
-    number: int
-    position: int
-
-    def __str__(self) -> str:
-        return f"{self.kind}{self.epoch:06d}-{self.number:06d}-{self.position:012d}"
+MAX_DISK_SHARE = 0.25
+"""Older checkpoints take at most this share of a folder's file system, whatever the budget."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,12 +87,18 @@ class Checkpoints:
         saved_at: Unix time of the last checkpoint that was read or written; None if there is none.
     """
 
-    def __init__(self, storage: Storage) -> None:
-        self.storage, self.log = storage, Log(storage)
+    def __init__(self, storage: Storage, keep_bytes: float = 0.0) -> None:
+        """`keep_bytes` is the budget for checkpoints other than the last two and the best."""
+        self.storage, self.log, self._keep_bytes = storage, Log(storage), keep_bytes
+        self._described: dict[FolderName, KeptModel | None] = {}
+        self._best: KeptModel | None = None
+        """A new best model, until best.json names it."""
+        self._evaluation: Evaluation | None = None
+        """The latest one."""
         self.saved_at: float | None = None
-        self._intact: _Name | None = None
+        self._intact: FolderName | None = None
         """The last checkpoint that was read or written. A newer one in the storage may be damaged."""
-        self._damaged: dict[_Name, str] = {}
+        self._damaged: dict[FolderName, str] = {}
         """The checkpoints that `newest` skipped, with the reasons."""
         self._numbers: dict[str, int] = {}
         self._has_cleaned = False
@@ -128,7 +139,7 @@ class Checkpoints:
     def save(self, snapshot: Snapshot, bookkeeping: Mapping[str, Any]) -> tuple[int, int]:
         """Write one checkpoint durably, and return its number and size.
 
-        The previous checkpoint and the log since then are kept, in case this one gets damaged; older ones are deleted.
+        The previous checkpoint and the log since then are kept, in case this one gets damaged; older ones are thinned.
         After an OSError, existing checkpoints are untouched.
         """
         fragments = zip(snapshot.public, snapshot.residual, snapshot.optimizer_state, strict=True)
@@ -143,36 +154,103 @@ class Checkpoints:
             "versions": list(snapshot.versions),
             "bookkeeping": dict(bookkeeping),
             "saved_at": time.time(),
+            "tensor_bytes": sum(tensor.nbytes for tensor in tensors.values()),
+            "evaluation": self._evaluation,
         }
         name, older, size = self._write(CHECKPOINT, bookkeeping.get("log_position", 0), tensors, state)
         kept = self._intact or max(set(older) - set(self._damaged), default=None)
         self._intact, self.saved_at = name, time.time()
-        self._prune((old for old in older if old != kept), kept.position if kept else 0)
+        self._described[name] = describe_checkpoint(name, state)
+        with _pruning():
+            self._thin([*older, name], previous=kept)
         return name.number, size
+
+    def _thin(self, names: list[FolderName], previous: FolderName | None) -> None:
+        """Delete the checkpoints and log entries that are no longer needed. The last of `names` is the new one."""
+        best = self._stored_best()
+        required = {name for name in (names[-1], previous, best and best.checkpoint) if name}
+        kept = thin(self._intact_models(names), required, self._budget_bytes())
+        log_from = previous.position if previous else 0
+        if best is not None:
+            log_from = min(log_from, evaluation_window(kept))
+        obsolete = set(names) - required - {model.checkpoint for model in kept}
+        self._delete(sorted(obsolete))
+        if log_from:
+            self.log.truncate(log_from, keep=best.log_entries if best else range(0))
+
+    def _intact_models(self, names: list[FolderName]) -> list[KeptModel]:
+        known = self._described
+        self._described = {
+            name: known[name] if name in known else read_checkpoint(self.storage, name) for name in names
+        }
+        return [model for name, model in self._described.items() if model and name not in self._damaged]
+
+    def _budget_bytes(self) -> float:
+        if isinstance(self.storage, FolderStorage):
+            return min(self._keep_bytes, MAX_DISK_SHARE * shutil.disk_usage(self.storage.root).total)
+        return self._keep_bytes
+
+    def record_evaluation(self, evaluation: Evaluation, log_position: int) -> bool:
+        """Keep the evaluated model if its loss is the lowest so far. It must be in the log up to `log_position`.
+
+        Returns:
+            False if it should be kept, but its log entries have been deleted already.
+
+        Raises:
+            OSError: The storage failed. Nothing more is deleted until a later call has stored the best model.
+        """
+        best = self._best or read_best(self.storage)
+        lowest = best and best.evaluation
+        if lowest and not evaluation.is_comparable(lowest):
+            return True
+        self._evaluation = evaluation
+        if lowest and evaluation.loss >= lowest.loss:
+            return True
+        models = self._intact_models(list_folders(self.storage, CHECKPOINT)[0])
+        base = next((each for each in reversed(models) if all(map(le, each.versions, evaluation.versions))), None)
+        needs_log = evaluation.versions != base.versions if base else any(evaluation.versions)
+        model = best_model(evaluation, base.checkpoint if base else None, log_position if needs_log else 0)
+        if not self.log.is_complete(model.log_upto, after=model.log_entries.start - 1):
+            return False
+        self._best = model
+        self._stored_best()
+        return True
+
+    def _stored_best(self) -> KeptModel | None:
+        """Write best.json if it is outdated, and return the model that it names."""
+        if self._best is not None:
+            self.log.check()
+            write_best(self.storage, self._best)
+            self._best = None
+        return read_best(self.storage)
 
     def newest(self) -> Checkpoint | None:
         """The newest intact checkpoint, or None if recovery starts from version 0.
 
-        Raises SettingError if all checkpoints are damaged and the log no longer reaches back to version 0.
+        Raises SettingError if the log reaches back neither to an intact checkpoint nor to version 0.
         """
-        while names := self._list(CHECKPOINT)[0]:
+        while names := list_folders(self.storage, CHECKPOINT)[0]:
             self._damaged = {}
             for name in reversed(names):
+                if not self.log.is_complete(names[-1].position, after=name.position) and name not in names[-2:]:
+                    break  # an older checkpoint, whose log is gone
                 try:
                     return self._read(name, self._damaged.values())
                 except Malformed as error:
                     self._damaged[name] = str(error)  # the error's traceback would hold the tensors
-            if names == self._list(CHECKPOINT)[0]:
+            if names == list_folders(self.storage, CHECKPOINT)[0]:
                 if names[-1].position and self.log.is_complete(names[-1].position):
                     return None
+                older = self._intact_models(names)
+                way_back = f"; or start a new run with --init RUN@STEP, where {list_steps(older)}" if older else ""
                 raise SettingError(
-                    f"every checkpoint in {self.storage} is damaged ({self._damaged[names[-1]]}); "
-                    f"restore one from a copy, or {RESCUE}"
+                    f"every {'recent ' * bool(older)}checkpoint in {self.storage} is damaged "
+                    f"({self._damaged[names[-1]]}); restore one from a copy, or {RESCUE}{way_back}"
                 )
             # Another process writes here and has removed the listed checkpoints: list again.
         return None
 
-    def _read(self, folder: _Name, damaged: Iterable[str]) -> Checkpoint:
+    def _read(self, folder: FolderName, damaged: Iterable[str]) -> Checkpoint:
         tensors, state = read_folder(self.storage, str(folder))
         try:
             fragments: list[dict[str, Tensor]] = [{} for _ in state["versions"]]
@@ -188,6 +266,7 @@ class Checkpoints:
                 optimizer_state=tuple(fragments),
             )
             bookkeeping, self.saved_at = state["bookkeeping"], state["saved_at"]
+            self._evaluation = describe_checkpoint(folder, state).evaluation
         except (KeyError, IndexError, TypeError) as error:
             raise Malformed("damaged", f"{self.storage}/{folder} lacks {error}") from error
         self._intact, number = folder, folder.number
@@ -202,9 +281,13 @@ class Checkpoints:
                 `settings`, or the format is different.
             OSError: The storage failed.
         """
-        if not self.is_seeded():
-            return None
-        newest = self.newest()
+        return self._restored(self.newest(), settings) if self.is_seeded() else None
+
+    def restore_from(self, name: FolderName | None, settings: RunSettings) -> Restored:
+        """Like `restore`, but from the checkpoint `name`, or from version 0 for None. Raises Malformed if damaged."""
+        return self._restored(self._read(name, ()) if name else None, settings)
+
+    def _restored(self, newest: Checkpoint | None, settings: RunSettings) -> Restored:
         try:
             tensors, state = read_folder(self.storage, VERSION_ZERO, (STATIC,) if newest else (STATIC, TENSORS))
             vectors = [tensors[f"public.{p}"] for p in range(state["P"])] if newest is None else []
@@ -236,11 +319,12 @@ class Checkpoints:
         tensors = {layout.static[index].name: _raw(values) for index, values in moved.items() if len(values)}
         state = {"learner": learner, "layout": layout.fingerprint}
         _, older, _ = self._write(BUFFERS, self.log.position, tensors, state)
-        self._prune(older)
+        with _pruning():
+            self._delete(older)
 
     def _restore_buffers(self, model: GlobalModel) -> tuple[str, ...]:
         """Load the newest stored static tensors into `model`. Returns a warning if they are unusable."""
-        layout, names = model.plan.layout, self._list(BUFFERS)[0]
+        layout, names = model.plan.layout, list_folders(self.storage, BUFFERS)[0]
         if not names:
             return ()
         try:
@@ -256,46 +340,37 @@ class Checkpoints:
 
     def write_results(self, paths: Iterable[Path]) -> None:
         """Upload the files of a finished run in order, and delete earlier results. Raises OSError."""
-        _, older = self._list(RESULTS)  # they have no manifest
+        _, older = list_folders(self.storage, RESULTS)  # they have no manifest
         self._remove_leftovers()
         name = self._next_name(RESULTS, older, self.log.position)
         for path in paths:
             with path.open("rb") as file:
                 chunks = iter(partial(file.read, CHUNK_BYTES), b"")
                 self.storage.upload(f"{name}/{path.name}", chunks, path.stat().st_size)
-        self._prune(older)
+        with _pruning():
+            self._delete(older)
 
     # --- helpers -----------------------------------------------------------------------------------------------------
-    def _list(self, kind: str) -> tuple[list[_Name], list[_Name]]:
-        """Return the complete and the incomplete folders of a kind, oldest first."""
-        complete, names = set(), set()
-        for key in self.storage.list(kind):
-            if found := re.fullmatch(rf"{kind}(\d+)-(\d+)-(\d+)/(.+)", key):
-                names.add(name := _Name(kind, int(found[1]), int(found[2]), int(found[3])))
-                if found[4] == MANIFEST:
-                    complete.add(name)
-        return sorted(complete), sorted(names - complete)
-
-    def _next_name(self, kind: str, existing: Iterable[_Name], position: int) -> _Name:
+    def _next_name(self, kind: str, existing: Iterable[FolderName], position: int) -> FolderName:
         """A name is never used twice, since the requests of a failed attempt may still arrive."""
         self._numbers[kind] = 1 + max([self._numbers.get(kind, 0), *(name.number for name in existing)])
-        return _Name(kind, self.log.epoch, self._numbers[kind], position)
+        return FolderName(kind, self.log.epoch, self._numbers[kind], position)
 
     def _write(
         self, kind: str, position: int, tensors: Mapping[str, Tensor], state: Mapping[str, Any]
-    ) -> tuple[_Name, list[_Name], int]:
+    ) -> tuple[FolderName, list[FolderName], int]:
         """Write a new folder. Returns its name, the older complete ones, and its size."""
-        older, incomplete = self._list(kind)
+        older, incomplete = list_folders(self.storage, kind)
         self._remove_leftovers(incomplete)
         name = self._next_name(kind, older, position)
         try:
             return name, older, write_folder(self.storage, str(name), {TENSORS: tensors}, state)
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):  # the log needs the space
-                self._remove_leftovers(self._list(kind)[1])
+                self._remove_leftovers(list_folders(self.storage, kind)[1])
             raise
 
-    def _remove_leftovers(self, incomplete: Iterable[_Name] = ()) -> None:
+    def _remove_leftovers(self, incomplete: Iterable[FolderName] = ()) -> None:
         """Confirm leadership, then delete unfinished writes. They were listed earlier, so none is a successor's."""
         if not self.log.epoch:
             raise ValueError("only the leader can write; call log.take_over() first")
@@ -307,15 +382,18 @@ class Checkpoints:
         for name in incomplete:
             remove_folder(self.storage, str(name))
 
-    def _prune(self, obsolete: Iterable[_Name], log_upto: int = 0) -> None:
-        try:
-            self.log.check()  # a successor that took over during the write may not have seen the new folder
-            for name in obsolete:
-                remove_folder(self.storage, str(name))
-            if log_upto:
-                self.log.truncate(log_upto)
-        except OSError as error:
-            get_logger("syncer").warning("prune_failed", sentence=f"the next checkpoint deletes the old files: {error}")
+    def _delete(self, obsolete: Iterable[FolderName]) -> None:
+        self.log.check()  # a successor that took over during the write may not have seen the new folder
+        for name in obsolete:
+            remove_folder(self.storage, str(name))
+
+
+@contextmanager
+def _pruning() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        get_logger("syncer").warning("prune_failed", sentence=f"the next checkpoint deletes the old files: {error}")
 
 
 def _raw(values: bytes | memoryview) -> Tensor:

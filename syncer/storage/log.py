@@ -65,9 +65,9 @@ class Log:
         """Return the number of the last entry in the storage, or 0 if there is none."""
         return max(self._numbers(), default=0)
 
-    def is_complete(self, upto: int) -> bool:
-        """Whether the storage has every entry from the first to number `upto`."""
-        return sum(number <= upto for number in self._numbers()) == upto
+    def is_complete(self, upto: int, after: int = 0) -> bool:
+        """Whether the storage has every entry after number `after`, up to number `upto`."""
+        return sum(after < number <= upto for number in self._numbers()) == max(0, upto - after)
 
     def entry(self, number: int) -> Entry:
         """Read one entry. Raises FileNotFoundError or LogDamaged."""
@@ -185,12 +185,12 @@ class Log:
         if self._is_lost:
             raise OSError(f"{self.storage} no longer holds the run's log; restore it, or stop this syncer and {RESCUE}")
 
-    def truncate(self, upto: int) -> None:
-        """Delete the entries up to number `upto`, except takeover entries and the last entry. Raises Superseded."""
+    def truncate(self, upto: int, keep: range = range(0)) -> None:
+        """Delete the entries up to number `upto`, except `keep`, takeovers and the last one. Raises Superseded."""
         self.check()
         upto, kept = min(upto, self.position - 1), dict(self._takeovers)
         for number in self._numbers():
-            if number <= upto and number not in kept:
+            if number <= upto and number not in kept and number not in keep:
                 self.storage.delete(entry_key(number))
 
     def damaged(self, number: int, problem: str) -> LogDamaged:

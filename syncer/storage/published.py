@@ -1,15 +1,16 @@
-"""Reads a run's last published model from its storage, without disturbing its syncer."""
+"""Reads a run's last published model, or an earlier one, from its storage, without disturbing its syncer."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 
 from ...common.config import RunSettings
-from ...common.errors import LogDamaged
+from ...common.errors import LogDamaged, Malformed, SettingError
 from ...common.run.folder import CHECKPOINT
 from ..protocol.fragment_store import FragmentStore
-from ..protocol.write_ahead import WriteAhead
+from ..protocol.write_ahead import WriteAhead, decode_entry
 from .backend import Storage
+from .catalog import KeptModel, kept_models, list_steps
 from .checkpoint import Checkpoints, Restored
 from .lease import KEY as LEASE
 from .lease import LeaseRecord
@@ -41,3 +42,33 @@ def read_published(storage: Storage, settings: RunSettings, attempts: int = ATTE
             raise
     del restored  # the syncer has truncated the log meanwhile
     return read_published(storage, settings, attempts - 1)
+
+
+def read_kept(storage: Storage, settings: RunSettings, kept: KeptModel) -> Restored:
+    """Return one of `kept_models`. Its unmerged buffers are the run's final ones, or else those of version 0.
+
+    Raises:
+        SettingError: Its files are damaged. The message lists the other steps.
+        OSError: The storage failed.
+    """
+    checkpoints = Checkpoints(storage)
+    try:
+        restored = checkpoints.restore_from(kept.checkpoint, settings)
+        if restored.bookkeeping is not None:
+            restored.state.restore_digests(restored.bookkeeping["digests"])
+        store = FragmentStore(restored.state, epoch=1)
+        for number in kept.log_entries:
+            records = checkpoints.log.entry(number).records
+            for update, payload in decode_entry(records)[1] if records else ():  # a takeover entry has none
+                if update.version <= kept.versions[update.fragment]:
+                    store.replay(update, payload, number)
+        if tuple(restored.state.versions) != kept.versions:
+            raise Malformed("damaged", "updates are missing")
+    except (Malformed, LogDamaged, FileNotFoundError) as error:
+        others = [each for each in kept_models(storage) if each.versions != kept.versions]
+        problem = str(error).partition(";")[0]
+        raise SettingError(
+            f"the checkpoint of step {kept.step} is damaged or was just deleted ({problem}); apart from it, "
+            f"{list_steps(others)}"
+        ) from error
+    return restored

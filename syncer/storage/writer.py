@@ -10,9 +10,10 @@ from functools import partial
 from typing import Any
 
 from ...common.errors import Malformed
+from ...common.log import Repeats
 from ...common.tensors.static_tensor_format import replaced
 from ..model.global_model import Snapshot
-from ..protocol.actions import Event, Save, StoreBuffers, StoredBuffers
+from ..protocol.actions import Event, RecordEvaluation, Save, StoreBuffers, StoredBuffers
 from ..protocol.final_buffers import check
 from .backend import patiently
 from .checkpoint import Checkpoints
@@ -44,6 +45,8 @@ class CheckpointWriter:
         """The latest job, until its first attempt has ended."""
         self._buffers: StoreBuffers | None = None
         self._stored: StoredBuffers | None = None
+        self._evaluations: deque[RecordEvaluation] = deque(maxlen=EVENTS_KEPT)
+        self._evaluation_warnings = Repeats(60.0)
         self._not_before = 0.0
         self._closing = False
         self._events: deque[Event] = deque(maxlen=EVENTS_KEPT)
@@ -90,6 +93,12 @@ class CheckpointWriter:
             self._buffers = job
             self._changed.notify()
 
+    def record_evaluation(self, job: RecordEvaluation) -> None:
+        """Queue an evaluation without blocking. It is handled before the next checkpoint can delete its model."""
+        with self._changed:
+            self._evaluations.append(job)
+            self._changed.notify()
+
     def stored(self) -> StoredBuffers | None:
         """Return the result of the latest `store_buffers` once, or None if it is not ready."""
         with self._changed:
@@ -125,19 +134,23 @@ class CheckpointWriter:
         job = self._next()
         if isinstance(job, Save):
             self._write(job)
+        elif isinstance(job, RecordEvaluation):
+            self._record(job)
         elif job is not None:
             stored = self._checked_and_written(job)
             with self._changed:
                 self._stored = stored
         return job is not None
 
-    def _next(self) -> Save | StoreBuffers | None:
+    def _next(self) -> Save | StoreBuffers | RecordEvaluation | None:
         """Wait for the next job; None when closing."""
         with self._changed:
             while True:
                 if self._buffers is not None:
                     buffers, self._buffers = self._buffers, None
                     return buffers
+                if self._evaluations:
+                    return self._evaluations.popleft()
                 pause = self._not_before - time.monotonic()
                 if self._job is not None and (pause <= 0 or self._closing):
                     job, self._job = self._job, None
@@ -145,6 +158,17 @@ class CheckpointWriter:
                 if self._closing:
                     return None
                 self._changed.wait(pause if self._job is not None else None)
+
+    def _record(self, job: RecordEvaluation) -> None:
+        try:
+            is_kept = self._checkpoints.record_evaluation(job.evaluation, job.log_position)
+            problem = "" if is_kept else "its evaluation took longer than the log is kept; raise --checkpoint-every"
+        except Exception as failure:  # noqa: BLE001 training continues, and the failure is reported
+            problem = _described(failure)
+        if problem and self._evaluation_warnings.due(time.monotonic()):
+            sentence = f"the model of step {job.evaluation.step} could not be marked as the best: {problem}"
+            with self._changed:
+                self._events.append(Event("best_not_kept", {"sentence": sentence}, is_warning=True))
 
     def _checked_and_written(self, job: StoreBuffers) -> StoredBuffers:
         received, layout, error = job.received, job.plan.layout, ""

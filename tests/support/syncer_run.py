@@ -113,6 +113,8 @@ class SyncerRun:
             self.syncer.run()
         except BaseException as failure:  # noqa: BLE001 handed to the test
             self.failure.append(failure)
+        else:  # the syncer survives these, but they are bugs
+            self.failure += map(AssertionError, syncer.telemetry.failures.values())
         finally:
             syncer.writer.close(5)
             self._discovery.close()

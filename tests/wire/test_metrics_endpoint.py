@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
+import http_client
 import pytest
 from decoupled_diloco.broker.prometheus import broker_metrics
 from decoupled_diloco.common.config import parse_metrics_address
@@ -105,3 +106,13 @@ def test_only_a_prometheus_server_is_awaited_at_the_end(tmp_path: Path) -> None:
         wait_for(lambda: events("waiting_for_scrape"), "it waits")
         assert waiting.is_alive()
         wait_for(lambda: get(port, as_prometheus=True) and not waiting.is_alive(), "a scrape ends the wait")
+
+
+@pytest.mark.parametrize(
+    ("host", "status"),
+    [("127.0.0.1:1", 200), ("[::1]:1", 200), ("syncer:9551", 200), ("hub.ns.svc", 200), ("rebound.example.com", 400)],
+)
+def test_a_name_that_a_web_page_could_control_is_refused(host: str, status: int) -> None:
+    port = free_port()
+    with closing(MetricsServer(str(port), list)):
+        assert http_client.get(port, "/metrics", Host=host)[0] == status

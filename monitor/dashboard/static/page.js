@@ -216,32 +216,8 @@
   // --- the four questions --------------------------------------------------------------------------------------------
   // Each answer is [tone, value, unit, explanation].
   function isLearning() {
-    const evaluated = globalLoss();
-    const training = column(view.history.loss);
-    const [evaluatedAt, evaluatedLoss] = evaluated?.points.at(-1) ?? [];
-    // The rule of RunStatus.outdated_val_step: the last result of a dead evaluator must not vouch for the model.
-    const isOutdated = view.run.step - evaluatedAt > Math.min(evaluatedAt, view.run.steps_total / 4);
-    const isUsable = evaluatedLoss == null || (evaluated.points.length > 1 && !isOutdated);
-    const useEvaluated = evaluated && (isUsable || !known(training).length);
-    const points = useEvaluated ? evaluated.points : training;
-    const unit = useEvaluated ? evaluated.name.replace("Validation", "validation loss") : "training loss";
-    const losses = known(points).map(([, y]) => y);
-    if (useEvaluated && evaluatedLoss == null) return ["critical", "NaN", unit, "The last evaluation is not finite"];
-    if (!losses.length) return ["neutral", "–", "", "No loss reported yet"];
-    const [first, last] = [losses[0], losses.at(-1)];
-    if (useEvaluated && isOutdated) return ["neutral", precise(last), unit, `Last evaluated at step ${whole(evaluatedAt)}`];
-    if (losses.length === 1) return ["neutral", precise(last), unit, "First measurement"];
-    // The training loss is noisy, so the verdict uses its moving average.
-    const span = useEvaluated ? 1 : Math.ceil(losses.length / 5);
-    const trend = losses.slice(span - 1).map((_, i) => losses.slice(i, i + span).reduce((a, b) => a + b) / span);
-    const best = Math.min(...trend);
-    const hasJumped = Math.min(...losses.slice(-3)) - best > 0.5 * Math.max(first - best, Math.abs(best));
-    if (hasJumped || (trend.at(-1) - best > 0.25 * Math.max(first - best, 0.2 * Math.abs(best)) && last > best)) {
-      return ["warning", precise(last), unit, `Up from a low of ${precise(best)}`];
-    }
-    return last < first && trend.at(-1) < first
-      ? ["ok", precise(last), unit, `Down from ${precise(first)}`]
-      : ["neutral", precise(last), unit, `Started at ${precise(first)}`];
+    const [tone, loss, name, note] = view.learning; // see monitor/verdict.py
+    return [tone, tone === "critical" ? "NaN" : precise(loss), name, note];
   }
 
   function isContributing() {

@@ -115,7 +115,10 @@ def test_up_takes_every_setting_of_a_run() -> None:
 
 def test_defaults_are_those_of_the_settings() -> None:
     context = group.commands["up"].make_context("up", [])
-    assert RunSettings(**{name: context.params[name] for name in vars(RunSettings())}) == RunSettings()
+    assert (
+        RunSettings(**{name: context.params[name] for name in vars(RunSettings()) if name not in DERIVED})
+        == RunSettings()
+    )
     options = set(vars(TaskSettings())) - set(DERIVED)
     assert TaskSettings(**{name: context.params[name] for name in options}) == TaskSettings()
 

@@ -108,6 +108,8 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "download_seconds": SECONDS,
     "pacer": st.none() | st.tuples(NAMES, INCARNATIONS),
     "ended_early": text(200),
+    "missing_work": text(1000),
+    "evaluation": st.none() | st.tuples(st.just("eval_loss"), COUNTS, st.floats(-1e38, 1e38), tuples(COUNTS)),
     "epochs_per_step": SECONDS,
     "in_epochs": st.booleans(),
     "shared_data": st.booleans(),

@@ -34,7 +34,7 @@ def save_rounds(store: Checkpoints, *rounds: int) -> dict[int, Snapshot]:
         state = fresh()
         advance(state, length)
         saved[number] = state.snapshot()
-        assert store.save(saved[number], {"rounds": length})[0] == number
+        assert store.save(saved[number], {"merged": length})[0] == number
     return saved
 
 
@@ -224,7 +224,7 @@ def test_a_damaged_newest_checkpoint_falls_back_to_the_one_before_and_reports_it
     for store in (reader(root(checkpoints)), checkpoints):
         newest = store.newest()
         assert newest is not None
-        assert (newest.number, newest.bookkeeping) == (1, {"rounds": 1})
+        assert (newest.number, newest.bookkeeping) == (1, {"merged": 1})
         assert same(newest.snapshot, saved[1])
         (warning,) = newest.warnings
         assert name(2) in warning

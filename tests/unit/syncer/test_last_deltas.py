@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.net.messages import LAST_DELTA
+from decoupled_diloco.syncer.rounds.journal import Pause
 from decoupled_diloco.syncer.rounds.types import ClosedRound
-from rounds_driver import driven, of
+from rounds_driver import TOKENS, P, driven, of
 
 
 def test_a_last_delta_is_merged_once_and_outside_the_quorum() -> None:
@@ -51,9 +52,13 @@ def test_a_last_delta_cannot_fail_a_merge_twice() -> None:
     assert not any(h.rounds.held)
 
 
-@pytest.mark.parametrize(("codec", "names", "held"), [("int4", 40, 16), ("f32", 40, 2), ("int4", 1, 1)])
-def test_a_flood_of_leavers_takes_bounded_memory(codec: str, names: int, held: int) -> None:
+@pytest.mark.parametrize(
+    ("codec", "parameters", "names", "held"),
+    [("int4", 10**9, 40, 16), ("f32", 10**9, 40, 2), ("int8", 10**6, 40, 16), ("int4", 10**6, 1, 1)],
+)
+def test_a_flood_of_leavers_takes_bounded_memory(codec: str, parameters: int, names: int, held: int) -> None:
     h = driven(0, codec_up=codec)
+    h.rounds.sizes = [parameters // P] * P
     for number in range(1, 41):
         h.step(leaver := h.join(f"w{number % names}", number))
         h.rounds.answer(leaver.answer(0, LAST_DELTA, 0))
@@ -74,3 +79,33 @@ def test_an_impossible_last_delta_changes_nothing(forged: dict[str, Any], reason
     before = h.rounds.ledger.total()
     assert h.rounds.answer(replace(h.workers["w0"].answer(0, LAST_DELTA, 0), **forged)) == reason
     assert (h.rounds.ledger.total(), any(h.rounds.held)) == (before, False)
+
+
+@pytest.mark.parametrize("stays", [0, 1], ids=["all leave", "one keeps training"])
+def test_a_stop_merges_the_last_deltas_and_uses_up_no_steps(stays: int) -> None:
+    h = driven(2 + stays, quorum=2)
+    h.open_one()
+    next_step, workers = h.rounds.schedule.step_of(h.rounds.slot), list(h.workers.values())
+    for leaver in workers[:2]:
+        assert [h.rounds.answer(leaver.answer(p, LAST_DELTA, p)) for p in range(P)] == [""] * P
+        h.rounds.left(leaver.who, leaver.steps, leaver.steps * TOKENS)
+    Pause().apply(h.rounds)
+    for _ in range(P):
+        h.tick()
+        for p in list(h.rounds.calls):
+            h.answer(workers[2], p)
+    h.tick()
+    total = h.rounds.ledger.total()
+    assert (total.merged, h.rounds.versions, h.rounds.calls) == (total.reported, [1] * P, {})
+    assert h.rounds.schedule.step_of(h.rounds.slot) == next_step
+
+
+def test_an_overdue_stop_merges_the_last_deltas_without_a_learner_that_does_not_answer() -> None:
+    h = driven()
+    leaver = h.workers["w1"]
+    h.rounds.answer(leaver.answer(3, LAST_DELTA, 3))
+    h.rounds.left(leaver.who, leaver.steps, leaver.steps * TOKENS)
+    Pause().apply(h.rounds)
+    assert not of(h.tick(), ClosedRound)
+    Pause(is_overdue=True).apply(h.rounds)
+    assert [[a.who for a in closed.answers] for closed in of(h.tick(), ClosedRound)] == [[leaver.who]]

@@ -9,13 +9,15 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 from decoupled_diloco.common.errors import Malformed, SettingError
 from decoupled_diloco.common.net.frames import split
-from decoupled_diloco.common.net.messages import Seed
+from decoupled_diloco.common.net.messages import Delta, Seed
 from decoupled_diloco.common.process import limits
+from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.common.tensors.flat_vectors import bytes_of
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
@@ -23,6 +25,7 @@ from decoupled_diloco.common.tensors.fragments import Layout, Plan, TensorSpec
 from decoupled_diloco.syncer.model import spill
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import VectorAssembly
+from decoupled_diloco.syncer.protocol.deltas import DeltaAssembler
 from decoupled_diloco.syncer.storage.model_file import read_model, save_model
 from scripted_learner import filled
 from states import advance, settings, vectors
@@ -186,3 +189,28 @@ def test_the_budget_follows_the_container_and_a_tmpfs_is_not_a_disk(
         spill.check_capacity(plan, 2, tmpfs, 0)
     spill.configure(tmpfs, stopped=lambda: True)
     assert spill.keep(tensor := torch.ones(LENGTH)) is tensor
+
+
+def test_incomplete_deltas_of_many_names_stay_within_the_budget(tmp_path: Path) -> None:
+    def anonymous_bytes() -> int:
+        return 1024 * int(Path("/proc/self/status").read_text().partition("RssAnon:")[2].split()[0])
+
+    spill.configure(tmp_path, 0.5)
+    plan = plan_of(2**20, fragments=1)
+    model = GlobalModel.from_version_zero(
+        plan, settings(fragments=1, overlap=1, codec_up="f32"), [torch.zeros(2**20)], b""
+    )
+    assembler, names = DeltaAssembler(model), [f"key-{number}" for number in range(100)]
+    values = torch.randn(2**20)
+    parts = split(bytes_of(CODECS["f32"].encode_delta(torch.zeros(2**20), values)))
+    header: dict[str, Any] = {"run": "tiny", "incarnation": 1, "epoch": 1, "slot": 0, "fragment": 0, "codec": "f32"}
+    header |= {"base_version": 0, "tokens_from": 0, "tokens_to": 1, "steps_from": 0, "steps_to": 1}
+    before = anonymous_bytes()
+    for number, name in enumerate(names):
+        for part in parts[:-1]:
+            assert assembler.take(Delta(name=name, attempt=number % 2, **header, **part), names) is None
+    assert anonymous_bytes() - before < 80 * 10**6  # of 315 MB that were sent
+    for number in (0, 99):  # one in memory, and one in a file
+        complete = assembler.take(Delta(name=names[number], attempt=number % 2, **header, **parts[-1]), names)
+        assert complete is not None
+        assert torch.equal(complete.outer_gradient.float(), -values)

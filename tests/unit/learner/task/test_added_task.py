@@ -56,6 +56,7 @@ def test_a_finished_run_of_it_is_evaluated_and_has_no_sample(tmp_path: Path) -> 
     (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "t": 5}))
     judge_final(folder, None)
     assert [(row["t"], row["part"], row["val_loss"] > 0) for row in folder.evaluations()] == [
+        (5, "B", True),
         (5, "A", True),
         (5, "B", True),
     ]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 import torch
 from decoupled_diloco.common.config import TaskSettings
+from decoupled_diloco.common.run.evaluation import from_evaluator
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.learner.model.layout import layout_of
@@ -75,13 +76,17 @@ def judged(folder: Path, run: ScriptedRun) -> list[tuple[int, str, str]]:
 def test_a_run_is_judged_in_full_at_version_zero_and_at_its_end_and_in_small_between(tmp_path: Path) -> None:
     run = ScriptedRun(0, 1, 2, 3)
     assert judged(tmp_path, run) == [
+        (0, "B", "small"),
         (0, "B", "full"),
         (10, "B", "small"),
         (20, "B", "small"),
+        (30, "B", "small"),
         (30, "A", "full"),
         (30, "B", "full"),
     ]
     assert run.loaded == [0, 1, 2, 3]
+    competing = from_evaluator(RunFolder(tmp_path).evaluations())
+    assert [(each.step, each.versions) for each in competing] == [(10 * v, (v, v)) for v in range(4)]
     assert validation(RunFolder(tmp_path).evaluations())[0] == pytest.approx(5.545177)
 
 
@@ -99,12 +104,12 @@ def test_an_evaluator_that_comes_too_late_for_version_zero_reads_it_from_the_run
     )
     follow(cast("Observer", run), evaluator, 0.0)
     evaluations = RunFolder(tmp_path).evaluations()
-    assert [row["t"] for row in evaluations] == [0, 80, 80]
-    assert evaluations[0]["val_loss"] == pytest.approx(evaluator._task.evaluate(initial, "B", "full", 0), abs=1e-6)
+    assert [row["t"] for row in evaluations] == [0, 0, 80, 80, 80]
+    assert evaluations[1]["val_loss"] == pytest.approx(evaluator._task.evaluate(initial, "B", "full", 0), abs=1e-6)
 
 
 def test_a_late_evaluator_on_another_machine_leaves_version_zero_out(tmp_path: Path) -> None:
-    assert judged(tmp_path, ScriptedRun(7, 8)) == [(80, "A", "full"), (80, "B", "full")]
+    assert judged(tmp_path, ScriptedRun(7, 8)) == [(80, "B", "small"), (80, "A", "full"), (80, "B", "full")]
 
 
 def test_an_evaluator_that_starts_again_continues_in_the_same_record(tmp_path: Path) -> None:

@@ -1,0 +1,155 @@
+"""Answers "Is the model learning?" from a run's losses, for the dashboard, the report, the status and the summary."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+from statistics import fmean, median
+from typing import Literal, NamedTuple
+
+from ..common.run.evaluation import is_evaluation_loss
+from ..common.run.folder import REPORTED_PART
+from ..common.run.history import Record
+from .alerts import OVER, Alert
+from .history import finite
+from .read_status import RunStatus
+
+MIN_FALL = 0.01
+"""A loss that has fallen by less than this fraction has barely changed."""
+MIN_RISE, MIN_RISE_OF_FALL = 0.03, 0.02
+"""A rise counts if it exceeds both this fraction of the lowest loss, and this fraction of the fall to it."""
+NOISE_FACTOR, RECENT_POINTS = 2.0, 3
+"""The training loss is noisy. Its last few points must all be above the low by this many typical fluctuations."""
+EARLY_SHARE, WARM_UP_SHARE = 0.1, 0.25
+"""An evaluation up to this share of the run shows the initial loss. A fall is expected by the second share."""
+
+Curve = Sequence[tuple[int, float | None]]
+"""Global steps and losses. None stands for a loss that is not finite."""
+
+
+class Verdict(NamedTuple):
+    tone: Literal["ok", "neutral", "warning", "critical"]
+    loss: float | None
+    name: str
+    """What `loss` is."""
+    note: str
+    alert: Alert | None = None
+    """What is wrong, and the way back."""
+
+
+def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
+    """Judge the evaluations if they are current, and otherwise the training loss.
+
+    Args:
+        status: The run's status, with all of its evaluations.
+        records: The run's history.
+        run: How commands refer to the run: its folder or its name.
+    """
+    samples = [record for record in records if record["kind"] == "sample"]
+    training = [(row["step"], loss) for row in samples if (loss := finite(row.get("loss"))) is not None]
+    name, curve, shown = _evaluations(status, samples)
+    step, steps = status.figures.step or 0, status.figures.steps_total or 0
+    is_late = status.figures.state == "finished" or step >= WARM_UP_SHARE * steps
+    of_training = _judge_training(training, run, is_late=is_late and len(training) > RECENT_POINTS)
+    if not curve:
+        return of_training
+    known = [(at, loss) for at, loss in curve if loss is not None]
+    if curve[-1][1] is None or shown is None:
+        alert = Alert("model", "critical", "The model has diverged", f"the {name} is not finite; {_best_way_back(run)}")
+        return Verdict("critical", None, name, "The last evaluation is not finite", alert)
+    # The last result of a dead evaluator must not vouch for the model.
+    is_outdated = step - curve[-1][0] > min(curve[-1][0], steps / 4)
+    if training and (is_outdated or len(known) == 1):
+        return of_training
+    if is_outdated:
+        return Verdict("neutral", shown, name, f"Last evaluated at step {curve[-1][0]:,}")
+    if len(known) == 1:
+        return Verdict("neutral", shown, name, "First measurement")
+    # A script's first evaluation may come after most of the progress.
+    expects_fall = known[0][0] <= EARLY_SHARE * steps or of_training.tone == "warning"
+    low = min(known, key=lambda point: point[1])
+    trend = _Trend(name, known[0][1], low, known[-1][1], shown)
+    verdict = trend.verdict(_best_way_back(run), run, expects_fall=is_late and expects_fall)
+    # The model can break between two evaluations, or after the last one.
+    is_newer = bool(training) and training[-1][0] > curve[-1][0] and of_training.note.startswith("Up")
+    is_unevaluated_end = status.figures.state in OVER and is_newer and verdict.alert is None
+    return of_training if is_unevaluated_end else verdict
+
+
+class _Trend(NamedTuple):
+    name: str
+    first: float
+    low: tuple[int, float]
+    last: float
+    shown: float
+    noise: float = 0.0
+
+    def verdict(self, way_back: str, run: str, *, expects_fall: bool) -> Verdict:
+        name, first, (low_step, low), last, shown, noise = self
+        if last - low > max(MIN_RISE * abs(low), MIN_RISE_OF_FALL * (first - low), noise):
+            low_point = f"a low of {_text(low)} at step {low_step:,}"
+            message = f"the {name} has risen to {_text(shown)} from {low_point}; {way_back}"
+            alert = Alert("model", "warning", "The model has become worse", message)
+            return Verdict("warning", shown, name, f"Up from {low_point}", alert)
+        if first - last > MIN_FALL * abs(first):
+            return Verdict("ok", shown, name, f"Down from {_text(first)}")
+        if not expects_fall:
+            return Verdict("neutral", shown, name, f"Started at {_text(first)}")
+        message = (
+            f"the {name} has barely changed, from {_text(first)} to {_text(shown)}; check the learning rate and the "
+            f"data, and {_way_back(run)}"
+        )
+        alert = Alert("model", "warning", "The model is not learning", message)
+        return Verdict("warning", shown, name, f"Barely changed from {_text(first)}", alert)
+
+
+def _judge_training(points: Sequence[tuple[int, float]], run: str, *, is_late: bool) -> Verdict:
+    name, losses = "training loss", [loss for _, loss in points]
+    if len(losses) < 2:
+        note = "First measurement" if losses else "No loss reported yet"
+        return Verdict("neutral", losses[0] if losses else None, name if losses else "", note)
+    span = -(-len(losses) // 10)
+    averages = [(points[i + span // 2][0], fmean(losses[i : i + span])) for i in range(len(losses) - span + 1)]
+    low = min(averages, key=lambda point: point[1])
+    noise = NOISE_FACTOR * median(abs(after - before) for before, after in pairwise(losses))
+    # The average hides a jump at the very end, and the last points alone may be noise.
+    last = max(min(losses[-RECENT_POINTS:]), min(averages[-1][1], losses[-1]))
+    return _Trend(name, losses[0], low, last, losses[-1], noise).verdict(_way_back(run), run, expects_fall=is_late)
+
+
+def _evaluations(status: RunStatus, samples: Sequence[Record]) -> tuple[str, Curve, float | None]:
+    """Return the name, the curve and the latest value of the evaluator's loss, or else of a script's."""
+    if rows := [row for row in status.evaluations if row["part"] == REPORTED_PART]:
+        # The first and the last model are also evaluated on more data, which gives a slightly different loss.
+        comparable = [row for row in rows if "versions" in row] or rows
+        return (
+            "validation loss",
+            [(row["t"], finite(row["val_loss"])) for row in comparable],
+            finite(rows[-1]["val_loss"]),
+        )
+    logged = [item for sample in samples for item in sample["logged"].items()]
+    name = next((each for each, _ in (*logged, *status.logged.items()) if is_evaluation_loss(each)), "")
+    curve = {
+        int(point[0]): finite(point[1])
+        for each, point in logged
+        if each == name and isinstance(point, list) and len(point) == 2 and finite(point[0]) is not None
+    }
+    if name in status.logged:
+        curve.setdefault(*status.logged[name])
+    points = sorted(curve.items(), key=lambda point: point[0])
+    return name, points, points[-1][1] if points else None
+
+
+def _best_way_back(run: str) -> str:
+    return (
+        f"export the best checkpoint with `diloco export {run} --best`, or lower the learning rate and continue from "
+        f"it with `diloco up --init {run}@best`"
+    )
+
+
+def _way_back(run: str) -> str:
+    return f"go back to a checkpoint that `diloco status {run}` lists, with `diloco up --init {run}@STEP`"
+
+
+def _text(loss: float) -> str:
+    return f"{loss:.3f}" if 0.1 <= abs(loss) < 100 else f"{loss:.4g}"

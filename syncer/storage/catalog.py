@@ -1,0 +1,171 @@
+"""The earlier models that a run's storage can restore: its checkpoints, and the best evaluated model. Imports no torch.
+
+An evaluation rarely falls on a checkpoint, and its result arrives when the model has moved on. So the best model is not
+a checkpoint of its own. `best.json` names the checkpoint before it and the log entries after that, and the syncer does
+not delete those. Replaying them gives exactly the evaluated weights, and a new best costs only one small write.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, Literal, NamedTuple
+
+from ...common.errors import Malformed, SettingError
+from ...common.run.evaluation import Evaluation
+from ...common.run.folder import CHECKPOINT, MANIFEST
+from .atomic_folder import read_folder
+from .backend import Storage
+
+BEST = "best.json"
+Wanted = int | Literal["best"]
+"""A global step, or the model with the lowest evaluation loss."""
+_INVALID = (LookupError, TypeError, ValueError, OverflowError, RecursionError)
+
+
+class FolderName(NamedTuple):
+    """A folder's name. Newer folders of a kind sort last."""
+
+    kind: str
+    epoch: int
+    number: int
+    position: int
+    """The last log entry that the folder covers."""
+
+    def __str__(self) -> str:
+        return f"{self.kind}{self.epoch:06d}-{self.number:06d}-{self.position:012d}"
+
+
+def list_folders(storage: Storage, kind: str) -> tuple[list[FolderName], list[FolderName]]:
+    """Return the complete and the incomplete folders of a kind, oldest first. Raises OSError."""
+    complete, names = set(), set()
+    for key in storage.list(kind):
+        if found := re.fullmatch(rf"{kind}(\d+)-(\d+)-(\d+)/(.+)", key):
+            names.add(name := FolderName(kind, int(found[1]), int(found[2]), int(found[3])))
+            if found[4] == MANIFEST:
+                complete.add(name)
+    return sorted(complete), sorted(names - complete)
+
+
+@dataclass(frozen=True, kw_only=True)
+class KeptModel:
+    """A model that can be restored from a checkpoint and some of the log entries after it."""
+
+    step: int
+    versions: tuple[int, ...]
+    checkpoint: FolderName | None
+    """None stands for version 0."""
+    log_upto: int = 0
+    """The last log entry to replay; 0 for a plain checkpoint."""
+    size_bytes: int = 0
+    log_bytes: int = 0
+    """Size of all updates that the run had logged by then."""
+    training_loss: float | None = None
+    evaluation: Evaluation | None = None
+    """The latest evaluation of this model or an earlier one."""
+    is_best: bool = False
+
+    @property
+    def is_evaluated(self) -> bool:
+        """Whether `evaluation` is of exactly this model."""
+        return self.evaluation is not None and self.evaluation.versions == self.versions
+
+    @property
+    def log_entries(self) -> range:
+        return range((self.checkpoint.position if self.checkpoint else 0) + 1, self.log_upto + 1)
+
+
+def describe_checkpoint(name: FolderName, state: dict[str, Any]) -> KeptModel:
+    """Summarize the content of a checkpoint's state.json. Raises Malformed."""
+    try:
+        bookkeeping, evaluation = state["bookkeeping"], state["evaluation"]
+        loss = bookkeeping.get("training_loss")
+        return KeptModel(
+            step=int(bookkeeping.get("rounds", {}).get("t", 0)),
+            versions=tuple(state["versions"]),
+            checkpoint=name,
+            size_bytes=int(state["tensor_bytes"]),
+            log_bytes=int(bookkeeping.get("log_bytes", 0)),
+            training_loss=None if loss is None else float(loss),
+            evaluation=evaluation and Evaluation.from_json(evaluation),
+        )
+    except (*_INVALID, AttributeError) as error:
+        raise Malformed("damaged", f"{name} lacks {error}") from error
+
+
+def read_checkpoint(storage: Storage, name: FolderName) -> KeptModel | None:
+    """Describe a checkpoint without reading its tensors. Returns None if it is damaged. Raises OSError."""
+    try:
+        return describe_checkpoint(name, read_folder(storage, str(name), files=())[1])
+    except Malformed:
+        return None
+
+
+def best_model(evaluation: Evaluation, checkpoint: FolderName | None, log_upto: int) -> KeptModel:
+    return KeptModel(
+        step=evaluation.step,
+        versions=evaluation.versions,
+        checkpoint=checkpoint,
+        log_upto=log_upto,
+        evaluation=evaluation,
+        is_best=True,
+    )
+
+
+def write_best(storage: Storage, best: KeptModel) -> None:
+    rows = {"evaluation": best.evaluation, "checkpoint": best.checkpoint and best.checkpoint[1:], "log": best.log_upto}
+    storage.put(BEST, json.dumps(rows).encode())
+
+
+def read_best(storage: Storage) -> KeptModel | None:
+    """Return the model that best.json names; None if that file is missing or damaged. Raises OSError."""
+    with suppress(FileNotFoundError, *_INVALID):
+        rows = json.loads(storage.get(BEST))
+        checkpoint = rows["checkpoint"] and FolderName(CHECKPOINT, *map(int, rows["checkpoint"]))
+        return best_model(Evaluation.from_json(rows["evaluation"]), checkpoint, int(rows["log"]))
+    return None
+
+
+def kept_models(storage: Storage, evaluations: Sequence[Evaluation] = ()) -> list[KeptModel]:
+    """List the models that a storage can restore, oldest first. Raises OSError, or SettingError for another format.
+
+    Args:
+        storage: The run's storage.
+        evaluations: The evaluator's results. It evaluates the final model after the syncer has exited.
+    """
+    names, best = list_folders(storage, CHECKPOINT)[0], read_best(storage)
+    checkpoints = filter(None, (read_checkpoint(storage, name) for name in names))
+    by_versions = {model.versions: model for model in checkpoints}
+    known = {each.versions: each for each in evaluations}
+    if best is not None and best.evaluation is not None and best.checkpoint in (None, *names):
+        by_versions.setdefault(best.versions, replace(best, is_best=False))
+        known = {versions: each for versions, each in known.items() if each.is_comparable(best.evaluation)}
+        known[best.versions] = best.evaluation
+    models = [replace(model, evaluation=known.get(key, model.evaluation)) for key, model in by_versions.items()]
+    losses = {model.versions: model.evaluation.loss for model in models if model.evaluation and model.is_evaluated}
+    lowest = min(losses, key=losses.__getitem__, default=None)
+    models.sort(key=lambda model: (model.step, sum(model.versions)))
+    return [replace(model, is_best=model.versions == lowest) for model in models]
+
+
+def find_model(models: Sequence[KeptModel], wanted: Wanted, run: str) -> KeptModel:
+    """Return the wanted one of `kept_models`. Raises a SettingError that lists them if it is not there."""
+    for model in reversed(models):
+        if model.is_best if wanted == "best" else model.step == wanted:
+            return model
+    problem = f"step {wanted} of {run} was not kept"
+    if wanted == "best":
+        problem = (
+            f"{run} has no evaluated checkpoint, so none is the best (a script reports its evaluations with "
+            "session.log(eval_loss=...))"
+        )
+    raise SettingError(f"{problem}; {list_steps(models)}")
+
+
+def list_steps(models: Sequence[KeptModel]) -> str:
+    """Say which steps can be restored, for an error message."""
+    steps = dict.fromkeys(f"{model.step} (best)" if model.is_best else str(model.step) for model in models)
+    return f"the kept steps are {', '.join(steps)}" if steps else "it has no checkpoints"

@@ -1,0 +1,70 @@
+"""The answer to "Is the model learning?"."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+from decoupled_diloco.common.run.metrics import RunFigures
+from decoupled_diloco.monitor.read_status import RunStatus
+from decoupled_diloco.monitor.verdict import Verdict, judge
+
+SOURCES = ("evaluator", "script", "training")
+
+
+def verdict(source: str, losses: Sequence[float], *, steps_total: int = 400) -> Verdict:
+    """Judge a run at step 400 whose losses are evenly spaced from step 0."""
+    points = [(round(400 * i / (len(losses) - 1)), loss) for i, loss in enumerate(losses)]
+    figures = RunFigures(
+        run="r", state="finished" if steps_total == 400 else "running", step=400, steps_total=steps_total
+    )
+    rows = [{"t": t, "part": "B", "size": "small", "val_loss": loss} for t, loss in points if source == "evaluator"]
+    samples: list[dict[str, Any]] = [
+        {
+            "kind": "sample",
+            "step": t,
+            "loss": loss if source == "training" else None,
+            "logged": {"eval_loss": [t, loss]} if source == "script" else {},
+        }
+        for t, loss in points
+    ]
+    return judge(RunStatus(figures=figures, evaluations=rows), samples, "my-run")
+
+
+def line(*corners: float) -> list[float]:
+    return [a + (b - a) * i / 10 for a, b in zip(corners, corners[1:], strict=False) for i in range(10)] + [corners[-1]]
+
+
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize(
+    "losses", [line(5.545, 5.531), line(5.545, 2.5, 2.17, 2.55), line(5.545, 9.0)], ids=["flat", "worse again", "worse"]
+)
+def test_a_bad_run_is_flagged_with_the_way_back(source: str, losses: list[float]) -> None:
+    tone, loss, _, _, alert = verdict(source, losses)
+    assert (tone, loss) == ("warning", losses[-1])
+    assert alert is not None
+    assert "--init my-run@" in alert.message
+
+
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize("losses", [line(5.545, 2.17, 2.19), line(2.40, 2.31), line(2.3, 0.05, 0.06), line(-1.0, -2.0)])
+def test_a_good_run_is_not(source: str, losses: list[float]) -> None:
+    assert (verdict(source, losses).tone, verdict(source, losses).alert) == ("ok", None)
+
+
+def test_a_noisy_training_loss_raises_almost_no_false_alarm() -> None:
+    generator = random.Random(0)
+    curves = [[loss + generator.gauss(0, 0.15) for loss in line(5.5, 2.4, 2.1, 2.0, 2.0, 2.0)] for _ in range(200)]
+    assert sum(verdict("training", curve).tone != "ok" for curve in curves) <= 2
+
+
+def test_a_run_in_its_warm_up_is_not_judged_yet() -> None:
+    assert verdict("evaluator", line(5.545, 5.531), steps_total=100_000).tone == "neutral"
+
+
+@pytest.mark.parametrize("source", ["evaluator", "script"])
+def test_an_evaluation_that_is_not_finite_is_critical(source: str) -> None:
+    assert verdict(source, [5.5, 2.0, math.nan]).tone == "critical"

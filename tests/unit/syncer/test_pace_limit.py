@@ -1,0 +1,48 @@
+"""With keys, learners that join later cannot end a run by claiming steps, under any number of names."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from decoupled_diloco.syncer.rounds.length import MAX_SPEEDUP
+from rounds_driver import RoundsDriver, driven
+
+STEPS, SECONDS = 100_000, 60
+
+
+def run_beside_four(step_seconds: float, steps_per_second: int, lead: int) -> RoundsDriver:
+    """One honest learner takes a step per second. Four later ones claim to be `lead` steps ahead of the run."""
+    h = driven(0, steps=STEPS)
+    h.rounds.set_length(STEPS, 1, 0.0, limits_pace=True)
+    honest = h.join("honest", 1)
+    others = [h.join(f"key-{number}", 1, step_seconds) for number in range(4)]
+    for _ in range(SECONDS):
+        honest.steps += 1
+        is_pacer = h.rounds.pacer is not None and h.rounds.pacer.name == honest.name
+        h.rounds.alive(replace(honest.alive(), t=h.rounds.t + is_pacer), h.now)
+        claimed = h.rounds.t + lead
+        for other in others:
+            other.steps += steps_per_second
+            h.rounds.alive(replace(other.alive(), t=claimed), h.now)
+        h.tick(1.0)
+    return h
+
+
+@pytest.mark.parametrize(
+    ("step_seconds", "steps_per_second", "lead"), [(0.2, 5, STEPS), (1e-5, STEPS, STEPS), (1e-3, 1000, 30)]
+)
+def test_implausible_claims_do_not_count(step_seconds: float, steps_per_second: int, lead: int) -> None:
+    h = run_beside_four(step_seconds, steps_per_second, lead)
+    assert h.rounds.state == "running"
+    assert SECONDS - 5 <= h.rounds.t <= SECONDS
+    assert h.rounds.step_seconds == 1.0
+
+
+def test_learners_that_are_really_faster_still_set_the_pace() -> None:
+    assert run_beside_four(0.05, 20, 20).rounds.t > 18 * SECONDS
+
+
+def test_the_most_that_false_claims_can_gain_is_bounded() -> None:
+    for lead in (MAX_SPEEDUP, MAX_SPEEDUP + 2, 2 * MAX_SPEEDUP):
+        assert run_beside_four(1 / MAX_SPEEDUP, MAX_SPEEDUP, lead).rounds.t <= (MAX_SPEEDUP + 2) * SECONDS

@@ -1,0 +1,172 @@
+"""Real sessions behind a failing router: the end of a run waits for them, or says what it lacks."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import torch
+from decoupled_diloco import join
+from decoupled_diloco.common.net import sockets
+from decoupled_diloco.learner.session import Session
+from decoupled_diloco.syncer.protocol import end_of_run, lost_work
+from decoupled_diloco.syncer.rounds import rounds
+from decoupled_diloco.syncer.telemetry import Telemetry
+from logged import logged
+from router import Router
+from safetensors.torch import load_file
+from syncer_run import SyncerRun, syncer_run
+from torch import nn
+from waiting import wait_for
+
+STEPS = 20
+
+
+@pytest.fixture(autouse=True)
+def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.2)
+
+
+def network() -> nn.Module:
+    model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(6)))
+    for parameter in model.parameters():
+        nn.init.zeros_(parameter)
+    return model
+
+
+def train(address: str, name: str, after_step: Callable[[Session], object], steps: int | None = STEPS) -> Session:
+    """Each step adds 1 to every parameter."""
+    model = network()
+    with join(address, model, None, name=name, steps=steps) as session:
+        while not session.finished:
+            with torch.no_grad():
+                for parameter in model.parameters():
+                    parameter += 1
+            threading.Event().wait(0.05)
+            after_step(session)
+            session.step(tokens=10)
+    return session
+
+
+def is_lost(run: SyncerRun, name: str) -> bool:
+    return run.coordinator.members.by_name[name].state == "lost"
+
+
+def cut_off_at_the_end(run: SyncerRun, router: Router, until: Callable[[], object]) -> Session:
+    """The link fails when the syncer begins its last rounds, before the learner hears their calls."""
+    begin = rounds.Rounds.end
+
+    def end(self: rounds.Rounds, now: float, early_because: str = "") -> None:
+        if self.state == "running":
+            router.is_up.clear()
+            threading.Thread(target=lambda: (wait_for(until, "the outage ends", 60), router.is_up.set())).start()
+        begin(self, now, early_because)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(rounds.Rounds, "end", end)
+        session = train(router.address, "a", lambda _: None)
+    wait_for((run.directory / "summary.json").exists, "the results are saved")
+    return session
+
+
+def test_the_last_rounds_wait_for_a_learner_whose_link_pauses(tmp_path: Path) -> None:
+    with syncer_run(tmp_path, open_length=True, sync_every=48, fragments=12) as run, Router(run.port) as router:
+        cut_off_at_the_end(run, router, until=lambda: is_lost(run, "a"))
+    assert min(float(tensor.min()) for tensor in load_file(tmp_path / "model.safetensors").values()) > 0.8 * STEPS
+    assert json.loads((tmp_path / "summary.json").read_text())["missing_work"] == ""
+
+
+def test_work_that_never_arrives_is_reported_by_the_syncer_and_the_learner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rounds, "DRAIN_SECONDS", 3.5)
+    with (
+        logged(tmp_path) as events,
+        syncer_run(tmp_path, open_length=True, sync_every=48, fragments=12) as run,
+        Router(run.port) as router,
+    ):
+        assert cut_off_at_the_end(run, router, until=lambda: run.syncer.finished).finished
+    untrained = sum(not tensor.any() for tensor in load_file(tmp_path / "model.safetensors").values())
+    report = json.loads((tmp_path / "summary.json").read_text())["missing_work"]
+    assert f"{untrained} of 12 fragments" in report
+    assert "tokens of a" in report
+    assert sorted((event.get("learner", ""), event["sentence"]) for event in events("work_missing")) == [
+        ("", report),
+        ("a", report),
+    ]
+
+
+def test_a_learner_whose_router_forgot_it_reconnects_and_gets_the_model_of_a_run_that_ended_meanwhile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sockets, "RECONNECT_SECONDS", 6.0)
+    with syncer_run(tmp_path, steps=60) as run, Router(run.port) as router:
+        run.stop()
+        run.start(drain_seconds=30.0)
+        desktop = threading.Thread(target=train, args=(run.address, "desktop", lambda _: None, None), daemon=True)
+        desktop.start()
+        began = time.monotonic()
+        laptop = train(router.address, "laptop", lambda s: s.local_steps == 5 and router.forget_connections(), None)
+        assert time.monotonic() - began < sockets.SILENCE_SECONDS
+        assert laptop.versions == tuple(run.store.model.versions)
+        desktop.join()
+
+
+def test_a_syncer_whose_router_forgot_it_reconnects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sockets, "RECONNECT_SECONDS", 2.0)
+    with syncer_run(tmp_path) as run, Router(run.port) as router:
+        run.stop()
+        port, run.port = run.port, int(router.address.rpartition(":")[2])
+        run.start()
+        run.port = port
+        learner = run.learner("a")
+        learner.join()
+        router.forget_connections()
+        assert learner.hello().verdict == "welcome"  # within 30 s; libzmq alone takes 60
+        run.stop()
+
+
+@pytest.mark.parametrize(
+    ("owner", "method"),
+    [
+        (lost_work.LostWorkMonitor, "update"),
+        (lost_work.LostTokenCauses, "before_merge"),
+        (Telemetry, "publish_status"),
+        (Telemetry, "report_merge"),
+    ],
+)
+def test_a_bug_in_advice_or_metrics_does_not_stop_the_merging(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: type, method: str
+) -> None:
+    monkeypatch.setattr(owner, method, lambda *_: 1 / 0)
+    with logged(tmp_path) as events, syncer_run(tmp_path, steps=30) as run:
+        assert train(run.address, "a", lambda _: None, None).finished
+        run.stop()
+        assert {str(failure) for failure in run.failure} == {"ZeroDivisionError('division by zero')"}
+        run.failure.clear()
+    assert len(events("telemetry_failed")) == 1
+    assert (tmp_path / "model.safetensors").exists()
+
+
+def test_heartbeats_write_no_log_entries(tmp_path: Path) -> None:
+    with syncer_run(tmp_path, sync_every=3000, checkpoint_every=0) as run:
+        learner = run.learner("a")
+        learner.join()
+        learner.answer(learner.call())
+        position = run.core.wal.position
+        wait_for(lambda: learner.step() or run.coordinator.rounds.t > 30, "the run is 30 steps, or 3 s, further")
+        assert run.core.wal.position <= position + 1  # the join may still be logged
+
+
+def test_a_discarded_last_delta_is_not_called_delivered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rounds, "MAX_HELD", 2)
+    with logged(tmp_path) as events, syncer_run(tmp_path, quorum=4, codec_up="int8") as run:
+        for name in "abc":
+            with join(run.address, network(), None, name=name) as session:
+                session.step(tokens=10)
+    assert [len(events(f"last_deltas_{what}")) for what in ("delivered", "discarded")] == [2, 1]
+    assert events("last_deltas_discarded")[0]["fragments"] == 3
