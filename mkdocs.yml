@@ -75,6 +75,7 @@ nav:
           - tapes.md
           - simulator.md
       - Survive failures:
+          - diverged-run.md
           - recovery.md
           - storage.md
           - failover.md

@@ -118,7 +118,7 @@ def _describe(run: Forecast, request: PlanRequest) -> str:
             f"links     each machine needs {run.needed_up_mbit:g} Mbit/s up and {run.needed_down_mbit:g} Mbit/s down",
             f"traffic   each machine sends {hourly_up} and receives {hourly_down} per hour",
             f"broker    needs {broker_mbit:,} Mbit/s plus joins; in total {size(received)} in, {size(sent)} out",
-            f"syncer    {memory}, {size(run.syncer_disk_bytes)} of storage",
+            f"syncer    {memory}, up to {size(run.syncer_disk_bytes)} of storage",
             "",
             table(["machine", "step", "merged share", "join", "total up", "total down"], rows),
             "",

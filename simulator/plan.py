@@ -7,7 +7,16 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
-from ..common.config import AUTO, AUTO_FRAGMENTS, AUTO_START, MAX_FRAGMENTS, LearnerConfig, RunSettings, auto_defaults
+from ..common.config import (
+    AUTO,
+    AUTO_FRAGMENTS,
+    AUTO_START,
+    MAX_FRAGMENTS,
+    LearnerConfig,
+    RunSettings,
+    SyncerConfig,
+    auto_defaults,
+)
 from ..common.errors import SettingError
 from ..common.net.capacity import LOW_MERGED_SHARE, join_seconds, mbit, sync_every_for_uplink
 from ..common.numerics import weighted_quantile
@@ -15,6 +24,7 @@ from ..common.tensors.codec import CODECS
 from ..common.tensors.fragments import ALIGN
 from ..syncer.model.spill import MERGE_VECTORS, RESERVED_BYTES
 from ..syncer.protocol.admission import COPIES
+from ..syncer.protocol.write_ahead import MAX_BYTES_PER_PARAMETER, MIN_BYTES
 from ..syncer.rounds.interval import MIN_CYCLES, Choice, LearnerCost, choose_sync_every, syncer_steps
 from .bandwidth import this_system
 from .settings import ClusterPlan, FailureModel, LinkModel, PlanRequest
@@ -83,7 +93,7 @@ class Forecast:
     syncer_min_memory_bytes: int
     """With the state spilled to disk."""
     syncer_disk_bytes: int
-    """Version 0, three checkpoints, the log and the export, without spilled state."""
+    """At most: version 0, the checkpoints, the log and the export, without spilled state."""
     machines: list[MachineForecast]
     problems: list[str]
 
@@ -117,7 +127,9 @@ def forecast(
     run = _Prediction(setup, H, on_progress)
     state_bytes = COPIES * setup.model_bytes
     min_memory_bytes = RESERVED_BYTES + MERGE_VECTORS * setup.model_bytes // run.P
-    log_bytes = 2 * setup.update_bytes * max(H, RunSettings.checkpoint_every) // H
+    # The log is kept since the previous checkpoint, and for the best model.
+    log_bytes = min(setup.update_bytes * request.steps // H, 3 * max(MIN_BYTES, MAX_BYTES_PER_PARAMETER * parameters))
+    older_bytes = min(int(SyncerConfig.keep_gb * 1e9), request.steps // RunSettings.checkpoint_every * state_bytes)
     return Forecast(
         parameters=parameters,
         steps=request.steps,
@@ -132,7 +144,7 @@ def forecast(
         needed_down_mbit=mbit(run.needed_down),
         syncer_memory_bytes=min_memory_bytes + state_bytes,
         syncer_min_memory_bytes=min_memory_bytes,
-        syncer_disk_bytes=2 * setup.model_bytes + 3 * state_bytes + log_bytes,
+        syncer_disk_bytes=2 * setup.model_bytes + 4 * state_bytes + older_bytes + log_bytes,
         machines=[run.of_machine(machine) for machine in setup.machines],
         problems=list(run.problems()),
     )

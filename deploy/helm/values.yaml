@@ -31,7 +31,7 @@ storage:
   url: ""
   existingClaim: ""
   className: ""
-  # About 80 bytes per trained parameter. Older checkpoints take up to a quarter of the volume (settings.keepGb).
+  # Up to 100 bytes per trained parameter. Older checkpoints take up to a quarter of the volume (settings.keepGb).
   size: 10Gi
   accessMode: ReadWriteOnce
 

@@ -116,7 +116,7 @@ def best_model(evaluation: Evaluation, checkpoint: FolderName | None, log_upto: 
 
 
 def write_best(storage: Storage, best: KeptModel) -> None:
-    rows = {"evaluation": best.evaluation, "checkpoint": best.checkpoint and best.checkpoint[1:], "log": best.log_upto}
+    rows = {"evaluation": best.evaluation, "checkpoint": best.checkpoint and str(best.checkpoint), "log": best.log_upto}
     storage.put(BEST, json.dumps(rows).encode())
 
 
@@ -124,7 +124,7 @@ def read_best(storage: Storage) -> KeptModel | None:
     """Return the model that best.json names; None if that file is missing or damaged. Raises OSError."""
     with suppress(FileNotFoundError, *_INVALID):
         rows = json.loads(storage.get(BEST))
-        checkpoint = rows["checkpoint"] and FolderName(CHECKPOINT, *map(int, rows["checkpoint"]))
+        checkpoint = rows["checkpoint"] and FolderName(CHECKPOINT, *map(int, str(rows["checkpoint"]).split("-")[1:]))
         return best_model(Evaluation.from_json(rows["evaluation"]), checkpoint, int(rows["log"]))
     return None
 
