@@ -49,8 +49,11 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     training = [(row["step"], loss) for row in samples if (loss := finite(row.get("loss"))) is not None]
     name, curve, shown = _evaluations(status, samples)
     step, steps = status.figures.step or 0, status.figures.steps_total or 0
-    is_late = status.figures.state == "finished" or step >= WARM_UP_SHARE * steps
+    start = samples[0]["step"] if samples else 0  # above 0 with --init RUN@STEP
+    is_late = status.figures.state == "finished" or step - start >= WARM_UP_SHARE * (steps - start)
     of_training = _judge_training(training, run, is_late=is_late and len(training) > RECENT_POINTS)
+    if of_training.tone == "ok" and step - training[-1][0] > (steps - start) / 4:
+        of_training = of_training._replace(tone="neutral", note=f"Last reported at step {training[-1][0]:,}")
     if not curve:
         return of_training
     known = [(at, loss) for at, loss in curve if loss is not None]
@@ -66,7 +69,7 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     if len(known) == 1:
         return Verdict("neutral", shown, name, "First measurement")
     # A script's first evaluation may come after most of the progress.
-    expects_fall = known[0][0] <= EARLY_SHARE * steps or of_training.tone == "warning"
+    expects_fall = known[0][0] - start <= EARLY_SHARE * (steps - start) or of_training.tone == "warning"
     low = min(known, key=lambda point: point[1])
     trend = _Trend(name, known[0][1], low, known[-1][1], shown)
     verdict = trend.verdict(_best_way_back(run), run, expects_fall=is_late and expects_fall)

@@ -400,7 +400,8 @@ class SyncerCore:
         if coordinator is None or member is None or member.state == "left":
             return  # a repeated Goodbye
         coordinator.handle(Leave(*goodbye.who, goodbye.local_steps, goodbye.tokens))
-        self._lost_causes.note_departure(coordinator.rounds, goodbye.name)
+        with self.optional("metrics"):
+            self._lost_causes.note_departure(coordinator.rounds, goodbye.name)
         self.wal.is_requested = True  # nobody would repeat these counters to the next syncer
         self.actions.event("left", learner=goodbye.name, reason=goodbye.reason, tokens=goodbye.tokens)
         if goodbye.reason == "diverged":
@@ -505,8 +506,9 @@ class SyncerCore:
         self.store.deltas.merged(closed)
         for answer in closed.answers:
             self.rejections.accepted(answer.who, Delta.KIND)
-            if (watch := self.store.deltas.zero_watch).completes_cycle(answer):
-                self.actions.warn("zero_deltas", learner=answer.who[0], sentence=watch.ADVICE)
+            with self.optional("advice"):
+                if (watch := self.store.deltas.zero_watch).completes_cycle(answer):
+                    self.actions.warn("zero_deltas", learner=answer.who[0], sentence=watch.ADVICE)
         for answer in closed.unreported:
             self._count_rejection(answer.who, "unreported", {"message": Delta.KIND, "fragment": fragment}, now)
 
@@ -565,13 +567,17 @@ class SyncerCore:
                     self._start_merge(action, coordinator)
                 case Lost(member):
                     self.actions.event("lost", learner=member.name, incarnation=member.incarnation)
+                case Unmet(call) if coordinator.rounds.paused:
+                    sentence = f"its last deltas are lost, because fewer than --quorum {self.settings.quorum} arrived"
+                    self.actions.warn("last_deltas_discarded", fragment=call.fragment, sentence=sentence)
                 case Unmet(call):
                     self.actions.warn("drain_unmet", fragment=call.fragment, attempt=call.attempt)
                 case Drained():
                     if reason := coordinator.rounds.ended_early:
                         self.actions.event("ended_early", step=coordinator.rounds.t, reason=reason)
-                    end = self.end_of_run
-                    end.missing_work = end.missing_work or describe_missing_work(coordinator.rounds)
+                    with self.optional("advice"):
+                        end = self.end_of_run
+                        end.missing_work = end.missing_work or describe_missing_work(coordinator.rounds)
                     self.save(now)
         if coordinator.rounds.state != "running":
             members = (*coordinator.members.live(), *coordinator.rounds.missing_at_end())
@@ -623,7 +629,8 @@ class SyncerCore:
             bookkeeping["log_index"] = self.store.retransmissions.log_index
             bookkeeping["logged"] = self.logged_metrics.to_json()
             bookkeeping["log_bytes"] = self.wal.total_bytes
-            bookkeeping["training_loss"] = _training_loss(self.coordinator, now)
+            with self.optional("metrics"):
+                bookkeeping["training_loss"] = _training_loss(self.coordinator, now)
             self.actions.append(Save(self.store.model.snapshot(), bookkeeping, self._saved_step))
 
     def _bookkeeping(self, merges: Sequence[PendingMerge] = ()) -> dict[str, Any]:

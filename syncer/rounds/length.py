@@ -7,6 +7,7 @@ step time and any pause, which a clock is not. Rounds are still scheduled by tim
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 
 from ...common.config import BEAT_SECONDS
 from .membership import Member, Membership
@@ -40,12 +41,18 @@ class PaceLimit:
         """Whether `member` can plausibly have reached global step `step`."""
         return member is self.senior or (not member.is_too_fast and step <= self._max_step)
 
-    def check(self, members: Membership, member: Member, t: int) -> None:
-        """Take the latest report of `member` at global step `t`, and set its `is_too_fast`."""
-        training = (m for m in members.by_name.values() if m.state in ("live", "stalled") and not m.is_idle)
-        senior, report = next((m for m in training if m.step_seconds and not m.leaving), None), member.alive
+    def check(self, members: Membership, member: Member, t: int, returning: Collection[str]) -> None:
+        """Take the latest report of `member` at global step `t`, and set its `is_too_fast`.
+
+        `returning` names the learners that a restarted syncer has yet to hear from. They keep their seniority.
+        """
+        by_seniority = members.by_name.values()  # in the order of their first joins
+        senior = next((m for m in by_seniority if _is_training(m) or m.name in returning), None)
+        report = member.alive
         if senior is None or report is None:
             self.senior, self._max_step, member.is_too_fast = None, math.inf, False
+        elif senior.name in returning:
+            self.senior, self._max_step = None, t
         elif member is senior:
             # After an outage, one report covers many steps. Without an earlier report, trust the senior's own estimate.
             taken = report.local_steps - self._senior_steps if senior is self.senior else 0
@@ -55,6 +62,10 @@ class PaceLimit:
         else:
             claims_speed = 0 < MAX_SPEEDUP * member.credible_step_seconds < senior.step_seconds
             member.is_too_fast = (bool(member.step_seconds) and claims_speed) or report.t > self._max_step
+
+
+def _is_training(member: Member) -> bool:
+    return member.state in ("live", "stalled") and member.step_seconds > 0 and not (member.is_idle or member.leaving)
 
 
 def choose_pacer(members: Membership, current: Member | None, quorum: int, now: float) -> Member | None:

@@ -215,7 +215,7 @@ class Rounds:
                 self._after_outage = set(range(self.schedule.P))
             self.ledger.report(member.who, alive.tokens)
             if self.pace_limit is not None:
-                self.pace_limit.check(self.members, member, self.t)
+                self.pace_limit.check(self.members, member, self.t, self.returning)
             self._count(member, alive.local_steps)
             member.heard_step = self.t
             if self._is_survey_due(now):
@@ -284,7 +284,7 @@ class Rounds:
         limit = MAX_HELD
         if self.settings.codec_up != "int4":
             limit = min(MAX_HELD, max(MIN_HELD, HELD_DECODED_BYTES // (4 * sum(self.sizes))))
-        has_room = delta.who[0] not in held and len(held) < limit and not self.is_overdue
+        has_room = delta.who[0] not in held and len(held) < max(limit, self.settings.quorum) and not self.is_overdue
         return "" if has_room and self._is_mergeable(delta) else "unwanted"
 
     def has_work_of(self, delta: Contribution) -> bool:
@@ -537,8 +537,8 @@ class Rounds:
         held.clear()
         if not self.paused:  # otherwise the next syncer repeats the round
             self._drained.add(call.fragment)
+            self.unmet |= set() if is_met else {call.fragment}
         if not is_met:
-            self.unmet.add(call.fragment)
             yield Unmet(call)
 
     def _quorum_met(self, call: OpenCall, now: float) -> None:
@@ -695,10 +695,13 @@ class Rounds:
         late = self._drain_at is not None and now - self._drain_at >= patience
         # A counted run can reach its end without any merge. Giving up would discard work that can still be delivered.
         is_owed = len(done) < self.settings.quorum <= sum(member.is_idle for member in self.members.awaited())
+        if late and not is_owed:
+            return True
         outstanding = ({member.who for member in self.members.live()} | self._missing_with_work(call)) - answered
         can_merge = len(answered) + len(self.held[call.fragment]) >= self.settings.quorum
-        # Answers that are too few by themselves wait for the deadline, in case a learner joins.
-        return (late and not is_owed) or (not outstanding and (can_merge or answered == done))
+        # Deltas that are too few for the quorum are kept until the deadline, in case another learner joins.
+        has_no_deltas = answered == done
+        return not outstanding and (can_merge or has_no_deltas)
 
     def _close_books(self) -> None:
         held = {who for call in self.calls.values() for who in call.answers}
@@ -735,6 +738,7 @@ class Rounds:
             **({"interval": interval} if self.sync_choice or self.schedule.first_slot else {}),
             "limits_pace": self.pace_limit is not None,
             "drained": None if self.state == "running" else sorted(self._drained),
+            "unmet": sorted(self.unmet),
             "versions": list(self.versions),
             "contributors": list(self.contributors),
             "ledger": self.ledger.to_json(),
@@ -754,7 +758,7 @@ class Rounds:
             self._reschedule(*rows["interval"])
         if rows["drained"] is not None and steps >= self.settings.steps:  # only a higher --steps continues the run
             self.state, self.ended_early, self._drained = "draining", ended_early, set(rows["drained"])
-            self._ended_at = now
+            self._ended_at, self.unmet = now, set(rows["unmet"])
         elif rows["drained"] is not None:  # the last rounds used up slots, but no steps
             self.schedule = replace(self.schedule, first_slot=self.slot, first_step=self.t)
         self.versions = list(rows["versions"])

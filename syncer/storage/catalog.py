@@ -111,7 +111,6 @@ def best_model(evaluation: Evaluation, checkpoint: FolderName | None, log_upto: 
         checkpoint=checkpoint,
         log_upto=log_upto,
         evaluation=evaluation,
-        is_best=True,
     )
 
 
@@ -137,18 +136,18 @@ def kept_models(storage: Storage, evaluations: Sequence[Evaluation] = ()) -> lis
         evaluations: The evaluator's results. It evaluates the final model after the syncer has exited.
     """
     names, best = list_folders(storage, CHECKPOINT)[0], read_best(storage)
-    checkpoints = filter(None, (read_checkpoint(storage, name) for name in names))
-    by_versions = {model.versions: model for model in checkpoints}
-    known = {each.versions: each for each in evaluations}
+    # The end of a run saves the same weights twice. The newer checkpoint stands for both.
+    models = {model.versions: model for name in names if (model := read_checkpoint(storage, name))}
     if best is not None and best.evaluation is not None and best.checkpoint in (None, *names):
-        by_versions.setdefault(best.versions, replace(best, is_best=False))
-        known = {versions: each for versions, each in known.items() if each.is_comparable(best.evaluation)}
-        known[best.versions] = best.evaluation
-    models = [replace(model, evaluation=known.get(key, model.evaluation)) for key, model in by_versions.items()]
-    losses = {model.versions: model.evaluation.loss for model in models if model.evaluation and model.is_evaluated}
+        models.setdefault(best.versions, best)
+        evaluations = [*(each for each in evaluations if each.is_comparable(best.evaluation)), best.evaluation]
+    for evaluation in evaluations:
+        if evaluation.versions in models:
+            models[evaluation.versions] = replace(models[evaluation.versions], evaluation=evaluation)
+    ordered = sorted(models.values(), key=lambda model: (model.step, sum(model.versions)))
+    losses = {model.versions: model.evaluation.loss for model in ordered if model.evaluation and model.is_evaluated}
     lowest = min(losses, key=losses.__getitem__, default=None)
-    models.sort(key=lambda model: (model.step, sum(model.versions)))
-    return [replace(model, is_best=model.versions == lowest) for model in models]
+    return [replace(model, is_best=model.versions == lowest) for model in ordered]
 
 
 def find_model(models: Sequence[KeptModel], wanted: Wanted, run: str) -> KeptModel:

@@ -91,7 +91,7 @@ class Checkpoints:
         """`keep_bytes` is the budget for checkpoints other than the last two and the best."""
         self.storage, self.log, self._keep_bytes = storage, Log(storage), keep_bytes
         self._described: dict[FolderName, KeptModel | None] = {}
-        self._best: KeptModel | None = None
+        self._unwritten_best: KeptModel | None = None
         """A new best model, until best.json names it."""
         self._evaluation: Evaluation | None = None
         """The latest one."""
@@ -167,11 +167,12 @@ class Checkpoints:
 
     def _thin(self, names: list[FolderName], previous: FolderName | None) -> None:
         """Delete the checkpoints and log entries that are no longer needed. The last of `names` is the new one."""
-        best = self._stored_best()
+        self._write_best()
+        best = read_best(self.storage)
         required = {name for name in (names[-1], previous, best and best.checkpoint) if name}
         kept = thin(self._intact_models(names), required, self._budget_bytes())
         log_from = previous.position if previous else 0
-        if best is not None:
+        if best is not None or self._evaluation is not None:
             log_from = min(log_from, evaluation_window(kept))
         obsolete = set(names) - required - {model.checkpoint for model in kept}
         self._delete(sorted(obsolete))
@@ -199,7 +200,7 @@ class Checkpoints:
         Raises:
             OSError: The storage failed. Nothing more is deleted until a later call has stored the best model.
         """
-        best = self._best or read_best(self.storage)
+        best = self._unwritten_best or read_best(self.storage)
         lowest = best and best.evaluation
         if lowest and not evaluation.is_comparable(lowest):
             return True
@@ -212,17 +213,15 @@ class Checkpoints:
         model = best_model(evaluation, base.checkpoint if base else None, log_position if needs_log else 0)
         if not self.log.is_complete(model.log_upto, after=model.log_entries.start - 1):
             return False
-        self._best = model
-        self._stored_best()
+        self._unwritten_best = model
+        self._write_best()
         return True
 
-    def _stored_best(self) -> KeptModel | None:
-        """Write best.json if it is outdated, and return the model that it names."""
-        if self._best is not None:
+    def _write_best(self) -> None:
+        if self._unwritten_best is not None:
             self.log.check()
-            write_best(self.storage, self._best)
-            self._best = None
-        return read_best(self.storage)
+            write_best(self.storage, self._unwritten_best)
+            self._unwritten_best = None
 
     def newest(self) -> Checkpoint | None:
         """The newest intact checkpoint, or None if recovery starts from version 0.

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import pytest
 import zmq
-from composed import BUILT, FOR_EVER, START_SECONDS, Project, run
+from composed import BUILT, FOR_EVER, FRAGMENTS, START_SECONDS, Project, run
 from decoupled_diloco.common.net.messages import Plane
 from decoupled_diloco.common.net.sockets import Address
 from http_client import get
@@ -253,6 +253,9 @@ def test_what_is_stopped_is_saved_and_continues_at_the_same_version_after_down_a
         assert (row["State"]["Status"], row["State"]["ExitCode"]) == ("exited", code), (row["Name"], row["State"])
     summary = json.loads(project.result("summary.json"))
     assert summary["state"] == "stopped"
+    events = [json.loads(line) for line in project.result("logs/syncer.jsonl").splitlines()]
+    after_leaving = events[max(i for i, event in enumerate(events) if event["event"] == "left") :]
+    assert len({event["fragment"] for event in after_leaving if event["event"] == "merged"}) >= FRAGMENTS - 2
     project.compose("down")
     assert project.containers() == []
 
@@ -263,3 +266,16 @@ def test_what_is_stopped_is_saved_and_continues_at_the_same_version_after_down_a
     assert int(row["step"]) >= summary["t"]
     assert int(row["epoch"]) == summary["epoch"] + 1
     assert secrets_of(project) == hidden
+
+
+def test_a_new_run_continues_from_the_best_checkpoint(project: Project) -> None:
+    project.compose("stop")
+    status = ("run", "--rm", "-T", "--no-deps", "-e", "DILOCO_REDIS=", "syncer", "status", "/results/run", "--json")
+    listed = json.loads(project.compose(*status).stdout)["checkpoints"]
+    (step,) = (row["step"] for row in listed if row["best"])
+    project.environment |= {"DILOCO_RUN": "second-try", "DILOCO_INIT": "run@best", "DILOCO_INNER_LR": "5e-4"}
+    project.up()
+    wait_for(lambda: min(project.versions("second-try")) > 0, "the new run merges", START_SECONDS)
+    setup = json.loads(project.result("settings.json", "second-try"))
+    assert (setup["run"]["start_step"], setup["task"]["inner_lr"]) == (step, 5e-4)
+    assert int(project.hash("dd:second-try:run")["step"]) > step > 0

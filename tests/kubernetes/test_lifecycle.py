@@ -54,6 +54,17 @@ def test_one_install_trains_to_the_end_and_the_model_outlives_the_release(namesp
     assert namespace.get("secret", "text-keys")["data"] == keys
 
 
+def test_an_upgrade_starts_a_new_run_from_a_checkpoint(namespace: Namespace) -> None:
+    run = namespace.install("old", settings=TINY | {"steps": 240, "checkpointEvery": 50})
+    assert run.wait_for_job() == "Complete"
+    step = json.loads(run.diloco("status", "--json"))["checkpoints"][-2]["step"]
+    run.upgrade("run=new", f"settings.init=old@{step}", "settings.innerLr=5e-4")
+    assert run.wait_for_job() == "Complete"
+    status = json.loads(run.diloco("status", "new", "--json"))
+    assert (status["state"], status["steps"]) == ("finished", 240)
+    assert 0 < status["merges"] <= (240 - step) / 2 + 12
+
+
 def test_invalid_settings_fail_the_install_with_the_reason(namespace: Namespace) -> None:
     run = namespace.install("bad", settings={"width": 33}, check=False)
     assert "INSTALLATION FAILED" in run.notes

@@ -185,7 +185,7 @@ def test_the_evaluator_judges_version_zero_and_the_final_model_and_ends(book: Pa
         assert ended(process) == 0
         assert run.all_of(Goodbye) == []
     rows = [(e["part"], e["size"]) for e in RunFolder(book.parent).evaluations()]
-    assert rows[0] == ("B", "full")
+    assert rows[:2] == [("B", "small"), ("B", "full")]
     assert rows[-2:] == [("A", "full"), ("B", "full")]
     assert json.loads((book.parent / "text.json").read_text())["sha256"] == run.data_hash
 

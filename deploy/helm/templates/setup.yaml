@@ -5,6 +5,8 @@ and a Secret that Helm does not own survives upgrades and rollbacks.
 {{- if .Values.hub.enabled }}
 {{- $hasKeys := or .Values.keys.existingSecret (lookup "v1" "Secret" .Release.Namespace (include "diloco.secret" .)) }}
 {{- $createsKeys := and .Values.keys.enabled (not $hasKeys) }}
+{{- /* The check cannot see the storage in which --init RUN@STEP looks. The syncer reports those errors. */}}
+{{- $checks := and .Release.IsInstall (not (contains "@" (.Values.settings.init | default ""))) }}
 {{- $name := print .Release.Name "-setup" }}
 {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{- if $createsKeys }}
@@ -30,7 +32,7 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
 subjects: [{kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace | quote }}}]
 {{- end }}
-{{- if or $createsKeys .Release.IsInstall }}
+{{- if or $createsKeys $checks }}
 ---
 apiVersion: batch/v1
 kind: Job
@@ -66,7 +68,7 @@ spec:
           resources: {{ toJson .Values.broker.resources }}
         {{- end }}
         {{- /* During an upgrade, the running syncer may hold these volumes. */}}
-        {{- if .Release.IsInstall }}
+        {{- if $checks }}
         - name: check
           {{- include "diloco.container" (list . .Values.image) | nindent 10 }}
           {{- include "diloco.command" . | nindent 10 }}

@@ -15,9 +15,9 @@ from decoupled_diloco.monitor.verdict import Verdict, judge
 SOURCES = ("evaluator", "script", "training")
 
 
-def verdict(source: str, losses: Sequence[float], *, steps_total: int = 400) -> Verdict:
-    """Judge a run at step 400 whose losses are evenly spaced from step 0."""
-    points = [(round(400 * i / (len(losses) - 1)), loss) for i, loss in enumerate(losses)]
+def verdict(source: str, losses: Sequence[float], *, steps_total: int = 400, start: int = 0) -> Verdict:
+    """Judge a run at step 400 whose losses are evenly spaced from step `start`."""
+    points = [(start + round((400 - start) * i / (len(losses) - 1)), loss) for i, loss in enumerate(losses)]
     figures = RunFigures(
         run="r", state="finished" if steps_total == 400 else "running", step=400, steps_total=steps_total
     )
@@ -63,6 +63,7 @@ def test_a_noisy_training_loss_raises_almost_no_false_alarm() -> None:
 
 def test_a_run_in_its_warm_up_is_not_judged_yet() -> None:
     assert verdict("evaluator", line(5.545, 5.531), steps_total=100_000).tone == "neutral"
+    assert verdict("script", line(2.170, 2.162), steps_total=480, start=392).tone == "neutral"
 
 
 @pytest.mark.parametrize("source", ["evaluator", "script"])

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 
 import pytest
 from decoupled_diloco.syncer.rounds.length import MAX_SPEEDUP
-from rounds_driver import RoundsDriver, driven
+from decoupled_diloco.syncer.rounds.rounds import Rounds
+from rounds_driver import SIZES, RoundsDriver, driven
 
 STEPS, SECONDS = 100_000, 60
 
@@ -46,3 +48,15 @@ def test_learners_that_are_really_faster_still_set_the_pace() -> None:
 def test_the_most_that_false_claims_can_gain_is_bounded() -> None:
     for lead in (MAX_SPEEDUP, MAX_SPEEDUP + 2, 2 * MAX_SPEEDUP):
         assert run_beside_four(1 / MAX_SPEEDUP, MAX_SPEEDUP, lead).rounds.t <= (MAX_SPEEDUP + 2) * SECONDS
+
+
+def test_the_first_to_report_after_a_restart_is_not_the_senior() -> None:
+    h = run_beside_four(0.5, 2, 2)
+    assert h.rounds.pacer is not None
+    before, pacer = h.rounds.t, h.workers[h.rounds.pacer.name]
+    state, h.rounds = json.loads(json.dumps(h.rounds.to_json())), Rounds(h.rounds.settings, SIZES, epoch=2)
+    h.rounds.load_json(state, h.now)
+    for worker, t in ((pacer, STEPS), (h.workers["honest"], before), (pacer, STEPS)):
+        h.rounds.join(*worker.who, h.now)
+        h.rounds.alive(replace(worker.alive(), t=t), h.now)
+    assert (pacer.name, h.rounds.t) == ("key-0", before)

@@ -106,9 +106,9 @@ def test_the_best_model_comes_back_exactly_after_restarts_and_without_any_budget
 def test_a_slow_evaluation_is_kept_while_the_log_reaches_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "MAX_ENTRIES", 100)
     run = StoredRun(tmp_path, math.inf)
-    run.evaluate(0, 5.0)
-    run.train_to(300)
+    run.train_to(100)
     assert not run.evaluate(55, 3.0)
+    run.train_to(300)
     assert run.evaluate(255, 4.0)
     assert run.check("best").step == 255
 
