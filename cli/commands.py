@@ -499,10 +499,15 @@ def export(run: str, storage: str, to: Path | None, model: str, *, merge: bool, 
     from ..compose.local.final_report import find_kept
     from ..compose.local.run_storage import borrowed_folder
     from ..syncer.model import spill
+    from ..syncer.storage.origin import split_init
 
-    if which["best"] and which["step"] is not None:
-        raise SettingError("--step and --best both choose the checkpoint; omit one of them")
-    wanted: Wanted | None = "best" if which["best"] else which["step"]
+    run, suffix = split_init(Path(run)) or (run, None)
+    choices: list[Wanted] = [
+        each for each in (suffix, which["step"], "best" if which["best"] else None) if each is not None
+    ]
+    if len(choices) > 1:
+        raise SettingError("--step, --best and RUN@STEP all choose the checkpoint; use only one of them")
+    wanted = choices[0] if choices else None
     with borrowed_folder(storage, run, to) if storage else nullcontext(find_run(run)) as folder:
         spill.configure(folder.path, stopped=lambda: True)  # a full disk is an error here, not a reason to wait
         kept = None if wanted is None else find_kept(folder, wanted)

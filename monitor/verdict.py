@@ -22,6 +22,7 @@ NOISE_FACTOR, RECENT_POINTS = 2.0, 3
 """The training loss is noisy. Its last few points must all be above the low by this many typical fluctuations."""
 EARLY_SHARE, WARM_UP_SHARE = 0.1, 0.25
 """An evaluation up to this share of the run shows the initial loss. A fall is expected by the second share."""
+_DIVERGED = "The model has diverged"
 
 Curve = Sequence[tuple[int, float | None]]
 """Global steps and losses. None stands for a loss that is not finite."""
@@ -50,7 +51,13 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     name, curve, shown = _evaluations(status, samples)
     step, steps = status.figures.step or 0, status.figures.steps_total or 0
     start = samples[0]["step"] if samples else 0  # above 0 with --init RUN@STEP
-    is_late = status.figures.state == "finished" or step - start >= WARM_UP_SHARE * (steps - start)
+    if status.learners and all(learner.diverged for learner in status.learners):
+        # The merges just before may have damaged the model, and nobody is left to report its loss.
+        way_back = _best_way_back(run) if curve else _way_back(run)
+        message = f"every learner has diverged, so the model may be damaged; {way_back}"
+        return Verdict("critical", None, "", "No loss is finite", Alert("model", "critical", _DIVERGED, message))
+    # A run that starts from a checkpoint may have converged already.
+    is_late = not start and (status.figures.state == "finished" or step >= WARM_UP_SHARE * steps)
     of_training = _judge_training(training, run, is_late=is_late and len(training) > RECENT_POINTS)
     if of_training.tone == "ok" and step - training[-1][0] > (steps - start) / 4:
         of_training = of_training._replace(tone="neutral", note=f"Last reported at step {training[-1][0]:,}")
@@ -58,7 +65,7 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
         return of_training
     known = [(at, loss) for at, loss in curve if loss is not None]
     if curve[-1][1] is None or shown is None:
-        alert = Alert("model", "critical", "The model has diverged", f"the {name} is not finite; {_best_way_back(run)}")
+        alert = Alert("model", "critical", _DIVERGED, f"the {name} is not finite; {_best_way_back(run)}")
         return Verdict("critical", None, name, "The last evaluation is not finite", alert)
     # The last result of a dead evaluator must not vouch for the model.
     is_outdated = step - curve[-1][0] > min(curve[-1][0], steps / 4)
@@ -69,7 +76,7 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     if len(known) == 1:
         return Verdict("neutral", shown, name, "First measurement")
     # A script's first evaluation may come after most of the progress.
-    expects_fall = known[0][0] - start <= EARLY_SHARE * (steps - start) or of_training.tone == "warning"
+    expects_fall = known[0][0] <= EARLY_SHARE * steps or of_training.tone == "warning"
     low = min(known, key=lambda point: point[1])
     trend = _Trend(name, known[0][1], low, known[-1][1], shown)
     verdict = trend.verdict(_best_way_back(run), run, expects_fall=is_late and expects_fall)
@@ -90,7 +97,7 @@ class _Trend(NamedTuple):
     def verdict(self, way_back: str, run: str, *, expects_fall: bool) -> Verdict:
         name, first, (low_step, low), last, shown, noise = self
         if last - low > max(MIN_RISE * abs(low), MIN_RISE_OF_FALL * (first - low), noise):
-            low_point = f"a low of {_text(low)} at step {low_step:,}"
+            low_point = f"a low of {_text(low)} around step {low_step:,}"
             message = f"the {name} has risen to {_text(shown)} from {low_point}; {way_back}"
             alert = Alert("model", "warning", "The model has become worse", message)
             return Verdict("warning", shown, name, f"Up from {low_point}", alert)

@@ -188,6 +188,8 @@ class LearnerFigures(_Figures):
     """Its share of the weight in the merges of about the last two cycles, after clipping."""
     outlier_reason: str | None = None
     """Finding and remedy, if it is clipped repeatedly, has a far higher loss than its peers, or has diverged."""
+    diverged: bool | None = None
+    """Whether it left because its loss was not finite."""
     rtt_ms: float | None = None
     """Round-trip time to the syncer, through the broker."""
     uplink_mbit: float | None = None

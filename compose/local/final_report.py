@@ -97,6 +97,9 @@ def show_verdict(source: RunSource, console: PlainConsole) -> None:
     if best is not None and (figures.ended_early or alert or is_final_worse):
         command = f"diloco export {shlex.quote(folder.name)} --best"
         console.print(f"the best checkpoint is {_describe(best)}; export it with: {command}", soft_wrap=True)
+    if alert and (start := folder.setup().settings.start_step):
+        note = f"this run started from step {start} of another run, which may be better than any of its own checkpoints"
+        console.print(note, soft_wrap=True)
 
 
 def show_unconfirmed(folder: RunFolder, console: PlainConsole) -> None:
@@ -173,6 +176,8 @@ def export_model(folder: RunFolder, to: Path | None = None, kept: KeptModel | No
             f"torch.load() could not read {target}, because the export is in safetensors format; use the "
             ".safetensors extension"
         )
+    if kept is not None and target.resolve() == folder.model.resolve():
+        raise SettingError(f"{target} is the run's final model, which must not be replaced; choose a different --to")
     if kept is None and _has_final_model(folder):
         try:
             with suppress(shutil.SameFileError):

@@ -65,6 +65,8 @@ def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
             except DilocoError as error:
                 if not (isinstance(error, SettingError) and _remove_if_never_started(supervisor)):
                     supervisor.stop()
+                    with suppress(DilocoError):  # a syncer that failed has written no summary
+                        show_verdict(RunSource.of_summary(prepared.folder), console)
                 raise
             finally:
                 supervisor.processes.kill()
@@ -113,7 +115,8 @@ def _print_start(supervisor: Supervisor, dashboard: Dashboard, console: PlainCon
     settings, folder = supervisor.prepared.setup.settings, supervisor.folder
     lines = [f"run {settings.run} in {folder.name}, broker {supervisor.broker}"]
     if settings.start_step and supervisor.prepared.fresh:
-        lines += [f"  starts at:    step {settings.start_step} of {settings.steps}"]
+        origin = display_path(init) if (init := supervisor.prepared.config.init) else "a checkpoint"
+        lines += [f"  starts at:    step {settings.start_step} of {settings.steps}, from {origin}"]
     if (config := supervisor.prepared.config).dashboard:
         lines += [f"  dashboard:    {dashboard.start(config.dashboard_port, supervisor.redis)}"]
     lines += _how_to_join(supervisor)

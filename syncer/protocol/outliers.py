@@ -24,6 +24,7 @@ noisy losses need a larger gap. Of several peers, the one with the median peak c
 LOSS_MARGIN = 0.1
 """A loss is high if it exceeds that peak by this fraction of the peak, or of the run's first loss if that is larger.
 The margin is small because a bad learner raises its peers' losses too."""
+_DIVERGED = "{} has diverged and left the run; check its learning rate and its data"
 
 
 @dataclass
@@ -102,12 +103,13 @@ class OutlierMonitor:
     def record_divergence(self, name: str) -> None:
         """Name a learner that has left because its loss was not finite. It may have sent no delta to judge it by."""
         self._records.pop(name, None)
-        self.warnings[name] = f"{name} has diverged and left the run; check its learning rate and its data"
+        self.warnings[name] = _DIVERGED.format(name)
 
     def metrics(self, name: str) -> dict[str, Any]:
-        """Return a learner's `weight_share` and `outlier_reason`."""
+        """Return a learner's `weight_share`, `outlier_reason` and `diverged`."""
         share = round(self.shares.get(name, 0.0), 4) if self._merges else None
-        return {"weight_share": share, "outlier_reason": self.warnings.get(name, "")}
+        warning = self.warnings.get(name, "")
+        return {"weight_share": share, "outlier_reason": warning, "diverged": warning == _DIVERGED.format(name)}
 
     def forget(self, name: str) -> None:
         for table in (self.shares, self.warnings, self._records):

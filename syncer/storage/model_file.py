@@ -179,8 +179,8 @@ def _places_of(path: Path) -> dict[str, Path]:
         except (OSError, SafetensorError) as error:
             reason = str(error).removesuffix(f": {each}")
             raise SettingError(
-                f"cannot read {each}: {reason}; set --init to a safetensors file, or a folder with "
-                "model.safetensors or all its shards, or omit it to train a new model"
+                f"cannot read {each}: {reason}; set --init to a safetensors file, to a folder with "
+                "model.safetensors or all its shards, or to RUN@STEP or RUN@best, or omit it to train a new model"
             ) from error
     return places
 

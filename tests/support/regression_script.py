@@ -32,7 +32,7 @@ def main(breaks_at: int) -> None:
     model = new_model()
     optimizer = torch.optim.Adam(model.parameters())
     with decoupled_diloco.join(model, optimizer, steps=STEPS) as session:
-        print(f"starts at step {session.progress.step} with loss {evaluate(model)}")  # noqa: T201
+        print(f"starts at step {session.progress.step} with loss {evaluate(model)}")
         generator, is_running = torch.Generator().manual_seed(session.data_seed), True
         while is_running:
             is_broken = session.progress.step >= breaks_at
@@ -45,7 +45,7 @@ def main(breaks_at: int) -> None:
             if session.local_steps % 20 == 0 or not is_running:
                 with session.global_weights():
                     session.log(eval_loss=evaluate(model))
-    print("the script has reached its end")  # noqa: T201
+    print("the script has reached its end")
 
 
 if __name__ == "__main__":

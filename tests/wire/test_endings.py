@@ -45,7 +45,7 @@ def train(address: str, name: str, after_step: Callable[[Session], object], step
         while not session.finished:
             with torch.no_grad():
                 for parameter in model.parameters():
-                    parameter += 1
+                    parameter.add_(1)
             threading.Event().wait(0.05)
             after_step(session)
             session.step(tokens=10)

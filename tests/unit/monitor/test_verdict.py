@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.run.metrics import RunFigures
+from decoupled_diloco.common.run.metrics import LearnerFigures, RunFigures
 from decoupled_diloco.monitor.read_status import RunStatus
 from decoupled_diloco.monitor.verdict import Verdict, judge
 
@@ -35,7 +36,7 @@ def verdict(source: str, losses: Sequence[float], *, steps_total: int = 400, sta
 
 
 def line(*corners: float) -> list[float]:
-    return [a + (b - a) * i / 10 for a, b in zip(corners, corners[1:], strict=False) for i in range(10)] + [corners[-1]]
+    return [a + (b - a) * i / 10 for a, b in pairwise(corners) for i in range(10)] + [corners[-1]]
 
 
 @pytest.mark.parametrize("source", SOURCES)
@@ -69,3 +70,17 @@ def test_a_run_in_its_warm_up_is_not_judged_yet() -> None:
 @pytest.mark.parametrize("source", ["evaluator", "script"])
 def test_an_evaluation_that_is_not_finite_is_critical(source: str) -> None:
     assert verdict(source, [5.5, 2.0, math.nan]).tone == "critical"
+
+
+def test_a_run_from_a_converged_checkpoint_need_not_improve() -> None:
+    assert verdict("script", line(1.920, 1.925), start=176).alert is None
+
+
+@pytest.mark.parametrize(("diverged", "tone"), [((True, True), "critical"), ((True, False), "ok")])
+def test_a_good_last_evaluation_does_not_vouch_for_a_model_on_which_all_learners_diverged(
+    diverged: tuple[bool, bool], tone: str
+) -> None:
+    learners = [LearnerFigures(name=str(index), diverged=each) for index, each in enumerate(diverged)]
+    rows = [{"t": t, "part": "B", "size": "small", "val_loss": loss} for t, loss in ((0, 5.5), (320, 2.0))]
+    figures = RunFigures(run="r", state="stopped", step=356, steps_total=600)
+    assert judge(RunStatus(figures=figures, learners=learners, evaluations=rows), [], "r").tone == tone
