@@ -80,6 +80,8 @@ class Observer:
         self.plan: Plan = joined.plan
         self.settings: RunSettings = joined.settings
         self.task: TaskSettings | None = joined.task
+        self.loaded_step: int = self.settings.start_step
+        """The global step of the weights that `load` loaded last. `progress` runs ahead of it between merges."""
         self._local_model = LocalModel(model, joined.plan)
         self._local_model.load_static(joined.static)
         self._owner = Owner(f"observer {self._link.me.name}")
@@ -120,6 +122,7 @@ class Observer:
         self.check()
         public = self._mailbox.public
         self._local_model.show([fragment.vector for fragment in public])
+        self.loaded_step = max(self.settings.start_step, *(fragment.step for fragment in public))
         return tuple(fragment.version for fragment in public)
 
     def check(self) -> None:

@@ -686,8 +686,11 @@ class Session:
             self.close()
         elif isinstance(error, KeyboardInterrupt | SystemExit | GeneratorExit):
             self.close("stopped")
+        elif isinstance(error, Diverged):
+            self.close("diverged")
         else:
-            self.close("diverged" if isinstance(error, Diverged) else "failed")
+            # After SIGTERM, the cause is usually a DataLoader whose workers got the signal too. The weights are sound.
+            self.close("failed" if self._mailbox.preempted_at is None else "left")
 
     # --- saved state -------------------------------------------------------------------------------------------------
     @property

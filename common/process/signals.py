@@ -74,6 +74,10 @@ def on_first_sigterm(callback: Callable[[], object]) -> Callable[[], None]:
     def handle(number: int, frame: FrameType | None) -> None:
         if signal.getsignal(number) is handle:  # a handler that was installed later stays in charge
             signal.signal(number, ExitOnSecondSigterm())
+        # A signal to the process group also kills the DataLoader's workers. PyTorch would then raise from its SIGCHLD
+        # handler, in the middle of a step or an upload. Without that handler, it raises when a batch is missing.
+        if getattr(signal.getsignal(signal.SIGCHLD), "__module__", "").startswith("torch."):
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         callback()
         if callable(previous):
             previous(number, frame)

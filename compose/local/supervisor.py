@@ -74,6 +74,8 @@ class Supervisor:
         """Error that makes `diloco up` fail even if the run finishes."""
         self.faults: int = self.folder.run_map().get("faults", 0)
         self.finished = False
+        self.killed_learners: tuple[str, ...] = ()
+        """The learners that `stop` killed before they had uploaded their work."""
         """The syncer has exited and the run is finished."""
         self._published_pids: dict[str, int] | None = {}
         """Pids last written to run.json; None if the write failed."""
@@ -341,6 +343,7 @@ class Supervisor:
         saving = [name for name in self.learners if self.prepared.command is not None or self._has_joined(name)]
         others = [name for name in (*self.learners, "evaluator") if name not in saving]
         killed = self.processes.stop(saving, time.monotonic() + _LEARNERS_SAVE_SECONDS)
+        self.killed_learners = tuple(killed)
         killed += self.processes.stop(others, time.monotonic() + _LEARNERS_STOP_SECONDS)
         killed += self.processes.stop(["syncer"], time.monotonic() + _SYNCER_STOP_SECONDS)
         killed += self.processes.stop(["broker", "redis"], time.monotonic() + _REST_STOP_SECONDS)

@@ -210,6 +210,9 @@ def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConso
     else:
         save_report(folder, console)
         show_verdict(RunSource.of_summary(folder), console)
+        if names := ", ".join(supervisor.killed_learners):
+            warning = f"warning: {names} did not exit in time after SIGTERM, so their latest steps may not be merged"
+            console.print(warning, style="yellow", soft_wrap=True)
         console.print(f"stopped at step {final.figures.step or 0}; {_how_to_continue(supervisor)}", soft_wrap=True)
     if config.as_json:
         _deliver(json_line(final.results()), folder.name)

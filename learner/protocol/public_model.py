@@ -212,10 +212,10 @@ class PublicModel:
         if digest(content) != first.digest:
             copy.forget_requests()
             raise Malformed("digest", f"keyframe {first.version} of fragment {copy.index}")
-        return self.take_content(copy.index, first.version, content, first.version_digest, now)
+        return self.take_content(copy.index, first.version, content, first.version_digest, now, step=first.t)
 
     def take_content(
-        self, index: int, version: int, content: memoryview, identity: str, now: float
+        self, index: int, version: int, content: memoryview, identity: str, now: float, *, step: int = 0
     ) -> PublicFragment | None:
         """Take a whole fragment, or the static part, whose digest was verified. identity: its version digest."""
         copy = self._copies[index] if index < len(self._copies) else self._static
@@ -231,7 +231,7 @@ class PublicModel:
             raise Malformed("nonfinite", f"keyframe {version} of fragment {copy.index}") from wrong
         copy.wants_keyframe = False
         vector = self.hold(copy.fragment, vector, identity)
-        copy.hold(PublicFragment(version, vector, identity), now)
+        copy.hold(PublicFragment(version, vector, identity, step=step), now)
         return self._advance(copy, now) or copy.held
 
     def _advance(self, copy: FragmentReceiver, now: float) -> PublicFragment | None:
@@ -244,7 +244,7 @@ class PublicModel:
             except Malformed:
                 self._want_keyframe(copy, update.version)
                 raise
-            moved = PublicFragment(update.version, vector, update.digest, update.contributors)
+            moved = PublicFragment(update.version, vector, update.digest, update.contributors, update.t)
             copy.hold(moved, now)
         return moved
 

@@ -35,6 +35,8 @@ class PublicFragment:
     """The version's digest; see `version_digest`."""
     contributors: tuple[tuple[str, int, int, int], ...] = ()
     """(name, incarnation, steps_to, tokens_to) of each merged delta; empty if it came as a keyframe."""
+    step: int = 0
+    """The global step at which the syncer sent it; 0 if that is unknown."""
 
     def part_of(self, who: Who) -> Counts | None:
         """Return the counters up to which learner `who` was merged into this version, or None if it was not."""

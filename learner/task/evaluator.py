@@ -99,8 +99,8 @@ def follow(observer: Observer, evaluator: Evaluator, every_seconds: float) -> No
             observer.check()
             time.sleep(POLL_SECONDS)
         if not observer.finished:
-            t = observer.progress.step
-            evaluator.evaluate(REPORTED_PART, "small", t, observer.load())
+            versions = observer.load()
+            evaluator.evaluate(REPORTED_PART, "small", observer.loaded_step, versions)
     evaluator.evaluate_in_full(evaluator.parts, observer.progress.step, observer.load())
 
 

@@ -378,7 +378,9 @@ class SyncerCore:
             metric, step, loss, versions = message.evaluation
             # Private sites have validation sets of their own, whose losses cannot be compared.
             source = member.name if member.site.startswith(PRIVATE_SITE) else ""
-            self.evaluated(Evaluation(min(step, self.steps), loss, metric, source, versions))
+            # In a timed run, a learner extrapolates the step by its clock, even while nothing is merged.
+            latest = self.steps if self.coordinator.rounds.starters else self.coordinator.rounds.t
+            self.evaluated(Evaluation(min(step, latest), loss, metric, source, versions))
         if message.leaving:
             self.end_of_run.evaluating.discard(message.name)
         elif self.phase is Phase.FINISHED:

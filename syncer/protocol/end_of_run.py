@@ -178,8 +178,8 @@ def describe_missing_work(rounds: Rounds) -> str:
     The count is a lower bound, since a learner that was cut off has not reported its latest steps.
     """
     silent, P = rounds.missing_at_end(), rounds.schedule.P
-    tokens = {member.name: rounds.ledger.unmerged(member.who, rounds.unmet) for member in rounds.members.live()}
-    for member in silent:
+    tokens = {}
+    for member in (*rounds.members.live(), *silent):
         missed = [p for p in range(P) if p in rounds.unmet or member.who not in rounds.contributors[p]]
         tokens[member.name] = rounds.ledger.unmerged(member.who, missed)
     total, reported = sum(tokens.values()), rounds.ledger.total().reported

@@ -21,6 +21,8 @@ REJOIN_SECONDS = 30.0
 """How long they wait for others to reconnect to a restarted syncer."""
 MAX_SPEEDUP, SPARE_STEPS = 32, 2
 """With keys, the run counts at most this many steps for each step of its senior learner, plus a few per heartbeat."""
+UNTIMED_STEP_SECONDS = 1.0
+"""The step time assumed for a senior that is still loading its data or compiling."""
 
 
 class PaceLimit:
@@ -57,15 +59,18 @@ class PaceLimit:
             # After an outage, one report covers many steps. Without an earlier report, trust the senior's own estimate.
             taken = report.local_steps - self._senior_steps if senior is self.senior else 0
             reached = t if senior is self.senior else max(t, report.t)
-            self._max_step = reached + MAX_SPEEDUP * max(taken, BEAT_SECONDS / senior.step_seconds) + SPARE_STEPS
+            expected = BEAT_SECONDS / (senior.step_seconds or UNTIMED_STEP_SECONDS)
+            self._max_step = reached + MAX_SPEEDUP * max(taken, expected) + SPARE_STEPS
             self.senior, self._senior_steps, member.is_too_fast = senior, report.local_steps, False
         else:
+            if self._max_step == math.inf:  # the senior has not reported yet
+                self._max_step = t + SPARE_STEPS
             claims_speed = 0 < MAX_SPEEDUP * member.credible_step_seconds < senior.step_seconds
             member.is_too_fast = (bool(member.step_seconds) and claims_speed) or report.t > self._max_step
 
 
 def _is_training(member: Member) -> bool:
-    return member.state in ("live", "stalled") and member.step_seconds > 0 and not (member.is_idle or member.leaving)
+    return member.state in ("live", "stalled") and not (member.is_idle or member.leaving)
 
 
 def choose_pacer(members: Membership, current: Member | None, quorum: int, now: float) -> Member | None:

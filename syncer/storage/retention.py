@@ -14,8 +14,9 @@ MAX_GAP = 0.5
 def thin(checkpoints: Sequence[KeptModel], required: Collection[FolderName], budget_bytes: float) -> list[KeptModel]:
     """Return the checkpoints to keep, at intervals that grow with their age.
 
-    With one checkpoint per 100 steps and enough room, a run at step 3,000 keeps about 13 of its 30. The
-    gaps between the oldest are about 600 steps. A smaller budget widens all gaps, so the kept ones still span the run.
+    With one checkpoint per 100 steps and enough room, a run at step 3,000 keeps 11 of its 30: those of steps 800,
+    1,200, 1,600, 2,000, 2,200, 2,400, and 2,600 onward.
+    A smaller budget widens all gaps, so the kept ones still span the run.
 
     Args:
         checkpoints: Oldest first.

@@ -9,6 +9,7 @@ import decoupled_diloco
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss
+from torch.utils.data import DataLoader, TensorDataset
 
 STEPS, STEP_SECONDS = 240, 0.02
 
@@ -34,7 +35,10 @@ def main(breaks_at: int) -> None:
     with decoupled_diloco.join(model, optimizer, steps=STEPS) as session:
         print(f"starts at step {session.progress.step} with loss {evaluate(model)}")
         generator, is_running = torch.Generator().manual_seed(session.data_seed), True
+        # As in most scripts, a worker process is involved, which a signal to the process group kills.
+        batches = iter(DataLoader(TensorDataset(torch.zeros(10**6)), num_workers=1))
         while is_running:
+            next(batches)
             is_broken = session.progress.step >= breaks_at
             optimizer.param_groups[0].update(lr=1e-2 if is_broken else 3e-3, maximize=is_broken)
             optimizer.zero_grad()

@@ -69,7 +69,8 @@ def test_a_new_run_continues_from_the_best_step_and_leaves_the_old_one_untouched
     before = contents(place / "runs/old")
     new = up(place, "--run", "new", "--init", "old@best", "--outer-lr", "0.9", "--", *SCRIPT)
     step, loss = min((int(a), float(b)) for a, b in re.findall(r"starts at step (\d+) with loss (\S+)", new.output))
-    assert (step, loss) == (best["step"], pytest.approx(best["evaluation_loss"], rel=1e-5))
+    assert step == best["step"]
+    assert loss == pytest.approx(best["evaluation_loss"], rel=1e-5)
     folder = RunFolder(place / "runs/new")
     settings, summary = folder.setup().settings, folder.summary()
     assert (settings.sync_every, settings.outer_lr, summary["step"]) == (6, 0.9, regression_script.STEPS)

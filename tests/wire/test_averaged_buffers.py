@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from threading import Thread
+from threading import Event, Thread
 from typing import Any
 
 import pytest
@@ -34,6 +34,7 @@ def train(address: str, name: str, into: dict[str, Any]) -> None:
             optimizer.zero_grad()
             torch.autograd.backward((model(x) - x.sum(1, keepdim=True)).square().mean())
             optimizer.step()
+            Event().wait(0.01)  # as if for a GPU; otherwise one thread may keep the other from running
             session.step(tokens=len(x))
 
 

@@ -60,10 +60,14 @@ def cut_off_at_the_end(run: SyncerRun, router: Router, until: Callable[[], objec
     """The link fails when the syncer begins its last rounds, before the learner hears their calls."""
     begin = rounds.Rounds.end
 
+    def restore() -> None:
+        wait_for(until, "the outage ends", 60)
+        router.is_up.set()
+
     def end(self: rounds.Rounds, now: float, early_because: str = "") -> None:
         if self.state == "running":
             router.is_up.clear()
-            threading.Thread(target=lambda: (wait_for(until, "the outage ends", 60), router.is_up.set())).start()
+            threading.Thread(target=restore).start()
         begin(self, now, early_because)
 
     with pytest.MonkeyPatch.context() as patch:
@@ -100,6 +104,24 @@ def test_work_that_never_arrives_is_reported_by_the_syncer_and_the_learner(
     ]
 
 
+def test_a_live_learner_that_misses_the_last_rounds_is_reported(tmp_path: Path) -> None:
+    with syncer_run(tmp_path, open_length=True, sync_every=48, grace_seconds=0.5) as run:
+
+        def evaluate_at_the_end(session: Session) -> None:
+            if session.local_steps == STEPS // 2:
+                wait_for(lambda: run.syncer.finished or run.coordinator.rounds.state == "drained", "the run ends", 90)
+
+        def keep_ahead(_session: Session) -> None:
+            wait_for(lambda: "busy" in run.coordinator.members.by_name, "both have joined")
+
+        busy = threading.Thread(target=train, args=(run.address, "busy", evaluate_at_the_end), daemon=True)
+        busy.start()
+        train(run.address, "a", keep_ahead)
+        busy.join()
+        wait_for((run.directory / "summary.json").exists, "the results are saved")
+    assert "tokens of busy" in json.loads((tmp_path / "summary.json").read_text())["missing_work"]
+
+
 def test_a_learner_whose_router_forgot_it_reconnects_and_gets_the_model_of_a_run_that_ended_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,8 +131,13 @@ def test_a_learner_whose_router_forgot_it_reconnects_and_gets_the_model_of_a_run
         run.start(drain_seconds=30.0)
         desktop = threading.Thread(target=train, args=(run.address, "desktop", lambda _: None, None), daemon=True)
         desktop.start()
+
+        def sleep_once(session: Session) -> None:
+            if session.local_steps == 5:
+                router.forget_connections()
+
         began = time.monotonic()
-        laptop = train(router.address, "laptop", lambda s: s.local_steps == 5 and router.forget_connections(), None)
+        laptop = train(router.address, "laptop", sleep_once, None)
         assert time.monotonic() - began < sockets.SILENCE_SECONDS
         assert laptop.versions == tuple(run.store.model.versions)
         desktop.join()
@@ -158,13 +185,18 @@ def test_heartbeats_write_no_log_entries(tmp_path: Path) -> None:
         learner.join()
         learner.answer(learner.call())
         position = run.core.wal.position
-        wait_for(lambda: learner.step() or run.coordinator.rounds.t > 30, "the run is 30 steps, or 3 s, further")
+
+        def has_advanced() -> bool:
+            learner.step()
+            return run.coordinator.rounds.t > 30
+
+        wait_for(has_advanced, "the run is 30 steps, or 3 s, further")
         assert run.core.wal.position <= position + 1  # the join may still be logged
 
 
 def test_a_discarded_last_delta_is_not_called_delivered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rounds, "MAX_HELD", 2)
-    with logged(tmp_path) as events, syncer_run(tmp_path, quorum=4, codec_up="int8") as run:
+    with logged(tmp_path) as events, syncer_run(tmp_path, quorum=2, codec_up="int8") as run:
         for name in "abc":
             with join(run.address, network(), None, name=name) as session:
                 session.step(tokens=10)

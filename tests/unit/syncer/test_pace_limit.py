@@ -50,6 +50,19 @@ def test_the_most_that_false_claims_can_gain_is_bounded() -> None:
         assert run_beside_four(1 / MAX_SPEEDUP, MAX_SPEEDUP, lead).rounds.t <= (MAX_SPEEDUP + 2) * SECONDS
 
 
+@pytest.mark.parametrize("has_reported", [False, True])
+def test_a_learner_that_is_still_compiling_is_the_senior(*, has_reported: bool) -> None:
+    h = driven(0, steps=STEPS)
+    h.rounds.set_length(STEPS, 1, 0.0, limits_pace=True)
+    h.rounds.join("honest", 1, h.now)
+    others = [h.join(f"key-{number}", 1, 0.01) for number in range(4)]
+    if has_reported:
+        h.rounds.alive(replace(others[0].alive(), name="honest", incarnation=1, step_seconds=0.0), h.now)
+    for other in others:
+        h.rounds.alive(replace(other.alive(), t=STEPS), h.now)
+    assert h.rounds.t < 100
+
+
 def test_the_first_to_report_after_a_restart_is_not_the_senior() -> None:
     h = run_beside_four(0.5, 2, 2)
     assert h.rounds.pacer is not None

@@ -6,6 +6,7 @@ import errno
 import math
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -43,7 +44,15 @@ class StoredRun:
             p, self.step = self.step % PLAN.P, self.step + 1
             result = merge(self.model, p, [delta(self.model, p, torch.Generator().manual_seed(self.step))], [1.0])
             versions = {"version": result.version, "base_version": result.base_version, "digest": result.digest}
-            header = {"run": "tiny", "epoch": 1, "slot": 0, "t": self.step, "fragment": p, "codec": "int4", **versions}
+            header: dict[str, Any] = {
+                "run": "tiny",
+                "epoch": 1,
+                "slot": 0,
+                "t": self.step,
+                "fragment": p,
+                "codec": "int4",
+                **versions,
+            }
             self.checkpoints.log.append(
                 encode_entry({}, [(Update(**header, **split(result.payload)[0]), result.payload)])
             )
@@ -118,7 +127,7 @@ def test_what_cannot_be_restored_lists_what_can(tmp_path: Path) -> None:
     run.train_to(40)
     for wanted in (15, "best"):
         with pytest.raises(SettingError, match="10, 20, 30, 40"):
-            run.check(wanted)  # type: ignore[arg-type]
+            run.check(wanted)
     *older, previous, newest = sorted(tmp_path.glob("checkpoint-*/tensors.safetensors"))
     for file in (older[0], previous, newest):
         file.write_bytes(b"damaged")
