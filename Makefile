@@ -19,7 +19,7 @@ SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Without bytecode caches, each of the hundreds of test processes would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-transformers test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
+.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-transformers test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -142,8 +142,19 @@ test-kubernetes: $(HELM) ## test the chart on a cluster: make test-kubernetes KU
 test-slurm: setup ## test the batch scripts on a private Slurm cluster (skipped without Slurm and munge)
 	$(BIN)/pytest -m slurm tests/slurm
 
-test-gpu: setup  ## run the tests that need a CUDA device
-	$(BIN)/pytest -m gpu
+# Uses a GPU if there is one. Otherwise builds the simulated one, and runs the tests in both of its modes.
+GPU_TESTS = gpu
+SIMULATED_GPU = $(BIN)/python tests/support/simulated_gpu/launch.py
+test-gpu: $(EXTRAS) ## run the GPU tests, on a simulated device if there is no GPU (which needs g++)
+	@set -ex; if $(BIN)/python -c 'import sys, torch; sys.exit(not torch.accelerator.is_available())'; then \
+		$(BIN)/pytest -m '$(GPU_TESTS)'; \
+	else \
+		$(SIMULATED_GPU) cuda $(BIN)/pytest -m '$(GPU_TESTS)'; \
+		$(SIMULATED_GPU) mps $(BIN)/pytest -m '$(GPU_TESTS)'; \
+	fi
+
+test-gpu-smoke: ## like test-gpu, but only the quickest tests
+	$(MAKE) test-gpu GPU_TESTS='gpu and smoke'
 
 test-search: setup ## run the property tests with ten times as many, newly drawn examples
 	$(BIN)/pytest -m hypothesis --hypothesis-profile=search --timeout=3600

@@ -54,6 +54,7 @@ nav:
           - running.md
           - training-loops.md
           - adapters.md
+          - gpus.md
           - mesh.md
           - frozen-weights.md
           - run-length.md

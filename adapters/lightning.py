@@ -160,8 +160,13 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         if self.session is not None and self._training.active and not self._validates:
             key = "current_model_state" if "current_model_state" in checkpoint else "state_dict"  # see WeightAveraging
+            base = {spec.name for spec in self.session.plan.layout.base}
             with self.session.global_weights():
-                checkpoint[key] = {name: each.clone() for name, each in checkpoint[key].items()}
+                # The entries are views of the model, so copy them before the local weights return. The device may have
+                # no room for that, and the frozen base does not change.
+                checkpoint[key] = {
+                    name: each if name in base else each.to("cpu", copy=True) for name, each in checkpoint[key].items()
+                }
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self.session is None:

@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
-from ..common.errors import SettingError
 from ..common.tensors import kernels
 from ..common.tensors.codec import CODECS, Codec
+from ..common.tensors.device import select_device
 from ..common.tensors.digests import digest
 from ..common.tensors.fragments import ALIGN
 from .result import Result
@@ -24,7 +24,7 @@ def bench_codec(plan: CodecBench) -> Result:
     Raises:
         SettingError: The device is unavailable.
     """
-    device, length = _device(plan.device), max(1, round(plan.million * 1e6 / ALIGN)) * ALIGN
+    device, length = select_device(plan.device), max(1, round(plan.million * 1e6 / ALIGN)) * ALIGN
     torch.set_num_threads(1)
     kernels.load_kernels(length)
     generator = torch.Generator().manual_seed(0)
@@ -80,10 +80,3 @@ def without_kernels(call: Callable[[], object]) -> None:
         call()
     finally:
         kernels.int4 = loaded
-
-
-def _device(name: str) -> torch.device:
-    try:
-        return torch.empty(1, device=name).device
-    except (RuntimeError, AssertionError) as error:
-        raise SettingError(f"cannot use --device {name}: {str(error).splitlines()[0]}") from error

@@ -13,6 +13,8 @@ from statistics import median
 
 import torch
 
+from ..common.tensors.device import synchronize
+
 ROUNDS = 7
 COPY_BYTES = 8
 """Bytes that a copy of an f32 vector reads and writes for each element."""
@@ -27,18 +29,13 @@ def medians(calls: Mapping[str, Callable[[], object]], device: torch.device, rou
     clock = time.thread_time if device.type == "cpu" else time.perf_counter
     for turn in range(rounds + 1):
         for name, call in calls.items():
-            _settle(device)
+            synchronize([device])
             began = clock()
             call()
-            _settle(device)
+            synchronize([device])
             if turn:  # the first call is a warm-up
                 seconds[name].append(clock() - began)
     return {name: median(each) for name, each in seconds.items()}
-
-
-def _settle(device: torch.device) -> None:
-    if device.type == "cuda":
-        torch.cuda.synchronize()
 
 
 def cpu_seconds(pid: int) -> float:

@@ -320,7 +320,7 @@ def evaluator(context: click.Context, /, **options: Any) -> int:
 @options_of(LearnerConfig, "broker", "key")
 @click.option("--run", default="", help="Name of the run. Defaults to the key's run, or any run.")
 @click.option(
-    "--device", default="", help="Also check capture, encoding and adoption on this device: cpu, cuda or cuda:N."
+    "--device", default="", help="Also train a small model on this device, such as auto or cuda:1, and check its bits."
 )
 @click.option("--quick", is_flag=True, help="Check a single round trip only; for use as a health check.")
 @click.option("--require-run", is_flag=True, help="Fail unless the run's syncer is sending heartbeats.")
@@ -331,12 +331,15 @@ def doctor(broker: str, device: str, *, as_json: bool, **options: Any) -> int:
 
     Checks the broker, the key, the versions and the link, and estimates how much of this machine's work would be
     merged. It takes a few seconds, transfers at most 64 MiB in each direction, and does not join the run. With a list
-    of brokers, the one that a learner would use determines the exit code.
+    of brokers, the one that a learner would use determines the exit code. With --device and no --broker or --key,
+    only the device is checked.
 
     Exit codes: 0 no check failed; 2 a rejected key, a different protocol or an invalid option; 3 no reply; 8 the link
     is too slow, or the device is missing or computes wrong values.
 
     Example: diloco doctor --broker tcp://HOST:5550 --key my.key --device cuda
+
+    Example: diloco doctor --device auto
 
     Example: diloco doctor --broker tcp://HOST:5550 --quick --require-run
     """
@@ -348,7 +351,9 @@ def doctor(broker: str, device: str, *, as_json: bool, **options: Any) -> int:
     if device and not find_spec("torch"):
         raise SettingError("--device needs PyTorch, which is not installed here; run it where the learner runs")
     checks = []
-    for check in chain(diagnose(broker, **options), _device_checks(device)):
+    has_broker = click.get_current_context().get_parameter_source("broker") is not click.core.ParameterSource.DEFAULT
+    checks_network = has_broker or options["key"] or not device
+    for check in chain(diagnose(broker, **options) if checks_network else (), _device_checks(device)):
         checks.append(check)
         if not as_json:
             echo(check.line())
@@ -362,7 +367,7 @@ def _device_checks(device: str) -> Iterator[Check]:
     if device:
         with loading():
             from ..monitor.doctor.device import check_device
-        yield check_device(device)
+        yield from check_device(device)
 
 
 @group.command()

@@ -475,8 +475,8 @@ class LocalOptions(Settings):
     model is a folder, gated or private."""
     eval_data: Path | None = None
     """With --model: evaluation data, in any form that --data accepts. Defaults to the held-out rows of --data."""
-    eval_device: str = "cpu"
-    """Device on which the global model is evaluated: cpu, cuda or cuda:N."""
+    eval_device: str = ""
+    """Device on which the global model is evaluated. Defaults to --device with `diloco up`, and otherwise to auto."""
 
 
 NO_OPTIONS = LocalOptions()

@@ -102,7 +102,7 @@ class Diverged(DilocoError):
 
 
 class LimitReached(DilocoError):
-    """The process has reached a limit on open files, threads or processes. The message names the limit."""
+    """The process has reached a limit on open files, threads, processes or device memory. The message names it."""
 
 
 class MergeFailed(DilocoError):

@@ -2,7 +2,8 @@
 # Large layers that rarely change come first and the package last, so that a code change rebuilds in seconds.
 #
 #   docker build -f compose/Dockerfile --target learner .
-#   docker build -f compose/Dockerfile --target learner --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu126 .
+#   docker build -f compose/Dockerfile --target learner --build-arg COMPILER=g++ \
+#       --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu130 .
 ARG BASE=python:3.11-slim
 
 FROM ${BASE} AS base
@@ -31,6 +32,11 @@ ENTRYPOINT ["diloco"]
 CMD ["broker", "--host", "0.0.0.0", "--keys", "/keys/broker"]
 
 FROM base AS torch
+# torch.compile needs a compiler at run time, also for GPUs.
+ARG COMPILER=""
+RUN if [ -n "${COMPILER}" ]; then \
+      apt-get update && apt-get install -y --no-install-recommends "${COMPILER}" && rm -rf /var/lib/apt/lists/*; \
+    fi
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 RUN pip install --index-url "${TORCH_INDEX}" "torch>=2.6,<2.14"
 COPY constraints.txt compose/requirements-broker.txt compose/requirements-learner.txt /requirements/

@@ -10,13 +10,14 @@ dist.init_process_group()
 model = nn.Sequential(nn.Linear(16, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 1))
 fully_shard(model[2])
 fully_shard(model)
+device = next(model.parameters()).device  # fully_shard() has moved the model to this process's GPU, if there is one
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 
 def batches():
     """Endless (inputs, targets), different in each process: the model learns the sum of squares."""
     while True:
-        x = torch.randn(1024, 16)
+        x = torch.randn(1024, 16, device=device)
         yield x, x.square().sum(dim=1, keepdim=True)
 
 

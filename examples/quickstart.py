@@ -5,14 +5,15 @@ import torch
 from torch import nn
 
 torch.set_num_threads(1)  # learners share this machine, and waiting threads spin
-model = nn.Sequential(nn.Linear(16, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 1))
+device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else torch.device("cpu")
+model = nn.Sequential(nn.Linear(16, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 1)).to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 
 def batches():
     """Endless (inputs, targets): the model learns the sum of squares."""
     while True:
-        x = torch.randn(2048, 16)
+        x = torch.randn(2048, 16, device=device)
         yield x, x.square().sum(dim=1, keepdim=True)
 
 

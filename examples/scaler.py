@@ -2,17 +2,16 @@
 
 import decoupled_diloco
 import torch
-from project import batches, new_model
+from project import batches, device, new_model
 from torch.nn.functional import mse_loss
 
-device = "cuda" if torch.cuda.is_available() else "cpu"
-model = new_model().to(device)
+model = new_model()
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-scaler = torch.amp.GradScaler(device)
+scaler = torch.amp.GradScaler(device.type)
 with decoupled_diloco.join(model, optimizer) as session:
     for x, y in batches(session.data_seed):
-        with torch.autocast(device, dtype=torch.float16):
-            loss = mse_loss(model(x.to(device)), y.to(device))
+        with torch.autocast(device.type, dtype=torch.float16):
+            loss = mse_loss(model(x), y)
         optimizer.zero_grad()
         scaler.scale(loss).backward()
         scaler.step(optimizer)

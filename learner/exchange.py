@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from ..common.net.messages import Call
+from ..common.tensors.device import synchronize
 from .model.local_model import LocalModel
 from .state.counters import Counters, Counts
 from .state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment, UnmergedWork
@@ -28,7 +29,8 @@ class ModelExchange:
         Returns the names of the static tensors whose values changed.
         """
         replaced = self.local_model.load_static(joined.static, keep)
-        count = 2 if self.local_model.on_cuda else 4  # on a CPU, incoming updates take two from the same pool
+        # Ordinary host memory comes from one pool, from which incoming updates take two more buffers.
+        count = 4 if self.local_model.public_device.type == "cpu" and not self.local_model.is_pinned else 2
         buffers = [self.local_model.new_buffer(fragment.length) for fragment in self.plan.fragments[:count]]
         for buffer in buffers:
             buffer.zero_()  # the captures use this memory again; its first use takes ten times as long as a copy
@@ -60,7 +62,7 @@ class ModelExchange:
 
     def hand_in(self, deadline: float, overwritten: Collection[int]) -> None:
         """Let the network thread capture the fragments that are not `overwritten`, one at a time, until `deadline`."""
-        self.local_model.synchronize()  # that thread has its own CUDA stream
+        synchronize(self.local_model.devices)  # that thread does not use the training stream
         calls = [call for call in self.counters.last_calls(self.settings.run) if call.fragment not in overwritten]
         self._mailbox.hand_in(UnmergedWork(calls, self._capture, deadline))
 

@@ -19,11 +19,12 @@ import torch
 from torch import Tensor, nn
 
 from ..common.config import COPY_VARIABLE, RunSettings, TaskSettings
-from ..common.errors import DilocoError, Diverged, Orphaned, SettingError
+from ..common.errors import DilocoError, Diverged, LimitReached, Orphaned, SettingError
 from ..common.log import get_logger
 from ..common.net.messages import FINGERPRINTED_BATCHES, Call
 from ..common.process import outcome
 from ..common.process.signals import is_killed_by_sigterm, on_first_sigterm
+from ..common.tensors.device import LeadLimit
 from ..common.tensors.fragments import MergeKind, Plan
 from .arguments import resolve_target, with_leading_address
 from .checks.loaded_weights import LoadedWeights
@@ -71,6 +72,10 @@ _DISCARDED = (
 _LOCAL_BUFFERS = (
     "buffers are not merged: each learner keeps its own, and the final model gets those of one learner; "
     "join(buffers='mean') averages them"
+)
+_OUT_OF_MEMORY = (
+    "{} ran out of device memory while exchanging a fragment, which needs up to {:,.0f} MB; it has left, and the run "
+    "continues. Lower the batch size, or start a run with more --fragments"
 )
 _EARLY = (
     "left before the run finished, so the model holds local weights; to get the final model, train until "
@@ -287,7 +292,7 @@ class Session:
         self._journal = LearnerJournal(link.config.tape, link.me, joined)
         self._counters = Counters(link.me.who, joined.plan.P)
         self._exchange = ModelExchange(link.mailbox, joined, local_model, self._counters)
-        self._losses = LossWatch()
+        self._losses, self._lead = LossWatch(), LeadLimit(local_model.devices)
         self._batches: tuple[int, ...] = ()
         self._without_moments = joined.t > 0 and not any(moments_of(o) for o in as_list(optimizer))
         self._closed = self._swapped = self._resetting = False
@@ -347,6 +352,7 @@ class Session:
             SettingError: An argument is invalid, or the set of trained parameters changed after join().
             Diverged: The loss or the parameters are non-finite again after a reset to the global weights.
             Orphaned: No syncer heartbeat arrived within the orphan timeout. The parameters have been saved.
+            LimitReached: The device has no memory for a copy of a fragment. The session is closed.
             Refused: Another learner took this name while this one was unreachable.
             PeerLost: Another rank stopped answering, or the run was replaced and this learner must restart.
             DilocoError: The session is closed, its network thread failed, or the caller is a different process or
@@ -357,6 +363,7 @@ class Session:
             self._exchange.conclude(self._exchange.public)
             self._checks.called_after_end()
             return False
+        self._lead.wait()  # before the clock is read: this is part of the inner step
         now = self._link.now()
         try:
             self._owner.check_thread("step()")
@@ -369,7 +376,12 @@ class Session:
             raise self._mailbox.refuse(error) from None
         self._timer.enter(now, stepped=counted is not None)
         pending = self._mailbox.boundary(counted, finite=finite)
-        self._take(pending)
+        try:
+            self._take(pending)
+        except torch.OutOfMemoryError as error:
+            self.close("failed")  # a fragment may be half written, so this learner must not upload anything more
+            megabytes = 4e-6 * max(fragment.length for fragment in self.plan.fragments)
+            raise LimitReached(_OUT_OF_MEMORY.format(self.name, megabytes)) from error
         if self.local_steps == 2 and self._link.me.length and self._link.me.length.steps:
             self._link.wake()  # report the first step time now: a short run may be over before the next heartbeat
         self._timer.leave(self._link.now())
@@ -602,8 +614,8 @@ class Session:
     def global_weights(self) -> Iterator[tuple[int, ...]]:
         """Temporarily load the latest global weights into the model, for example to evaluate them.
 
-        The local weights are restored exactly on exit, which needs memory for a second copy of the trainable
-        parameters on their device. Time inside the block counts as neither training nor waiting.
+        The local weights are restored exactly on exit, from a copy of the trainable parameters in host memory (or on
+        `public_device`). Time inside the block counts as neither training nor waiting.
 
         Yields:
             The version of each fragment.

@@ -155,7 +155,7 @@ class RunFolder:
         return LocalOptions(
             model=setup.task.model if setup.task else "",
             eval_data=Path(given["eval_data"]) if given.get("eval_data") else None,
-            eval_device=given.get("eval_device", "cpu"),
+            eval_device=given.get("eval_device") or given.get("device", ""),
         )
 
     @property

@@ -32,7 +32,7 @@ def views(fragment: Fragment, flat: Tensor) -> list[Tensor]:
 
 
 @torch.no_grad()
-def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor], *, non_blocking: bool = False) -> None:
+def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
     """Copy each source into its target, with one fused copy per pair of dtypes.
 
     On CUDA, a fused copy into mixed dtypes corrupts values in releases without pytorch/pytorch#173531.
@@ -43,7 +43,7 @@ def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor], *, non_blocki
         group_targets.append(target)
         group_sources.append(source)
     for group in groups.values():
-        torch._foreach_copy_(*group, non_blocking=non_blocking)
+        torch._foreach_copy_(*group)
 
 
 def rows_of(span: TensorSpan, tensor: Tensor) -> Tensor:

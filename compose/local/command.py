@@ -64,14 +64,14 @@ def visible_gpus(device: str) -> list[str]:
     """Return the CUDA_VISIBLE_DEVICES entries that --device selects. Raises SettingError for an invalid device."""
     if device == "cpu":
         return []
-    match = re.fullmatch(r"cuda(?::(\d+))?", device)
+    match = re.fullmatch(r"auto|cuda(?::(\d+))?", device)
     if match is None:
-        raise SettingError(f"--device {device} cannot be assigned to a command; use cpu, cuda or cuda:N, or omit it")
+        raise SettingError(f"--device {device} cannot be assigned to a command; use auto, cpu, cuda or cuda:N")
     listed = os.environ.get("CUDA_VISIBLE_DEVICES")
     if listed is None:
-        import torch
+        from ...common.tensors.device import device_count
 
-        gpus = [str(index) for index in range(torch.cuda.device_count())]
+        gpus = [str(index) for index in range(device_count("cuda"))]
     else:
         gpus = [gpu for gpu in listed.replace(" ", "").split(",") if gpu not in ("", "-1")]
     if match[1] is not None and int(match[1]) >= len(gpus):

@@ -24,9 +24,9 @@ class UpConfig(LocalOptions):
     """Address on which the broker accepts remote learners, such as 0.0.0.0. A key file is created for them. By default,
     only local connections are accepted, without keys.
     """
-    device: str = "cpu"
-    """Training device: cpu, cuda (visible GPUs, round-robin) or cuda:N (all learners on that GPU). With a COMMAND, the
-    default is cuda, which splits any visible GPUs among the copies.
+    device: str = "auto"
+    """Training device: auto (a GPU if there is one), cpu, cuda, mps, xpu, or cuda:N for one GPU. With auto and cuda,
+    `diloco up` divides the visible GPUs among its learners.
     """
     threads: int = setting(0, at_least=0)
     """CPU threads per learner. 0 = the number of cores divided by the number of learners."""

@@ -149,13 +149,13 @@ def judge_final(folder: RunFolder, data: Path | None, local: LocalOptions | None
     if REPORTED_PART in evaluated or setup.task is None:
         return
 
+    from ...common.tensors.device import select_device
     from ...learner.task.catalogue import make_task
     from ...learner.task.evaluator import Evaluator
-    from ...learner.task.process_startup import check_device
     from .export import load_weights
 
     task, seed = make_task(setup.task, data, local or folder.local_options), setup.settings.seed
-    model = task.model_on(seed, check_device(task.local.eval_device))
+    model = task.model_on(seed, select_device(task.local.eval_device or "auto"))
     evaluator = Evaluator(folder.path, task, model, seed, start_step=setup.settings.start_step)
     versions = folder.summary().get("versions", [])
     if not evaluator.has_version_zero and evaluator.load_version_zero():

@@ -120,9 +120,8 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
     else:
         command = _given_command(given, config)
         own_model = command is not None or not (config.learners or _task_options(given))
-    if own_model:
-        config = replace(config, evaluator=False, device=config.device if origin else given.get("device", "cuda"))
-    elif config.model and not (config.data or config.eval_data):  # only the remote learners have data
+    has_only_remote_data = bool(config.model) and not (config.data or config.eval_data)
+    if own_model or has_only_remote_data:
         config = replace(config, evaluator=False)
     learners = given.get("quorum") if config.is_hub else config.learners
     setup = new_setup({"run": new_name(), **given, "own_model": own_model}, learners, config.remembered())
@@ -157,7 +156,7 @@ def _given_command(given: Mapping[str, Any], config: UpConfig) -> Command | None
 
 def _with_remembered(setup: Setup, given: Mapping[str, Any]) -> UpConfig:
     """Return the options with which `diloco up` started the run of `setup`, overridden by the `given` ones."""
-    remembered = dict(setup.local or ({} if setup.task else {"device": "cuda"}))
+    remembered = dict(setup.local or {})
     for name in ("data", "eval_data", "init"):
         remembered[name] = Path(remembered[name]) if remembered.get(name) else None
     return UpConfig.of({**remembered, **given})

@@ -47,12 +47,14 @@ _LEARNERS_FINISH_SECONDS, _EVALUATOR_FINISH_SECONDS = 20.0, 120.0
 
 
 def learner_devices(device: str, learners: int) -> list[str]:
-    """Return the device of each learner: "cuda" assigns the visible GPUs round-robin, any other device is shared."""
-    if device == "cuda":
-        import torch
+    """Return the device of each learner: "auto" and "cuda" assign the GPUs round-robin, any other is shared."""
+    if device == "auto":  # the learners resolve it, which saves this process from importing torch
+        return [f"auto:{index}" for index in range(learners)]
+    if device in ("cuda", "xpu"):
+        from ...common.tensors.device import device_count
 
-        if gpus := torch.cuda.device_count():  # without GPUs, the learners report why CUDA is unavailable
-            return [f"cuda:{index % gpus}" for index in range(learners)]
+        if gpus := device_count(device):  # without GPUs, the learners report why there are none
+            return [f"{device}:{index % gpus}" for index in range(learners)]
     return [device] * learners
 
 
@@ -132,7 +134,7 @@ class Supervisor:
         if config.evaluator:
             run = ["--run", self.prepared.setup.settings.run]
             where = ["--dir", str(self.folder.path), "--eval-every", str(config.eval_every)]
-            where += _options(eval_data=config.eval_data, eval_device=config.eval_device)
+            where += _options(eval_data=config.eval_data, eval_device=config.eval_device or config.device)
             self._add("evaluator", ["--broker", self.broker, *run, *where, *self.inputs])
         self.write_run_map()
 

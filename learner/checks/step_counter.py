@@ -158,7 +158,8 @@ class StepCounter:
         return moved
 
     def _take_sample(self) -> Tensor:
-        return torch.cat([sample_of(tensor, SAMPLED_ELEMENTS).to("cpu", torch.float64) for tensor in self._sampled])
+        # Convert on the host, because MPS has no float64.
+        return torch.cat([sample_of(tensor, SAMPLED_ELEMENTS).cpu().double() for tensor in self._sampled])
 
 
 def _gradients_live(parameters: Iterable[Tensor]) -> bool:

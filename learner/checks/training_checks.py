@@ -15,7 +15,7 @@ from torch import Tensor
 
 from ...common.errors import SettingError
 from ...common.printable import printable
-from ..model.local_model import cuda_event
+from ...common.tensors.device import Events, is_asynchronous, is_done, record_events
 from ..model.optimizer_groups import Optimizers, as_list
 from ..model.tensors import own_part
 
@@ -30,7 +30,7 @@ class LossWatch:
     def __init__(self) -> None:
         self.value: float | None = None
         """The latest finite loss, or None if there has been none."""
-        self._pending: deque[tuple[torch.cuda.Event, Tensor]] = deque()
+        self._pending: deque[tuple[Events, Tensor]] = deque()
 
     def take(self, loss: float | Tensor | None) -> bool:
         """Record a loss. Return False if it, or an earlier loss whose copy has just completed, is non-finite."""
@@ -39,11 +39,11 @@ class LossWatch:
             if loss.numel() != 1 or loss.is_complex():
                 raise SettingError(f"loss must be one number, not a {loss.dtype} tensor of shape {list(loss.shape)}")
             loss = loss.detach().reshape(())
-            if loss.is_cuda:
+            if is_asynchronous(loss.device):
                 if len(self._pending) < PENDING_LOSSES:
                     host = torch.empty((), dtype=loss.dtype, device="cpu", pin_memory=True)
                     host.copy_(own_part(loss), non_blocking=True)
-                    self._pending.append((cuda_event(loss.device), host))
+                    self._pending.append((record_events([loss.device]), host))
                 return finite
         return finite if loss is None else self._note(_number(loss)) and finite
 
@@ -58,7 +58,7 @@ class LossWatch:
 
     def _arrived(self) -> bool:
         finite = True
-        while self._pending and self._pending[0][0].query():  # type: ignore[no-untyped-call]
+        while self._pending and is_done(self._pending[0][0]):
             finite &= self._note(float(self._pending.popleft()[1]))
         return finite
 

@@ -12,6 +12,7 @@ from torch import Tensor
 from ...common.config import LearnerConfig
 from ...common.log import Silence, get_logger
 from ...common.net.messages import Message, Update
+from ...common.tensors.device import wait_for
 from ...common.tensors.digests import model_hash
 from ...common.tensors.fragments import Fragment, Plan
 from ..net.link import Link
@@ -52,8 +53,7 @@ class RankZeroLink(Link):
         return mailbox, MeshCore(self.config, self.me, mailbox, initial_model, self._others)
 
     def gather(self, fragment: Fragment, capture: Capture) -> Capture:
-        for event in capture.ready:
-            event.synchronize()
+        wait_for(capture.ready)
         theta, public = self._others.captured(fragment, capture)
         return replace(capture, theta=theta, public=public, ready=())
 

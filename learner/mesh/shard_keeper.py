@@ -9,6 +9,7 @@ from functools import cached_property
 from torch import Tensor
 
 from ...common.errors import DilocoError, PeerLost
+from ...common.tensors.device import wait_for
 from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of, new_vector
 from ...common.tensors.fragmentation import balanced_plan
 from ...common.tensors.fragments import Fragment, Plan
@@ -109,8 +110,7 @@ class ShardKeeper:
 
     def _captured(self, epoch: int, slot: int, attempt: int) -> None:
         capture = self.mailbox.wait_capture(epoch, slot, attempt)
-        for event in capture.ready:
-            event.synchronize()
+        wait_for(capture.ready)
         self._send(self.plan.fragments[capture.call.fragment], lambda: capture.theta, lambda: capture.public)
 
     def _hold(self, index: int, digest: str, *awaited: str) -> None:

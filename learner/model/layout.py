@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from ...common.errors import SettingError
+from ...common.tensors.device import check_supported
 from ...common.tensors.fragments import (
     DTYPES,
     MERGED_KINDS,
@@ -114,6 +115,7 @@ def _check_tensors(entries: Iterable[Entry]) -> None:
         tensor, dtype = entry.tensor, str(entry.tensor.dtype).removeprefix("torch.")
         if tensor.is_meta or is_lazy(tensor):
             raise SettingError(f"{entry.name} has no values yet; initialize the model before it joins")
+        check_supported(tensor.device, entry.name)
         if tensor.layout is not torch.strided:
             raise SettingError(f"{entry.name} is a {tensor.layout} tensor; only dense tensors are supported")
         allowed = TRAINABLE_DTYPES if entry.kind == "trainable" else tuple(DTYPES)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, wraps
 from pathlib import Path
 from typing import ParamSpec, TypeVar
@@ -14,6 +14,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from ...common.errors import Malformed
+from ...common.tensors.device import Events, download, is_asynchronous, mark_in_use, record_events, upload, wait_for
 from ...common.tensors.digests import base_digest
 from ...common.tensors.flat_vectors import bytes_of, copy_all, new_vector, rows_of, views
 from ...common.tensors.fragments import MERGED_KINDS, Fragment, Plan
@@ -43,17 +44,6 @@ def outside_inference_mode(function: Callable[P, R]) -> Callable[P, R]:
             return function(*args, **kwargs)
 
     return run
-
-
-def cuda_event(device: torch.device) -> torch.cuda.Event:
-    """Record an event after all the work that this thread has queued on `device`."""
-    event = torch.cuda.Event()  # type: ignore[no-untyped-call]
-    event.record(torch.cuda.current_stream(device))
-    return event
-
-
-def _cuda_events(tensors: Sequence[Tensor]) -> tuple[torch.cuda.Event, ...]:
-    return tuple(cuda_event(device) for device in {tensor.device for tensor in tensors if tensor.is_cuda})
 
 
 def _same_values(own: Tensor, other: Tensor) -> bool:
@@ -90,7 +80,7 @@ class LocalModel:
             if hasattr(parameter, "device_mesh")
         ]
         """The modules' slots for sharded parameters. FSDP2 swaps in gathered parameters for a forward pass."""
-        self._staging: deque[tuple[Tensor, tuple[torch.cuda.Event, ...]]] = deque()
+        self._staging: deque[tuple[Tensor, Events]] = deque()
         """Staging buffers, least recently used first, each with the events after which it can be reused."""
 
     def entries(self, fragment: Fragment) -> list[Entry]:
@@ -110,31 +100,32 @@ class LocalModel:
                 entry.tensor = buffers.get(min(entry.given_names), entry.tensor)
 
     @cached_property
-    def on_cuda(self) -> bool:
-        return any(entry.source.is_cuda for entry in self.all_entries)
+    def devices(self) -> frozenset[torch.device]:
+        """The devices that hold the tensors that are merged."""
+        return frozenset(own_part(entry.source).device for entry in self.all_entries if entry.kind in MERGED_KINDS)
+
+    @cached_property
+    def is_pinned(self) -> bool:
+        """Whether fragments pass through pinned memory on their way between the model and the public model."""
+        return self.public_device.type == "cpu" and any(map(is_asynchronous, self.devices))
 
     # --- out of the model --------------------------------------------------------------------------------------------
     def new_buffer(self, length: int) -> Tensor:
-        """Allocate an uninitialized flat vector. It is pinned if it is on the host and the model is on CUDA."""
-        if not self.on_cuda:
+        """Allocate an uninitialized flat f32 vector on `public_device`."""
+        if self.public_device.type == "cpu" and not self.is_pinned:
             return new_vector(length)
-        pinned = self.public_device.type == "cpu"
-        return torch.empty(length, dtype=torch.float32, device=self.public_device, pin_memory=pinned)
+        return torch.empty(length, dtype=torch.float32, device=self.public_device, pin_memory=self.is_pinned)
 
-    def capture(self, fragment: Fragment, out: Tensor) -> tuple[torch.cuda.Event, ...]:
+    def capture(self, fragment: Fragment, out: Tensor) -> Events:
         """Copy the fragment into the buffer `out` (flat f32; its holes are not written).
 
-        On a CUDA device the copy is only queued, ahead of the next inner step: wait for the returned events, in
-        another thread, before reading `out`.
+        On a GPU the copy is only queued, ahead of the next inner step: wait for the returned events, in another thread,
+        before reading `out`.
         """
-        sources = self.sources(fragment)
-        copy_all(views(fragment, out), sources, non_blocking=self.on_cuda)
-        return _cuda_events(sources)
-
-    def synchronize(self) -> None:
-        """Wait for the work that this thread has queued on the model's devices."""
-        for event in _cuda_events([entry.source for entry in self.all_entries]):
-            event.synchronize()
+        if self.is_pinned:
+            return download(views(fragment, out), self.sources(fragment))
+        copy_all(views(fragment, out), self.sources(fragment))
+        return record_events([out.device])
 
     def vector(self, fragment: Fragment) -> Tensor:
         """Return the fragment's values as a new flat f32 host vector with zeroed holes. Waits for the device."""
@@ -145,38 +136,32 @@ class LocalModel:
     # --- into the model ----------------------------------------------------------------------------------------------
     def overwrite(self, fragment: Fragment, public: Tensor) -> None:
         """theta <- Theta, the rule of arXiv 2604.21428. `public` must not be written again."""
-        with self._incoming(fragment, public) as tensors:
-            self._write(fragment, tensors)
+        self._write(fragment, self._incoming(fragment, public))
 
     def rebase(self, fragment: Fragment, public: Tensor, captured: Tensor) -> None:
         """theta <- Theta + (theta - captured theta): a contributor keeps its progress since the capture."""
-        values = []
-        with self._incoming(fragment, public) as tensors:
-            for new, old, now in zip(tensors, views(fragment, captured), self.sources(fragment), strict=True):
-                since = now.float() - old.to(now.device, non_blocking=self.on_cuda)
-                values.append(since.add_(new.to(now.device, non_blocking=self.on_cuda)))
-        self._write(fragment, values)
+        sources, news = self.sources(fragment), self._incoming(fragment, public)
+        olds, _ = upload(views(fragment, captured), sources)  # nothing overwrites a capture
+        self._write(
+            fragment, [(now.float() - old).add_(new) for now, old, new in zip(sources, olds, news, strict=True)]
+        )
 
     def mix(self, fragment: Fragment, public: Tensor, alpha: float) -> None:
         """theta <- alpha theta + (1 - alpha) Theta (arXiv 2604.21428, D.1; Streaming DiLoCo's blend)."""
-        with self._incoming(fragment, public) as tensors:
-            values = [
-                now.float() * alpha + new.to(now.device, non_blocking=self.on_cuda) * (1 - alpha)
-                for new, now in zip(tensors, self.sources(fragment), strict=True)
-            ]
-        self._write(fragment, values)
+        pairs = zip(self.sources(fragment), self._incoming(fragment, public), strict=True)
+        self._write(fragment, [now.float() * alpha + new * (1 - alpha) for now, new in pairs])
 
-    @contextmanager
-    def _incoming(self, fragment: Fragment, public: Tensor) -> Iterator[list[Tensor]]:
-        """Yield views of a public vector that are valid for device copies queued inside the block."""
-        if public.is_cuda:  # allocated on the network thread's stream, which must not reuse it before it is read
-            public.record_stream(torch.cuda.current_stream(public.device))
-        if public.is_cuda or not self.on_cuda:
-            yield views(fragment, public)
-            return
+    def _incoming(self, fragment: Fragment, public: Tensor) -> list[Tensor]:
+        """Return the tensors of a public vector, each on the device of the model's tensor."""
+        if self.devices == {public.device}:
+            mark_in_use(public)  # it belongs to the network thread's stream
+            return views(fragment, public)
+        if not self.is_pinned:
+            return upload(views(fragment, public), self.sources(fragment))[0]
         buffer = self._staging_buffer()  # only a copy from pinned memory is asynchronous
-        yield views(fragment, buffer[: len(public)].copy_(public))
-        self._staging.append((buffer, _cuda_events(self.sources(fragment))))
+        tensors, events = upload(views(fragment, buffer[: len(public)].copy_(public)), self.sources(fragment))
+        self._staging.append((buffer, events))
+        return tensors
 
     @outside_inference_mode
     def _staging_buffer(self) -> Tensor:
@@ -184,14 +169,13 @@ class LocalModel:
         if len(self._staging) < STAGING_BUFFERS:
             return self.new_buffer(max(fragment.length for fragment in self.plan.fragments))
         buffer, events = self._staging.popleft()
-        for event in events:
-            event.synchronize()
+        wait_for(events)
         return buffer
 
     def _write(self, fragment: Fragment, values: Sequence[Tensor]) -> None:
         entries = zip(fragment.spans, self.entries(fragment), strict=True)
         with self._writable():
-            copy_all(self.sources(fragment), values, non_blocking=self.on_cuda)
+            copy_all(self.sources(fragment), values)
             followers = [(span, entry) for span, entry in entries if entry.master is not None]
             if followers:
                 sources = [rows_of(span, own_part(entry.source)) for span, entry in followers]
@@ -235,8 +219,8 @@ class LocalModel:
     @outside_inference_mode
     @torch.no_grad()
     def keep_parameters(self) -> list[Tensor]:
-        """Copies of all trainable parameters (not of masters) and averaged buffers, for `put_back`."""
-        return [tensor.clone() for tensor in self._merged_tensors()]
+        """Copy the trainable parameters (not masters) and averaged buffers to `public_device`, for `put_back`."""
+        return [tensor.to(self.public_device, copy=True) for tensor in self._merged_tensors()]
 
     @outside_inference_mode
     @torch.no_grad()
@@ -256,9 +240,9 @@ class LocalModel:
         """Write all public fragments into the model, not into masters: for evaluation, not for training."""
         with self._writable():
             for fragment, vector in zip(self.plan.fragments, vectors, strict=True):
-                with self._incoming(fragment, vector) as tensors:
-                    for span, entry, view in zip(fragment.spans, self.entries(fragment), tensors, strict=True):
-                        rows_of(span, own_part(entry.tensor)).copy_(view)
+                tensors = self._incoming(fragment, vector)
+                for span, entry, view in zip(fragment.spans, self.entries(fragment), tensors, strict=True):
+                    rows_of(span, own_part(entry.tensor)).copy_(view)
 
     def save(self, path: Path, group: torch.distributed.ProcessGroup | None = None) -> None:
         """Save all tensors except the base model as safetensors. Aliases of tied tensors go into the metadata.

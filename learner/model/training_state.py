@@ -15,10 +15,10 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
 from torch.optim import Optimizer
 
 from ...common.errors import SettingError
+from ...common.tensors import device as devices
 from .shards import is_strided
 from .tensors import Entry
 
@@ -107,14 +107,12 @@ def rng_state(device: torch.device) -> tuple[Any, ...]:
     """Return the state of the global generators of Python, NumPy, PyTorch and, if it is a GPU, `device`."""
     legacy: Any = np.random.get_state()  # noqa: NPY002 - the generator that scripts use
     numpy = [each.tolist() if isinstance(each, np.ndarray) else each for each in legacy]
-    cuda: Tensor | None = torch.cuda.get_rng_state(device) if device.type == "cuda" else None
-    return random.getstate(), numpy, torch.get_rng_state(), cuda
+    return random.getstate(), numpy, torch.get_rng_state(), devices.get_rng_state(device)
 
 
 def set_rng_state(state: Sequence[Any], device: torch.device) -> None:
-    (version, words, gaussian), numpy, cpu, cuda = state
+    (version, words, gaussian), numpy, cpu, accelerator = state
     random.setstate((version, tuple(words), gaussian))
     np.random.set_state(tuple(numpy))  # noqa: NPY002
     torch.set_rng_state(cpu.cpu())
-    if cuda is not None and device.type == "cuda":
-        torch.cuda.set_rng_state(cuda.cpu(), device)
+    devices.set_rng_state(accelerator, device)

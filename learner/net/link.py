@@ -40,6 +40,7 @@ from ...common.net.sockets import (
     unresolved_of,
 )
 from ...common.process.limits import limit_of
+from ...common.tensors.device import own_stream
 from ...common.tensors.fragments import Fragment
 from ..length import may_stop
 from ..protocol.core import LearnerCore
@@ -47,7 +48,7 @@ from ..protocol.heartbeat import ALIVE_SECONDS, ByteCounts
 from ..protocol.join import InitialModelOf
 from ..state.identity import Identity
 from ..state.mailbox import Capture, Mailbox
-from .thread_setup import give_way_to_training, one_thread_for_torch, own_stream
+from .thread_setup import give_way_to_training, one_thread_for_torch
 
 log = get_logger("learner")
 

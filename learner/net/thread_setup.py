@@ -30,14 +30,3 @@ def give_way_to_training() -> None:
     if hasattr(os, "SCHED_BATCH"):
         with contextlib.suppress(OSError):  # a sandbox may forbid it
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-
-
-def own_stream(device: torch.device) -> contextlib.AbstractContextManager[object]:
-    """Give the calling thread its own CUDA stream, so that its work on `device` does not queue behind training.
-
-    Waits for all previously queued work first.
-    """
-    if device.type == "cpu":
-        return contextlib.nullcontext()
-    torch.cuda.synchronize(device)  # version 0 may still be being written
-    return torch.cuda.stream(torch.cuda.Stream(device))  # type: ignore[no-untyped-call]

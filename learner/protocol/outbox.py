@@ -10,6 +10,7 @@ from ...common.log import get_logger
 from ...common.net.frames import split
 from ...common.net.messages import LAST_DELTA, Buffers, Call, Delta, Resend, Seed
 from ...common.tensors.codec import CODECS
+from ...common.tensors.device import wait_for
 from ...common.tensors.flat_vectors import cast_through, holes
 from ...common.tensors.fragments import Fragment
 from ..state.identity import Identity
@@ -41,8 +42,7 @@ def encode_answer(me: Identity, fragment: Fragment, codec: str, capture: Capture
     Raises Malformed ("nonfinite") if a value is non-finite.
     """
     codec = fragment.codec(codec)
-    for event in capture.ready:
-        event.synchronize()
+    wait_for(capture.ready)
     call, theta = capture.call, capture.theta[: fragment.length]
     for hole in holes(fragment, theta):  # a reused buffer holds any values there
         hole.zero_()

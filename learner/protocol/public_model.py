@@ -17,6 +17,7 @@ from ...common.config import CHUNK_BYTES
 from ...common.errors import Malformed
 from ...common.net.messages import FETCH_WINDOW, Keyframe, Update
 from ...common.tensors.codec import CODECS, check_finite
+from ...common.tensors.device import synchronize
 from ...common.tensors.digests import digest, model_hash, version_digest
 from ...common.tensors.fragments import Fragment, Plan
 from ..state.mailbox import PublicFragment
@@ -251,8 +252,7 @@ class PublicModel:
     def decode(self, held: PublicFragment, update: Update, payload: memoryview) -> Tensor:
         """Apply a complete update. Raise Malformed if the result is not bit-identical to the syncer's."""
         vector = self._copies[update.fragment].codec.apply_step(held.vector, payload)
-        if vector.is_cuda:
-            torch.cuda.current_stream(vector.device).synchronize()
+        synchronize([vector.device])
         if version_digest(update.version, held.digest, payload, vector) != update.digest:
             raise Malformed("digest", f"update {update.version} of fragment {update.fragment}")
         return vector

@@ -17,6 +17,7 @@ from ...common.config import MESSAGE_BYTES, ScriptLength
 from ...common.errors import Malformed, SettingError
 from ...common.net.frames import HEADER_BYTES, decode, encode, pack_layout, unpack_layout
 from ...common.net.messages import MAX_COUNT, Hello, Who
+from ...common.tensors.device import device_name, is_asynchronous
 from ...common.tensors.fragments import Layout
 from ..model.tensors import Entry
 
@@ -95,12 +96,11 @@ def identify(
 ) -> Identity:
     """Create this process's identity for the model in `entries`.
 
-    Raises SettingError if the identity does not fit in a Hello, or if `public_device` is neither the CPU nor the CUDA
-    device that holds all trainable tensors.
+    Raises SettingError if the identity does not fit in a Hello, or if `public_device` is neither the CPU nor the GPU
+    that holds all trainable tensors.
     """
     device = next(entry.source.device for entry in entries if entry.kind == "trainable")
     public_device = _public_device(entries, public_device)
-    device_name = torch.cuda.get_device_name(device) if device.type == "cuda" else str(device)
     me = Identity(
         run=run,
         name=name,
@@ -108,7 +108,7 @@ def identify(
         layout=layout,
         role="observer" if observer else "learner",
         data_hash=data_hash,
-        device=_plain(device_name, 64),
+        device=_plain(device_name(device), 64),
         host=_plain(socket.gethostname(), 255),
         pid=os.getpid(),
         length=length,
@@ -122,16 +122,16 @@ def identify(
 
 
 def _public_device(entries: Sequence[Entry], wanted: torch.device | str) -> torch.device:
-    """Resolve `wanted` to the CPU or to the CUDA device of all trainable tensors, or raise SettingError."""
+    """Resolve `wanted` to the CPU or to the GPU of all trainable tensors, or raise SettingError."""
     devices = {entry.source.device for entry in entries if entry.kind == "trainable"}
     if str(wanted) == "cpu":
         return torch.device("cpu")
     device: torch.device = next(iter(devices))
-    if len(devices) == 1 and device.type == "cuda" and str(wanted) in {"cuda", str(device)}:
+    if len(devices) == 1 and is_asynchronous(device) and str(wanted) in {device.type, str(device)}:
         return device
     raise SettingError(
-        f"public_device={wanted}, but the model is on {', '.join(sorted(map(str, devices)))}; pass the one CUDA "
-        "device that holds the whole model, or 'cpu'"
+        f"public_device={wanted}, but the model is on {', '.join(sorted(map(str, devices)))}; pass the one CUDA or "
+        "XPU device that holds the whole model, or 'cpu'"
     )
 
 

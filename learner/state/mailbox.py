@@ -11,12 +11,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-import torch
 from torch import Tensor
 
 from ...common.config import RunSettings, TaskSettings
 from ...common.errors import DilocoError
 from ...common.net.messages import Beat, Call, Who
+from ...common.tensors.device import Events
 from ...common.tensors.fragments import Plan
 from ..model.static_tensor_changes import StaticChanges
 from .counters import Counts
@@ -88,7 +88,7 @@ class Capture:
     """Flat f32 buffer on the device of `public`; the contents of its holes are undefined."""
     since: Counts
     until: Counts
-    ready: tuple[torch.cuda.Event, ...]
+    ready: Events
     """Wait for these before reading `theta`."""
 
 

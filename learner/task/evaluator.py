@@ -26,13 +26,14 @@ from ...common.process.signals import stop_exit_code
 from ...common.run.folder import REPORTED_PART, STATE, TENSORS, Part, RunFolder
 from ...common.run.metrics import perplexity
 from ...common.run.tensorboard import EventWriter, is_installed
+from ...common.tensors.device import select_device
 from ...common.tensors.fragmentation import balanced_plan
 from ...common.tensors.fragments import Layout
 from ..model.local_model import LocalModel
 from ..net.discovery import discover
 from ..observer import Observer
 from .catalogue import task_of
-from .process_startup import StopFlag, check_device
+from .process_startup import StopFlag
 from .task import DataSet, Size, Task, check_exists
 
 log = get_logger("evaluator")
@@ -64,7 +65,7 @@ def main(
             raise SettingError(
                 f"run {beat.run} trains on a different dataset than {task.data.source}; pass the run's --data"
             )
-        model = task.model_on(settings.seed, check_device(local.eval_device))
+        model = task.model_on(settings.seed, select_device(local.eval_device or "auto"))
         evaluator = Evaluator(config.directory or Path(), task, model, settings.seed, start_step=settings.start_step)
         evaluator.write_data_facts()
         with Observer(

@@ -13,6 +13,7 @@ from ...common.errors import SettingError
 from ...common.numerics import generator
 from ...common.printable import printable
 from ...common.run.folder import REPORTED_PART, Part
+from ...common.tensors.device import trains_in_bfloat16
 from .hub import explained, model_folder, require
 from .rows import Row, Rows
 from .sequences import IGNORED, Labeled, conversation, render, sequences
@@ -74,7 +75,7 @@ class HuggingFaceTask(Task):
 
     def model_on(self, seed: int, device: torch.device) -> nn.Module:
         """On a GPU, a frozen base keeps the dtype of its checkpoint."""
-        return self._build(seed, "auto" if self.settings.lora and device.type == "cuda" else "float32").to(device)
+        return self._build(seed, "auto" if self.settings.lora and trains_in_bfloat16(device) else "float32").to(device)
 
     def _build(self, seed: int, dtype: str) -> nn.Module:
         import torch
@@ -254,7 +255,7 @@ class HuggingFaceTask(Task):
         import torch
 
         inputs, targets, mask = batch
-        with torch.autocast(inputs.device.type, torch.bfloat16, enabled=inputs.device.type == "cuda"):
+        with torch.autocast(inputs.device.type, torch.bfloat16, enabled=trains_in_bfloat16(inputs.device)):
             output = model(input_ids=inputs, attention_mask=mask, use_cache=False)
         logits = output.logits.float().flatten(0, 1)
         loss = torch.nn.functional.cross_entropy(logits, targets.flatten(), ignore_index=IGNORED)

@@ -18,10 +18,11 @@ from ...common.config import NO_OPTIONS, LearnerConfig, LocalOptions, RunSetting
 from ...common.errors import Orphaned, PeerLost
 from ...common.log import get_logger
 from ...common.process.signals import stop_exit_code
+from ...common.tensors.device import select_device
 from ..net.discovery import discover
 from ..session import Session, join
 from .catalogue import task_of
-from .process_startup import StopFlag, check_device
+from .process_startup import StopFlag
 from .saved_state import SavedState
 from .task import BatchStream, Task, check_exists
 
@@ -50,7 +51,7 @@ def main(
     """
     check_exists(data)
     stop_flag = StopFlag()
-    torch_device = check_device(device)
+    torch_device = select_device(device)
     torch.set_num_threads(threads)
     # The first optimizer loads further torch modules, which takes a second: do it before joining.
     torch.optim.SGD([torch.zeros(1, dtype=torch.float32, device="cpu")])

@@ -1,4 +1,4 @@
-"""Process startup shared by the built-in learner and the evaluator: stop signals, and a check of the device."""
+"""Stop signals of the built-in learner and the evaluator."""
 
 from __future__ import annotations
 
@@ -6,9 +6,6 @@ import signal
 import threading
 from types import FrameType
 
-import torch
-
-from ...common.errors import SettingError, Unavailable
 from ...common.process.signals import ExitOnSecondSigterm, handle_stop_signals
 
 
@@ -32,16 +29,3 @@ class StopFlag:
             signal.signal(number, signal.SIG_IGN if number == signal.SIGHUP else signal.SIG_DFL)
         if self.interrupts:
             raise KeyboardInterrupt
-
-
-def check_device(device: str) -> torch.device:
-    """Parse and test a torch device. Raise SettingError if it is unknown, or Unavailable if this machine lacks it."""
-    try:
-        place = torch.device(device)
-    except RuntimeError as error:
-        raise SettingError(f"--device {device} is unknown; choose cpu, cuda, or cuda:N (N counts from 0)") from error
-    try:
-        torch.empty(1, dtype=torch.float32, device=place)
-    except (RuntimeError, AssertionError, NotImplementedError) as error:
-        raise Unavailable(f"--device {device} cannot be used here: {str(error).splitlines()[0]}") from error
-    return place

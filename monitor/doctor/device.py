@@ -1,10 +1,15 @@
 """Checks a learner's data path on one device: capture, encoding and adoption must match a CPU reference bit for bit.
 
-The model is small, but the code, the threads and the CUDA streams are those of a learner.
+The model is small, but the code, the threads and the streams are those of a learner.
 """
 
 from __future__ import annotations
 
+import os
+import platform
+import shlex
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -19,44 +24,79 @@ from ...common.errors import Malformed, SettingError
 from ...common.net.frames import split
 from ...common.net.messages import Call, Update
 from ...common.tensors.codec import CODECS, BlockQuantized
+from ...common.tensors.device import CPU, describe_backend, device_name, is_asynchronous, own_stream, select_device
 from ...common.tensors.digests import digest, version_digest
 from ...common.tensors.flat_vectors import bytes_of, cast_through, holes, rows_of, views
 from ...common.tensors.fragmentation import balanced_plan
 from ...common.tensors.fragments import Fragment
 from ...common.tensors.kernels import FROM_PARAMETERS, load_kernels
+from ...common.version import __version__
 from ...learner.exchange import ModelExchange
 from ...learner.model.layout import layout_of
 from ...learner.model.local_model import LocalModel
-from ...learner.net.thread_setup import own_stream
 from ...learner.protocol.outbox import encode_answer
 from ...learner.protocol.public_model import PublicModel
 from ...learner.state.counters import Counters
 from ...learner.state.identity import Identity
 from ...learner.state.mailbox import Arrival, Joined, Mailbox
-from ...learner.task import process_startup
 from .checks import Check
 
-CPU = torch.device("cpu")
+SESSION_SECONDS = 120
 EPOCH, FRAGMENTS = 1, 3
 """Three fragments make the learner reuse one of its two staging buffers."""
 
 
-def check_device(name: str) -> Check:
+def check_device(name: str) -> Iterator[Check]:
     """Check the device that --device names, with the compiled kernels if they are installed."""
+    yield describe_system()
     try:
-        device = process_startup.check_device(name)
+        device = select_device(name)
     except SettingError as error:
-        return Check("device", "fail", str(error), exit_code=error.exit_code)
+        yield Check("device", "fail", str(error), exit_code=error.exit_code)
+        return
     load_kernels(FROM_PARAMETERS)
-    return check_data_path(device)
+    yield check_data_path(device)
+    yield check_session(device)
+
+
+def describe_system() -> Check:
+    """Return what a bug report needs to know about this machine. It contains no names or addresses."""
+    facts = {
+        "decoupled-diloco": __version__,
+        "Python": platform.python_version(),
+        "PyTorch": str(torch.__version__),
+        "platform": platform.platform(),
+        **describe_backend(),
+    }
+    return Check("system", "ok", ", ".join(f"{name} {value}" for name, value in facts.items()), {"system": facts})
+
+
+def check_session(device: torch.device) -> Check:
+    """Train a small model on `device` from join() to the final weights, in a process of its own."""
+    command = [sys.executable, "-m", f"{__package__}.trial_run", str(device)]
+    # The trial has its own broker, so it must not use this machine's key, name or run.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("DILOCO_")}
+    try:
+        done = subprocess.run(
+            command, env=environment, capture_output=True, text=True, timeout=SESSION_SECONDS, check=False
+        )
+    except subprocess.TimeoutExpired:
+        problem = f"it did not finish within {SESSION_SECONDS} s"
+    else:
+        if not done.returncode:
+            return Check("session", "ok", f"a small model on {device} joined a local run, was merged, and learned")
+        last_line = done.stderr.strip().rpartition("\n")[2]
+        problem = f"{last_line} (exit code {done.returncode})"
+    remedy = f"please report this with the lines above, and the output of: {shlex.join(command)}"
+    return Check("session", "fail", f"a short run on {device} failed: {problem}; {remedy}")
 
 
 def check_data_path(device: torch.device) -> Check:
     """Run one round with every codec and adoption rule on `device`."""
-    name = torch.cuda.get_device_name(device) if device.type == "cuda" else str(device)
-    about = f"{name} (torch {torch.__version__})"
-    metrics = {"device": name, "torch": str(torch.__version__)}
-    public_devices = [CPU, device] if device.type == "cuda" else [CPU]
+    name = device_name(device)
+    about = f"{name} ({'asynchronous' if is_asynchronous(device) else 'blocking'} copies)"
+    metrics = {"device": name}
+    public_devices = [CPU, device] if is_asynchronous(device) else [CPU]
     for public_device, codec, adopt in product(public_devices, CODECS, get_args(AdoptName)):
         try:
             with _network_thread(public_device) as network:
@@ -73,7 +113,7 @@ def check_data_path(device: torch.device) -> Check:
 
 @contextmanager
 def _network_thread(public_device: torch.device) -> Iterator[Executor]:
-    """A thread with its own CUDA stream, like a learner's network thread."""
+    """A thread with its own stream, like a learner's network thread."""
     with ThreadPoolExecutor(1) as thread:
         stream = ExitStack()
         thread.submit(stream.enter_context, own_stream(public_device)).result()
@@ -166,7 +206,7 @@ class _Learner:
 
     def _step(self, fragment: Fragment, values: Tensor) -> None:
         """Queue an inner step that sets the fragment to `values`."""
-        if self.device.type == "cuda":  # keep the device busy, so that a missing synchronization shows
+        if is_asynchronous(self.device):  # keep the device busy, so that a missing synchronization shows
             torch.ones(2048, 2048, dtype=torch.float32, device=self.device).matrix_power(4)
         for parameter, view in zip(self._parameters(fragment), views(fragment, values), strict=True):
             parameter.copy_(view)

@@ -281,7 +281,9 @@ class Admission:
         member = coordinator.handle(Join(now, hello.name, hello.incarnation, _site_of(hello), hello.dataset_size))
         member.host, member.device, member.pid = hello.host, hello.device, hello.pid
         if is_new:
-            self._actions.event("joined", learner=hello.name, incarnation=hello.incarnation, host=hello.host)
+            self._actions.event(
+                "joined", learner=hello.name, incarnation=hello.incarnation, host=hello.host, device=hello.device
+            )
             if self._config.data_hash and hello.data_hash not in ("", self._config.data_hash):
                 self._actions.warn("data_differs", learner=hello.name)
 

@@ -11,6 +11,7 @@ from decoupled_diloco.common.tensors import codec as codec_module
 from decoupled_diloco.common.tensors.codec import CODECS, Codec
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.common.tensors.fragments import ALIGN
+from simulated_gpu.controls import MODE
 from torch import Tensor
 
 pytestmark = [
@@ -57,6 +58,7 @@ def test_the_size_of_the_pieces_on_the_device_changes_no_bit(slab: int, monkeypa
     assert [digest(part) for part in CODECS["int4"].encode_step(public.cuda(), target.cuda())] == expected
 
 
+@pytest.mark.skipif(MODE is not None, reason="compiles Triton kernels, which only a real GPU can run")
 def test_compiled_and_fused_code_on_the_device_gives_the_same_bits() -> None:
     def quantize(public: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
         blocks = (target - public).view(-1, ALIGN)

@@ -8,6 +8,7 @@ import mesh_training
 import pytest
 import torch
 from decoupled_diloco.common.config import RunSettings
+from decoupled_diloco.common.tensors.device import Events, is_asynchronous
 from decoupled_diloco.common.tensors.flat_vectors import copy_all, holes
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.learner.checks.training_checks import LossWatch
@@ -18,6 +19,7 @@ from decoupled_diloco.learner.session import join
 from decoupled_diloco.monitor.doctor.device import check_device
 from ranks import results, run_ranks
 from scripted_syncer import ScriptedSyncer, running_broker
+from simulated_gpu.controls import MODE
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 from waiting import wait_for
@@ -26,7 +28,9 @@ pytestmark = [
     pytest.mark.gpu,
     pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device"),
 ]
-WIDTH = 4096
+WIDTH = 512 if MODE else 4096
+IS_ASYNCHRONOUS = torch.cuda.is_available() and is_asynchronous(torch.device("cuda"))
+PUBLIC_DEVICES = ["cpu", "cuda"] if IS_ASYNCHRONOUS else ["cpu"]
 
 
 def local_model_of(dtype: torch.dtype, public_device: str = "cpu") -> tuple[nn.Module, LocalModel]:
@@ -34,14 +38,14 @@ def local_model_of(dtype: torch.dtype, public_device: str = "cpu") -> tuple[nn.M
     return model, LocalModel(model, balanced_plan(layout_of(model), 1), public_device=torch.device(public_device))
 
 
-def capture(local_model: LocalModel) -> tuple[Tensor, tuple[torch.cuda.Event, ...]]:
+def capture(local_model: LocalModel) -> tuple[Tensor, Events]:
     fragment = local_model.plan.fragments[0]
     out = local_model.new_buffer(fragment.length)
-    assert out.is_cuda or out.is_pinned()
+    assert out.is_cuda or out.is_pinned() == IS_ASYNCHRONOUS
     return out, local_model.capture(fragment, out)
 
 
-@pytest.mark.parametrize("public_device", ["cpu", "cuda"])
+@pytest.mark.parametrize("public_device", PUBLIC_DEVICES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_a_queued_capture_holds_the_model_as_it_was_although_training_went_on(
     dtype: torch.dtype, public_device: str
@@ -49,7 +53,7 @@ def test_a_queued_capture_holds_the_model_as_it_was_although_training_went_on(
     model, local_model = local_model_of(dtype, public_device)
     fragment = local_model.plan.fragments[0]
     before = local_model.vector(fragment)
-    busy = torch.randn(8192, 8192, device="cuda")
+    busy = torch.randn(2 * WIDTH, 2 * WIDTH, device="cuda")
     for _ in range(20):
         busy = busy @ busy  # the copies queue behind this
     out, events = capture(local_model)
@@ -69,7 +73,7 @@ def test_an_adoption_through_staging_buffers_rounds_like_a_cpu(dtype: torch.dtyp
     fragment = local_model.plan.fragments[0]
     for _ in range(5):
         local_model.overwrite(fragment, torch.randn(fragment.length))
-    assert [buffer.is_pinned() for buffer, _ in local_model._staging] == [True, True]
+    assert [buffer.is_pinned() for buffer, _ in local_model._staging] == ([True, True] if IS_ASYNCHRONOUS else [])
     public = torch.randn(fragment.length)
     local_model.overwrite(fragment, public)
     span = fragment.spans[0]
@@ -77,9 +81,9 @@ def test_an_adoption_through_staging_buffers_rounds_like_a_cpu(dtype: torch.dtyp
     assert torch.equal(model.get_parameter(span.tensor.name).detach().cpu(), expected)
 
 
+@pytest.mark.smoke
 def test_the_doctor_finds_that_the_device_matches_the_cpu() -> None:
-    check = check_device("cuda")
-    assert check.status == "ok", check.message
+    assert [check.line() for check in check_device("cuda") if check.status != "ok"] == []
 
 
 def test_a_copy_into_mixed_dtypes_keeps_the_values() -> None:
@@ -93,18 +97,18 @@ def test_a_copy_into_mixed_dtypes_keeps_the_values() -> None:
 def test_a_loss_on_the_device_is_noticed_without_waiting_for_it() -> None:
     watch = LossWatch()
     watch.take(torch.tensor(2.0, device="cuda"))
-    watch.take(torch.tensor(float("nan"), device="cuda"))
+    at_once = watch.take(torch.tensor(float("nan"), device="cuda"))
     torch.cuda.synchronize()
-    assert not watch.take(None)
+    assert (at_once, watch.take(None)) == ((True, False) if IS_ASYNCHRONOUS else (False, True))
     assert watch.value == 2.0
 
 
-@pytest.mark.parametrize("public_device", ["cpu", "cuda"])
+@pytest.mark.parametrize("public_device", PUBLIC_DEVICES)
 def test_a_session_on_a_device_answers_adopts_and_ends(public_device: str) -> None:
     train_in_a_run(nn.Linear(64, 64).cuda(), public_device)
 
 
-@pytest.mark.parametrize("public_device", ["cpu", "cuda"])
+@pytest.mark.parametrize("public_device", PUBLIC_DEVICES)
 def test_a_model_that_fsdp2_has_sharded_does_so_too(public_device: str, tmp_path: Path) -> None:
     torch.cuda.set_device(0)
     torch.distributed.init_process_group("nccl", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)

@@ -51,7 +51,9 @@ class Process:
         """`around`: a command that runs this one. `display_is_closed`: the reader of stderr goes after the first line,
         as `head -1` does.
         """
-        changed = {**os.environ, "PYTHONPATH": str(Path(__file__).with_name("paced")), **(environment or {})}
+        # Python runs only one sitecustomize, and that of the simulated GPU takes precedence.
+        paced = {} if "SIMULATED_GPU" in os.environ else {"PYTHONPATH": str(Path(__file__).with_name("paced"))}
+        changed = {**os.environ, **paced, **(environment or {})}
         self.place = place
         place.mkdir(parents=True, exist_ok=True)
         number = len(list(place.glob("out-*.txt")))

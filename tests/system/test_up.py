@@ -101,7 +101,7 @@ def test_a_run_that_was_over_before_its_evaluator_started_is_evaluated_all_the_s
     judge_final(finished.folder, Path(TEXT))
     again = finished.folder.evaluations()
     record.write_text(before)
-    assert [(row["t"], row["part"]) for row in again] == [(0, "B"), (60, "A"), (60, "B")]
+    assert [(row["t"], row["part"]) for row in again if row["size"] == "full"] == [(0, "B"), (60, "A"), (60, "B")]
     assert {row["val_loss"] for row in again} <= {row["val_loss"] for row in evaluated}
 
 

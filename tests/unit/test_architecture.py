@@ -108,3 +108,15 @@ def test_no_test_sleeps_where_it_could_wait_for_a_state() -> None:
             line = getattr(node, "lineno", 0)
             if is_sleep(node) and "this is the fault" not in lines[line - 1]:
                 raise AssertionError(f"{ids(path)}:{line} sleeps: use waiting.wait_for")
+
+
+def test_only_the_device_module_uses_a_backend_s_own_interface() -> None:
+    def uses_backend(node: ast.AST) -> bool:
+        return (
+            isinstance(node, ast.Attribute)
+            and node.attr in ("is_cuda", "cuda", "xpu", "mps", "accelerator")
+            and (node.attr == "is_cuda" or ast.unparse(node.value) == "torch")
+        )
+
+    users = [ids(path) for path in sources() if any(map(uses_backend, ast.walk(ast.parse(path.read_text()))))]
+    assert users == ["common/tensors/device.py"]

@@ -220,12 +220,17 @@ def test_a_health_check_reads_the_environment_and_needs_only_the_broker_s_librar
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("device", "line"), [("cpu", "ok    device     cpu (torch "), ("cuda:99", "FAIL  device  ")])
-def test_a_device_is_checked_without_a_broker(device: str, line: str) -> None:
-    arguments = ["doctor", "--broker", "tcp://127.0.0.1:1", "--timeout", "0.1", "--device", device]
-    done = subprocess.run([*DILOCO, *arguments], capture_output=True, text=True, check=False)
-    assert done.returncode == 3
-    assert done.stdout.splitlines()[1].startswith(line)
+@pytest.mark.parametrize(
+    ("device", "code", "statuses"),
+    [
+        ("auto", 0, {"system": "ok", "device": "ok", "session": "ok"}),
+        ("cuda:99", 8, {"system": "ok", "device": "fail"}),
+    ],
+)
+def test_a_device_is_checked_without_a_broker(device: str, code: int, statuses: dict[str, str]) -> None:
+    done = subprocess.run([*DILOCO, "doctor", "--device", device, "--json"], capture_output=True, check=False)
+    assert done.returncode == code
+    assert {check["name"]: check["status"] for check in json.loads(done.stdout)["checks"]} == statuses
 
 
 @pytest.mark.slow

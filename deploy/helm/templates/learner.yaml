@@ -3,7 +3,7 @@
 {{- $learner := .Values.learner }}
 {{- $resources := deepCopy $learner.resources }}
 {{- with $learner.gpus }}
-{{- $resources = merge $resources (dict "limits" (dict "nvidia.com/gpu" .)) }}
+{{- $resources = merge $resources (dict "limits" (dict $learner.gpuResource .)) }}
 {{- end -}}
 # Each index has its own failure count and back-off, so one faulty node cannot stop the other learners.
 completionMode: Indexed
@@ -32,7 +32,7 @@ template:
         {{- else }}
         args:
           - learner
-          - --device={{ if $learner.gpus }}cuda{{ else }}cpu{{ end }}
+          - --device={{ if not $learner.gpus }}cpu{{ else if hasPrefix "gpu.intel.com/" $learner.gpuResource }}xpu{{ else }}cuda{{ end }}
           - --notice-seconds={{ sub $learner.terminationGracePeriodSeconds 5 }}
           - --no-save-state # a replacement pod would not find it
           - --dir=/tmp

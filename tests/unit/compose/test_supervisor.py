@@ -155,6 +155,7 @@ def test_a_diverged_learner_stays_down_and_the_last_one_ends_the_run(supervisor:
         ("cuda", 1, ["cuda:0", "cuda:0"]),
         ("cuda", 0, ["cuda", "cuda"]),
         ("cuda:1", 4, ["cuda:1", "cuda:1"]),
+        ("auto", 4, ["auto:0", "auto:1"]),
         ("cpu", 4, ["cpu", "cpu"]),
     ],
 )

@@ -197,24 +197,3 @@ def test_a_saved_model_names_what_is_tied(tmp_path: Path) -> None:
         assert file.metadata()["head.weight"] == "embed.weight"
         assert torch.equal(file.get_tensor("embed.weight"), model.embed.weight)
         assert "head.weight" not in file.keys()  # noqa: SIM118 - safe_open is no mapping
-
-
-def test_adoptions_for_a_device_share_two_staging_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The CUDA path, with ordinary instead of pinned memory, gives the same values as the CPU path."""
-    plain, staged = local_model_of(Odd(), 2), local_model_of(Odd(), 2)
-    buffers = []
-
-    def new_buffer(length: int) -> Tensor:
-        buffers.append(torch.empty(length))
-        return buffers[-1]
-
-    monkeypatch.setattr(staged, "on_cuda", True)
-    monkeypatch.setattr(staged, "new_buffer", new_buffer)
-    for fragment in plain.plan.fragments * 3:
-        first, second, third, capture = torch.randn(4, fragment.length)
-        for local_model in (plain, staged):
-            local_model.overwrite(fragment, first)
-            local_model.rebase(fragment, second, capture)
-            local_model.mix(fragment, third, 0.5)
-        assert torch.equal(staged.vector(fragment), plain.vector(fragment))
-    assert len(buffers) == 2

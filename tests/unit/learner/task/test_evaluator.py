@@ -42,6 +42,10 @@ class ScriptedRun:
     def progress(self) -> SimpleNamespace:
         return SimpleNamespace(step=self.versions[0] * 10)
 
+    @property
+    def loaded_step(self) -> int:
+        return self.loaded[-1] * 10
+
     def check(self) -> None:
         pass
 

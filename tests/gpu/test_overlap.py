@@ -1,0 +1,71 @@
+"""The host neither stalls its device nor runs far ahead of it. Only the simulator can count waits and transfers."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import ahead_script
+import pytest
+import torch
+from decoupled_diloco.learner.session import join
+from run import Process
+from simulated_gpu.controls import MODE, default_stream_bytes, host_waits, keep_busy
+from syncer_run import syncer_run
+from torch import nn
+from transport import free_port
+
+pytestmark = [pytest.mark.gpu, pytest.mark.skipif(MODE is None, reason="needs the simulator's counters")]
+
+
+@pytest.mark.smoke
+def test_a_step_waits_once_and_fragments_stay_off_the_training_stream(tmp_path: Path) -> None:
+    model = nn.Sequential(*(nn.Linear(256, 256, bias=False) for _ in range(3))).cuda()
+    optimizer, inputs = torch.optim.SGD(model.parameters(), lr=1e-3), torch.randn(8, 256).cuda()
+    waits: list[int] = []
+    with syncer_run(tmp_path, sync_every=6) as run, join(run.address, model, optimizer) as session:
+
+        def train_until(version: int) -> None:
+            while min(session.versions) < version:
+                optimizer.zero_grad()
+                torch.autograd.backward(loss := model(inputs).square().mean())
+                optimizer.step()
+                keep_busy(0.02)
+                before = host_waits()
+                session.step(tokens=8, loss=loss)
+                waits.append(host_waits() - before)
+
+        train_until(3)  # past the checks of the first steps, which read the weights
+        waits.clear()
+        transferred = default_stream_bytes()
+        train_until(7)
+        transferred = default_stream_bytes() - transferred
+    exchanges = 2 * 4 * 3  # a capture and an adoption for each version and fragment
+    if MODE == "cuda":
+        # One wait for the previous step. An adoption may also wait for a staging buffer, which is long free.
+        assert len(waits) <= sum(waits) <= len(waits) + exchanges / 2 + 3
+        assert transferred <= 4 * len(waits), "only the loss, in 4 bytes"
+    else:  # one wait for the step, one for its loss, and a blocking copy of each tensor
+        assert sum(waits) <= 2 * len(waits) + exchanges + 6
+
+
+@pytest.mark.parametrize("lead", [1, 8])
+def test_a_loop_that_runs_ahead_loses_no_more_work_and_reports_the_step_time(tmp_path: Path, lead: int) -> None:
+    options = (
+        "--run",
+        "it",
+        "--steps",
+        "150",
+        "--sync-every",
+        "24",
+        "--no-dashboard",
+        "--broker-port",
+        str(free_port()),
+    )
+    with Process(tmp_path, "up", *options, "--", sys.executable, ahead_script.__file__, str(lead), "0.2") as run:
+        assert run.wait(240) == 0, run.output
+    summary = json.loads((tmp_path / "runs/it/summary.json").read_text())
+    assert summary["tokens_merged"] / summary["tokens_reported"] >= 0.88
+    for learner in summary["learners"]:
+        assert learner["inner_seconds"] / learner["local_steps"] == pytest.approx(0.2, rel=0.1)

@@ -1,0 +1,80 @@
+"""The built-in tasks and the examples train on a GPU, from `diloco up` to the final model."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from decoupled_diloco.common.run.folder import RunFolder
+from decoupled_diloco.common.tensors.device import device_name, select_device
+from run import Process
+from safetensors.torch import load_file
+from transport import free_port
+
+pytestmark = [
+    pytest.mark.gpu,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not torch.accelerator.is_available(), reason="needs a GPU"),
+]
+EXAMPLES = Path(__file__).parents[2] / "examples"
+CORRUPT = ("nonfinite", "digest", "scale", "code")
+TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
+
+
+def up(place: Path, *arguments: str) -> RunFolder:
+    """Train with the default device, and check that every learner was on a GPU and every fragment was trained."""
+    with Process(place, "up", "--run", "it", "--no-dashboard", "--broker-port", str(free_port()), *arguments) as run:
+        assert run.wait(800) == 0, run.output
+    folder = RunFolder(place / "runs/it")
+    events: list[dict[str, Any]] = [json.loads(line) for line in folder.log("syncer").read_text().splitlines()]
+    assert {event["device"] for event in events if event["event"] == "joined"} == {device_name(select_device("auto"))}
+    assert all(folder.summary()["versions"])
+    assert not [event for event in events if event["event"] == "outlier"]
+    assert not [event for event in events if event["event"] == "rejected" and event["reason"] in CORRUPT]
+    assert all(tensor.isfinite().all() for tensor in load_file(folder.model).values())
+    return folder
+
+
+def has_learned(folder: RunFolder, by_factor: float) -> bool:
+    first, last = (row["val_loss"] for row in folder.evaluations() if row["size"] == "full" and row["part"] == "B")
+    return bool(last < by_factor * first)
+
+
+@pytest.mark.smoke
+def test_the_built_in_task(tmp_path: Path) -> None:
+    small = ("--width", "32", "--layers", "1", "--sequence-length", "32", "--batch-sequences", "8")
+    assert has_learned(up(tmp_path, "--steps", "120", *small), 0.75)
+
+
+@pytest.mark.parametrize("example", ["quickstart", "plain", "accumulation", "scaler", "masters", "optimizers"])
+def test_a_training_loop(tmp_path: Path, example: str) -> None:
+    up(tmp_path, "--steps", "48", "--", sys.executable, str(EXAMPLES / f"{example}.py"))
+
+
+def test_fsdp2(tmp_path: Path) -> None:
+    up(tmp_path, "--steps", "48", "--learners", "1", "--", *TORCHRUN, str(EXAMPLES / "fsdp.py"))
+
+
+@pytest.mark.extras
+@pytest.mark.parametrize("how", [("--lora", "2"), ()], ids=["LoRA", "all weights"])
+def test_a_hugging_face_model(tmp_path: Path, how: tuple[str, ...]) -> None:
+    transformers = pytest.importorskip("transformers")
+    tokenizer = transformers.ByT5Tokenizer()
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=len(tokenizer), **sizes))
+    for each in (tokenizer, model):
+        each.save_pretrained(tmp_path / "model")
+    data = ("--data", str(EXAMPLES.parent / "README.md"), "--sequence-length", "32", "--batch-sequences", "4")
+    folder = up(tmp_path, "--model", str(tmp_path / "model"), *how, *data, "--steps", "60", "--inner-lr", "0.01")
+    assert has_learned(folder, 0.99)
+
+
+@pytest.mark.extras
+@pytest.mark.parametrize("example", ["huggingface_trainer", "lightning_trainer", "accelerate_loop"])
+def test_a_trainer(tmp_path: Path, example: str) -> None:
+    pytest.importorskip("lightning" if example == "lightning_trainer" else "accelerate")
+    up(tmp_path, "--steps", "30", "--", sys.executable, str(EXAMPLES / f"{example}.py"))

@@ -1,0 +1,69 @@
+"""Gives the devices of device.cpp to every Python process that has this folder on its path. See launch.py."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+from importlib.machinery import ModuleSpec, PathFinder
+from types import SimpleNamespace
+from typing import Any
+
+DEVICES, NAME = 2, "simulated GPU"
+
+
+def install(torch: Any, library: ctypes.CDLL) -> None:
+    """Point `torch.cuda`, whose bindings are missing in a CPU build, at the generic accelerator interface."""
+    cuda, accelerator = torch.cuda, torch.accelerator
+    cuda._initialized = True
+    cuda.default_generators = tuple(torch.Generator() for _ in range(DEVICES))
+    cuda.Event = type("Event", (), {"__new__": lambda *_, **__: torch.Event("cuda")})
+    cuda.Stream = type("Stream", (), {"__new__": lambda _, device="cuda", **__: torch.Stream(device)})
+    cuda.stream = lambda stream: stream
+    cuda.current_stream, cuda.synchronize = accelerator.current_stream, accelerator.synchronize
+    cuda.set_device, cuda.current_device = accelerator.set_device_index, accelerator.current_device_index
+    cuda.device_count = lambda: DEVICES
+    cuda.is_available = cuda.is_bf16_supported = lambda *_, **__: True
+    cuda.empty_cache = cuda.is_current_stream_capturing = lambda: False
+    cuda.get_device_name = lambda *_: NAME
+    cuda.get_device_properties = lambda *_: SimpleNamespace(name=NAME, major=8, minor=0, total_memory=16 * 2**30)
+
+    init_process_group = torch.distributed.init_process_group
+    torch.distributed.init_process_group = lambda *_, **options: init_process_group(**options | {"backend": "gloo"})
+    torch.distributed.Logger.set_runtime_stats_and_log = lambda _: None  # DDP's timer needs real CUDA events
+
+    def load_storage(storage: Any, location: str) -> Any:
+        if not location.startswith("cuda"):
+            return None
+        return torch.empty(0, dtype=torch.uint8).set_(storage).to(location).untyped_storage()
+
+    torch.serialization.register_package(0, lambda _: None, load_storage)
+
+    # FSDP2 frees gathered parameters by resizing their storage. They stay allocated here.
+    resize = torch._C.StorageBase.resize_
+    torch.UntypedStorage.resize_ = lambda storage, size: storage if storage.is_cuda else resize(storage, size)
+
+    if os.environ.get("SIMULATED_GPU") == "mps":
+        for switch in ("lacks_float64", "lacks_pinned_memory"):
+            ctypes.c_int.in_dll(library, switch).value = 1
+
+
+class TorchFinder:
+    """Loads the simulator when torch is imported, so that processes without torch stay without it."""
+
+    def find_spec(self, name: str, path: Any, *_: object) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name == "torch" else None
+        if spec is None or spec.loader is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def load(module: Any) -> None:
+            library = ctypes.CDLL(os.environ["SIMULATED_GPU_LIBRARY"])  # first: torch looks for a backend only once
+            execute(module)
+            install(module, library)
+
+        spec.loader.exec_module = load  # type: ignore[method-assign]
+        return spec
+
+
+sys.meta_path.insert(0, TorchFinder())
