@@ -147,7 +147,7 @@ GPU_TESTS = gpu
 SIMULATED_GPU = $(BIN)/python tests/support/simulated_gpu/launch.py
 test-gpu: $(EXTRAS) ## run the GPU tests, on a simulated device if there is no GPU (which needs g++)
 	@set -ex; if $(BIN)/python -c 'import sys, torch; sys.exit(not torch.accelerator.is_available())'; then \
-		$(BIN)/pytest -m '$(GPU_TESTS)'; \
+		TEST_ON_GPU=1 $(BIN)/pytest -m '$(GPU_TESTS)'; \
 	else \
 		$(SIMULATED_GPU) cuda $(BIN)/pytest -m '$(GPU_TESTS)'; \
 		$(SIMULATED_GPU) mps $(BIN)/pytest -m '$(GPU_TESTS)'; \

@@ -31,4 +31,4 @@ trainer = Trainer(
 trainer.fit(module, batches(torch.seed()))
 
 x, y = next(batches(0))
-print(f"loss {mse_loss(module.model.cpu()(x), y).item():.4f}")
+print(f"loss {mse_loss(module.model.to(x.device)(x), y).item():.4f}")

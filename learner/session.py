@@ -74,7 +74,7 @@ _LOCAL_BUFFERS = (
     "join(buffers='mean') averages them"
 )
 _OUT_OF_MEMORY = (
-    "{} ran out of device memory while exchanging a fragment, which needs up to {:,.0f} MB; it has left, and the run "
+    "{} ran out of device memory while exchanging a fragment, which takes {:,.0f} MB; it has left, and the run "
     "continues. Lower the batch size, or start a run with more --fragments"
 )
 _EARLY = (

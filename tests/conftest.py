@@ -17,6 +17,8 @@ from decoupled_diloco.common import log
 from decoupled_diloco.common.tensors import kernels
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+if "SIMULATED_GPU" not in os.environ and "TEST_ON_GPU" not in os.environ:  # see `make test-gpu`
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the default device would depend on the machine
 
 
 @pytest.fixture(autouse=True)

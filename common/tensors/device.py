@@ -31,12 +31,13 @@ def device_count(kind: str) -> int:
     return int(torch.get_device_module(kind).device_count())
 
 
-def select_device(name: str) -> torch.device:
-    """Resolve the value of --device, and check that the device can compute.
+def select_device(name: str, option: str = "--device") -> torch.device:
+    """Resolve the value of `option`, check that the device can compute, and make it this thread's current one.
 
     Args:
         name: A PyTorch device, or `auto` for this machine's accelerator if it has one and the CPU otherwise. `auto:N`
             is accelerator N modulo their number.
+        option: The option that errors name.
 
     Raises:
         SettingError: The name is unknown, or the backend is not supported.
@@ -47,15 +48,16 @@ def select_device(name: str) -> torch.device:
         device = device or torch.device(name)
     except RuntimeError as error:
         choices = ", ".join(("auto", *SUPPORTED))
-        raise SettingError(f"--device {name} is unknown; choose {choices}, or cuda:N (N counts from 0)") from error
-    check_supported(device, f"--device {name}")
+        raise SettingError(f"{option} {name} is unknown; choose {choices}, or cuda:N (N counts from 0)") from error
+    check_supported(device, f"{option} {name}")
     try:
         # Allocating works even without kernels for the card, so compute something.
         torch.ones(1, dtype=torch.float32, device=device).add(1).item()
+        make_current(device)
     except (RuntimeError, AssertionError, NotImplementedError) as error:
         raise Unavailable(
-            f"--device {name} cannot be used here: {str(error).splitlines()[0]}; check that the device exists and that "
-            f"PyTorch {torch.__version__} was built for it (see pytorch.org/get-started), or pass --device cpu"
+            f"{option} {name} cannot be used here: {str(error).splitlines()[0]}; check that the device exists and that "
+            f"PyTorch {torch.__version__} was built for it (see pytorch.org/get-started), or pass {option} cpu"
         ) from error
     return device
 
@@ -65,6 +67,12 @@ def _automatic(number: int) -> torch.device:
     if accelerator is None or accelerator.type not in SUPPORTED:
         return CPU
     return torch.device(accelerator.type, number % torch.accelerator.device_count())
+
+
+def make_current(device: torch.device) -> None:
+    """Make `device` this thread's current one. Otherwise streams and events also open a context on GPU 0."""
+    if device.index is not None and is_asynchronous(device):
+        torch.accelerator.set_device_index(device.index)
 
 
 def check_supported(device: torch.device, what: str) -> None:
@@ -89,7 +97,9 @@ def describe_backend() -> dict[str, str]:
 
 def trains_in_bfloat16(device: torch.device) -> bool:
     """Return whether bfloat16 is the usual choice for this device's matrix products."""
-    return device.type in ("cuda", "xpu")
+    if device.type == "cuda":  # cards before Ampere, such as the T4, only emulate it
+        return bool(torch.cuda.is_bf16_supported(including_emulation=False))
+    return device.type == "xpu"
 
 
 def get_rng_state(device: torch.device) -> Tensor | None:
@@ -236,7 +246,7 @@ def download(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> Events:
     for device, indices in _by_device(sources).items():
         if not is_asynchronous(device):
             for index in indices:
-                targets[index].copy_(sources[index])
+                targets[index].copy_(sources[index].cpu())  # MPS can garble a copy that also converts the dtype
             continue
         # The next step overwrites the sources. A copy within the device is far faster than the transfer.
         snapshots = {index: sources[index].clone() for index in indices}

@@ -155,7 +155,7 @@ def judge_final(folder: RunFolder, data: Path | None, local: LocalOptions | None
     from .export import load_weights
 
     task, seed = make_task(setup.task, data, local or folder.local_options), setup.settings.seed
-    model = task.model_on(seed, select_device(task.local.eval_device or "auto"))
+    model = task.model_on(seed, select_device(task.local.eval_device or "auto", "--eval-device"))
     evaluator = Evaluator(folder.path, task, model, seed, start_step=setup.settings.start_step)
     versions = folder.summary().get("versions", [])
     if not evaluator.has_version_zero and evaluator.load_version_zero():

@@ -68,7 +68,8 @@ class Prepared:
 
 
 def _local_options(setup: Setup, config: UpConfig) -> LocalOptions:
-    return LocalOptions.of(vars(config) | {"model": setup.task.model if setup.task else ""})
+    derived = {"model": setup.task.model if setup.task else "", "eval_device": config.eval_device or config.device}
+    return LocalOptions.of(vars(config) | derived)
 
 
 def _check_task(setup: Setup, config: UpConfig) -> None:

@@ -134,7 +134,7 @@ class Supervisor:
         if config.evaluator:
             run = ["--run", self.prepared.setup.settings.run]
             where = ["--dir", str(self.folder.path), "--eval-every", str(config.eval_every)]
-            where += _options(eval_data=config.eval_data, eval_device=config.eval_device or config.device)
+            where += _options(eval_data=config.eval_data, eval_device=self.prepared.local.eval_device)
             self._add("evaluator", ["--broker", self.broker, *run, *where, *self.inputs])
         self.write_run_map()
 

@@ -18,7 +18,10 @@
 # sbatch runs a copy of this script, so ask Slurm where the original is.
 source "$(scontrol show job "$SLURM_JOB_ID" | sed -n '/^ *Command=/{s///;s|/[^/]*\.sbatch.*||p;q}')/common.sh" || exit 2
 
-[[ -n ${SLURM_JOB_GPUS:-} ]] && export DILOCO_DEVICE=${DILOCO_DEVICE:-cuda}
+# Not `auto`: a job without GPUs may still see those of other jobs.
+device=cpu
+[[ -n ${SLURM_JOB_GPUS:-} ]] && device=cuda
+export DILOCO_DEVICE=${DILOCO_DEVICE:-$device}
 export PET_STANDALONE=1 # if COMMAND is torchrun, it takes a free port instead of 29500
 
 start_learner() {

@@ -14,7 +14,16 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from ...common.errors import Malformed
-from ...common.tensors.device import Events, download, is_asynchronous, mark_in_use, record_events, upload, wait_for
+from ...common.tensors.device import (
+    CPU,
+    Events,
+    download,
+    is_asynchronous,
+    mark_in_use,
+    record_events,
+    upload,
+    wait_for,
+)
 from ...common.tensors.digests import base_digest
 from ...common.tensors.flat_vectors import bytes_of, copy_all, new_vector, rows_of, views
 from ...common.tensors.fragments import MERGED_KINDS, Fragment, Plan
@@ -122,7 +131,7 @@ class LocalModel:
         On a GPU the copy is only queued, ahead of the next inner step: wait for the returned events, in another thread,
         before reading `out`.
         """
-        if self.is_pinned:
+        if self.public_device.type == "cpu" and self.devices != {CPU}:
             return download(views(fragment, out), self.sources(fragment))
         copy_all(views(fragment, out), self.sources(fragment))
         return record_events([out.device])
@@ -130,7 +139,8 @@ class LocalModel:
     def vector(self, fragment: Fragment) -> Tensor:
         """Return the fragment's values as a new flat f32 host vector with zeroed holes. Waits for the device."""
         out = torch.zeros(fragment.length, dtype=torch.float32, device="cpu")
-        copy_all(views(fragment, out), self.sources(fragment))
+        for view, source in zip(views(fragment, out), self.sources(fragment), strict=True):
+            view.copy_(source.cpu())
         return out
 
     # --- into the model ----------------------------------------------------------------------------------------------

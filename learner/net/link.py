@@ -40,7 +40,7 @@ from ...common.net.sockets import (
     unresolved_of,
 )
 from ...common.process.limits import limit_of
-from ...common.tensors.device import own_stream
+from ...common.tensors.device import make_current, own_stream
 from ...common.tensors.fragments import Fragment
 from ..length import may_stop
 from ..protocol.core import LearnerCore
@@ -146,6 +146,7 @@ class Link:
         try:
             one_thread_for_torch()
             give_way_to_training()
+            make_current(self.me.model_device)
             torch.set_flush_denormal(False)  # threads inherit it, and all processes must compute the same bits
             with contexts_for(self._addresses) as contexts:
                 try:

@@ -37,6 +37,8 @@ class Identity:
     pid: int = 0
     public_device: torch.device = torch.device("cpu")
     """The device that holds the public model."""
+    model_device: torch.device = torch.device("cpu")
+    """The device of the first trainable tensor."""
     length: ScriptLength | None = None
 
     @property
@@ -113,6 +115,7 @@ def identify(
         pid=os.getpid(),
         length=length,
         public_device=public_device,
+        model_device=device,
     )
     try:
         decode(encode(me.hello))

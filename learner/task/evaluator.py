@@ -65,7 +65,7 @@ def main(
             raise SettingError(
                 f"run {beat.run} trains on a different dataset than {task.data.source}; pass the run's --data"
             )
-        model = task.model_on(settings.seed, select_device(local.eval_device or "auto"))
+        model = task.model_on(settings.seed, select_device(local.eval_device or "auto", "--eval-device"))
         evaluator = Evaluator(config.directory or Path(), task, model, settings.seed, start_step=settings.start_step)
         evaluator.write_data_facts()
         with Observer(

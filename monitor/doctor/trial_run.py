@@ -22,6 +22,7 @@ from ...broker.broker import Broker
 from ...common.config import BrokerConfig, RunSettings, SyncerConfig
 from ...common.log import get_logger
 from ...common.registry.registry import Registry
+from ...common.tensors.device import select_device
 from ...learner.session import join
 from ...syncer.epoch_discovery import EpochDiscovery
 from ...syncer.exporters import Exporters
@@ -83,4 +84,4 @@ def train(device: torch.device) -> str:
 
 
 if __name__ == "__main__":
-    sys.exit(train(torch.device(sys.argv[1])) or None)
+    sys.exit(train(select_device(sys.argv[1])) or None)

@@ -44,6 +44,7 @@ def main(arguments: list[str]) -> None:
     environment = os.environ | {
         "SIMULATED_GPU": mode,
         "SIMULATED_GPU_LIBRARY": str(build()),
+        "USE_HUB_KERNELS": "0",  # transformers would download kernels for a real GPU
         "PYTHONPATH": os.pathsep.join(filter(None, [str(HERE / "site"), os.environ.get("PYTHONPATH")])),
     }
     os.execvpe(command[0], command, environment)  # noqa: S606

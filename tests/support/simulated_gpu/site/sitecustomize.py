@@ -22,7 +22,8 @@ def install(torch: Any, library: ctypes.CDLL) -> None:
     cuda.stream = lambda stream: stream
     cuda.current_stream, cuda.synchronize = accelerator.current_stream, accelerator.synchronize
     cuda.set_device, cuda.current_device = accelerator.set_device_index, accelerator.current_device_index
-    cuda.device_count = lambda: DEVICES
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")  # `diloco up` gives each copy of a script its own
+    cuda.device_count = lambda: len(visible.split(",")) if visible else DEVICES
     cuda.is_available = cuda.is_bf16_supported = lambda *_, **__: True
     cuda.empty_cache = cuda.is_current_stream_capturing = lambda: False
     cuda.get_device_name = lambda *_: NAME
