@@ -108,6 +108,7 @@ class Telemetry:
             learners=",".join(names[:16]),
             attempt=closed.call.attempt,
             tokens=tokens,
+            last_deltas=sum(answer.is_last for answer in closed.answers),
             seconds=round(seconds, 6),
         )
         self._history.merged(fragment.index, model.plan.P, merged.delta_norm)

@@ -17,6 +17,7 @@ from torch import Tensor
 pytestmark = [
     pytest.mark.gpu,
     pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device"),
+    pytest.mark.skipif(MODE == "mps", reason="codecs run on a device only with public_device, which MPS refuses"),
 ]
 
 

@@ -8,6 +8,7 @@ import mesh_training
 import pytest
 import torch
 from decoupled_diloco.common.config import RunSettings
+from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.device import Events, is_asynchronous
 from decoupled_diloco.common.tensors.flat_vectors import copy_all, holes
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
@@ -84,6 +85,12 @@ def test_an_adoption_through_staging_buffers_rounds_like_a_cpu(dtype: torch.dtyp
 @pytest.mark.smoke
 def test_the_doctor_finds_that_the_device_matches_the_cpu() -> None:
     assert [check.line() for check in check_device("cuda") if check.status != "ok"] == []
+
+
+@pytest.mark.skipif(IS_ASYNCHRONOUS, reason="this device can hold the public model")
+def test_a_device_with_blocking_copies_cannot_hold_the_public_model() -> None:
+    with pytest.raises(SettingError, match="public_device=cuda"):
+        join("tcp://127.0.0.1:1", nn.Linear(2, 2).cuda(), None, run="gpu", public_device="cuda")
 
 
 def test_a_copy_into_mixed_dtypes_keeps_the_values() -> None:

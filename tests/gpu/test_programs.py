@@ -13,6 +13,7 @@ from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.common.tensors.device import device_name, select_device
 from run import Process
 from safetensors.torch import load_file
+from simulated_gpu.controls import MODE
 from transport import free_port
 
 pytestmark = [
@@ -52,6 +53,8 @@ def test_the_built_in_task(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("example", ["quickstart", "plain", "accumulation", "scaler", "masters", "optimizers"])
 def test_a_training_loop(tmp_path: Path, example: str) -> None:
+    if (example, MODE) == ("scaler", "mps"):
+        pytest.skip("GradScaler uses float64 on every device that is named cuda")
     up(tmp_path, "--steps", "48", "--", sys.executable, str(EXAMPLES / f"{example}.py"))
 
 

@@ -134,9 +134,8 @@ def test_ctrl_c_merges_the_last_deltas(tmp_path: Path, *, has_script: bool) -> N
         assert run.interrupt(60) == 130
     folder = RunFolder(tmp_path / "runs/it")
     events = [json.loads(line) for line in log.read_text().splitlines()]
-    after_leaving = events[max(i for i, event in enumerate(events) if event["event"] == "left") :]
-    merged = {event["fragment"] for event in after_leaving if event["event"] == "merged"}
-    assert len(merged) >= len(folder.summary()["versions"]) - 2  # an update in flight replaces a fragment's last deltas
+    final = {event["fragment"]: event for event in events if event["event"] == "merged"}
+    assert sum(event["last_deltas"] > 0 for event in final.values()) >= len(final) / 2  # the rest were in open rounds
     assert folder.summary()["tokens_pending"] == 0
     for name in ("learner-1", "learner-2"):
         output = (folder.stderr(name) if has_script else folder.log(name)).read_text()

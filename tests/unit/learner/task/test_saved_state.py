@@ -25,6 +25,7 @@ from decoupled_diloco.learner.task.task import Batch, Task
 from decoupled_diloco.learner.task.text_task import TextTask
 from logged import logged
 from lone_session import Lone
+from simulated_gpu.controls import MODE
 from torch import nn
 from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
@@ -145,6 +146,8 @@ class Loop(Lone):
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=GPU)])
 @pytest.mark.parametrize("library", ["torch.save", "distributed"])
 def test_a_restored_session_trains_as_the_original(tmp_path: Path, library: str, device: str) -> None:
+    if (library, device, MODE) == ("distributed", "cuda", "mps"):
+        pytest.skip("torch.distributed.checkpoint pins memory for every device that is named cuda")
     original, path = Loop(Loop().model.to(device)).train(3), tmp_path / "state"
     restored = Loop(original.model)
     if library == "distributed":
