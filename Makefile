@@ -82,10 +82,11 @@ $(EXTRAS): $(DONE)
 test-extras: $(EXTRAS) ## install the supported training libraries and test the adapters
 	$(BIN)/pytest -m extras tests/extras
 
-test-transformers: $(EXTRAS) ## test DilocoCallback with another release: make test-transformers TRANSFORMERS='==5.3.0'
+# The installed kernels and huggingface-hub may be too new for that release. It brings its own, which lack the pytest plugin.
+test-transformers: $(EXTRAS) ## test DilocoCallback with another release: make test-transformers TRANSFORMERS='==5.6.0'
 	rm -rf $(VENV)/other-transformers
-	$(BIN)/pip install --quiet --disable-pip-version-check --target $(VENV)/other-transformers 'transformers$(TRANSFORMERS)'
-	PYTHONPATH=$(abspath $(VENV))/other-transformers $(BIN)/pytest -m extras tests/extras/test_huggingface.py tests/extras/test_length.py
+	$(BIN)/pip install --quiet --disable-pip-version-check --target $(VENV)/other-transformers 'transformers[kernels]$(TRANSFORMERS)'
+	PYTHONPATH=$(abspath $(VENV))/other-transformers PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(BIN)/pytest -p timeout -m extras tests/extras/test_huggingface.py tests/extras/test_length.py
 
 test-extras-smoke: $(EXTRAS) ## like test-extras, but one smoke test per library
 	$(BIN)/pytest -m 'extras and smoke' tests/extras

@@ -28,7 +28,7 @@ from .batches import count_rows, count_tokens, is_stream, reseed_loader, reseed_
 from .training import Training, copy_number
 
 if find_spec("transformers") is None:
-    raise MissingLibrary.of(__name__, "transformers[torch]>=5.3,<6", extra="huggingface")
+    raise MissingLibrary.of(__name__, "transformers[torch]>=5.6,<6", extra="huggingface")
 
 import transformers
 from transformers import DefaultFlowCallback, Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
@@ -88,7 +88,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         if missing := [name for name in wrappers if not hasattr(trainer, name)]:
             raise SettingError(
                 f"the Trainer of transformers {transformers.__version__} has no {missing[0]}(), which DilocoCallback "
-                "needs; install transformers>=5.3,<6"
+                "needs; install transformers>=5.6,<6"
             )
         if sum(isinstance(each, DilocoCallback) for each in handler.callbacks) > 1:
             raise SettingError("this Trainer has two DilocoCallbacks; remove one of them")

@@ -18,7 +18,7 @@ jobs:
       fail-fast: false
       matrix:
         # The oldest and the newest release that pyproject.toml allows.
-        versions: ["==5.3.0", "<6"]
+        versions: ["==5.6.0", "<6"]
     env:
       # The default build of PyTorch includes several GB of CUDA libraries.
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
