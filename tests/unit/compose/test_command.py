@@ -138,7 +138,7 @@ def test_resume_repeats_the_command_unless_the_folder_is_a_copy(
     resumed = prepare({"resume": Path("a")})
     resumed.lock.close()
     assert resumed.command == Command(["sh", "-c", "true"], tmp_path)
-    assert (resumed.config.learners, resumed.config.device, resumed.config.evaluator) == (1, "cuda", False)
+    assert (resumed.config.learners, resumed.config.device, resumed.config.evaluator) == (1, "auto", False)
     shutil.copytree("a", "downloaded")
     with pytest.raises(SettingError, match="add `-- COMMAND`"):
         prepare({"resume": Path("downloaded")})
