@@ -87,8 +87,8 @@ def test_the_job_is_replaced_only_if_its_immutable_part_or_the_length_changes() 
 
 @pytest.mark.parametrize(("resource", "device"), [("amd.com/gpu", "cuda"), ("gpu.intel.com/xe", "xpu")])
 def test_the_gpu_resource_is_a_value(resource: str, device: str) -> None:
-    job = render(*NO_HUB, "learner.gpus=2", f"learner.gpuResource={resource}")["Job/learner"]
-    assert (pod(job)["containers"][0]["resources"]["limits"], options(job)["device"]) == ({resource: 2}, device)
+    job = render(*NO_HUB, "learner.gpus=1", f"learner.gpuResource={resource}")["Job/learner"]
+    assert (pod(job)["containers"][0]["resources"]["limits"], options(job)["device"]) == ({resource: 1}, device)
 
 
 def test_a_release_without_a_hub_has_only_learners_and_they_see_only_their_key() -> None:

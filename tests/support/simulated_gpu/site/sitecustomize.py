@@ -47,6 +47,7 @@ def install(torch: Any, library: ctypes.CDLL) -> None:
     if os.environ.get("SIMULATED_GPU") == "mps":
         for switch in ("lacks_float64", "lacks_pinned_memory"):
             ctypes.c_int.in_dll(library, switch).value = 1
+        torch.Tensor.pin_memory = lambda tensor, *_: tensor  # on MPS, a DataLoader ignores pin_memory=True
 
 
 class TorchFinder:
