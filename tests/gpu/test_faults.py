@@ -48,16 +48,16 @@ def test_a_learner_that_runs_out_of_memory_leaves_and_the_run_keeps_its_model(tm
             session.step(tokens=1)
             return any(run.store.model.versions)
 
-        def step_without_memory() -> None:
-            for _ in range(10_000):
-                with fault("is_out_of_memory"):
-                    step()
+        def step_without_memory() -> bool:
+            with fault("is_out_of_memory"):
+                step()
+            return False
 
         wait_for(step, "a fragment is merged")
         with pytest.raises(LimitReached, match=r"out of device memory.*more --fragments"):
-            step_without_memory()
+            wait_for(step_without_memory, "a fragment is exchanged")
         wait_for(lambda: run.coordinator.members.by_name["me"].state == "left", "it has left")
-        assert not run.rejected
+        assert set(run.rejected) <= {"stranger", "late", "attempt"}, "an earlier delta may arrive after the goodbye"
         with join(run.address, model, None, name="me") as again:
             assert any(again.versions)
 

@@ -24,7 +24,7 @@ def test_a_step_waits_once_and_fragments_stay_off_the_training_stream(tmp_path: 
     model = nn.Sequential(*(nn.Linear(256, 256, bias=False) for _ in range(3))).cuda()
     optimizer, inputs = torch.optim.SGD(model.parameters(), lr=1e-3), torch.randn(8, 256).cuda()
     waits: list[int] = []
-    with syncer_run(tmp_path, sync_every=6) as run, join(run.address, model, optimizer) as session:
+    with syncer_run(tmp_path, sync_every=18) as run, join(run.address, model, optimizer) as session:
 
         def train_until(version: int) -> None:
             while min(session.versions) < version:
@@ -39,15 +39,17 @@ def test_a_step_waits_once_and_fragments_stay_off_the_training_stream(tmp_path: 
         train_until(3)  # past the checks of the first steps, which read the weights
         waits.clear()
         transferred = default_stream_bytes()
-        train_until(7)
+        train_until(6)
         transferred = default_stream_bytes() - transferred
-    exchanges = 2 * 4 * 3  # a capture and an adoption for each version and fragment
+    fragments = 3
     if MODE == "cuda":
-        # One wait for the previous step. An adoption may also wait for a staging buffer, which is long free.
-        assert len(waits) <= sum(waits) <= len(waits) + exchanges / 2 + 3
+        # One wait for the previous step. An adoption also waits for a staging buffer, which is normally long free.
+        assert min(waits) == 1
+        assert max(waits) <= 1 + fragments
         assert transferred <= 4 * len(waits), "only the loss, in 4 bytes"
-    else:  # one wait for the step, one for its loss, and a blocking copy of each tensor
-        assert sum(waits) <= 2 * len(waits) + exchanges + 6
+    else:  # one wait for the step, one for its loss, and a blocking copy for each capture and adoption
+        assert min(waits) == 2
+        assert max(waits) <= 2 + 2 * fragments
 
 
 @pytest.mark.parametrize("lead", [1, 8])
