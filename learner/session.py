@@ -460,8 +460,9 @@ class Session:
 
     def _exit_if_preempted(self) -> None:
         """End a script that did not ask to handle SIGTERM. It would mistake a return from step() for the run's end."""
-        has_signal = self.preempted or (self.finished and self._mailbox.preempted_at is not None)
-        if self._exits_if_preempted and has_signal:
+        # `preempted` stays False if the run finished at the same time, but that signal must end the script too.
+        is_signalled_at_the_end = self.finished and self._mailbox.preempted_at is not None
+        if self._exits_if_preempted and (self.preempted or is_signalled_at_the_end):
             self.close()
             raise SystemExit(128 + signal.SIGTERM)
 

@@ -52,7 +52,7 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     step, steps = status.figures.step or 0, status.figures.steps_total or 0
     start = samples[0]["step"] if samples else 0  # above 0 with --init RUN@STEP
     if status.learners and all(learner.diverged for learner in status.learners):
-        # The merges just before may have damaged the model, and nobody is left to report its loss.
+        # The merges just before may have damaged the model, and no learner is left to report its loss.
         way_back = _best_way_back(run) if curve else _way_back(run)
         message = f"every learner has diverged, so the model may be damaged; {way_back}"
         return Verdict("critical", None, "", "No loss is finite", Alert("model", "critical", _DIVERGED, message))

@@ -131,7 +131,8 @@ class LocalModel:
         On a GPU the copy is only queued, ahead of the next inner step: wait for the returned events, in another thread,
         before reading `out`.
         """
-        if self.public_device.type == "cpu" and self.devices != {CPU}:
+        leaves_the_device = self.public_device.type == "cpu" and self.devices != {CPU}
+        if leaves_the_device:
             return download(views(fragment, out), self.sources(fragment))
         copy_all(views(fragment, out), self.sources(fragment))
         return record_events([out.device])
@@ -140,7 +141,7 @@ class LocalModel:
         """Return the fragment's values as a new flat f32 host vector with zeroed holes. Waits for the device."""
         out = torch.zeros(fragment.length, dtype=torch.float32, device="cpu")
         for view, source in zip(views(fragment, out), self.sources(fragment), strict=True):
-            view.copy_(source.cpu())
+            view.copy_(source.cpu())  # MPS can garble a copy that also converts the dtype
         return out
 
     # --- into the model ----------------------------------------------------------------------------------------------
