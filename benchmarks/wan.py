@@ -17,6 +17,7 @@ from pathlib import Path
 
 from torch import nn
 
+from ..common.config import SYNC_EVERY_NAMES
 from ..common.process.signals import die_with
 from ..compose.local.ports import broker_port
 from ..learner.session import join
@@ -46,7 +47,7 @@ def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
     with Processes() as run:
         _, port = run.start_broker()
         options = f"--broker tcp://127.0.0.1:{port} --own-model --run wan --steps {plan.steps}"
-        options += f" --sync-every {plan.sync_every or 'auto'} --measure-learners {plan.learners}"
+        options += f" --sync-every {SYNC_EVERY_NAMES.get(plan.sync_every, plan.sync_every)}"
         run.start_diloco("syncer", "syncer", *options.split(), "--dir", run.folder / "run")
         run.may_finish.add("syncer")
         for number, name in enumerate(names, 1):

@@ -37,7 +37,7 @@ OPTIONS = {
         --gradient-accumulation --gradient-checkpointing""",
     "Evaluation": "--evaluator --eval-every --eval-data --eval-device --eval-sequences --hold-out",
     "Synchronization": """--preset --sync-every --quorum --grace-seconds --codec-up --codec-down --fragments --overlap
-        --max-lead --gamma --measure-learners""",
+        --max-lead --gamma""",
     "Merge, outer optimizer and adoption": """--weighting --flatten-gain --outer-lr --outer-momentum --outer-optimizer
         --adopt --mix-alpha""",
     "Checkpoints and failures": """--dir --storage --checkpoint-every --keep-gb --save-state --lease-seconds

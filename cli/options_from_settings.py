@@ -15,7 +15,7 @@ from typing import Any, TypeVar, Union, get_args, get_origin
 
 import click
 
-from ..common.config import AUTO, DERIVED, Settings, choices, flag
+from ..common.config import AUTO, DERIVED, SYNC_EVERY_NAMES, Settings, choices, flag
 from ..common.errors import SettingError
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -66,32 +66,33 @@ def _option(settings: type[Settings], f: Field[Any], shown_default: str | bool) 
     kind, option = settings.types()[f.name], flag(f.name)
     if kind is bool and f.default:
         option = f"{option}/--no-{option.removeprefix('--')}"
-    allows_auto = f.name == "sync_every" and f.metadata["at_least"] == AUTO
+    is_interval = f.name == "sync_every" and f.metadata["at_least"] == AUTO
     is_required = f.default is MISSING
     return click.option(
         option,
         f.name,
-        type=_StepsOrAuto() if allows_auto else _click_type(kind),
+        type=_SyncInterval() if is_interval else _click_type(kind),
         is_flag=kind is bool,
         required=is_required,
         default=None if is_required else f.default,
-        show_default="auto" if allows_auto and f.default == AUTO else shown_default,
+        show_default=SYNC_EVERY_NAMES.get(f.default, shown_default) if is_interval else shown_default,
         help=_help(settings, f.name),
     )
 
 
-class _StepsOrAuto(click.ParamType):  # type: ignore[type-arg]  # older releases of click are not generic
-    name = "integer|auto"
+class _SyncInterval(click.ParamType):  # type: ignore[type-arg]  # older releases of click are not generic
+    name = "integer|adaptive|auto"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):  # the default
             return value
-        if value == "auto":
-            return AUTO
+        for number, name in SYNC_EVERY_NAMES.items():
+            if value == name:
+                return number
         with suppress(ValueError):
             if int(value) > 0:
                 return int(value)
-        return self.fail(f"{value!r} is neither a positive integer nor auto.", param, ctx)
+        return self.fail(f"{value!r} is not a positive integer, adaptive or auto.", param, ctx)
 
 
 def _click_type(hint: Any) -> Any:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..common.config import LocalOptions, RunSettings, TaskSettings, flag
+from ..common.config import SYNC_EVERY_NAMES, USUAL_SYNC_EVERY, LocalOptions, RunSettings, TaskSettings, flag
 from ..common.errors import SettingError
 from ..common.printable import json_line
 from ..common.process.loading import loading
@@ -54,7 +54,7 @@ def plan(*, as_json: bool, **options: Any) -> None:
     request, task = PlanRequest.of(options), TaskSettings.of(options)
     if bool(request.params) == bool(task.model):
         raise SettingError("give the model either as --model NAME or as its size, such as --params 1e9")
-    if request.sync_every > max(request.steps, RunSettings.sync_every):
+    if request.sync_every > max(request.steps, USUAL_SYNC_EVERY):
         raise SettingError(
             f"--sync-every {request.sync_every} is longer than the run's {request.steps} --steps; lower it, or plan a "
             "longer run"
@@ -105,14 +105,14 @@ def _describe(run: Forecast, request: PlanRequest) -> str:
         for name in ("codec_up", "codec_down")
         if (codec := getattr(request, name)) != getattr(RunSettings, name)
     )
-    interval = request.sync_every or f"auto --measure-learners {max(2, joining)}"
+    interval = SYNC_EVERY_NAMES.get(request.sync_every, request.sync_every)
     hourly_up, hourly_down = (size(rate * 1e6 / 8 * 3600) for rate in (run.needed_up_mbit, run.needed_down_mbit))
     is_extrapolated = run.simulated_steps < run.steps
     return "\n".join(
         [
             f"model     {run.parameters:,} trainable parameters in {run.fragments} fragments",
             f"settings  --steps {run.steps} --sync-every {interval}{codecs}",
-            f"interval  --sync-every auto would choose {run.auto_sync_every} ({run.auto_reason})",
+            f"interval  the syncer would choose {run.adaptive_sync_every} steps ({run.adaptive_reason})",
             f"duration  {duration(run.seconds)}, including {duration(run.startup_seconds)} to start"
             + is_extrapolated * f" (extrapolated from {run.simulated_steps} steps)",
             f"links     each machine needs {run.needed_up_mbit:g} Mbit/s up and {run.needed_down_mbit:g} Mbit/s down",
@@ -123,6 +123,6 @@ def _describe(run: Forecast, request: PlanRequest) -> str:
             table(["machine", "step", "merged share", "join", "total up", "total down"], rows),
             "",
             *([f"problem: {problem}" for problem in run.problems] or ["No problems found."]),
-            *[INT2_TIP] * (run.auto_sync_every > RunSettings.sync_every and not codecs),
+            *[INT2_TIP] * (run.adaptive_sync_every > USUAL_SYNC_EVERY and not codecs),
         ]
     )

@@ -31,11 +31,16 @@ MAX_FRAGMENTS = 16_384
 MAX_STEPS = 2**40
 MAX_DATASET_SIZE = 2**53
 MAX_SYNC_EVERY = 1_000_000
-AUTO = 0
-"""The value of `sync_every` that --sync-every auto stands for."""
-AUTO_START, AUTO_FRAGMENTS = 24, 12
-"""H of such a run until the syncer has chosen, and its default P. More fragments would cost too many rounds per step
-at a short interval; fewer would delay each delta on a thin link."""
+ADAPTIVE, AUTO = 0, -1
+"""The values of `sync_every` for --sync-every adaptive (the default) and --sync-every auto."""
+SYNC_EVERY_NAMES = {ADAPTIVE: "adaptive", AUTO: "auto"}
+USUAL_SYNC_EVERY = 24
+"""The paper's H. An adaptive run starts with it unless the run is short, and has this many fragments."""
+SHORT_RUN_CYCLES, SHORT_RUN_SYNC_EVERY = 40, 12
+"""A short run lowers H until it has this many cycles, but only to this many steps, since a merge overwrites one."""
+AUTO_SYNC_EVERY, AUTO_FRAGMENTS = 3, 12
+"""The shortest H of --sync-every auto, and its default P. A learner needs a step to answer a call, a step to adopt the
+merge, and a step of new work. More fragments would cost too many rounds per step."""
 MAX_TENSORS = 100_000
 """Maximum number of tensors in a model."""
 BEAT_SECONDS = 1.0
@@ -238,11 +243,13 @@ class RunSettings(Settings):
     times, a round also waits for deltas that are not due yet. 0 = merge at the quorum."""
     gamma: float = setting(0.8, above=0, below=1)
     """Fraction of the slack that the grace window may use (arXiv 2604.21428, equation 3): above 0, below 1."""
-    sync_every: int = setting(24, at_least=AUTO, at_most=MAX_SYNC_EVERY)
-    """Global steps between two merges of the same fragment (H). auto = choose H once, at the start, from the measured
-    links and step times, and default to --adopt hybrid. On fast links, auto uses up to 8 times the default traffic."""
+    sync_every: int = setting(ADAPTIVE, at_least=AUTO, at_most=MAX_SYNC_EVERY)
+    """Global steps between two merges of the same fragment (H). adaptive: 24, as few as 12 in a short run, and more
+    while the links or the syncer need it. auto: also as few as 3 if they allow it, for up to 8 times the traffic.
+    A number fixes H."""
     fragments: int = setting(0, at_least=0, at_most=MAX_FRAGMENTS)
-    """Number of fragments to split the model into (P). 0 = --sync-every (12 with auto), but at most one per tensor."""
+    """Number of fragments to split the model into (P). 0 = 24 (12 with --sync-every auto, or else a fixed
+    --sync-every), but at most one per tensor."""
     overlap: int = setting(2, at_least=1)
     """Number of rounds that may be open at once (tau), in addition to those that the measured latency and lead times
     require. Must be less than --fragments, or 1 with a single fragment."""
@@ -285,18 +292,31 @@ class RunSettings(Settings):
         check_name("--run", self.run)
         if self.start_step >= self.steps:
             raise SettingError(f"the run would start at step {self.start_step} of {self.steps}; raise --steps")
-        if self.fragments:
-            check_schedule(self.initial_sync_every, self.fragments, self.overlap)
+        if self.fragments:  # an adaptive H may be less than P, in which case several rounds share a step
+            check_schedule(self.fragments if self.adapts else self.sync_every, self.fragments, self.overlap)
+
+    @property
+    def adapts(self) -> bool:
+        """Whether the syncer may change H during the run."""
+        return self.sync_every in SYNC_EVERY_NAMES
+
+    @property
+    def min_sync_every(self) -> int:
+        """The shortest H that the run may use."""
+        if self.sync_every == ADAPTIVE:
+            for_enough_cycles = (self.steps - self.start_step) // SHORT_RUN_CYCLES
+            return min(USUAL_SYNC_EVERY, max(SHORT_RUN_SYNC_EVERY, for_enough_cycles))
+        return AUTO_SYNC_EVERY if self.sync_every == AUTO else self.sync_every
 
     @property
     def initial_sync_every(self) -> int:
-        """H at the start of the run. Only --sync-every auto changes it later."""
-        return self.sync_every or max(AUTO_START, self.fragments)
+        """H until the links have been measured."""
+        return USUAL_SYNC_EVERY if self.sync_every == AUTO else self.min_sync_every
 
     @property
     def default_fragments(self) -> int:
-        """P without --fragments, for a model with enough tensors."""
-        return self.sync_every or AUTO_FRAGMENTS
+        """P without --fragments, for a model with enough tensors. It is fixed before the run's length is known."""
+        return {ADAPTIVE: USUAL_SYNC_EVERY, AUTO: AUTO_FRAGMENTS}.get(self.sync_every, self.sync_every)
 
     def rebases(self, steps: int) -> bool:
         """Return whether a contributor keeps the `steps` that it has taken since its merged delta."""
@@ -552,9 +572,6 @@ class SyncerConfig(Settings):
     learners: int = setting(0, at_least=0, at_most=10_000)
     """Number of learners to wait for (up to 60 s) before scripts that declare a length start training. Epochs over
     shared data are divided among the learners that have joined by then. 0 = unknown."""
-    measure_learners: int = setting(0, at_least=0, at_most=10_000)
-    """Number of learners that must have joined before --sync-every auto chooses. Training starts without waiting for
-    them. 0 = two, or all of --learners if they join soon."""
     lease_seconds: float = setting(5.0, at_least=0.5, at_most=3600)
     """Seconds after which a spare syncer on the same storage takes over if this one stops responding."""
     listen_seconds: float = 3.0

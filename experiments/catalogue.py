@@ -19,6 +19,7 @@ NESTEROV: Mapping[str, Any] = {"outer_lr": 0.7, "outer_momentum": 0.9, **NOT_FLA
 """The outer step of DiLoCo (arXiv 2311.08105)."""
 TUNED_NESTEROV: Mapping[str, Any] = {"outer_lr": 1.0, "outer_momentum": 0.5, "codec_up": "bf16", "codec_down": "bf16"}
 """The best of six pairs of outer rate (0.7 to 1.4) and momentum (0.3 to 0.9), on the tuning seed of `speedup`."""
+H_24: Mapping[str, Any] = {"sync_every": 24}
 FAST_LINK: Mapping[str, Any] = {"sync_every": 3, "adopt": "rebase"}
 
 
@@ -88,6 +89,7 @@ def _speedup(name: str) -> Suite:
     variants = (
         replace(parallel, name="data-parallel Muon, M=4", task=replace(MEDIUM, inner_optimizer="muon")),
         replace(diloco, name="DiLoCo with Nesterov momentum, M=4"),
+        replace(four, name="Decoupled with H=24, M=4", settings=H_24),
         replace(four, name="Decoupled without flattening, M=4", settings=NOT_FLATTENED),
         # A matrix of width 2048 is flattened in four strips.
         replace(four, name="Decoupled in strips, M=4", variant=Ablation(strip_rows=MEDIUM.width // 4)),
@@ -141,10 +143,11 @@ def _intervals(name: str) -> Suite:
 
 def _momentum(name: str) -> Suite:
     task = replace(SMALL, batch_sequences=2, inner_lr=0.003)
-    plain = Cell(name="no momentum", method="decoupled", learners=8, steps=200 * 24 + LEAD_STEPS, task=task)
+    steps = 200 * 24 + LEAD_STEPS
+    plain = Cell(name="no momentum", method="decoupled", learners=8, steps=steps, task=task, settings=H_24)
     variants = (
-        replace(plain, name="momentum 0.3", settings={"outer_momentum": 0.3}),
-        replace(plain, name="momentum 0.8, outer lr 0.4", settings={"outer_momentum": 0.8, "outer_lr": 0.4}),
+        replace(plain, name="momentum 0.3", settings={**H_24, "outer_momentum": 0.3}),
+        replace(plain, name="momentum 0.8, outer lr 0.4", settings={**H_24, "outer_momentum": 0.8, "outer_lr": 0.4}),
     )
     return Suite(
         name=name,
@@ -172,8 +175,8 @@ def _default_model(name: str) -> Suite:
 
 def _long_run(name: str) -> Suite:
     task = replace(SMALL, batch_sequences=2, inner_lr=0.003)
-    ours = Cell(name="defaults", method="decoupled", steps=500 * 24 + LEAD_STEPS, task=task)
-    plain = replace(ours, name="without flattening", settings=NOT_FLATTENED)
+    ours = Cell(name="defaults", method="decoupled", steps=500 * 24 + LEAD_STEPS, task=task, settings=H_24)
+    plain = replace(ours, name="without flattening", settings={**H_24, **NOT_FLATTENED})
     return Suite(
         name=name,
         asks="Does flattening still pay off in a run of 500 rounds, with two learners?",
@@ -191,9 +194,9 @@ def _defaults(name: str) -> Suite:
     settings: dict[str, Mapping[str, Any]] = {
         "without flattening": NOT_FLATTENED,
         "Nesterov instead of flattening": NESTEROV,
-        "H=12": {"sync_every": 12},
+        "H=24": H_24,
         "auto": {"sync_every": AUTO, "adopt": "hybrid"},
-        "int2, H=12": {"sync_every": 12, "codec_up": "int2", "codec_down": "int2"},
+        "int2": {"codec_up": "int2", "codec_down": "int2"},
         "f32": {"codec_up": "f32", "codec_down": "f32"},
         "rebase": {"adopt": "rebase"},
     }
@@ -201,7 +204,7 @@ def _defaults(name: str) -> Suite:
     changed.append(replace(base, name="Muon", task=replace(base.task, inner_optimizer="muon")))
     return Suite(
         name=name,
-        asks="Does any other setting beat the defaults, with four learners and 20 rounds?",
+        asks="Does any other setting beat the defaults, with four learners and 480 steps?",
         cells=(base, *changed),
         contrasts=tuple(Contrast(cell=cell.name, against=base.name) for cell in changed),
         tunes=False,

@@ -19,7 +19,7 @@ from typing import Any, Literal, get_args
 import torch
 from torch import Tensor, nn
 
-from ..common.config import MODEL_SETTINGS, RunSettings, Settings, TaskSettings
+from ..common.config import MODEL_SETTINGS, USUAL_SYNC_EVERY, RunSettings, Settings, TaskSettings
 from ..common.errors import Diverged, SettingError
 from ..common.tensors.codec import CODECS
 from ..learner.model.local_model import LocalModel
@@ -162,7 +162,8 @@ class Cell:
         return replace(self, task=replace(self.task, inner_lr=inner_lr))
 
     def run_settings(self, seed: int) -> RunSettings:
-        return RunSettings(**{"steps": self.steps, "seed": seed, **self.settings})
+        interval = {} if self.method == "decoupled" else {"sync_every": USUAL_SYNC_EVERY}  # only a syncer adapts it
+        return RunSettings(**{"steps": self.steps, "seed": seed, **interval, **self.settings})
 
     def cluster_plan(self) -> ClusterPlan:
         return ClusterPlan(**{"learners": self.learners, **self.cluster})
@@ -342,7 +343,7 @@ def _decoupled(cell: Cell, seed: int, task: Task, model: nn.Module, curve: _Curv
     run = VirtualRun(store, trainee_of, (), on_time=partial(curve.advance, model=global_model))
     with cell.variant.applied():
         outcome = in_cluster(run, plan, failures).run()
-    names = ("uptime", "merge_participation", "useful_share", "tokens_merged", "merges", "cycles")
+    names = ("uptime", "merge_participation", "useful_share", "tokens_merged", "merges", "cycles", "sync_every")
     metrics = {name: getattr(outcome.figures, name) for name in names} | {
         "goodput": outcome.goodput,
         "outliers": len(outcome.outliers),

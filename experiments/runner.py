@@ -27,6 +27,7 @@ from typing import Any
 
 import torch
 
+from ..common.config import SYNC_EVERY_NAMES
 from ..common.errors import DilocoError, Diverged, SettingError
 from ..common.files import replacing, write_text
 from ..common.log import configure
@@ -321,7 +322,7 @@ def _cell_columns(cell: Cell) -> dict[str, Any]:
         "method": cell.method,
         "M": cell.learners,
         "T": cell.steps,
-        "H": settings.sync_every,
+        "H": SYNC_EVERY_NAMES.get(settings.sync_every, settings.sync_every),
         "inner_optimizer": cell.task.inner_optimizer,
         "outer_lr": settings.outer_lr,
         "outer_momentum": settings.outer_momentum,

@@ -119,7 +119,7 @@ class RunStatus:
 
     @property
     def sync_choice(self) -> str:
-        """What --sync-every auto has chosen, or that it is still measuring; '' with a fixed interval."""
+        """The adaptive interval, its reason and the traffic per hour; '' with a fixed interval, and at first."""
         return printable(self.figures.sync_choice or "")
 
     @property

@@ -8,10 +8,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 from ..common.config import (
-    AUTO,
-    AUTO_FRAGMENTS,
-    AUTO_START,
+    ADAPTIVE,
     MAX_FRAGMENTS,
+    USUAL_SYNC_EVERY,
     LearnerConfig,
     RunSettings,
     SyncerConfig,
@@ -39,7 +38,7 @@ RECEIVED_PARAMETERS_PER_SECOND = 1e9
 JOIN_ROUND_TRIPS = 2.5
 STALL_SECONDS, STALL_TRANSFERS = 25.0, 5
 """A run is stalled if its step does not advance for this long, plus this many of the slowest join and upload."""
-NOTABLE_STRETCH = 1.2
+NOTABLE_SLOWDOWN = 1.2
 TOKENS_PER_STEP = 1000
 
 
@@ -78,9 +77,9 @@ class Forecast:
     steps: int
     sync_every: int
     fragments: int
-    auto_sync_every: int
-    auto_reason: str
-    """What --sync-every auto would choose, and why."""
+    adaptive_sync_every: int
+    adaptive_reason: str
+    """The H that the syncer would choose, and why."""
     seconds: float
     """Time from the start of the first learner to the final model."""
     startup_seconds: float
@@ -116,9 +115,9 @@ def forecast(
         SettingError: No machine can join with the requested sync interval, or no interval fits into the run.
     """
     setup = _Setup(request, parameters, tensors)
-    auto = setup.auto_choice()
-    H = request.sync_every or auto.sync_every
-    if not request.sync_every and max(request.steps, AUTO_START) < H:
+    choice = setup.adaptive_choice()
+    H = choice.sync_every if setup.settings.adapts else request.sync_every
+    if setup.settings.adapts and max(request.steps, USUAL_SYNC_EVERY) < H:
         cause = "the syncer needs" if setup.sync_every_for_syncer() >= H else "these links need"
         raise SettingError(
             f"{cause} --sync-every {H} or more, which is longer than the run's {request.steps} --steps; plan a longer "
@@ -135,8 +134,8 @@ def forecast(
         steps=request.steps,
         sync_every=H,
         fragments=run.P,
-        auto_sync_every=auto.sync_every,
-        auto_reason=auto.reason,
+        adaptive_sync_every=choice.sync_every,
+        adaptive_reason=choice.reason,
         seconds=round(run.startup_seconds + run.training_seconds, 1),
         startup_seconds=round(run.startup_seconds, 1),
         simulated_steps=run.simulated_steps,
@@ -163,20 +162,16 @@ class _Setup:
         self.model_bytes = 4 * length
         self.delta_bytes = CODECS[request.codec_up].most_bytes(length)
         self.update_bytes = CODECS[request.codec_down].most_bytes(length)
-        self.auto_fragments = min(AUTO_FRAGMENTS, tensors)
-        self._merge_seconds = self.cluster.merge_ns * 1e-9 * parameters / self.auto_fragments
+        self.settings = RunSettings.of(vars(request) | auto_defaults(vars(request)))
+        self._adaptive = self.settings if self.settings.adapts else replace(self.settings, sync_every=ADAPTIVE)
+        self._adaptive_fragments = min(self._adaptive.default_fragments, tensors)
+        self._merge_seconds = self.cluster.merge_ns * 1e-9 * parameters / self._adaptive_fragments
 
-    def auto_choice(self) -> Choice:
-        """Return what --sync-every auto would choose if it measured exactly what the user has described."""
-        if len(self.machines) == 1:
-            return Choice(AUTO_START, "its initial value, because it needs two learners")
+    def adaptive_choice(self) -> Choice:
+        """Return what the syncer would choose if it measured exactly what the user has described."""
         costs = [self.cost_of(machine) for machine in self.machines]
         return choose_sync_every(
-            costs,
-            fragments=self.auto_fragments,
-            steps=self.request.steps,
-            **auto_defaults({"sync_every": AUTO}),
-            syncer_steps=self.sync_every_for_syncer(),
+            costs, self._adaptive, fragments=self._adaptive_fragments, syncer_steps=self.sync_every_for_syncer()
         )
 
     def cost_of(self, machine: _Machine) -> LearnerCost:
@@ -193,12 +188,12 @@ class _Setup:
     def sync_every_for(self, machine: _Machine) -> int:
         """Return the H that a machine's link needs, by the rules of `diloco doctor`."""
         cost = self.cost_of(machine)
-        delay = cost.latency + (cost.upload + cost.download) / min(RunSettings.sync_every, self.tensors)
+        delay = cost.latency + (cost.upload + cost.download) / self._adaptive_fragments
         return max(sync_every_for_uplink(cost.upload, delay + 1), math.ceil(cost.min_sync_every))
 
     def sync_every_for_syncer(self) -> int:
         return math.ceil(
-            max(self.receiving_steps, syncer_steps(self.auto_fragments, self._merge_seconds, 0, self.step_seconds))
+            max(self.receiving_steps, syncer_steps(self._adaptive_fragments, self._merge_seconds, 0, self.step_seconds))
         )
 
     @property
@@ -212,7 +207,7 @@ class _Prediction:
 
     def __init__(self, setup: _Setup, H: int, on_progress: Callable[[int, int], None]) -> None:
         self._setup, self.H = setup, H
-        self.P = min(H, setup.tensors, MAX_FRAGMENTS) if setup.request.sync_every else setup.auto_fragments
+        self.P = min(setup.settings.default_fragments, setup.tensors, MAX_FRAGMENTS)
         self.needed_up, self.needed_down = self._needed_rates()
         self._present = present = [m for m in setup.machines if m.down > self.needed_down]
         if not present:
@@ -258,9 +253,8 @@ class _Prediction:
 
     def _simulate(self, on_progress: Callable[[int, int], None]) -> tuple[RunOutcome, float]:
         """Return the outcome, and the seconds per global step, measured without the run's start and end."""
-        setup, steps, request = self._setup, self.simulated_steps, self._setup.request
-        settings = RunSettings(steps=steps, sync_every=self.H, codec_up=request.codec_up, codec_down=request.codec_down)
-        settings = replace(settings, **auto_defaults({"sync_every": request.sync_every}))
+        setup, steps = self._setup, self.simulated_steps
+        settings = replace(setup.settings, steps=steps, sync_every=self.H)
         run = counting_run(settings, setup.parameters, TOKENS_PER_STEP, fragments=self.P)
         beats: list[int] = []
 
@@ -319,11 +313,11 @@ class _Prediction:
         if setup.receiving_steps > H:
             enough = setup.sync_every_for_syncer()
             yield f"the syncer cannot receive deltas this fast, so expect a longer run; use --sync-every {enough}"
-        if (stretch := self._pace_seconds / setup.step_seconds) > NOTABLE_STRETCH:
+        if (slowdown := self._pace_seconds / setup.step_seconds) > NOTABLE_SLOWDOWN:
             cause, remedy = "transfers or merges", "use faster links, or a larger --sync-every"
-            if all(0 < m.life_seconds * (NOTABLE_STRETCH - 1) < self._joins[m.name] for m in self._present):
+            if all(0 < m.life_seconds * (NOTABLE_SLOWDOWN - 1) < self._joins[m.name] for m in self._present):
                 cause, remedy = "preempted machines to rejoin", "add a machine that is not preempted"
-            yield f"rounds wait for {cause}, which makes the run {stretch:.1f} times as long; {remedy}"
+            yield f"rounds wait for {cause}, which makes the run {slowdown:.1f} times as long; {remedy}"
         for machine in setup.machines:
             if problem := self._problem_of(machine):
                 yield f"{machine.name} {problem}"

@@ -199,7 +199,7 @@ class Telemetry:
             step=max(step, self._published_step) if state == "running" else step,
             missing_work=core.end_of_run.missing_work,
             steps_total=core.steps,
-            sync_choice=core.sync_choice,
+            sync_choice=core.wal.durable.sync_choice,
             model_hash=core.end_of_run.model_hash,
             saved_at=writer.saved_at and round(writer.saved_at, 3),
             save_error=writer.last_error,

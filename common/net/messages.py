@@ -273,7 +273,7 @@ class Beat(Message, kind="beat"):
     ended_early: str = _f(_text(200), default="")
     """Why the run ends before step T."""
     chosen_sync_every: int = _f(_whole(0, MAX_SYNC_EVERY), default=0)
-    """The H that --sync-every auto has chosen; 0 before that, and with a fixed interval."""
+    """The current H of an adaptive run, once it is logged; 0 while the initial H of the settings applies."""
     step_seconds: float = _f(_seconds)
     """Seconds per global step: the learners' median step time, weighted by token rate; 0 = not known yet."""
     versions: tuple[int, ...] = _f(_list(_version, MAX_FRAGMENTS), default=())

@@ -91,7 +91,7 @@ class RunFigures(_Figures):
     sync_every: int | None = None
     """Global steps between two merges of the same fragment, H."""
     sync_choice: str | None = None
-    """With --sync-every auto: the choice, its reason and the traffic per hour, or what it waits for. Else empty."""
+    """The adaptive interval, its reason and the traffic per hour. Empty with a fixed interval, and at first."""
     cycles: int | None = None
     """Number of times that every fragment was merged."""
     quorum: int | None = None

@@ -34,10 +34,6 @@ class UpConfig(LocalOptions):
     """Syncer memory budget in GB. State beyond the budget spills to temporary files in the run's folder. 0 = 75% of the
     machine's or container's memory.
     """
-    measure_learners: int = setting(0, at_least=0, at_most=10_000)
-    """Number of learners that must have joined before --sync-every auto chooses. Training starts without waiting for
-    them. 0 = --learners, plus one with --host, but at least two.
-    """
     save_state: bool = True
     """Save the built-in learners' optimizer state and data position, and restore them after a restart."""
     eval_every: float = setting(15.0, above=0)
@@ -100,11 +96,6 @@ class UpConfig(LocalOptions):
         """Whether the run expects learners that are started elsewhere."""
         return self.host is not None or not self.learners
 
-    @property
-    def learners_to_measure(self) -> int:
-        """The syncer's --measure-learners. A hub waits for a remote learner, whose link may differ from local ones."""
-        return self.measure_learners or (max(2, self.learners + 1) if self.is_hub else 0)
-
     def check(self, settings: RunSettings) -> None:
         """Raise SettingError if this configuration conflicts with the run's settings."""
         if settings.quorum > self.learners and not self.is_hub:
@@ -122,6 +113,5 @@ class UpConfig(LocalOptions):
             for name, path in paths.items()
         }
         return {
-            name: getattr(self, name)
-            for name in (*names, "save_state", "measure_learners", "metrics_address", "tensorboard", "keep_gb")
+            name: getattr(self, name) for name in (*names, "save_state", "metrics_address", "tensorboard", "keep_gb")
         } | absolute

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from ...common.config import (
+    SYNC_EVERY_NAMES,
     LocalOptions,
     RunSettings,
     SyncerConfig,
@@ -352,7 +353,7 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup
                 )
             if name not in ("run", *_MODEL_SHAPE):
                 remedy += f", or continue from a checkpoint in a new run, with --init {setup.settings.run}@STEP"
-            new, old = ((value or "auto") if name == "sync_every" else value for value in (given[name], has))
+            new, old = (SYNC_EVERY_NAMES.get(v, v) if name == "sync_every" else v for v in (given[name], has))
             raise SettingError(f"{option} {new} cannot change {where}, which has {old}; {remedy}")
     before = setup.settings.steps
     steps = given.get("steps", before)

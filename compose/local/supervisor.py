@@ -126,8 +126,6 @@ class Supervisor:
         options = ["--learners", str(config.learners), "--memory-gb", str(config.memory_gb), *init, *self._tape_options]
         options += ["--keep-gb", str(config.keep_gb)]
         options += _options(metrics_address=config.metrics_address) + ["--tensorboard"] * config.tensorboard
-        if not self.prepared.setup.settings.sync_every:
-            options += ["--measure-learners", str(config.learners_to_measure)]
         self._add("syncer", ["--dir", str(self.folder.path), "--broker", self.broker, *options])
         if self.learners:
             self._start_learners()

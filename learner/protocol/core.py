@@ -338,15 +338,14 @@ class LearnerCore:
         else:
             meter.note_idle()
         self._heartbeats.downlink = (meter.rate, meter.needed) if has_backlog or meter.is_slow else (0.0, 0.0)
-        is_choosing = self._admitted is not None and not (self._admitted.settings.sync_every or beat.chosen_sync_every)
-        if is_choosing:
+        if self._admitted is not None and self._admitted.settings.adapts:
             due_at = chunk.sent_at - self._contact.clock_offset if type(chunk) is Update else None
             self._download_timer.record(public_model.size_of(chunk), due_at, now)
             # During a join, the first update may be queued behind much of the model.
             seconds_per_byte = self._download_timer.seconds_per_byte or (1 / meter.rate if meter.rate else 0.0)
             self._heartbeats.download_seconds = seconds_per_byte * sum(public_model.update_bytes)
         if not self._joined:
-            is_slow = meter.is_slow and not is_choosing  # the choice may yet suit this link
+            is_slow = meter.is_slow  # it ends if the syncer raises H before the join times out
             self.mailbox.note_slow_downlink(meter.problem if is_slow else "")
             # Updates count as progress only while the fetched chunks are queued behind them.
             if not is_slow and (has_backlog or isinstance(chunk, Keyframe | Repair)):

@@ -47,7 +47,7 @@ class TransferLog:
 
 
 class DownloadTimer:
-    """Times broadcast updates for --sync-every auto. Unlike `DownlinkMeter`, it also works on a mostly idle link."""
+    """Times broadcast updates for the adaptive interval. Unlike `DownlinkMeter`, it works on a mostly idle link."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, int]] = deque(maxlen=TIMED_CHUNKS)

@@ -43,7 +43,7 @@ from ...common.printable import first_names
 from ...common.run.evaluation import Evaluation
 from ...common.version import __version__
 from ..model.global_model import MergeResult
-from ..rounds.interval import MEASURING, IntervalChooser
+from ..rounds.interval import IntervalController
 from ..rounds.journal import End as RunEnded
 from ..rounds.journal import EndEarly, Failed, Forget, Leave, Pause, Reconnect, SetInterval, SetLength, Tick
 from ..rounds.length import MAX_SPEEDUP
@@ -110,7 +110,7 @@ class SyncerCore:
         self.wal = WriteAhead()
         self.end_of_run = EndOfRun(config, epoch, self.actions)
         self.rejections = Rejections()
-        self._chooser = IntervalChooser(max(config.measure_learners or 2, config.settings.quorum), config.learners)
+        self._interval = IntervalController()
         self.lost_work = LostWorkMonitor()
         self._lost_causes = LostTokenCauses()
         self.duplicates = DuplicateWork()
@@ -167,12 +167,6 @@ class SyncerCore:
         """Available whenever there is a coordinator."""
         assert self._store is not None  # noqa: S101 `serve` sets both
         return self._store
-
-    @property
-    def sync_choice(self) -> str:
-        """The durable choice of --sync-every auto, or what it waits for; '' with a fixed interval."""
-        is_measuring = not self.settings.sync_every and self.wal.durable.state == "running"
-        return self.wal.durable.sync_choice or is_measuring * MEASURING.format(self._chooser.required)
 
     def serve(self, coordinator: Coordinator, store: FragmentStore, now: float = 0.0) -> None:
         """Start serving a new or resumed model. Learners can be admitted from now on."""
@@ -338,7 +332,7 @@ class SyncerCore:
 
     def _choose_interval(self, coordinator: Coordinator, now: float) -> None:
         rounds, sizes = coordinator.rounds, self.store.payload_bytes
-        if self.settings.sync_every or rounds.sync_choice or (choice := self._chooser.poll(rounds, now)) is None:
+        if not self.settings.adapts or (choice := self._interval.poll(rounds, self.settings, now)) is None:
             return
         sentence = choice.describe(rounds.step_seconds, sizes["delta_bytes"], sizes["update_bytes"])
         coordinator.handle(SetInterval(choice.sync_every, sentence))
@@ -490,7 +484,7 @@ class SyncerCore:
         assert self.coordinator is not None  # noqa: S101 nothing is logged before version 0
         announced, merges = self.wal.durable.sync_choice, self.wal.complete(number)
         if (sentence := self.wal.durable.sync_choice) != announced:
-            self.actions.event("sync_every_chosen", sync_every=self.coordinator.rounds.schedule.H, sentence=sentence)
+            self.actions.event("sync_every_chosen", sync_every=self.wal.durable.sync_every, sentence=sentence)
         for merge in merges:
             self._commit(self.coordinator, merge, now)
         self._log_if_due(self.coordinator, now)
@@ -662,7 +656,7 @@ class SyncerCore:
                 "starters": coordinator.rounds.starters,
                 "pacer": coordinator.rounds.pacer and coordinator.rounds.pacer.who,
                 "ended_early": self.wal.durable.ended_early,
-                "chosen_sync_every": coordinator.rounds.schedule.H if self.wal.durable.sync_choice else 0,
+                "chosen_sync_every": self.wal.durable.sync_every if self.wal.durable.sync_choice else 0,
             }
         beat = Beat(
             state=self.phase.value,

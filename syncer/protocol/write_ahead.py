@@ -77,6 +77,7 @@ class Milestone(NamedTuple):
     ended_early: str = ""
     starters: int = 0
     members: tuple[tuple[int, str], ...] = ()
+    sync_every: int = 0
     sync_choice: str = ""
 
     @classmethod
@@ -84,7 +85,9 @@ class Milestone(NamedTuple):
         members = tuple(
             (m.incarnation, "live" if m.state == "stalled" else m.state) for m in rounds.members.by_name.values()
         )
-        return cls(rounds.t, rounds.state, rounds.ended_early, rounds.starters, members, rounds.sync_choice)
+        return cls(
+            rounds.t, rounds.state, rounds.ended_early, rounds.starters, members, rounds.schedule.H, rounds.sync_choice
+        )
 
     def is_outdated(self, rounds: Rounds) -> bool:
         return self.of(rounds)._replace(t=self.t) != self

@@ -220,7 +220,8 @@ def bookkeeping(
         length = run_length([first.hello, *(witness.hello for witness in witnesses)])
         rounds.set_length(settings.steps, starters, length.passes_per_step(starters), limits_pace=has_keys)
     if H := decision.chosen_sync_every:
-        rounds.set_interval(H, f"--sync-every auto chose {H} before the run was rescued")
+        description = f"synchronizing every {H} steps, as before the run was rescued"
+        rounds.reschedule(H, max(0, rounds.slot - 1), rounds.t, description)
     elif not starters:  # the slot is the clock of a timed run, and restarts may have skipped some
         steps_between, taken = rounds.schedule.steps_between, decision.t - settings.start_step
         rounds.slot = min(max(rounds.slot, int(taken / steps_between)), math.ceil((taken + 1) / steps_between))

@@ -125,14 +125,15 @@ def decide(witnesses: Sequence[Witness]) -> Decision:
     agreeing = _camps(trusted, lambda witness: witness.inventory.chosen_sync_every)[0]
     # Without a majority, the syncer measures the links and chooses again.
     chosen = agreeing[0].inventory.chosen_sync_every if 2 * len(agreeing) > len(trusted) else 0
-    cycle = settings.sync_every or chosen or settings.initial_sync_every
+    chosen = chosen if settings.adapts else 0
+    cycle = chosen or settings.initial_sync_every
     decision = Decision(
         trusted,
         outvoted,
         [_select(trusted, p) for p in parts],
         _highest((witness.inventory.epoch for witness in trusted), EPOCH_SLACK),
         min(settings.steps, _highest((witness.inventory.t for witness in trusted), 2 * cycle)),
-        0 if settings.sync_every else chosen,
+        chosen,
     )
     if len(trusted) > 1 and len(parts) > 2 and all(len(decision.holders(p)) == 1 for p in parts[:-1]):
         raise SettingError(f"{_names(trusted)} have no version of any fragment in common; {_CHOOSE}")

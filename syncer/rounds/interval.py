@@ -1,6 +1,7 @@
-"""`--sync-every auto`: the rule that chooses H, and the decision when the learners have been measured well enough.
+"""The adaptive sync interval: the rule that chooses H, and when a run changes to that choice.
 
-The syncer applies the rule to its measurements, and `diloco plan` to the machines that the user describes.
+The syncer applies the rule to its measurements, and `diloco plan` to the machines that the user describes. This is an
+addition to arXiv 2604.21428, in which H is fixed.
 """
 
 from __future__ import annotations
@@ -12,15 +13,13 @@ from operator import mul
 from statistics import median_low
 from typing import NamedTuple
 
-from ...common.config import AUTO_START, HYBRID_STEPS, MAX_SYNC_EVERY, AdoptName, RunSettings
+from ...common.config import ADAPTIVE, HYBRID_STEPS, MAX_SYNC_EVERY, USUAL_SYNC_EVERY, AdoptName, RunSettings
 from ...common.net.capacity import HEADROOM, LOW_MERGED_SHARE, UPLINK_HEADROOM
 from ...common.printable import first_names
 from .lead_times import covering
 from .membership import Member, compute_weights
 from .rounds import MAX_LOG_SHARE, Rounds
 
-MIN_SYNC_EVERY = 3
-"""A learner needs a step to answer a call, a step to adopt the merge, and a step of new work."""
 STALENESS = 0.2
 """Merged work is valued in proportion to H to the power of minus this, so doubling H must merge 15% more work to pay
 off. Equal learners then get six times their delay: the steps from a call until they adopt the merge."""
@@ -32,13 +31,10 @@ MIN_CYCLES = 10
 SEARCH_FACTOR = 1.05
 NOTABLE_GAIN = 0.25
 """A learner is named as the reason for H if its useful share is this much higher than at the shortest interval."""
-MIN_MERGE_SECONDS = 0.005
-"""Allows for the fixed cost of a round, which the duration of a merge does not include."""
-MEASURE_SECONDS = 5.0
-"""Each learner is measured for this long, and for at least one cycle."""
-PATIENCE_SECONDS, PATIENCE_CYCLES = 60.0, 10
-"""Longest wait for learners that are expected or still joining: the longer of the two."""
-MEASURING = "--sync-every auto has not chosen yet; it first measures the links of at least {} learners"
+TOLERANCE = 1.2
+"""H stays as it is while the rule's choice is within this factor. The headroom of the links covers that much."""
+RAISE_SECONDS, LOWER_SECONDS = 3.0, 10.0
+"""How long the rule must ask for a longer or a shorter H. An overloaded link loses work, so raising is more urgent."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,39 +82,41 @@ class Choice(NamedTuple):
         cycles = 3600 / (self.sync_every * step_seconds)
         up, down = (f"{float(f'{size * cycles / 1e9:.3g}'):,g} GB" for size in (delta_bytes, update_bytes))
         return (
-            f"--sync-every auto chose {self.sync_every} ({self.reason}); "
+            f"synchronizing every {self.sync_every} steps ({self.reason}); "
             f"each learner sends {up} and receives {down} of payload per hour"
         )
 
 
 def choose_sync_every(
-    learners: Sequence[LearnerCost],
-    *,
-    fragments: int,
-    steps: int,
-    adopt: AdoptName,
-    quorum: int = 1,
-    syncer_steps: float = 0.0,
+    learners: Sequence[LearnerCost], settings: RunSettings, *, fragments: int, syncer_steps: float = 0.0
 ) -> Choice:
     """Choose the H that maximizes the learners' merged work, discounted by `STALENESS`.
 
+    Example: the downlink of one learner needs H = 84, where 24 would do for the others. The longer interval lowers the
+    value of all work by 22%, so it pays off for one learner of two, but not for one of eight.
+
     Args:
-        learners: At least `quorum` learners.
+        learners: At least a quorum of learners.
+        settings: The run's settings, with its length and an adaptive `sync_every`.
         fragments: The run's P.
-        steps: The run's length.
-        adopt: How learners adopt merged fragments.
-        quorum: The run's quorum.
         syncer_steps: The shortest interval that the syncer can sustain.
 
     Returns:
-        The choice. It exceeds `steps` only if the syncer, or the links that every round waits for, require that.
+        The choice. It exceeds the run's length only if the syncer, or the links that every round waits for, require
+        that.
     """
-    weights = [learner.weight for learner in learners]
-    # Rounds wait for these learners, so a shorter interval would only stretch the schedule.
-    required = covering([max(each.min_sync_every, each.delay(fragments)) for each in learners], weights, quorum)
-    shortest = math.ceil(min(MAX_SYNC_EVERY, max(MIN_SYNC_EVERY, syncer_steps)))
-    candidates = [math.ceil(min(MAX_SYNC_EVERY, max(shortest, required)))]
-    longest = min(MAX_SYNC_EVERY, max(AUTO_START, steps // MIN_CYCLES))
+    weights, adopt = [learner.weight for learner in learners], settings.adopt
+    needs = [max(each.min_sync_every, each.delay(fragments)) for each in learners]
+    is_alone = len(learners) == 1  # it has nothing to learn from frequent merges, which only overwrite its steps
+    wanted = USUAL_SYNC_EVERY if is_alone else settings.min_sync_every
+    shortest = math.ceil(min(MAX_SYNC_EVERY, max(wanted, syncer_steps)))
+    # Rounds wait for these learners, so they could not keep to a shorter interval.
+    candidates = [math.ceil(min(MAX_SYNC_EVERY, max(shortest, covering(needs, weights, settings.quorum))))]
+    longest = min(
+        MAX_SYNC_EVERY,
+        max(USUAL_SYNC_EVERY, settings.steps // MIN_CYCLES),
+        math.ceil((1 + 1 / STALENESS) * max(needs)),  # no learner gains from more
+    )
     while candidates[-1] < longest:
         candidates.append(min(longest, math.ceil(SEARCH_FACTOR * candidates[-1])))
     candidates += [math.ceil(each.min_sync_every) for each in learners if candidates[0] < each.min_sync_every < longest]
@@ -130,78 +128,101 @@ def choose_sync_every(
         return math.pow(H, -STALENESS) * math.fsum(map(mul, weights, shares_at(H).values()))
 
     H = max(sorted(set(candidates)), key=value)
-    return Choice(H, _reason(shares_at(shortest), shares_at(H), is_syncer_bound=shortest > MIN_SYNC_EVERY))
+    if shortest > wanted:
+        otherwise = "limited by the syncer's speed"
+    elif shortest < H:
+        otherwise = "to suit the delay of a merge"
+    elif is_alone:
+        otherwise = "the default for one learner"
+    else:
+        otherwise = "the default for a run of this length" if settings.sync_every == ADAPTIVE else "the links are fast"
+    return Choice(H, _reason(shares_at(shortest), shares_at(H), otherwise))
 
 
-def _reason(at_shortest: Mapping[str, float], at_choice: Mapping[str, float], *, is_syncer_bound: bool) -> str:
+def _reason(at_shortest: Mapping[str, float], at_choice: Mapping[str, float], otherwise: str) -> str:
     """Name the learners that gain the most over the shortest interval, and those that the choice leaves behind."""
     gains = {name: share - at_shortest[name] for name, share in at_choice.items() if share >= LOW_MERGED_SHARE}
     notable = max(NOTABLE_GAIN, max(gains.values(), default=0.0) / 2)
-    if served := [name for name, gain in gains.items() if gain >= notable]:
-        reason = f"to suit {first_names(served)}"
-    elif is_syncer_bound:
-        reason = "limited by the syncer's speed"
-    else:
-        reason = "the links are fast" if gains else "the run is short"
+    served = [name for name, gain in gains.items() if gain >= notable]
+    reason = f"to suit {first_names(served)}" if served else otherwise
     behind = [name for name in at_choice if name not in gains]
     return f"{reason}; too short for {first_names(behind)}" if behind else reason
 
 
 def syncer_steps(fragments: int, merge_seconds: float, log_seconds: float, step_seconds: float) -> float:
     """Return the shortest interval that a syncer sustains if each merge and log write takes this long."""
-    return max(HEADROOM * fragments * max(MIN_MERGE_SECONDS, merge_seconds), log_seconds / MAX_LOG_SHARE) / step_seconds
+    return max(HEADROOM * fragments * merge_seconds, log_seconds / MAX_LOG_SHARE) / step_seconds
 
 
-class IntervalChooser:
-    """Waits until the learners at the start of a run are measured, and then applies the rule.
+class IntervalController:
+    """Applies the rule to a run's measurements, with hysteresis. It keeps nothing that a restarted syncer needs."""
 
-    Args:
-        required: Number of learners without which there is no choice.
-        expected: Number of learners that it waits for, for a limited time.
-    """
+    def __init__(self) -> None:
+        self._direction = 0
+        """1 while the rule asks for a longer H, -1 for a shorter one, and otherwise 0."""
+        self._since = 0.0
+        self._choice = Choice(0, "")
+        """The smallest change that the rule has asked for since then."""
 
-    def __init__(self, required: int, expected: int) -> None:
-        self.required, self._expected = required, expected
-        self._measured_since: dict[str, float] = {}
-        self._waiting_since: float | None = None
+    def poll(self, rounds: Rounds, settings: RunSettings, now: float) -> Choice | None:
+        """Return the H to change to, or None. The first result may confirm the initial H. Call about once per second.
 
-    def poll(self, rounds: Rounds, now: float) -> Choice | None:
-        """Return the choice, or None if it is too early. Call it about once per second."""
-        step, members = rounds.step_seconds, [member for member in rounds.members.live() if not member.leaving]
-        if rounds.state != "running" or rounds.returning or not step or len(members) < self.required:
+        Args:
+            rounds: The run's rounds, with the current H.
+            settings: The run's settings, with its length and an adaptive `sync_every`.
+            now: The time in seconds.
+        """
+        H, choice = rounds.schedule.H, _measured_choice(rounds, settings)
+        direction = 0 if choice is None else _direction(H, choice.sync_every, settings.min_sync_every)
+        has_turned = direction != self._direction
+        if has_turned:
+            self._direction, self._since = direction, now
+        if choice is None:
             return None
-        if self._waiting_since is None:
-            self._waiting_since = now
-        cycle = rounds.schedule.H * step
-        members_with_data = [member for member in members if _has_measurements(member, cycle)]
-        self._measured_since = {m.name: self._measured_since.get(m.name, now) for m in members_with_data}
-        measured = sum(now - since >= max(MEASURE_SECONDS, cycle) for since in self._measured_since.values())
-        is_patient = now - self._waiting_since < max(PATIENCE_SECONDS, PATIENCE_CYCLES * cycle)
-        if is_patient and measured < max(self._expected, len(members)):
+        if not direction:
+            return None if rounds.sync_choice else Choice(H, choice.reason)
+        if has_turned or abs(choice.sync_every - H) <= abs(self._choice.sync_every - H):
+            self._choice = choice
+        if now - self._since < (RAISE_SECONDS if direction > 0 else LOWER_SECONDS):
             return None
-        if len(members_with_data) < self.required:
-            return None
-        merge_seconds, log_seconds = rounds.xi_sync.value or 0.0, rounds.xi_log.value or 0.0
-        settings, P = rounds.settings, rounds.schedule.P
-        choice = choose_sync_every(
-            _costs(rounds, members_with_data, merge_seconds + log_seconds),
-            fragments=P,
-            steps=settings.steps,
-            adopt=settings.adopt,
-            quorum=settings.quorum,
-            syncer_steps=syncer_steps(P, merge_seconds, log_seconds, step),
-        )
-        unmeasured = [member.name for member in members if member.name not in self._measured_since]
-        return Choice(
-            min(choice.sync_every, max(settings.steps, rounds.schedule.H)),
-            choice.reason + bool(unmeasured) * f"; could not measure {first_names(unmeasured)}",
-        )
+        self._direction = 0
+        return self._choice
+
+
+def _direction(current: int, wanted: int, shortest: int) -> int:
+    if wanted > TOLERANCE * current:
+        return 1
+    returns_to_shortest = wanted == shortest < current
+    return -1 if returns_to_shortest or TOLERANCE * wanted < current else 0
+
+
+def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
+    """Apply the rule to the learners that have been measured. Returns None if they are fewer than a quorum."""
+    step, P = rounds.step_seconds, rounds.schedule.P
+    if rounds.state != "running" or rounds.returning or not step:
+        return None
+    present = [member for member in rounds.members.live() if not (member.leaving or member.is_idle)]
+    measured = [member for member in present if _has_measurements(member, rounds.schedule.H * step)]
+    if len(measured) < settings.quorum:
+        return None
+    merge_seconds, log_seconds = rounds.xi_sync.value or 0.0, rounds.xi_log.value or 0.0
+    choice = choose_sync_every(
+        _costs(rounds, measured, merge_seconds + log_seconds),
+        settings,
+        fragments=P,
+        syncer_steps=syncer_steps(P, merge_seconds, log_seconds, step),
+    )
+    return choice._replace(sync_every=min(choice.sync_every, max(settings.steps, USUAL_SYNC_EVERY)))
 
 
 def _has_measurements(member: Member, cycle_seconds: float) -> bool:
-    """A learner whose downlink is too thin for the current interval may be unable to upload before the choice."""
-    is_behind = member.alive is not None and HEADROOM * member.alive.download_seconds > cycle_seconds
-    return is_behind or (member.step_seconds > 0 and member.link.has_uploads)
+    """A learner on a thin downlink counts before its first upload, since it could not join at a shorter interval.
+
+    It also counts at an interval that was raised for it, where its updates take half of a cycle.
+    """
+    download_seconds = member.alive.download_seconds if member.alive else 0.0
+    is_thin = TOLERANCE**2 * HEADROOM * download_seconds > cycle_seconds
+    return is_thin or (member.step_seconds > 0 and member.link.has_uploads)
 
 
 def _costs(rounds: Rounds, members: Sequence[Member], round_seconds: float) -> list[LearnerCost]:

@@ -230,7 +230,7 @@ class SetLength(RoundEvent):
 
 @dataclass(frozen=True)
 class SetInterval(RoundEvent):
-    """--sync-every auto has chosen."""
+    """The syncer has chosen a new H."""
 
     what = "interval"
     sync_every: int

@@ -26,7 +26,7 @@ PACE_SHARE = 0.3
 slow the run without limit; at any other simple fraction, step noise would decide.
 """
 SIMILAR_LINKS = 2.0
-"""Uplinks up to this factor slower than the required one set the pace. Slower ones send a subset of fragments."""
+"""If a round would miss its quorum, it also calls uplinks up to this factor slower than the required one."""
 MIN_LAST_WAIT_SECONDS = 2.0
 """Lower bound of the wait in the last rounds, for runs whose cycles are shorter than the scheduling noise."""
 MISSED_CALLS = 5
@@ -38,8 +38,6 @@ _GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 class RoundPlan:
     """The timing of one round, in seconds."""
 
-    stretch: float = 1.0
-    """Factor by which the schedule slows down, because most of the compute could not upload at full pace."""
     transit: float = 0.0
     response: float = 0.0
     """Deltas are expected between `transit` and `response` after the round begins."""
@@ -60,7 +58,6 @@ def plan_round(
     slot: int,
     step: float,
     begins_at: float,
-    max_stretch: float,
 ) -> RoundPlan:
     """Plan a round.
 
@@ -71,8 +68,6 @@ def plan_round(
         slot: The round's slot.
         step: Seconds per global step.
         begins_at: When the round begins.
-        max_stretch: Upper limit of the plan's stretch.
-
     """
     P, size = len(sizes), sizes[slot % len(sizes)]
     cycle = settings.sync_every * step
@@ -83,15 +78,11 @@ def plan_round(
     similar = SIMILAR_LINKS * covering(uploads, weights, settings.quorum)
     # If every round needs every learner, the limit on open rounds already paces the run.
     has_spares = len(members) > settings.quorum
-    if has_spares:
-        cycle = min(max_stretch * cycle, max(cycle, *(seconds for seconds in uploads if seconds <= similar)))
     longest, resolution = settings.max_lead * cycle, RESOLUTION_STEPS * step
     responses = [member.link.transit_seconds(size) + STEP_MARGIN * member.credible_step_seconds for member in members]
     quickest = members[responses.index(min(responses))]
     response = max(min(responses), covering(responses, weights, settings.quorum) - longest)
-    plan = RoundPlan(
-        cycle / (settings.sync_every * step), response - STEP_MARGIN * quickest.credible_step_seconds, response
-    )
+    plan = RoundPlan(transit=response - STEP_MARGIN * quickest.credible_step_seconds, response=response)
 
     for member, upload, own_response in zip(members, uploads, responses, strict=True):
         link, lead = member.link, own_response - response

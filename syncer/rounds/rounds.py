@@ -54,7 +54,7 @@ DRAIN_SECONDS, DRAIN_ATTEMPTS = 30.0, 4
 """A run's last calls are abandoned after this many seconds or typical attempts below the quorum, whichever is longer.
 """
 CLOCK_SLEW = 2.0
-"""Maximum factor by which the global step time may change per second, and the stretch per round."""
+"""Maximum factor by which the global step time may change per second."""
 HORIZON_GROWTH = 0.05
 """Share of an interval by which a round may be postponed to make room for longer lead times."""
 MAX_HELD, MIN_HELD, HELD_DECODED_BYTES = 16, 2, 4 * 10**9
@@ -92,10 +92,13 @@ class Rounds:
 
     def __init__(self, settings: RunSettings, parameters: Sequence[int], epoch: int) -> None:
         P = len(parameters)
-        self.settings = replace(settings, sync_every=settings.initial_sync_every)
+        self._given_settings = settings
+        self.settings = _with_interval(settings, settings.initial_sync_every)
         """With the current length and H."""
         self.sync_choice = ""
-        """Describes the choice of --sync-every auto, once it is made."""
+        """Describes an adaptive H to the user; '' until the syncer has chosen one."""
+        self._next_interval: tuple[int, str] | None = None
+        """The H that takes effect with the next cycle, and its description."""
         self.epoch = epoch
         self.schedule = Schedule(self.settings.sync_every, P, first_step=settings.start_step)
         self.tau = settings.resolved_overlap(P)
@@ -160,14 +163,23 @@ class Rounds:
         self.settings = replace(self.settings, steps=steps)
         self.pace_limit = PaceLimit() if limits_pace else None
         self.starters, self.passes_per_step = starters, passes_per_step
+        if not self.slot:
+            self.reschedule(replace(self._given_settings, steps=steps).initial_sync_every, 0, self.t, "")
 
     def set_interval(self, sync_every: int, sync_choice: str) -> None:
-        """Change H from the next slot on."""
-        self._reschedule(sync_every, max(0, self.slot - 1), self.t, sync_choice)
+        """Change H at the next cycle boundary, so that all fragments of a cycle have the same interval."""
+        self._next_interval = sync_every, sync_choice
+        if not self.slot:
+            self._apply_interval(0, self.t)
 
-    def _reschedule(self, sync_every: int, first_slot: int, first_step: int, sync_choice: str) -> None:
-        if sync_choice:  # the chosen H may be less than P, which settings with an explicit --fragments would reject
-            self.settings, self.sync_choice = replace(self.settings, sync_every=sync_every, fragments=0), sync_choice
+    def _apply_interval(self, first_slot: int, first_step: int) -> None:
+        if self._next_interval is not None:
+            (sync_every, sync_choice), self._next_interval = self._next_interval, None
+            self.reschedule(sync_every, first_slot, first_step, sync_choice)
+
+    def reschedule(self, sync_every: int, first_slot: int, first_step: int, sync_choice: str) -> None:
+        """Change H now. Slot `first_slot` begins at global step `first_step`."""
+        self.settings, self.sync_choice = _with_interval(self.settings, sync_every), sync_choice
         self.schedule = Schedule(sync_every, self.schedule.P, first_slot, first_step)
 
     def end(self, now: float, early_because: str = "") -> None:
@@ -587,8 +599,8 @@ class Rounds:
         return max(self.schedule.steps_between * typical, 2 * slowest, usual, 0.05) if typical else 1.0
 
     def _interval(self) -> float:
-        """Seconds between the beginnings of two rounds: H / P global steps, stretched if most uplinks are too slow."""
-        return self.schedule.steps_between * self._step_seconds * self._plan.stretch
+        """Seconds between the beginnings of two rounds: H / P global steps."""
+        return self.schedule.steps_between * self._step_seconds
 
     def _opens_at(self, now: float) -> float | None:
         """Return when the next slot opens, or None while it is waiting for something other than time."""
@@ -626,17 +638,13 @@ class Rounds:
         if len(working := [m for m in members if not m.is_done_with(fragment)]) >= self.settings.quorum:
             members = working
         plan = plan_round(
-            self.settings,
-            self.sizes,
-            members,
-            slot=self.slot,
-            step=self._step_seconds,
-            begins_at=begins_at,
-            max_stretch=CLOCK_SLEW * self._plan.stretch,
+            self.settings, self.sizes, members, slot=self.slot, step=self._step_seconds, begins_at=begins_at
         )
         self._clock_settles_at = min(self._clock_settles_at, now + SILENCE_SECONDS)
         self._slot_at, self._horizon, self._plan = begins_at, begins_at - now, plan
         call = self._open(fragment, t, plan, begins_at, now)
+        if fragment == self.schedule.P - 1:
+            self._apply_interval(call.slot, t)
         self.step(now)
         yield Called(call)
 
@@ -735,7 +743,7 @@ class Rounds:
             "slot": min([self.slot, *(c.slot for c in self.calls.values() if c.slot > self._merged_slot)]),
             "t": self.t,
             "length": [self.settings.steps, self.starters, self.passes_per_step, self.ended_early],
-            **({"interval": interval} if self.sync_choice or self.schedule.first_slot else {}),
+            "interval": interval,
             "limits_pace": self.pace_limit is not None,
             "drained": None if self.state == "running" else sorted(self._drained),
             "unmet": sorted(self.unmet),
@@ -747,15 +755,14 @@ class Rounds:
             "members": self.members.to_json(),
             "live": sorted(self.returning | {m.name for m in self.members.live() if not m.leaving}),
             "pacer": self.pacer and self.pacer.name,
-            "timing": [self._plan.stretch, self._plan.horizon, self._horizon],
+            "timing": [self._plan.horizon, self._horizon],
         }
 
     def load_json(self, rows: dict[str, Any], now: float = 0.0) -> None:
         self.slot, self.t = rows["slot"], min(rows["t"], self.settings.steps)
         steps, self.starters, self.passes_per_step, ended_early = rows["length"]
         self.pace_limit = PaceLimit() if rows["limits_pace"] else None
-        if "interval" in rows:
-            self._reschedule(*rows["interval"])
+        self.reschedule(*rows["interval"])
         if rows["drained"] is not None and steps >= self.settings.steps:  # only a higher --steps continues the run
             self.state, self.ended_early, self._drained = "draining", ended_early, set(rows["drained"])
             self._ended_at, self.unmet = now, set(rows["unmet"])
@@ -769,15 +776,20 @@ class Rounds:
         self.members.load_json(rows["members"], now)
         self.returning, self._return_by = set(rows["live"]), now + RECONNECT_SECONDS
         self.pacer = self.members.by_name.get(rows["pacer"])
-        self._plan.stretch, self._plan.horizon, self._horizon = rows["timing"]
+        self._plan.horizon, self._horizon = rows["timing"]
+
+
+def _with_interval(settings: RunSettings, sync_every: int) -> RunSettings:
+    """Return the settings with a fixed H. It may be less than P, which an explicit --fragments would reject."""
+    return replace(settings, sync_every=sync_every, fragments=0)
 
 
 @dataclass(frozen=True)
 class Schedule:
     """Slot k begins at global step floor(k H / P) and merges fragment k mod P (arXiv 2604.21428, algorithm 2).
 
-    After --sync-every auto has changed H, or a finished run was extended, steps and slots count from that point. A
-    chosen H may be less than P.
+    After H has changed, or a finished run was extended, steps and slots count from that point. An adaptive H may be
+    less than P.
     """
 
     H: int

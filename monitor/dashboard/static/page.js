@@ -500,7 +500,7 @@
       ["Leader", run.leader && !isOver() ? `${run.leader}, epoch ${run.epoch}` : null],
       ["Last checkpoint", run.saved_at && checkpointAge()],
       ["Merges", run.merges != null && whole(run.merges)],
-      ["Sync interval", run.sync_every && `${whole(run.sync_every)} steps${run.sync_choice ? " (auto)" : ""}`],
+      ["Sync interval", run.sync_every && `${whole(run.sync_every)} steps${run.sync_choice ? " (adaptive)" : ""}`],
       ["Quorum", run.quorum && (run.quorum_state === "met" || isOver() ? whole(run.quorum) : run.quorum_state)],
       ["Uptime (merges on schedule)", run.merges && percent(run.uptime)],
       ["Goodput (time spent training)", run.goodput && percent(run.goodput)],
