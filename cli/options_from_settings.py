@@ -15,7 +15,7 @@ from typing import Any, TypeVar, Union, get_args, get_origin
 
 import click
 
-from ..common.config import AUTO, DERIVED, SYNC_EVERY_NAMES, Settings, choices, flag
+from ..common.config import ADAPTIVE, AUTO, DERIVED, SYNC_EVERY_NAMES, Settings, choices, flag
 from ..common.errors import SettingError
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -75,7 +75,7 @@ def _option(settings: type[Settings], f: Field[Any], shown_default: str | bool) 
         is_flag=kind is bool,
         required=is_required,
         default=None if is_required else f.default,
-        show_default=SYNC_EVERY_NAMES.get(f.default, shown_default) if is_interval else shown_default,
+        show_default="adaptive" if is_interval and f.default == ADAPTIVE else shown_default,
         help=_help(settings, f.name),
     )
 

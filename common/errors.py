@@ -117,11 +117,12 @@ class Malformed(DilocoError):
 
     Attributes:
         reason: A short label for counters and logs.
+        detail: What exactly is wrong.
     """
 
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}: {detail}" if detail else reason)
-        self.reason = reason
+        self.reason, self.detail = reason, detail
 
 
 class ProtocolMismatch(Malformed):

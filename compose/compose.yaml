@@ -163,7 +163,6 @@ services:
     networks: [default, store]
     environment:
       <<: [*client, *settings]
-      DILOCO_MEASURE_LEARNERS:
       DILOCO_KEY: /keys/syncer/key
       DILOCO_INIT:
       DILOCO_KEEP_GB:

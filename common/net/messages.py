@@ -13,7 +13,7 @@ from ..config import CODEC_NAMES, MAX_DATASET_SIZE, MAX_FRAGMENTS, MAX_STEPS, MA
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 13
+PROTOCOL = 14
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -532,8 +532,6 @@ class Update(Chunked, kind="fragment"):
     codec: str = _f(_one_of(CODEC_NAMES))
     digest: str = _f(_digest)
     """Identifies the new version (`version_digest` in common/tensors/digests.py)."""
-    withheld: int = _f(_whole(0, 2**22), default=0)
-    """Number of trailing chunks that are not broadcast. Each learner fetches them at its own rate."""
     delayed: bool = _f(_flag, default=False)
     """Whether a storage outage delayed its publication."""
     sent_at: float = _f(_seconds, default=0.0)
@@ -542,7 +540,7 @@ class Update(Chunked, kind="fragment"):
 
 @dataclass(frozen=True, kw_only=True)
 class Repair(Update, kind="repair"):
-    """Syncer -> one requester: a chunk of an Update that was lost or withheld."""
+    """Syncer -> one requester: a chunk of an Update that was lost."""
 
     name: str = _f(_name)
 

@@ -24,9 +24,10 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -68,6 +69,9 @@ class Codec(ABC):
     name: str
     needs_anchor = False
     """Whether `decode_delta` reads the anchor's values, in which case the syncer keeps the recent versions."""
+    block_bytes: tuple[int, ...] = ()
+    """If blocks of ALIGN elements are encoded independently: the bytes per block in each section of a payload, such as
+    (2, 128) for all scales followed by all codes. Each rank of a mesh then encodes and decodes its own shards."""
 
     @abstractmethod
     def most_bytes(self, length: int) -> int:
@@ -169,6 +173,40 @@ class Codec(ABC):
         self.decode(payload_tensor(payload, public.device), public, new)
         return new
 
+    def select_blocks(self, payload: Tensor, length: int, selections: Sequence[Tensor]) -> Iterator[Tensor]:
+        """Yield one payload for each selection, as if only its blocks had been encoded. Requires `block_bytes`.
+
+        Args:
+            payload: The encoding of `length` elements, 1-D uint8.
+            length: A multiple of ALIGN.
+            selections: Vectors of block indices, int64.
+
+        Raises:
+            Malformed: The payload has the wrong size.
+        """
+        _check_size(payload, self.most_bytes(length))
+        sections = self._sections(payload, _blocks(length))
+        for indices in selections:
+            yield self._payload([section.index_select(0, indices) for section in sections])
+
+    def merge_blocks(self, pieces: Sequence[tuple[Tensor, Tensor]], length: int) -> Tensor:
+        """Invert `select_blocks`, given (block indices, payload) pairs that cover each block of `length` elements."""
+        blocks = _blocks(length)
+        sections = [new_vector(blocks * size, torch.uint8).view(blocks, size) for size in self.block_bytes]
+        for indices, payload in pieces:
+            for section, rows in zip(sections, self._sections(payload, len(indices)), strict=True):
+                section.numpy()[indices.numpy()] = rows.numpy()  # copies whole rows, unlike index_copy_
+        return self._payload(sections)
+
+    def _sections(self, payload: Tensor, blocks: int) -> list[Tensor]:
+        """Split a payload into uint8 matrices of shapes [blocks, block_bytes[i]]."""
+        parts = payload.split_with_sizes([blocks * size for size in self.block_bytes])
+        return [part.view(blocks, size) for part, size in zip(parts, self.block_bytes, strict=True)]
+
+    def _payload(self, sections: Sequence[Tensor]) -> Tensor:
+        payload = new_vector(sum(section.numel() for section in sections), torch.uint8)
+        return torch.cat([section.view(-1) for section in sections], out=payload)
+
     def _encoded(self, start: Tensor, end: Tensor) -> Tensor:
         _check_pair(start, end)
         most_bytes = self.most_bytes(len(start))
@@ -182,7 +220,7 @@ class Codec(ABC):
 class F32(Codec):
     """Sends values instead of differences (the target down, theta up), so that the syncer subtracts in f64."""
 
-    name, needs_anchor = "f32", True
+    name, needs_anchor, block_bytes = "f32", True, (4 * ALIGN,)
 
     def most_bytes(self, length: int) -> int:
         return 4 * length
@@ -212,7 +250,7 @@ class F32(Codec):
 class BF16(Codec):
     """Sends differences, each rounded to the nearest bf16."""
 
-    name = "bf16"
+    name, block_bytes = "bf16", (2 * ALIGN,)
 
     def most_bytes(self, length: int) -> int:
         return 2 * length
@@ -236,7 +274,7 @@ class BlockQuantized(Codec):
     """Sends differences as codes from -levels to levels, with one scale per block of ALIGN elements."""
 
     def __init__(self, name: str, levels: int) -> None:
-        self.name, self.levels = name, levels
+        self.name, self.levels, self.block_bytes = name, levels, (2, ALIGN)
         self._packed = levels < 8
         """Whether each byte holds two codes."""
 
@@ -329,6 +367,19 @@ class Int4(BlockQuantized):
             self._check_lengths(payload, start, out)
         int4.check(int4.decode(payload.numpy(), start.numpy(), out.numpy()))
 
+    def _sections(self, payload: Tensor, blocks: int) -> list[Tensor]:
+        """Give each code a byte of its own, because two distant blocks share the bytes of a payload."""
+        packed, codes = payload[2 * blocks :], new_vector(blocks * ALIGN, torch.uint8)
+        torch.bitwise_and(packed, 15, out=codes[: len(packed)])
+        np.right_shift(packed[: len(codes) - len(packed)].numpy(), 4, out=codes[len(packed) :].numpy())
+        return [payload[: 2 * blocks].view(blocks, 2), codes.view(blocks, ALIGN)]
+
+    def _payload(self, sections: Sequence[Tensor]) -> Tensor:
+        scales, codes = sections  # both are copies, which may be overwritten
+        low, high = codes.tensor_split(2)
+        low[: len(high)].add_(high, alpha=16)
+        return super()._payload([scales, low])
+
     def _check_lengths(self, payload: Tensor, start: Tensor, end: Tensor) -> None:
         """Raise ValueError unless the lengths match, because the kernels do not check bounds."""
         if len(start) != len(end) or len(payload) != self.most_bytes(len(end)):
@@ -346,7 +397,7 @@ class Int2(Codec):
     Byte j of a block's 32 holds its elements j, j + 32, j + 64 and j + 96, from the low bits up, in two's complement.
     """
 
-    name = "int2"
+    name, block_bytes = "int2", (2, ALIGN // 4)
 
     def most_bytes(self, length: int) -> int:
         return _blocks(length) * (2 + ALIGN // 4)

@@ -55,7 +55,25 @@ def kernel(*signature: str) -> Any:
     return njit(list(signature), nogil=True, error_model="numpy", cache=_can_cache())
 
 
-@njit(nogil=True, error_model="numpy")
+helper = njit(nogil=True, error_model="numpy", forceinline=True)
+
+
+@intrinsic
+def _pointer(_, address):
+    """An address as a pointer. numba itself gives the first argument."""
+
+    def code(context, builder, signature, arguments):
+        return builder.inttoptr(arguments[0], context.get_value_type(signature.return_type))
+
+    return types.voidptr(address), code
+
+
+@helper
+def _vector_at(address, length, dtype):
+    return carray(_pointer(address), (length,), dtype)  # type: ignore[call-arg]
+
+
+@helper
 def _top(bits):
     """The largest magnitude in one block. Numbers are the bits of f32, where infinity and NaN are the largest."""
     top = np.int32(0)
@@ -64,13 +82,13 @@ def _top(bits):
     return top
 
 
-@njit(nogil=True, error_model="numpy")
+@helper
 def _float(number):
     """The bf16 value with these bits, as f32."""
     return np.int32(np.int32(number) << 16).view(np.float32)
 
 
-@njit(nogil=True, error_model="numpy")
+@helper
 def _quantize(start, end, block, scales, values, bits):
     """Write the scale of one block to scales[block], and its codes plus ROUNDER to `values`.
 
@@ -91,19 +109,20 @@ def _quantize(start, end, block, scales, values, bits):
     return FINE
 
 
-@njit(nogil=True, error_model="numpy")
+@helper
 def _pack(low_bits, high_bits, out):
     """Write the codes of two blocks: the lowest bits of code + ROUNDER."""
     for i in range(BLOCK):
         out[i] = np.uint8((low_bits[i] & 15) | ((high_bits[i] & 15) << 4))
 
 
-@njit(nogil=True, error_model="numpy")
+@helper
 def _part(vector, block):
-    return vector[block * BLOCK : (block + 1) * BLOCK]
+    """One block of a kernel's argument. A slice would count references, which takes as long as the arithmetic."""
+    return _vector_at(vector.ctypes.data + np.uint64(block * BLOCK * vector.itemsize), BLOCK, vector.dtype)
 
 
-@njit(nogil=True, error_model="numpy")
+@helper
 def _scale(number):
     """The bf16 value with these bits; -1 if no scale has them."""
     if number != 0 and not SMALLEST_BITS <= number < LIMIT_BITS:
@@ -111,7 +130,7 @@ def _scale(number):
     return _float(number)
 
 
-@njit(nogil=True, error_model="numpy")
+@helper
 def _unpack(codes, block, middle, out):
     """One block's codes, as int8."""
     if block < middle:
@@ -144,19 +163,21 @@ def encode(start, end, payload):
     return FINE
 
 
-@njit(nogil=True, error_model="numpy", inline="always")  # a third faster than a call with so many vectors
-def _step(block, public, residual, delta, old_velocity, lr, momentum, velocity, scales, values, target, new, tops):
-    """One block of `nesterov_step`; `values` becomes its codes plus ROUNDER."""
-    a, d, out = _part(public, block), _part(delta, block), _part(new, block)
-    e, v, new_v = _part(residual, block), _part(old_velocity, block), _part(velocity, block)
-    if len(velocity):
-        for i in range(BLOCK):
-            new_v[i] = v[i] * momentum + d[i]
-        for i in range(BLOCK):
-            target[i] = a[i] + e[i] - (new_v[i] * momentum + d[i]) * lr
-    else:
-        for i in range(BLOCK):
-            target[i] = a[i] + e[i] - d[i] * lr
+@helper
+def _advance(delta, old_velocity, momentum, velocity):
+    """One block of the momentum. The step's direction replaces `delta`."""
+    for i in range(BLOCK):
+        velocity[i] = old_velocity[i] * momentum + delta[i]
+    for i in range(BLOCK):
+        delta[i] = velocity[i] * momentum + delta[i]
+
+
+@helper
+def _step(block, public, residual, delta, lr, scales, values, target, new, tops):
+    """One block of `nesterov_step`, without the momentum; `values` becomes its codes plus ROUNDER."""
+    a, e, d, out = _part(public, block), _part(residual, block), _part(delta, block), _part(new, block)
+    for i in range(BLOCK):
+        target[i] = a[i] + e[i] - d[i] * lr
     if _quantize(a, target, block, scales, values, values.view(np.int32)) != FINE:
         return NOT_FINITE
     scale = _scale(scales[block])
@@ -182,13 +203,12 @@ def nesterov_step(public, residual, delta, old_velocity, lr, momentum, velocity,
     low, high, target = np.zeros(BLOCK, np.float32), np.zeros(BLOCK, np.float32), np.empty(BLOCK, np.float32)
     for first in range(begin, end):
         second = first + middle
-        result = _step(
-            first, public, residual, delta, old_velocity, lr, momentum, velocity, scales, low, target, new, tops
-        )
+        if len(velocity):
+            for block in range(first, blocks, middle):
+                _advance(_part(delta, block), _part(old_velocity, block), momentum, _part(velocity, block))
+        result = _step(first, public, residual, delta, lr, scales, low, target, new, tops)
         if second < blocks:
-            result |= _step(
-                second, public, residual, delta, old_velocity, lr, momentum, velocity, scales, high, target, new, tops
-            )
+            result |= _step(second, public, residual, delta, lr, scales, high, target, new, tops)
         else:
             high[:] = 0
         if result != FINE:
@@ -225,22 +245,7 @@ def decode(payload, start, out):
     return FINE if top < INFINITY else NOT_FINITE
 
 
-@intrinsic
-def _pointer(_, address):
-    """An address as a pointer. numba itself gives the first argument."""
-
-    def code(context, builder, signature, arguments):
-        return builder.inttoptr(arguments[0], context.get_value_type(signature.return_type))
-
-    return types.voidptr(address), code
-
-
-@njit(nogil=True, error_model="numpy")
-def _vector_at(address, length, dtype):
-    return carray(_pointer(address), (length,), dtype)  # type: ignore[call-arg]
-
-
-@njit(nogil=True, error_model="numpy")
+@helper
 def _payload_at(address, blocks):
     """Scales and codes of the payload at this address."""
     middle = (blocks + 1) // 2

@@ -13,8 +13,8 @@ from contextlib import suppress
 
 POOLED_BYTES = 2**18
 """Smaller allocations come from malloc, which already reuses memory."""
-KEPT = 4
-"""Unused blocks to keep per size: as many as two merges in flight replace."""
+KEPT = 8
+"""Unused blocks to keep per size: two merges in flight replace six vectors, and a checkpoint releases more."""
 
 _blocks: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 _unused: defaultdict[int, deque[mmap.mmap]] = defaultdict(lambda: deque(maxlen=KEPT))

@@ -16,6 +16,7 @@ from ...common.config import LearnerConfig, RunSettings, TaskSettings
 from ...common.errors import DilocoError, PeerLost, SettingError
 from ...common.net.frames import pack_layout, unpack_layout
 from ...common.tensors.fragments import Plan, Provenance
+from ...common.tensors.kernels import load_kernels
 from ..model.base import hash_base
 from ..model.shards import Shard, Shards, local_plan, shards_of
 from ..model.tensors import Entry
@@ -152,6 +153,7 @@ class Mesh:
         keeper = ShardKeeper(self._background[0], me, shards, own)
         mailbox = OtherRankMailbox(self._training[0], keeper.part, keeper.sends)
         keeper.start(mailbox)
+        load_kernels(me.layout.parameters)
         answer = self._training[0].receive()
         if "error" in answer:
             raise unpacked(answer["error"])

@@ -11,13 +11,15 @@ from torch import Tensor
 
 from ...common.config import LearnerConfig
 from ...common.log import Silence, get_logger
-from ...common.net.messages import Message, Update
+from ...common.net.messages import Delta, Message, Update
+from ...common.tensors.codec import CODECS
 from ...common.tensors.device import wait_for
-from ...common.tensors.digests import model_hash
+from ...common.tensors.digests import FULL_DIGEST_EVERY, model_hash
 from ...common.tensors.fragments import Fragment, Plan
 from ..net.link import Link
 from ..protocol.core import LearnerCore
 from ..protocol.join import InitialModelOf
+from ..protocol.outbox import delta_chunks
 from ..protocol.public_model import PublicModel
 from ..state.identity import Identity
 from ..state.mailbox import Capture, Mailbox, PublicFragment
@@ -51,11 +53,6 @@ class RankZeroLink(Link):
         mailbox = RankZeroMailbox(self._training, self._others)
         self._others.note_refusal = mailbox.note_refusal
         return mailbox, MeshCore(self.config, self.me, mailbox, initial_model, self._others)
-
-    def gather(self, fragment: Fragment, capture: Capture) -> Capture:
-        wait_for(capture.ready)
-        theta, public = self._others.captured(fragment, capture)
-        return replace(capture, theta=theta, public=public, ready=())
 
     def leave(self, reason: str, patience_seconds: float) -> None:
         super().leave(reason, patience_seconds)
@@ -91,6 +88,16 @@ class MeshCore(LearnerCore):
             log.warning("rank_silent", learner=self.me.name, rank=rank, seconds=round(seconds, 1), sentence=sentence)
         yield from super().tick(now, **more)
 
+    def encode(self, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:
+        if not self.others.is_sharded(fragment):
+            return super().encode(fragment, codec, capture)
+        wait_for(capture.ready)
+        own_codec = CODECS[fragment.codec(codec)]
+        if own_codec.block_bytes:
+            return delta_chunks(self.me, own_codec.name, capture, self.others.encode(fragment, own_codec, capture))
+        theta, public = self.others.captured(fragment, capture)
+        return super().encode(fragment, codec, replace(capture, theta=theta, public=public, ready=()))
+
     def new_model(self, plan: Plan, codec_down: str, epoch: int, static_bytes: int) -> PublicModel:
         return ShardedModelCopy(self, plan, codec_down, epoch, static_bytes)
 
@@ -111,9 +118,15 @@ class ShardedModelCopy(PublicModel):
 
     def decode(self, held: PublicFragment, update: Update, payload: memoryview) -> Tensor:
         fragment = self.plan.fragments[update.fragment]
-        whole = self._core.others.held(fragment, held.digest, held.vector)
-        vector = super().decode(replace(held, vector=whole), update, payload)
-        return self.hold(fragment, vector, update.digest)
+        others, codec = self._core.others, CODECS[update.codec]
+        if others.is_sharded(fragment) and not codec.block_bytes:
+            whole = others.held(fragment, held.digest, held.vector)
+            return self.hold(fragment, super().decode(replace(held, vector=whole), update, payload), update.digest)
+        awaited = self._core.mailbox.awaited(fragment.index)
+        own = others.apply_step(fragment, codec, held, update.digest, payload, awaited=awaited)
+        is_hashed = update.version % FULL_DIGEST_EVERY == 0
+        self.verify(held, update, payload, others.held(fragment, update.digest, own) if is_hashed else own)
+        return own
 
     def whole(self, fragment: int) -> Tensor:
         held = self.fragments()[fragment]

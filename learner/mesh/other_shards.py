@@ -1,24 +1,31 @@
 """Rank 0's access to the other ranks' shards.
 
-Each rank holds only its own shards of the public model and of captures. Rank 0's network thread gathers a fragment to
-decode or encode it, and scatters the result. A background thread on each other rank serves these requests
-(shard_keeper.py), so no training thread is involved. At most two whole fragments exist at a time.
+Each rank holds only its own shards of the public model and of captures, and encodes and decodes them itself
+(blocks.py). Rank 0's network thread splits and combines the payloads. A background thread on each other rank serves its
+requests (shard_keeper.py), so no training thread is involved. Whole fragments pass through rank 0 only during a join,
+for a hash, or with a codec that cannot be split.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import TypeAlias
 
+import torch
 from torch import Tensor
 
+from ...common.errors import Malformed
+from ...common.tensors.codec import Codec, payload_tensor
+from ...common.tensors.device import CPU
 from ...common.tensors.flat_vectors import bytes_of, new_vector
 from ...common.tensors.fragments import Fragment, Plan
 from ...common.tensors.static_tensor_format import static_tensors
 from ..model.local_model import LocalModel
 from ..model.shards import Shards, flat, is_needed, local_fragment, read_shard, static_fragments, write_shard
-from ..state.mailbox import Capture
-from .streams import Stream
+from ..state.mailbox import Capture, PublicFragment
+from .blocks import BlockIndices, ShardBlocks, combine, empty_shard
+from .streams import Stream, broadcast
 
 LocalModelOf: TypeAlias = Callable[[Plan], LocalModel]
 """Creates a rank's local model from its local plan. The model is read before training starts."""
@@ -30,6 +37,8 @@ class OtherShards:
     def __init__(self, streams: Sequence[Stream], shards: Sequence[Shards]) -> None:
         """`shards` has every rank's shards, in rank order."""
         self._streams, self._own, self._others = streams, shards[0], shards[1:]
+        self._blocks: dict[int, tuple[ShardBlocks, list[BlockIndices]]] = {}
+        """For each sharded fragment: this rank's blocks, and the indices of every rank's."""
         self.note_refusal: Callable[[str], None] = lambda _: None
         """Tells a waiting join which rank is not responding; '' if all are."""
 
@@ -57,6 +66,81 @@ class OtherShards:
         self._tell("captured", capture.call.epoch, capture.call.slot, capture.call.attempt)
         theta, public = self._gather(fragment, capture.theta, capture.public)
         return theta, public
+
+    def is_sharded(self, fragment: Fragment) -> bool:
+        return local_fragment(fragment, self._own) is not fragment
+
+    def encode(self, fragment: Fragment, codec: Codec, capture: Capture) -> Tensor:
+        """Return the payload of a sharded fragment's delta. Raises Malformed if any rank has a non-finite value."""
+        own, indices = self._blocks_of(fragment)
+        call = capture.call
+        self._tell("encode", codec.name, call.epoch, call.slot, call.attempt)
+        parts, errors = [], list[Malformed]()
+        try:
+            parts.append(own.encode(codec, capture.public, capture.theta))
+        except Malformed as error:
+            errors.append(error)
+        for stream, theirs in zip(self._in_turn(), indices[1:], strict=True):
+            if (reply := stream.receive()) is not None:
+                errors.append(Malformed(*reply))
+                continue
+            parts.append(part := empty_shard(codec, theirs))
+            stream.receive_tensor(part.payload)
+            stream.receive_tensor(part.values.view(-1))
+        if errors:  # only now, so that no reply is left unread
+            raise errors[0]
+        return combine(codec, fragment.length, indices, parts)
+
+    def apply_step(
+        self,
+        fragment: Fragment,
+        codec: Codec,
+        base: PublicFragment,
+        digest: str,
+        payload: memoryview,
+        *,
+        awaited: Sequence[str],
+    ) -> Tensor:
+        """Have every rank apply an update to its part of `base`, and return this rank's new part.
+
+        The ranks keep the result under `digest`, and the versions in `awaited` as in `hold`.
+
+        Raises:
+            Malformed: Any rank finds the payload invalid.
+        """
+        whole = payload_tensor(payload, CPU)
+        kept = [*awaited] if base.digest in awaited else [*awaited, base.digest]  # the update may yet be rejected
+        command = ["apply_step", fragment.index, codec.name, base.digest, digest, kept]
+        if self.is_sharded(fragment):
+            own, indices = self._blocks_of(fragment)
+            payloads = codec.select_blocks(whole, fragment.length, [each.held for each in indices])
+            step = partial(own.apply_step, codec, base.vector, next(payloads))
+            for stream, theirs in zip(self._in_turn(), payloads, strict=True):
+                stream.send([*command, len(theirs)])
+                stream.send_tensor(theirs)
+        else:
+            step = partial(codec.apply_step, base.vector, whole)
+            self._tell(*command, len(whole))
+            broadcast(self._in_turn(), whole)
+        try:
+            vector = step()
+        finally:
+            replies = [stream.receive() for stream in self._in_turn()]
+        if reply := next(filter(None, replies), None):
+            raise Malformed(*reply)
+        return vector
+
+    def _blocks_of(self, fragment: Fragment) -> tuple[ShardBlocks, list[BlockIndices]]:
+        if fragment.index not in self._blocks:
+            self._tell("blocks", fragment.index)
+            own = ShardBlocks(fragment, self._own, is_rank_zero=True)
+            indices = [own.indices]
+            for stream in self._in_turn():
+                indices.append(BlockIndices(*(new_vector(length, torch.int64) for length in stream.receive())))
+                for vector in indices[-1]:
+                    stream.receive_tensor(vector)
+            self._blocks[fragment.index] = own, indices
+        return self._blocks[fragment.index]
 
     def hold(self, fragment: Fragment, vector: Tensor, digest: str, awaited: Sequence[str]) -> Tensor:
         """Scatter a new version, wait until every rank holds its part, and return this rank's part.
@@ -95,7 +179,7 @@ class OtherShards:
             yield stream
         self.note_refusal("")
 
-    def _tell(self, *command: str | int) -> None:
+    def _tell(self, *command: object) -> None:
         for stream in self._in_turn():
             stream.send(command)
 
@@ -105,7 +189,7 @@ class OtherShards:
 
     def _gather(self, fragment: Fragment, *own: Tensor) -> Sequence[Tensor]:
         """Gather the whole vectors, of which `own` are this rank's parts."""
-        if local_fragment(fragment, self._own) is fragment:
+        if not self.is_sharded(fragment):
             return own
         vectors = [new_vector(fragment.length, part.dtype).zero_() for part in own]
         for vector, part in zip(vectors, own, strict=True):

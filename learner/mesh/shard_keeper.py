@@ -1,14 +1,16 @@
-"""The background thread of each rank except 0. It holds the rank's shards and serves them to rank 0."""
+"""The background thread of each rank except 0. It holds, encodes and decodes the rank's shards."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cached_property
 
+import torch
 from torch import Tensor
 
-from ...common.errors import DilocoError, PeerLost
+from ...common.errors import DilocoError, Malformed, PeerLost
+from ...common.tensors.codec import CODECS
 from ...common.tensors.device import wait_for
 from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of, new_vector
 from ...common.tensors.fragmentation import balanced_plan
@@ -17,6 +19,7 @@ from ..model.local_model import LocalModel
 from ..model.shards import Shards, flat, is_needed, local_fragment, local_plan, static_fragments
 from ..net.thread_setup import give_way_to_training, one_thread_for_torch
 from ..state.identity import Identity
+from .blocks import ShardBlocks
 from .mailboxes import OtherRankMailbox
 from .other_shards import LocalModelOf
 from .streams import Stream
@@ -34,6 +37,8 @@ class ShardKeeper:
         self._held: dict[int, list[tuple[str, Tensor]]] = {}
         """This rank's parts of public fragments, with their digests, in adoption order. A version may repeat after the
         syncer restarts."""
+        self._blocks: dict[int, ShardBlocks] = {}
+        """By fragment, for those with sharded tensors."""
         self._static = b""
         self._thread = threading.Thread(target=self._run, name="diloco-shards", daemon=True)
 
@@ -71,12 +76,16 @@ class ShardKeeper:
             "initial_static": self._initial_static,
             "held": self._give_held,
             "captured": self._captured,
+            "blocks": self._give_blocks,
+            "encode": self._encode,
+            "apply_step": self._apply_step,
             "hold": self._hold,
             "hold_static": self._hold_static,
         }
         try:
             one_thread_for_torch()
             give_way_to_training()
+            torch.set_flush_denormal(False)  # threads inherit it, and all processes must compute the same bits
             while True:
                 name, *values = self._stream.receive()
                 answers[name](*values)
@@ -113,11 +122,47 @@ class ShardKeeper:
         wait_for(capture.ready)
         self._send(self.plan.fragments[capture.call.fragment], lambda: capture.theta, lambda: capture.public)
 
+    def _give_blocks(self, index: int) -> None:
+        blocks = self._blocks[index] = ShardBlocks(self.plan.fragments[index], self._shards, is_rank_zero=False)
+        self._stream.send([len(vector) for vector in blocks.indices])
+        for vector in blocks.indices:
+            self._stream.send_tensor(vector)
+
+    def _encode(self, codec: str, epoch: int, slot: int, attempt: int) -> None:
+        capture = self.mailbox.wait_capture(epoch, slot, attempt)
+        wait_for(capture.ready)
+        try:
+            part = self._blocks[capture.call.fragment].encode(CODECS[codec], capture.public, capture.theta)
+        except Malformed as error:
+            self._stream.send([error.reason, error.detail])
+            return
+        self._stream.send(None)
+        self._stream.send_tensor(part.payload)
+        self._stream.send_tensor(part.values.view(-1))
+
+    def _apply_step(self, index: int, codec: str, base: str, digest: str, kept: Sequence[str], size: int) -> None:  # noqa: PLR0917
+        public = dict(self._held[index])[base]
+        try:
+            if (blocks := self._blocks.get(index)) is None:
+                part = CODECS[codec].apply_step(public, self._stream.receive_broadcast(size))
+            else:
+                payload = new_vector(size, torch.uint8)
+                self._stream.receive_tensor(payload)
+                part = blocks.apply_step(CODECS[codec], public, payload)
+        except Malformed as error:
+            self._stream.send([error.reason, error.detail])
+        else:
+            self._keep(index, digest, part, kept)
+
     def _hold(self, index: int, digest: str, *awaited: str) -> None:
         part = new_vector(local_fragment(self.plan.fragments[index], self._shards).length)
         self._stream.receive_tensor(part)
+        self._keep(index, digest, part, awaited)
+
+    def _keep(self, index: int, digest: str, part: Tensor, older: Sequence[str]) -> None:
+        """Hold a new version, drop all but the `older` ones, and confirm."""
         before = dict(self._held.get(index, ()))  # the training thread may drop some
-        self._held[index] = [*((each, before[each]) for each in awaited if each in before), (digest, part)]
+        self._held[index] = [*((each, before[each]) for each in older if each in before), (digest, part)]
         self._stream.send(None)
 
     def _hold_static(self) -> None:

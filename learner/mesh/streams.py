@@ -6,9 +6,11 @@ would abort the process.
 
 from __future__ import annotations
 
+import mmap
 import os
 import socket
-from contextlib import suppress
+from collections.abc import Iterable
+from contextlib import ExitStack, suppress
 from typing import Any
 from weakref import WeakSet
 
@@ -17,7 +19,7 @@ import torch
 from torch import Tensor
 
 from ...common.errors import PeerLost
-from ...common.tensors.flat_vectors import bytes_of
+from ...common.tensors.flat_vectors import bytes_of, new_vector
 
 SILENT_SECONDS = 120
 """A host that is silent for this long is considered lost."""
@@ -62,6 +64,34 @@ class Stream:
         """Receive the values from `send_tensor` into a flat host tensor."""
         if tensor.numel():
             self._fill(tensor.view(torch.uint8).numpy().data)  # never that of a copy
+
+    def receive_broadcast(self, size: int) -> Tensor:
+        """Return the `size` bytes from `broadcast` as a uint8 vector."""
+        if not self.shares_memory(size):
+            content = new_vector(size, torch.uint8)
+            self.receive_tensor(content)
+            return content
+        self.send(None)  # only now may the descriptor be sent: reading ahead would discard it
+        try:
+            _, descriptors, *_ = socket.recv_fds(self._connection, 1, 1)
+        except OSError as error:
+            raise self._lost() from error
+        if not descriptors:
+            raise self._lost()
+        with open(descriptors[0], "rb") as file:  # noqa: PTH123 it has no path
+            return torch.frombuffer(mmap.mmap(file.fileno(), size, access=mmap.ACCESS_COPY), dtype=torch.uint8)
+
+    def send_descriptor(self, descriptor: int) -> None:
+        """Pass a file to the peer's `receive_broadcast`."""
+        self.receive()
+        try:
+            socket.send_fds(self._connection, [b"\0"], [descriptor])
+        except OSError as error:
+            raise self._lost() from error
+
+    def shares_memory(self, size: int) -> bool:
+        """Whether a broadcast of `size` bytes reaches the peer through shared memory. Both sides agree on that."""
+        return size > READ_AHEAD and self._connection.family == socket.AF_UNIX and hasattr(os, "memfd_create")
 
     def close(self) -> None:
         """Close the connection. The peer, and any thread that is waiting on it, get PeerLost."""
@@ -111,6 +141,21 @@ class Stream:
             f"rank {self._rank} of this learner has exited or left the run, and the others cannot train without it; "
             "torchrun --max-restarts=N restarts all ranks"
         )
+
+
+def broadcast(streams: Iterable[Stream], content: Tensor) -> None:
+    """Send a uint8 vector to several ranks. It is copied only once for all the ranks on this host."""
+    with ExitStack() as stack:
+        file = None
+        for stream in streams:
+            if not stream.shares_memory(len(content)):
+                stream.send_tensor(content)
+                continue
+            if file is None:
+                file = stack.enter_context(open(os.memfd_create("diloco-update"), "wb"))  # noqa: PTH123 it has no path
+                file.write(bytes_of(content))
+                file.flush()
+            stream.send_descriptor(file.fileno())
 
 
 _TCP_OPTIONS = {

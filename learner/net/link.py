@@ -41,13 +41,12 @@ from ...common.net.sockets import (
 )
 from ...common.process.limits import limit_of
 from ...common.tensors.device import make_current, own_stream
-from ...common.tensors.fragments import Fragment
 from ..length import may_stop
 from ..protocol.core import LearnerCore
 from ..protocol.heartbeat import ALIVE_SECONDS, ByteCounts
 from ..protocol.join import InitialModelOf
 from ..state.identity import Identity
-from ..state.mailbox import Capture, Mailbox
+from ..state.mailbox import Mailbox
 from .thread_setup import give_way_to_training, one_thread_for_torch
 
 log = get_logger("learner")
@@ -302,12 +301,7 @@ class Link:
 
     def _answer_calls(self) -> None:
         for fragment, capture in self.core.take_captures(time.monotonic()):
-            captured_at = time.monotonic()  # gathering and encoding count as upload time
-            self.core.answer(fragment, self.gather(fragment, capture), captured_at)
-
-    def gather(self, fragment: Fragment, capture: Capture) -> Capture:  # noqa: ARG002 - for a mesh
-        """Return the capture of the whole fragment, given this process's part of it."""
-        return capture
+            self.core.answer(fragment, capture, time.monotonic())
 
     def _send_control(self, up: dict[Plane, PublishSocket], down: dict[Plane, SubscribeSocket]) -> None:
         core, now = self.core, time.monotonic()

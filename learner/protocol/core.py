@@ -441,7 +441,7 @@ class LearnerCore:
             self._download.update(self.public_model.missing_bytes, now)
             keyframes = not self._is_falling_behind
             for request in () if self._own_parts else self.public_model.requests(now, keyframes=keyframes):
-                if not (self._fetching_all or self.public_model.is_withheld(request)):
+                if not self._fetching_all:
                     log.info("gap", fragment=request.fragment, version=request.version, fetches=request.what)
                 yield Fetch(**self.me.sender, epoch=self.epoch, **vars(request))
         if not is_learner:
@@ -500,7 +500,7 @@ class LearnerCore:
             yield self._admitted.plan.fragments[last.call.fragment], last
 
     def answer(self, fragment: Fragment, capture: Capture, now: float) -> None:
-        """Encode the capture of a whole fragment, taken at `now`, and queue its chunks."""
+        """Encode a capture, taken at `now`, and queue its chunks. The encoding counts as upload time."""
         assert self._admitted is not None  # noqa: S101 there are no captures before admission
         try:
             deltas = self.encode(fragment, self._admitted.settings.codec_up, capture)

@@ -84,13 +84,6 @@ class FragmentReceiver:
             return self.keyframe_bytes if self.wants_keyframe else 0
         return len(incoming.assembly.missing) * self.chunk_bytes
 
-    def withheld(self) -> set[int]:
-        """Missing chunks of the next update that come only on request."""
-        update = self._partial_update()
-        if update is None:
-            return set()
-        return {chunk for chunk in update.assembly.missing if chunk >= update.first.chunks - update.first.withheld}
-
     def _partial_update(self) -> Incoming[Update] | None:
         """The newest update, if only its missing chunks keep the held version or a partial keyframe out of date."""
         base = (self.keyframe.first if self.keyframe else None) if self.wants_keyframe else self.held
@@ -209,7 +202,7 @@ class FragmentReceiver:
         held, is_quiet = self.held, now - self.quiet_since >= GAP_SECONDS and drained_at >= self.quiet_since
         if (update := self._partial_update()) is not None:
             is_lost = is_quiet or self.latest <= self.missed
-            return "update", self.latest, update.assembly.missing if is_lost else self.withheld()
+            return "update", self.latest, update.assembly.missing if is_lost else set()
         if not self.wants_keyframe and held is not None and self.behind:
             version = held.version + 1
             # Updates arrive in order, so there is no need to wait for those before one that has arrived.

@@ -6,6 +6,8 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from torch import Tensor
+
 from ...common.log import get_logger
 from ...common.net.frames import split
 from ...common.net.messages import LAST_DELTA, Buffers, Call, Delta, Resend, Seed
@@ -43,10 +45,15 @@ def encode_answer(me: Identity, fragment: Fragment, codec: str, capture: Capture
     """
     codec = fragment.codec(codec)
     wait_for(capture.ready)
-    call, theta = capture.call, capture.theta[: fragment.length]
+    theta = capture.theta[: fragment.length]
     for hole in holes(fragment, theta):  # a reused buffer holds any values there
         hole.zero_()
-    payload = CODECS[codec].encode_delta(cast_through(fragment, capture.public), theta)
+    return delta_chunks(me, codec, capture, CODECS[codec].encode_delta(cast_through(fragment, capture.public), theta))
+
+
+def delta_chunks(me: Identity, codec: str, capture: Capture, payload: Tensor) -> list[Delta]:
+    """Return the messages that carry a capture's encoded delta."""
+    call = capture.call
     return [
         Delta(
             **me.sender,

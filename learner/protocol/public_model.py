@@ -94,7 +94,7 @@ class PublicModel:
     @property
     def is_fetching(self) -> bool:
         """Whether chunks are missing that come only on request."""
-        return any(copy.wants_keyframe or copy.withheld() for copy in self._incomplete())
+        return any(copy.wants_keyframe for copy in self._incomplete())
 
     @property
     def missing_bytes(self) -> int:
@@ -201,9 +201,7 @@ class PublicModel:
         )
         if requested_at is not None and message.KIND != Update.KIND:
             self._answered = max(self._answered, requested_at)
-        # The withheld chunks of an update queue behind its broadcast chunks, so those restart the timeout too.
-        precedes = isinstance(message, Update) and bool(message.withheld and copy.requested)
-        self.window.receive(len(message.payload), now, is_requested=requested_at is not None or precedes)
+        self.window.receive(len(message.payload), now, is_requested=requested_at is not None)
 
     def _finish_keyframe(
         self, copy: FragmentReceiver, incoming: Incoming[Keyframe], now: float
@@ -253,9 +251,13 @@ class PublicModel:
         """Apply a complete update. Raise Malformed if the result is not bit-identical to the syncer's."""
         vector = self._copies[update.fragment].codec.apply_step(held.vector, payload)
         synchronize([vector.device])
+        self.verify(held, update, payload, vector)
+        return vector
+
+    def verify(self, held: PublicFragment, update: Update, payload: memoryview, vector: Tensor) -> None:
+        """Raise Malformed unless the update's digest fits its payload and the resulting `vector`."""
         if version_digest(update.version, held.digest, payload, vector) != update.digest:
             raise Malformed("digest", f"update {update.version} of fragment {update.fragment}")
-        return vector
 
     # --- requests ----------------------------------------------------------------------------------------------------
     def requests(self, now: float, *, keyframes: bool = True) -> Iterator[Request]:
@@ -277,10 +279,6 @@ class PublicModel:
                 under_way += len(chunks) * size
                 copy.note_request(what, version, chunks, now)
                 yield Request(what, copy.index, version, chunks)
-
-    def is_withheld(self, request: Request) -> bool:
-        """Whether the request is for the rest of a large update, rather than for something that was lost."""
-        return request.what == "update" and request.chunks[0] in self._copies[request.fragment].withheld()
 
     def _want_keyframe(self, copy: FragmentReceiver, floor: int) -> None:
         copy.want_keyframe(floor)

@@ -497,7 +497,7 @@ class SyncerCore:
             self._lost_causes.before_merge(coordinator.rounds, closed)
         coordinator.commit(closed, merge.result.digest, now, merge.seconds, log_seconds)
         first = replace(merge.update, delayed=was_outage, sent_at=now)
-        for update in self.store.commit(first, merge.result, self.wal.position, now):
+        for update in self.store.commit(first, merge.result, self.wal.position):
             self.actions.send(update)
         self.store.deltas.merged(closed)
         for answer in closed.answers:

@@ -100,10 +100,10 @@ class FragmentStore:
             **split(result.payload, [0])[0],
         )
 
-    def commit(self, first: Update, result: MergeResult, entry: int, now: float) -> list[Update]:
+    def commit(self, first: Update, result: MergeResult, entry: int) -> list[Update]:
         """Make `result`, which is in log entry `entry`, the current version, and return the messages to send."""
         self._advance(result, entry)
-        return self.retransmissions.publish(first, result.payload, now)
+        return self.retransmissions.publish(first, result.payload)
 
     def replay(self, first: Update, payload: memoryview, entry: int) -> None:
         """Apply an update from log entry `entry`. Raises Malformed unless it comes next."""

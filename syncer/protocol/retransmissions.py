@@ -1,18 +1,14 @@
-"""Outgoing chunks: how much of an update is broadcast, and the chunks that individual learners fetch. No I/O."""
+"""Serves the chunks that individual learners fetch: keyframes, and the updates that they missed. No I/O."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from ...common.net.frames import chunk_count, split
+from ...common.net.frames import split
 from ...common.net.messages import Fetch, Keyframe, Repair, Update
 from ..model.global_model import GlobalModel
 
-BURST_CHUNKS = 32
-"""Chunks that are broadcast at once, and per second. Together with a learner's fetch window they fit into half of the
-broker's queue, which is all that ZeroMQ guarantees: it frees queue space in halves."""
 MAX_REQUESTERS, MAX_PENDING_CHUNKS = 1024, 512
 """Limits on the names with pending requests, and on the chunks for each name. Learners repeat a dropped request."""
 BATCH_CHUNKS = 16
@@ -31,10 +27,11 @@ _Queues = dict[str, dict[_Chunk, None]]
 
 
 class Retransmissions:
-    """Paces updates and serves fetches.
+    """Serves fetches.
 
-    PUB/SUB has no backpressure, so only the start of a large update is broadcast, and each learner fetches the rest at
-    the rate of its own link. Requesters are served round-robin. Pending requests hold no payloads.
+    Every update is broadcast once, in full. PUB/SUB has no backpressure, so the broker drops what does not fit into a
+    slow learner's queue, and that learner fetches the rest at the rate of its own link. Requesters are served
+    round-robin. Pending requests hold no payloads.
 
     Recent updates are cached. Requests for the others wait while the caller reads them from the log (`next_read`).
     """
@@ -49,7 +46,6 @@ class Retransmissions:
         self._pending: _Queues = {}
         self._awaiting_log: _Queues = {}
         self._is_reading = False
-        self._budget, self._budget_at = 0.0, -math.inf
 
     @property
     def pending(self) -> bool:
@@ -64,16 +60,11 @@ class Retransmissions:
         self._entries[fragment, version] = entry
         self._entries.pop((fragment, version - VERSIONS_KEPT), None)
 
-    def publish(self, first: Update, payload: memoryview, now: float) -> list[Update]:
-        """Keep an update for fetches, and return the chunks to broadcast. These always include `first`."""
-        self._budget = min(BURST_CHUNKS, self._budget + (now - self._budget_at) * BURST_CHUNKS)
-        others = chunk_count(len(payload)) - 1
-        sent = min(others, int(self._budget))
-        self._budget, self._budget_at = self._budget - sent, now
-        first = replace(first, withheld=others - sent)
+    def publish(self, first: Update, payload: memoryview) -> list[Update]:
+        """Keep an update for fetches, and return its chunks, beginning with `first`."""
         self._evict((first.fragment, first.version - VERSIONS_KEPT))
         self._keep(first, payload)
-        return [first, *(replace(first, **part) for part in split(payload, range(1, 1 + sent)))]
+        return [first, *(replace(first, **part) for part in split(payload, range(1, first.chunks)))]
 
     def request(self, fetch: Fetch) -> None:
         """Queue the requested chunks, unless they are queued already or a limit is reached."""

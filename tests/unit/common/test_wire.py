@@ -150,7 +150,6 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "steps_from": COUNTS,
     "steps_to": COUNTS,
     "codec": st.sampled_from(CODEC_NAMES),
-    "withheld": st.integers(0, 2**22),
     "delayed": st.booleans(),
     "nonce": INCARNATIONS,
     "package": text(64),

@@ -222,11 +222,6 @@ def test_the_syncer_is_restarted_when_its_storage_returns(supervisor: Supervisor
     assert (syncer.restart_at is None) == is_rescued
 
 
-def test_a_hub_chooses_its_interval_for_at_least_two_learners_of_which_one_is_remote() -> None:
-    assert [UpConfig(learners=local, host="hub").learners_to_measure for local in (0, 1, 2)] == [2, 2, 3]
-    assert UpConfig(learners=0, measure_learners=5).learners_to_measure == 5
-
-
 def test_faults_are_still_counted_after_a_resume(supervisor: Supervisor) -> None:
     fails_again(supervisor, "evaluator", 0, merged=True)
     assert Supervisor(supervisor.prepared).faults == supervisor.faults == 1

@@ -1,4 +1,4 @@
-"""Far, slow and dishonest learners in the virtual network, with default settings."""
+"""Far, slow and dishonest learners in the virtual network, at a fixed interval."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def cluster(
     machines: str, step: float = 0.2, learners: int = 3, tape: Path | None = None, **changes: Any
 ) -> VirtualRun:
     plan = ClusterPlan(learners=learners, step_seconds=step, machines=machines, latency_seconds=0.001)
-    settings = RunSettings(**{"steps": CYCLES * H, **changes})
+    settings = RunSettings(**{"steps": CYCLES * H, "sync_every": H, **changes})
     return in_cluster(counting_run(settings, 10**7, 1000, tape=tape), plan, FailureModel())
 
 
@@ -124,9 +124,11 @@ def test_a_thin_uplink_sends_a_rotating_subset_and_is_advised(tmp_path: Path) ->
     assert "--sync-every 86" in warning["sentence"]
 
 
-def test_the_schedule_stretches_if_every_uplink_is_thin() -> None:
+def test_rounds_go_on_if_every_uplink_is_thin() -> None:
     rounds = last_cycles(cluster("1:up_mbit=5 2:up_mbit=6 3:up_mbit=7", steps=4 * H), cycles=2)
-    assert {len(closed.answers) for closed in rounds} == {3}
+    assert {closed.call.fragment for closed in rounds} == set(range(H))
+    assert all(steps >= 10 for steps in merged_steps(rounds).values())
+    assert len(merged_steps(rounds)) == 3
 
 
 @dataclass(frozen=True, kw_only=True)

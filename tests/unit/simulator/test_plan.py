@@ -44,7 +44,7 @@ def test_an_extrapolated_plan_agrees_with_a_simulation_of_the_whole_run() -> Non
     machines = "2:rtt_ms=100,down_mbit=50,life_steps=400"
     request = PlanRequest(step_seconds=0.2, steps=1500, sync_every=24, machines=machines)
     plan = forecast(request, PARAMETERS)
-    assert (plan.sync_every, plan.auto_sync_every, plan.problems) == (24, 9, [])
+    assert (plan.sync_every, plan.adaptive_sync_every, plan.problems) == (24, 24, [])
     assert plan.simulated_steps < 600
     run = counting_run(RunSettings(steps=1500), PARAMETERS, 1000)
     whole = in_cluster(run, replace(request.cluster(), params=PARAMETERS), FailureModel()).run()
@@ -56,7 +56,7 @@ def test_an_extrapolated_plan_agrees_with_a_simulation_of_the_whole_run() -> Non
 
 def test_the_recommended_interval_serves_a_thin_link_but_not_at_any_price() -> None:
     plan = planned(steps=500, machines="2:down_mbit=9 3:down_mbit=0.5")
-    assert plan.auto_reason == "to suit learner-2; too short for learner-3"
+    assert plan.adaptive_reason == "to suit learner-2; too short for learner-3"
     assert plan.needed_down_mbit == pytest.approx(9 / 2, rel=0.05)
     assert [machine.merged_share is not None for machine in plan.machines] == [True, True, False]
     assert plan.problems[-1].startswith("learner-3 cannot join: its downlink delivers 0.5 Mbit/s")
@@ -91,10 +91,13 @@ def test_a_run_that_is_slowed_by_preemptions_does_not_blame_its_transfers() -> N
         ("--step-seconds 1 --params 1e9 --model gpt2", "either as --model NAME or as its size"),
         ("--step-seconds 1 --params 7", "such as 7e9 or 7B"),
         ("--step-seconds 1 --params 7x", "'7x' is not a number such as 1e9, 135M or 7B"),
-        ("--step-seconds 1 --params 7B --sync-every 0", "'0' is neither a positive integer nor auto"),
+        ("--step-seconds 1 --params 7B --sync-every 0", "'0' is not a positive integer, adaptive or auto"),
         ("--step-seconds 1 --params 1M --learners 1 --machines 1:life_steps=1", "the run would stall at step 0"),
         ("--step-seconds 1 --params 1M --steps 30 --sync-every 1000000", "is longer than the run's 30 --steps"),
-        ("--step-seconds 1 --params 1M --learners 1 --megabit 0.01", "use a faster link, or a larger --sync-every"),
+        (
+            "--step-seconds 1 --params 1M --learners 1 --megabit 0.01 --sync-every 24",
+            "use a faster link, or a larger --sync-every",
+        ),
         ("--step-seconds nan --params 1e9", "--step-seconds must be at least 0"),
         ("--step-seconds 1 --params 1e9 --lora 8", "--lora needs --model"),
         ("--step-seconds 1 --params 1e9 --machines 2:speed=3", "cannot read '2:speed=3' in --machines"),

@@ -332,7 +332,7 @@ def test_steps_during_a_syncer_outage_are_counted_and_merged_once(away_seconds: 
 @pytest.mark.parametrize("is_killed", [False, True], ids=["storage outage", "killed before publishing"])
 def test_a_delayed_update_does_not_overwrite_the_work_of_an_outage(is_killed: bool) -> None:
     storage = VirtualStorage(0.01)
-    run = Run(2, storage=storage, adopt="overwrite")
+    run = Run(2, storage=storage, adopt="overwrite", sync_every=24)
     learners = [run.add(name, ScriptLength(steps=100), lambda me: me.train(data=range(100)).finish()) for name in "ab"]
 
     def kill_once_logged() -> None:

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.net import frames
-from decoupled_diloco.common.net.messages import Chunked, Delta, Fetch, Keyframe, Message, Plane, Repair, Update
+from decoupled_diloco.common.net.messages import Chunked, Delta, Fetch, Keyframe, Message, Repair, Update
 from decoupled_diloco.learner.net.connect import _lost
 from decoupled_diloco.learner.protocol import fragment_receiver, public_model
 from decoupled_diloco.simulator.learner_lifetimes import VirtualMember, steady
-from decoupled_diloco.simulator.network import Line, NetworkPath, VirtualLink
+from decoupled_diloco.simulator.network import NetworkPath, VirtualLink
 from decoupled_diloco.simulator.settings import Machine
 from decoupled_diloco.simulator.virtual_run import VirtualRun
 from decoupled_diloco.syncer.protocol import coordinator
@@ -107,21 +107,17 @@ def test_a_learner_that_was_cut_off_downloads_each_missed_update_once_and_no_key
     assert len(path.times("b", Update)) == len(path.times("a", Update))
 
 
-def test_large_updates_fit_into_the_brokers_queue_and_fill_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
-    queued, send = [], Line.send
+def test_a_large_update_is_broadcast_once_and_only_what_the_broker_drops_is_fetched() -> None:
+    class ShortQueue(Recorded):
+        def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
+            delays = super().delays(message, learner, now)
+            return () if learner == "b" and type(message) is Update and message.chunk >= 256 else delays
 
-    def measured(line: Line, now: float, size: int, plane: Plane) -> float:
-        done = send(line, now, size, plane)
-        queued.append((done - now) * line.megabit * 1e6 / 8 / CHUNK)
-        return done
-
-    monkeypatch.setattr(Line, "send", measured)
-    path = Recorded(machines={"a": Machine(down_mbit=1000 / SCALE)})
-    merges = run_on(path, 1434, "a", steps=20, sync_every=20).run().figures.merges or 0
-    assert max(queued) < 128
-    sent = path.times("a", Update)
-    assert len(sent) == 1434 * merges
-    assert sent[1433] - sent[0] < 1434 * 2**20 * 8 / 1e9
+    path = ShortQueue(machines={name: Machine(down_mbit=1000 / SCALE) for name in "ab"})
+    merges = run_on(path, 400, steps=60, sync_every=20).run().figures.merges or 0
+    assert merges >= 3
+    assert (len(path.times("a", Update)), len(path.times("a", Repair))) == (400 * merges, 0)
+    assert len(path.times("b", Repair)) == (400 - 256) * merges
 
 
 def test_a_round_trip_of_seconds_causes_no_duplicates_and_the_window_grows() -> None:
@@ -132,7 +128,7 @@ def test_a_round_trip_of_seconds_causes_no_duplicates_and_the_window_grows() -> 
     assert sent[-1] - sent[0] <= 6 * 5.0
 
 
-@pytest.mark.parametrize("chunks", [16, 48], ids=["broadcast", "withheld"])
+@pytest.mark.parametrize("chunks", [16, 48])
 @pytest.mark.parametrize("capacity", [0.7, 2.0])
 def test_a_join_progresses_only_if_the_downlink_is_faster_than_the_updates(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, chunks: int, capacity: float

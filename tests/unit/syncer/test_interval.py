@@ -1,24 +1,30 @@
-"""The rule by which --sync-every auto chooses H."""
+"""The rule that chooses an adaptive H."""
 
 from __future__ import annotations
 
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.config import MAX_SYNC_EVERY
+from decoupled_diloco.common.config import ADAPTIVE, AUTO, MAX_SYNC_EVERY, RunSettings
 from decoupled_diloco.syncer.rounds.interval import Choice, LearnerCost, choose_sync_every
 
 
-def choose(fast: int, *others: dict[str, float], **options: Any) -> Choice:
+def choose(fast: int, *others: dict[str, float], syncer_steps: float = 0.0, **options: Any) -> Choice:
     learners = [LearnerCost(name=f"fast-{n}") for n in range(fast)]
     learners += [LearnerCost(name=f"other-{n}", **cost) for n, cost in enumerate(others)]
-    defaults: dict[str, Any] = {"fragments": 12, "steps": 10_000, "adopt": "hybrid"}
-    return choose_sync_every(learners, **defaults | options)
+    defaults: dict[str, Any] = {"sync_every": AUTO, "steps": 10_000, "adopt": "hybrid"}
+    return choose_sync_every(learners, RunSettings(**defaults | options), fragments=12, syncer_steps=syncer_steps)
 
 
 def test_fast_links_get_the_shortest_interval_unless_merges_overwrite_work() -> None:
     assert choose(4) == (3, "the links are fast")
-    assert choose(4, adopt="overwrite") == (6, "the links are fast")
+    assert choose(4, adopt="overwrite") == (6, "to suit the delay of a merge")
+
+
+def test_the_default_never_uses_more_traffic_than_its_run_length_calls_for() -> None:
+    assert [choose(4, sync_every=ADAPTIVE, steps=steps).sync_every for steps in (50, 720, 10**9)] == [12, 18, 24]
+    assert choose(1, {"download": 42}, sync_every=ADAPTIVE).sync_every == 84
+    assert choose(7, {"download": 42}, sync_every=ADAPTIVE).sync_every == 24
 
 
 @pytest.mark.parametrize(
@@ -52,5 +58,5 @@ def test_the_syncer_limits_the_interval() -> None:
 def test_the_message_gives_the_traffic_per_hour() -> None:
     sentence = Choice(10, "why").describe(0.36, delta_bytes=5_000_000, update_bytes=2_345_678_901)
     assert sentence == (
-        "--sync-every auto chose 10 (why); each learner sends 5 GB and receives 2,350 GB of payload per hour"
+        "synchronizing every 10 steps (why); each learner sends 5 GB and receives 2,350 GB of payload per hour"
     )

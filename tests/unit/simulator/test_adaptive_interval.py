@@ -1,0 +1,125 @@
+"""The adaptive sync interval in the virtual network."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from decoupled_diloco.cli.commands import run_command
+from decoupled_diloco.common.config import ADAPTIVE, AUTO, RunSettings
+from decoupled_diloco.common.net.messages import Beat, Message
+from decoupled_diloco.common.run.journal import read_journal
+from decoupled_diloco.simulator.learner_lifetimes import VirtualMember, steady
+from decoupled_diloco.simulator.plan import forecast
+from decoupled_diloco.simulator.replay import replay_decisions
+from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel, PlanRequest
+from decoupled_diloco.simulator.virtual_run import VirtualRun, counting_run, in_cluster
+
+PARAMETERS, STEP_SECONDS = 10**7, 0.25
+
+
+def cluster(steps: int, sync_every: int = ADAPTIVE, tape: Path | None = None, **plan: Any) -> VirtualRun:
+    settings = RunSettings(steps=steps, sync_every=sync_every, adopt="hybrid" if sync_every == AUTO else "overwrite")
+    run = counting_run(settings, PARAMETERS, 1000, tape=tape)
+    machines = ClusterPlan(**{"step_seconds": STEP_SECONDS, "cost_only": True, "params": PARAMETERS} | plan)
+    return in_cluster(run, replace(machines, latency_seconds=0.001), FailureModel())
+
+
+def intervals_of(run: VirtualRun) -> list[int]:
+    """Return a list to which the run adds every H that it announces."""
+    size_of, intervals = run.size_of, list[int]()
+
+    def checked_size(message: Message) -> int:
+        if isinstance(message, Beat) and (H := message.chosen_sync_every) and intervals[-1:] != [H]:
+            intervals.append(H)
+            schedule = run.coordinator.rounds.schedule
+            assert schedule.first_slot % schedule.P == schedule.P - 1, "H changes at a cycle boundary"
+            if run.storage is not None:
+                logged = (bytes(records[0]) for records in run.storage.entries.values())
+                assert any(b'"interval":[%d,' % H in entry for entry in logged), "and once it is durable"
+        return size_of(message)
+
+    run.size_of = checked_size
+    return intervals
+
+
+@pytest.mark.parametrize(("steps", "learners", "expected"), [(100, 2, 12), (720, 2, 18), (1000, 2, 24), (200, 1, 24)])
+def test_fast_links_get_24_steps_or_fewer_in_a_short_run_of_several(steps: int, learners: int, expected: int) -> None:
+    outcome = cluster(steps, learners=learners).run()
+    assert outcome.figures.sync_every == expected
+    assert outcome.virtual_seconds < 1.1 * steps * STEP_SECONDS
+
+
+def test_auto_merges_every_third_step_at_full_pace_and_the_tape_replays(tmp_path: Path) -> None:
+    outcome = cluster(120, AUTO, tmp_path).run()
+    assert outcome.figures.sync_choice == (
+        "synchronizing every 3 steps (the links are fast); "
+        "each learner sends 24.7 GB and receives 24.7 GB of payload per hour"
+    )
+    assert (outcome.figures.cycles or 0) >= (120 - 3 * 24) // 3
+    assert outcome.virtual_seconds < 1.1 * 120 * STEP_SECONDS
+    assert (outcome.figures.useful_share or 0) > 0.95
+    assert replay_decisions(read_journal(tmp_path)).merges == outcome.figures.merges
+
+
+def test_home_links_keep_up_with_fast_steps() -> None:
+    run = cluster(2000, step_seconds=0.05, megabit=20)
+    intervals, outcome = intervals_of(run), run.run()
+    assert intervals[-1] == pytest.approx(83, abs=8)
+    assert len(intervals) <= 2
+    assert all((learner.merged_share or 0) > 0.85 for learner in outcome.learners)
+    assert (outcome.figures.seconds or 0) < 1.1 * 2000 * 0.05
+
+
+@pytest.mark.parametrize("machines", ["2:up_mbit=5", "2:down_mbit=10", "2:rtt_ms=3000"])
+def test_a_thin_or_far_link_gets_the_planned_interval_and_merged_share(machines: str) -> None:
+    outcome = cluster(1000, machines=machines).run()
+    plan = forecast(PlanRequest(step_seconds=STEP_SECONDS, steps=1000, machines=machines), PARAMETERS)
+    assert plan.sync_every > 30
+    assert outcome.figures.sync_every == pytest.approx(plan.sync_every, rel=0.1)
+    for learner, machine in zip(outcome.learners, plan.machines, strict=True):
+        assert learner.merged_share == pytest.approx(machine.merged_share, abs=0.07)
+
+
+@pytest.mark.parametrize("kill_seconds", [0.0, 100.0], ids=["one syncer", "a restart after the change"])
+def test_the_interval_rises_for_a_late_learner_that_could_not_join_otherwise(kill_seconds: float) -> None:
+    faults = {"kill_seconds": kill_seconds, "outage_seconds": 1} if kill_seconds else {}
+    run = cluster(1500, learners=1, late=1, late_seconds=30, machines="2:down_mbit=7", storage_seconds=0.01, **faults)
+    intervals, outcome = intervals_of(run), run.run()
+    assert intervals == [24, 48]
+    assert "(to suit learner-2)" in (outcome.figures.sync_choice or "")
+    assert (outcome.learners[1].merged_share or 0) > 0.7
+    assert outcome.virtual_seconds < 1.1 * 1500 * STEP_SECONDS
+
+
+def test_the_interval_falls_again_when_the_thin_link_has_left() -> None:
+    run = cluster(1000, learners=3, machines="3:up_mbit=2.5")
+    run.members = [*run.members[:2], VirtualMember("learner-3", [(steady(STEP_SECONDS), 100.0)])]
+    intervals = intervals_of(run)
+    run.run()
+    assert max(intervals) > 60
+    assert intervals[-1] == 24
+
+
+def test_a_learner_with_little_compute_does_not_lengthen_the_interval() -> None:
+    outcome = cluster(1000, machines="2:up_mbit=2,slowdown=8").run()
+    assert outcome.figures.sync_every == 24
+    assert "too short for learner-2" in (outcome.figures.sync_choice or "")
+
+
+@pytest.mark.parametrize(("adopt", "expected"), [((), 3), (("--adopt", "overwrite"), 6)])
+def test_near_learners_rebase_unless_told_otherwise(
+    adopt: tuple[str, ...], expected: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DILOCO_SYNC_EVERY", "auto")
+    assert run_command(["simulate", "run", "--cost-only", "--params", "1e6", "--steps", "80", "--json", *adopt]) == 0
+    assert json.loads(capsys.readouterr().out)["sync_every"] == expected
+
+
+def test_the_choice_may_be_less_than_an_explicit_number_of_fragments(capsys: pytest.CaptureFixture[str]) -> None:
+    options = "--sync-every auto --fragments 8 --steps 90 --kill-seconds 75"  # the restarted syncer restores the choice
+    assert run_command(f"simulate run --cost-only --params 1e6 --json {options}".split()) == 0
+    assert json.loads(capsys.readouterr().out)["sync_every"] == 3
