@@ -2,17 +2,17 @@
 
 import decoupled_diloco
 import torch
+from project import device
 from sklearn.datasets import load_digits
 from torch.optim.lr_scheduler import LambdaLR
 from transformers import CLIPVisionConfig, LlamaConfig, LlavaConfig, LlavaForConditionalGeneration
 
 NAMES = [b"zero", b"one", b"two", b"three", b"four", b"five", b"six", b"seven", b"eight", b"nine"]
 IMAGE, PATCHES = 255, 4  # the model replaces each IMAGE token with one patch of the image
-torch.set_num_threads(1)  # learners share this machine, and idle threads busy-wait
 
 digits = load_digits()
-images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 8 - 1
-tokens = torch.tensor([[IMAGE] * PATCHES + list(NAMES[digit].ljust(5)) for digit in digits.target])
+images = torch.tensor(digits.images, dtype=torch.float32, device=device).unsqueeze(1) / 8 - 1
+tokens = torch.tensor([[IMAGE] * PATCHES + list(NAMES[digit].ljust(5)) for digit in digits.target], device=device)
 labels = tokens.masked_fill(tokens == IMAGE, -100)
 training, held_out = torch.arange(len(images)).split(1500)
 
@@ -20,7 +20,7 @@ size = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 1, "nu
 vision, text = CLIPVisionConfig(image_size=8, patch_size=4, num_channels=1, **size), LlamaConfig(vocab_size=256, **size)
 model = LlavaForConditionalGeneration(
     LlavaConfig(vision_config=vision, text_config=text, image_token_index=IMAGE, vision_feature_layer=-1)
-)
+).to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
 with decoupled_diloco.join(model, optimizer, steps=400) as session:
     torch.manual_seed(session.data_seed)

@@ -5,18 +5,19 @@ from pathlib import Path
 
 import decoupled_diloco
 import torch
+from project import device
 from torch.nn.functional import cross_entropy
 from torch.optim.lr_scheduler import LambdaLR
 from transformers import MixtralConfig, MixtralForCausalLM
 
 EXPERTS, LENGTH, BALANCING_WEIGHT = 4, 64, 0.02
 SOURCE = b"".join(path.read_bytes() for path in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")))
-torch.set_num_threads(1)  # learners share this machine, and idle threads busy-wait
 
 
 def new_model():
     size = {"hidden_size": 64, "intermediate_size": 64, "num_attention_heads": 2, "num_key_value_heads": 2}
-    return MixtralForCausalLM(MixtralConfig(vocab_size=256, num_hidden_layers=2, num_local_experts=EXPERTS, **size))
+    config = MixtralConfig(vocab_size=256, num_hidden_layers=2, num_local_experts=EXPERTS, **size)
+    return MixtralForCausalLM(config).to(device)
 
 
 def balancing_loss(router_logits):
@@ -34,7 +35,7 @@ def shares(logits):
 
 def forward(model, text, count):
     """Return the next-byte loss and the model's output on `count` random windows of `text`."""
-    windows = text.unfold(0, LENGTH + 1, 1)[torch.randint(len(text) - LENGTH, (count,))].long()
+    windows = text.unfold(0, LENGTH + 1, 1)[torch.randint(len(text) - LENGTH, (count,))].long().to(device)
     output = model(windows[:, :-1], output_router_logits=True)
     return cross_entropy(output.logits.flatten(0, 1), windows[:, 1:].flatten()), output
 

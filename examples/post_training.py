@@ -6,6 +6,7 @@ import sys
 import decoupled_diloco
 import torch
 from mixture_of_experts import BALANCING_WEIGHT, LENGTH, SOURCE, balancing_loss, new_model
+from project import device
 from safetensors.torch import load_file
 from torch.nn.functional import cross_entropy
 from torch.optim.lr_scheduler import LambdaLR
@@ -21,7 +22,7 @@ def encode(name, summary):
 
 
 def forward(rows):
-    inputs, targets = rows.unbind(1)
+    inputs, targets = rows.to(device).unbind(1)
     output = model(inputs, output_router_logits=True)
     loss = cross_entropy(output.logits.flatten(0, 1), targets.flatten(), ignore_index=IGNORED)
     return loss, balancing_loss(logits[inputs.flatten() != 0] for logits in output.router_logits)

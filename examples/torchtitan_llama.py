@@ -1,8 +1,9 @@
-"""The smallest Llama 3 of torchtitan 0.3.0, sharded with FSDP2 on CPUs. Start it with torchrun."""
+"""The smallest Llama 3 of torchtitan 0.3.0, sharded with FSDP2. Start it with torchrun."""
 
 import decoupled_diloco
 import torch
 import torch.distributed as dist
+from project import device
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torchtitan.models.common import ScaledDotProductAttention
@@ -17,7 +18,7 @@ with torch.device("meta"):
 for layer in model.layers.values():
     fully_shard(layer)
 fully_shard(model)
-model.to_empty(device="cpu")
+model.to_empty(device=device)
 with torch.no_grad():
     model.init_weights()
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
@@ -25,7 +26,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 def loss_of_batch():
     """The model learns to count from any number."""
-    tokens = torch.randint(0, 1000, (8, 1)) + torch.arange(33)
+    tokens = (torch.randint(0, 1000, (8, 1)) + torch.arange(33)).to(device)
     return nn.functional.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
 
 

@@ -17,14 +17,14 @@ from ..common.config import (
     auto_defaults,
 )
 from ..common.errors import SettingError
-from ..common.net.capacity import LOW_MERGED_SHARE, join_seconds, mbit, sync_every_for_uplink
+from ..common.net.capacity import LOW_MERGED_SHARE, MIN_CYCLES, join_seconds, mbit, sync_every_for_uplink
 from ..common.numerics import weighted_quantile
 from ..common.tensors.codec import CODECS
 from ..common.tensors.fragments import ALIGN
 from ..syncer.model.spill import MERGE_VECTORS, RESERVED_BYTES
 from ..syncer.protocol.admission import COPIES
 from ..syncer.protocol.write_ahead import MAX_BYTES_PER_PARAMETER, MIN_BYTES
-from ..syncer.rounds.interval import MIN_CYCLES, Choice, LearnerCost, choose_sync_every, syncer_steps
+from ..syncer.rounds.interval import Choice, LearnerCost, choose_sync_every, syncer_steps
 from .bandwidth import this_system
 from .settings import ClusterPlan, FailureModel, LinkModel, PlanRequest
 from .virtual_run import RunOutcome, counting_run, in_cluster

@@ -10,6 +10,8 @@ UPLINK_HEADROOM = 1.25
 """Deltas take at most 80% of the uplink."""
 LOW_MERGED_SHARE = 0.5
 """A learner with a lower merged share does not keep up with its run."""
+MIN_CYCLES = 10
+"""A minority of the learners may not lengthen the interval so much that the run has fewer cycles than this."""
 UTILIZATION = 0.95
 """Highest planned load of an uplink. The rest lets a queue drain."""
 

@@ -11,6 +11,7 @@ from ...common.errors import Malformed, PeerLost, Refused, Unavailable
 from ...common.net.capacity import (
     HEADROOM,
     LOW_MERGED_SHARE,
+    MIN_CYCLES,
     UTILIZATION,
     join_seconds,
     mbit,
@@ -124,15 +125,25 @@ def check_capacity(link: Link, beat: Beat) -> Check:
         return Check("capacity", "skip", f"the run is {beat.state}")
     if not (beat.versions and beat.step_seconds > 1e-9):
         return Check("capacity", "skip", "the run's size and step time are unknown until its first learner trains")
-    check = _capacity(link, beat, settings)
+    H = beat.chosen_sync_every or settings.initial_sync_every
+    check = _capacity(link, beat, settings, H)
+    longer = check.metrics["suggested_sync_every"]
+    if settings.adapts and check.status != "ok" and longer > H:
+        adapted = _capacity(link, beat, settings, longer)
+        if adapted.status == "ok" and longer <= beat.steps // MIN_CYCLES:
+            message = (
+                f"this link needs about {longer} steps between merges (now {H}), and the syncer raises the interval if "
+                f"this machine adds enough compute; then {adapted.message}"
+            )
+            return replace(adapted, status="warn", message=message)
     best_case = Link(link.rtt_seconds, *(Rate(UNLIMITED) if r.is_lower_bound else r for r in (link.up, link.down)))
-    if check.status == "fail" and _capacity(best_case, beat, settings).status != "fail":
+    if check.status == "fail" and _capacity(best_case, beat, settings, H).status != "fail":
         return replace(check, status="warn", message=f"{check.message}; the link may be faster than measured")
     return check
 
 
-def _capacity(link: Link, beat: Beat, settings: RunSettings) -> Check:
-    H, P, step = beat.chosen_sync_every or settings.initial_sync_every, len(beat.versions), beat.step_seconds
+def _capacity(link: Link, beat: Beat, settings: RunSettings, H: int) -> Check:
+    P, step = len(beat.versions), beat.step_seconds
     up, down = link.up.bytes_per_second, link.down.bytes_per_second
     needed_up, needed_down = beat.delta_bytes / (H * step), beat.update_bytes / (H * step)
     upload_steps, download_steps = beat.delta_bytes / up / step, beat.update_bytes / down / step

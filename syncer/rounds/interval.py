@@ -14,7 +14,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from ...common.config import ADAPTIVE, HYBRID_STEPS, MAX_SYNC_EVERY, USUAL_SYNC_EVERY, AdoptName, RunSettings
-from ...common.net.capacity import HEADROOM, LOW_MERGED_SHARE, UPLINK_HEADROOM
+from ...common.net.capacity import HEADROOM, LOW_MERGED_SHARE, MIN_CYCLES, UPLINK_HEADROOM
 from ...common.printable import first_names
 from .lead_times import covering
 from .membership import Member, compute_weights
@@ -26,8 +26,6 @@ off. Equal learners then get six times their delay: the steps from a call until 
 REBASED_VALUE = 0.5
 """Value of a step during that delay if the learner rebases, which keeps the step but merges it a cycle later. Equal
 learners then get three times their delay."""
-MIN_CYCLES = 10
-"""A minority of the learners may not lengthen the interval so much that the run has fewer cycles than this."""
 SEARCH_FACTOR = 1.05
 NOTABLE_GAIN = 0.25
 """A learner is named as the reason for H if its useful share is this much higher than at the shortest interval."""

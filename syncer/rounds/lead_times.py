@@ -25,8 +25,6 @@ PACE_SHARE = 0.3
 """Rounds keep their pace as long as this share of the compute can keep up. At 1/2, either of two equal learners could
 slow the run without limit; at any other simple fraction, step noise would decide.
 """
-SIMILAR_LINKS = 2.0
-"""If a round would miss its quorum, it also calls uplinks up to this factor slower than the required one."""
 MIN_LAST_WAIT_SECONDS = 2.0
 """Lower bound of the wait in the last rounds, for runs whose cycles are shorter than the scheduling noise."""
 MISSED_CALLS = 5
@@ -75,7 +73,6 @@ def plan_round(
         return RoundPlan()
     weights, total, largest = compute_weights(members), sum(sizes), max(sizes)
     uploads = [member.link.upload_seconds(total) / UTILIZATION for member in members]
-    similar = SIMILAR_LINKS * covering(uploads, weights, settings.quorum)
     # If every round needs every learner, the limit on open rounds already paces the run.
     has_spares = len(members) > settings.quorum
     longest, resolution = settings.max_lead * cycle, RESOLUTION_STEPS * step
@@ -105,8 +102,12 @@ def plan_round(
         extra = link.upload_seconds(largest - size) - quickest.link.upload_seconds(largest - size)
         plan.horizon = max(plan.horizon, lead, min(longest, lead + round(extra / resolution) * resolution))
 
-    if len(members) - len(plan.skipped | plan.optional) < settings.quorum:
-        plan.skipped -= {m.who for m, upload in zip(members, uploads, strict=True) if upload <= similar}
+    # If the subsets leave this round short of its quorum, call the uplinks that can deliver first. Calling all of them
+    # would keep the slower ones busy with deltas that come too late.
+    missing = settings.quorum - (len(members) - len(plan.skipped | plan.optional))
+    spares = [member for member in members if member.who in plan.skipped]
+    spares.sort(key=lambda member: max(begins_at, member.link.busy_until()) + member.link.upload_seconds(size))
+    plan.skipped -= {member.who for member in spares[: max(0, missing)]}
     return plan
 
 

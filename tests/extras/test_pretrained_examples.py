@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 from syncer_run import syncer_run
 from waiting import wait_for
 
-pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.extras, pytest.mark.gpu, pytest.mark.filterwarnings("default"), pytest.mark.timeout(900)]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

@@ -81,3 +81,27 @@ def test_a_hugging_face_model(tmp_path: Path, how: tuple[str, ...]) -> None:
 def test_a_trainer(tmp_path: Path, example: str) -> None:
     pytest.importorskip("lightning" if example == "lightning_trainer" else "accelerate")
     up(tmp_path, "--steps", "30", "--", sys.executable, str(EXAMPLES / f"{example}.py"))
+
+
+@pytest.mark.extras
+def test_pretraining_and_post_training_of_a_mixture_of_experts(tmp_path: Path) -> None:
+    (tmp_path / "tuned").mkdir()
+    base = up(tmp_path, "--steps", "24", "--", sys.executable, str(EXAMPLES / "mixture_of_experts.py"))
+    up(tmp_path / "tuned", "--steps", "24", "--", sys.executable, str(EXAMPLES / "post_training.py"), str(base.model))
+
+
+@pytest.mark.extras
+def test_image_captioning(tmp_path: Path) -> None:
+    up(tmp_path, "--steps", "24", "--", sys.executable, str(EXAMPLES / "image_captioning.py"))
+
+
+@pytest.mark.extras
+def test_torchtitan(tmp_path: Path) -> None:
+    for library in ("torchtitan", "triton"):
+        pytest.importorskip(library, reason="needs pip install torchtitan==0.3.0 triton")
+    up(tmp_path, "--steps", "24", "--learners", "1", "--", *TORCHRUN, str(EXAMPLES / "torchtitan_llama.py"))
+
+
+@pytest.mark.skipif(bool(MODE), reason="torch.compile generates Triton kernels, which only a real GPU can run")
+def test_a_compiled_model(tmp_path: Path) -> None:
+    up(tmp_path, "--steps", "48", "--", sys.executable, str(EXAMPLES / "compiled.py"))

@@ -22,7 +22,7 @@ from decoupled_diloco.common.errors import Malformed, SettingError
         ({"steps": 0}, "--steps must be at least 1 and at most 1099511627776, not 0"),
         ({"steps": -5}, "--steps"),
         ({"quorum": 0}, "--quorum must be at least 1"),
-        ({"sync_every": -1}, "--sync-every"),
+        ({"sync_every": -2}, "--sync-every"),
         ({"overlap": 0}, "--overlap"),
         ({"grace_seconds": -1.0}, "--grace-seconds must be at least 0"),
         ({"gamma": 1.0}, "--gamma"),

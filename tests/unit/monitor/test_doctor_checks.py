@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.common.config import RunSettings
+from decoupled_diloco.common.config import ADAPTIVE, RunSettings
 from decoupled_diloco.common.net.messages import Beat
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.protocol import outbox
@@ -58,7 +58,7 @@ def beat(**settings: Any) -> Beat:
         steps=100,
         step_seconds=STEP_SECONDS,
         versions=(0,) * 24,
-        settings=RunSettings(**settings).to_map(),
+        settings=RunSettings(**{"sync_every": 24} | settings).to_map(),
         syncer=1,
         delta_bytes=int4_bytes,
         update_bytes=int4_bytes,
@@ -86,6 +86,14 @@ def test_a_link_is_judged_and_the_suggested_interval_works(measured: Link, statu
     assert check.status == status
     assert words in check.message
     assert check_capacity(measured, beat(sync_every=check.metrics["suggested_sync_every"])).status == "ok"
+
+
+def test_a_thin_link_can_join_a_run_that_adapts_its_interval_unless_the_run_is_too_short() -> None:
+    adaptive = replace(beat(sync_every=ADAPTIVE), chosen_sync_every=24)
+    check = check_capacity(link(20, 100, 5), replace(adaptive, steps=10_000))
+    assert (check.status, check.metrics["sync_every"]) == ("warn", 83)
+    assert check.metrics["merged_share"] > 0.9
+    assert check_capacity(link(20, 100, 5), adaptive).status == "fail"
 
 
 def test_a_machine_that_no_lead_time_reaches_fails_although_the_interval_suits_it() -> None:
