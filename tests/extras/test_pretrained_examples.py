@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import runpy
 import sys
@@ -11,30 +10,14 @@ from pathlib import Path
 import pytest
 import torch
 from accelerate.state import AcceleratorState
-from PIL import Image
+from example_data import write_data
 from safetensors.torch import load_file
 from syncer_run import syncer_run
 from waiting import wait_for
 
-pytestmark = [pytest.mark.extras, pytest.mark.gpu, pytest.mark.filterwarnings("default"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default"), pytest.mark.timeout(900)]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-
-
-def write_data(example: str) -> list[str]:
-    """Write a dataset, and return the example's arguments."""
-    if example == "image_classifier":
-        for row in range(20):
-            folder = Path("images", ("red", "blue")[row % 2])
-            folder.mkdir(parents=True, exist_ok=True)
-            Image.new("RGB", (32, 32), (255 * (1 - row % 2), 4 * row, 255 * (row % 2))).save(folder / f"{row}.png")
-        return ["images", "32"]
-    rows: list[object] = [{"text": f"{('awful', 'great')[row % 2]} film {row}", "label": row % 2} for row in range(26)]
-    if example == "sft_lora":
-        turns = (("system", "Hi"), ("user", "{}?"), ("assistant", "Arr"))
-        rows = [{"messages": [{"role": role, "content": text.format(row)} for role, text in turns]} for row in range(6)]
-    Path("rows.jsonl").write_text("\n".join(map(json.dumps, rows)), "utf-8")
-    return ["rows.jsonl"]
 
 
 @pytest.mark.parametrize("example", ["sft_lora", "text_classifier", "image_classifier"])

@@ -96,6 +96,14 @@ def test_image_captioning(tmp_path: Path) -> None:
 
 
 @pytest.mark.extras
+@pytest.mark.parametrize("example", ["sft_lora", "text_classifier", "image_classifier"])
+def test_a_pretrained_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, example: str) -> None:
+    write_data = pytest.importorskip("example_data").write_data
+    monkeypatch.chdir(tmp_path)
+    up(tmp_path, "--", sys.executable, str(EXAMPLES / f"{example}.py"), *write_data(example))
+
+
+@pytest.mark.extras
 def test_torchtitan(tmp_path: Path) -> None:
     for library in ("torchtitan", "triton"):
         pytest.importorskip(library, reason="needs pip install torchtitan==0.3.0 triton")
