@@ -94,9 +94,17 @@ ALL_LEARNERS = -1
 """Quorum of a preset that waits for every learner of the run."""
 PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
     "decoupled": {},
-    "paper": {"max_lead": 0.0, "weighting": "paper", "flatten_gain": 0.0, "outer_lr": 0.7, "outer_momentum": 0.9},
-    "streaming": {"quorum": ALL_LEARNERS, "grace_seconds": 0.0, "codec_down": "bf16"},
+    "paper": {
+        "sync_every": USUAL_SYNC_EVERY,
+        "max_lead": 0.0,
+        "weighting": "paper",
+        "flatten_gain": 0.0,
+        "outer_lr": 0.7,
+        "outer_momentum": 0.9,
+    },
+    "streaming": {"sync_every": USUAL_SYNC_EVERY, "quorum": ALL_LEARNERS, "grace_seconds": 0.0, "codec_down": "bf16"},
     "diloco": {
+        "sync_every": USUAL_SYNC_EVERY,
         "quorum": ALL_LEARNERS,
         "grace_seconds": 0.0,
         "fragments": 1,

@@ -171,7 +171,11 @@ class _Setup:
         """Return what the syncer would choose if it measured exactly what the user has described."""
         costs = [self.cost_of(machine) for machine in self.machines]
         return choose_sync_every(
-            costs, self._adaptive, fragments=self._adaptive_fragments, syncer_steps=self.sync_every_for_syncer()
+            costs,
+            self._adaptive,
+            fragments=self._adaptive_fragments,
+            current=self._adaptive.initial_sync_every,
+            syncer_steps=self.sync_every_for_syncer(),
         )
 
     def cost_of(self, machine: _Machine) -> LearnerCost:

@@ -70,8 +70,6 @@ class ShardBlocks:
 
     def encode(self, codec: Codec, public: Tensor, theta: Tensor) -> EncodedShard:
         """Encode this rank's part of a delta, given its local vectors. Raises Malformed if a value is non-finite."""
-        if not (len(self.indices.exclusive) or len(self.indices.shared)):  # a replica has not captured theta
-            return empty_shard(codec, self.indices)
         vectors = [self._padded(cast_through(self._local, public)), self._padded(theta[: self._local.length])]
         values = torch.stack([vector.view(-1, ALIGN)[self._is_shared] for vector in vectors])
         if len(self.indices.exclusive) < len(self.indices.held):

@@ -268,6 +268,8 @@ class OtherRankMailbox(MeshMailbox):
         return self._sends(fragment)
 
     def put_capture(self, capture: Capture) -> None:
+        if not self._sends(capture.call.fragment):
+            return  # rank 0 never asks for it, so it would be kept forever
         with self._changed:
             super().put_capture(capture)
             self._changed.notify_all()

@@ -117,10 +117,12 @@ class ShardKeeper:
     def _give_held(self, index: int, digest: str) -> None:
         self._send(self.plan.fragments[index], lambda: dict(self._held[index])[digest])
 
-    def _captured(self, epoch: int, slot: int, attempt: int) -> None:
+    def _captured(self, index: int, epoch: int, slot: int, attempt: int) -> None:
+        if not self.sends(index):
+            return
         capture = self.mailbox.wait_capture(epoch, slot, attempt)
         wait_for(capture.ready)
-        self._send(self.plan.fragments[capture.call.fragment], lambda: capture.theta, lambda: capture.public)
+        self._send(self.plan.fragments[index], lambda: capture.theta, lambda: capture.public)
 
     def _give_blocks(self, index: int) -> None:
         blocks = self._blocks[index] = ShardBlocks(self.plan.fragments[index], self._shards, is_rank_zero=False)
@@ -128,11 +130,14 @@ class ShardKeeper:
         for vector in blocks.indices:
             self._stream.send_tensor(vector)
 
-    def _encode(self, codec: str, epoch: int, slot: int, attempt: int) -> None:
+    def _encode(self, index: int, codec: str, epoch: int, slot: int, attempt: int) -> None:
+        if not self.sends(index):
+            self._stream.send(None)
+            return
         capture = self.mailbox.wait_capture(epoch, slot, attempt)
         wait_for(capture.ready)
         try:
-            part = self._blocks[capture.call.fragment].encode(CODECS[codec], capture.public, capture.theta)
+            part = self._blocks[index].encode(CODECS[codec], capture.public, capture.theta)
         except Malformed as error:
             self._stream.send([error.reason, error.detail])
             return

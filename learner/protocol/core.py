@@ -282,7 +282,7 @@ class LearnerCore:
         self.public_model.note_versions(beat.versions, now)
         self.public_model.window.round_trip_seconds = self.join_request.round_trip_seconds or 0.0
         self.public_model.drained_at = min(now, self._contact.drained_at)
-        self._downlink = DownlinkMeter(self.public_model, admitted.settings.initial_sync_every, beat, now)
+        self._downlink = DownlinkMeter(self.public_model, admitted.settings, beat, now)
         self._weights_id = welcome.weights_id
         # Once the model trains, this thread must not read it.
         if self._initial_model is not None and not self._joined and welcome.static_digest:
@@ -345,7 +345,7 @@ class LearnerCore:
             seconds_per_byte = self._download_timer.seconds_per_byte or (1 / meter.rate if meter.rate else 0.0)
             self._heartbeats.download_seconds = seconds_per_byte * sum(public_model.update_bytes)
         if not self._joined:
-            is_slow = meter.is_slow  # it ends if the syncer raises H before the join times out
+            is_slow = meter.is_slow and beat.t >= meter.may_adapt_until
             self.mailbox.note_slow_downlink(meter.problem if is_slow else "")
             # Updates count as progress only while the fetched chunks are queued behind them.
             if not is_slow and (has_backlog or isinstance(chunk, Keyframe | Repair)):

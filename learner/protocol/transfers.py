@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
+from ...common.config import RunSettings
 from ...common.log import get_logger
 from ...common.net.capacity import HEADROOM, downlink_advice, join_seconds, mbit
 from ...common.net.messages import Beat
@@ -17,6 +18,8 @@ MIN_RATE_SECONDS, RATE_SECONDS = 1.0, 20.0
 """Shortest and usual period over which a learner compares its download rate with the run's updates."""
 BACKLOG_BEATS = 3
 """A backlog that lasts through chunks at this many different heartbeats is due to the link, not to a pause."""
+ADAPT_CYCLES = 3
+"""The syncer may need one cycle to measure a new link, and another to reach the boundary at which H changes."""
 TIMED_CHUNKS = 48
 """Number of chunks from which the download time is estimated."""
 
@@ -70,19 +73,22 @@ class DownlinkMeter:
 
     Args:
         model: The public model, before any of it is fetched.
-        sync_every: The run's initial H.
+        settings: The run's settings.
         beat: The newest Beat when the download begins.
         now: The time at which it begins.
     """
 
-    def __init__(self, model: PublicModel, sync_every: int, beat: Beat, now: float) -> None:
+    def __init__(self, model: PublicModel, settings: RunSettings, beat: Beat, now: float) -> None:
         self.rate = self.needed = 0.0
         """Bytes per second that arrive (0 if unknown), and that the updates take."""
         self.is_slow = False
         self.is_bottleneck = False
         """Whether the link has been seen to limit the rate. Otherwise a busy machine may be the cause."""
         self._backlog_beats: set[float] = set()
-        self._update_bytes, self._model_bytes, self._sync_every = model.update_bytes, model.missing_bytes, sync_every
+        self._update_bytes, self._model_bytes = model.update_bytes, model.missing_bytes
+        self._sync_every = beat.chosen_sync_every or settings.initial_sync_every
+        self.may_adapt_until = beat.t + ADAPT_CYCLES * self._sync_every if settings.adapts else 0
+        """Before this global step, a slow link is no reason to give up: the syncer may yet raise H for it."""
         self._samples = deque([(now, 0, self._published(beat))])
         """(time, bytes received, bytes of updates published), all cumulative."""
 

@@ -29,8 +29,10 @@ learners then get three times their delay."""
 SEARCH_FACTOR = 1.05
 NOTABLE_GAIN = 0.25
 """A learner is named as the reason for H if its useful share is this much higher than at the shortest interval."""
+MIN_GAIN = 1.02
+"""H changes only if the new one is worth this many times as much, so that noise cannot flip it between two optima."""
 TOLERANCE = 1.2
-"""H stays as it is while the rule's choice is within this factor. The headroom of the links covers that much."""
+"""The current H still counts as enough for links that need this many times as much. Their headroom covers that."""
 RAISE_SECONDS, LOWER_SECONDS = 3.0, 10.0
 """How long the rule must ask for a longer or a shorter H. An overloaded link loses work, so raising is more urgent."""
 
@@ -86,7 +88,7 @@ class Choice(NamedTuple):
 
 
 def choose_sync_every(
-    learners: Sequence[LearnerCost], settings: RunSettings, *, fragments: int, syncer_steps: float = 0.0
+    learners: Sequence[LearnerCost], settings: RunSettings, *, fragments: int, current: int, syncer_steps: float = 0.0
 ) -> Choice:
     """Choose the H that maximizes the learners' merged work, discounted by `STALENESS`.
 
@@ -97,6 +99,7 @@ def choose_sync_every(
         learners: At least a quorum of learners.
         settings: The run's settings, with its length and an adaptive `sync_every`.
         fragments: The run's P.
+        current: The run's H, which is kept unless another is clearly better.
         syncer_steps: The shortest interval that the syncer can sustain.
 
     Returns:
@@ -126,15 +129,25 @@ def choose_sync_every(
         return math.pow(H, -STALENESS) * math.fsum(map(mul, weights, shares_at(H).values()))
 
     H = max(sorted(set(candidates)), key=value)
+    tolerated = TOLERANCE * current if current > shortest else current
+    near_current = [each for each in (*candidates, current) if current <= each <= tolerated]
+    is_sustainable = TOLERANCE * current >= candidates[0]
+    if is_sustainable and value(H) < MIN_GAIN * max(map(value, near_current)):
+        H, served = current, shares_at(max(near_current, key=value))
+    else:
+        served = shares_at(H)
     if shortest > wanted:
-        otherwise = "limited by the syncer's speed"
+        otherwise = "limited by the syncer or its storage"
     elif shortest < H:
         otherwise = "to suit the delay of a merge"
     elif is_alone:
         otherwise = "the default for one learner"
     else:
         otherwise = "the default for a run of this length" if settings.sync_every == ADAPTIVE else "the links are fast"
-    return Choice(H, _reason(shares_at(shortest), shares_at(H), otherwise))
+    reason = _reason(shares_at(shortest), served, otherwise)
+    if H > USUAL_SYNC_EVERY and settings.steps < MIN_CYCLES * H:
+        reason += f"; the run has fewer than {MIN_CYCLES} cycles, so the learners rarely share their progress"
+    return Choice(H, reason)
 
 
 def _reason(at_shortest: Mapping[str, float], at_choice: Mapping[str, float], otherwise: str) -> str:
@@ -153,17 +166,21 @@ def syncer_steps(fragments: int, merge_seconds: float, log_seconds: float, step_
 
 
 class IntervalController:
-    """Applies the rule to a run's measurements, with hysteresis. It keeps nothing that a restarted syncer needs."""
+    """Applies the rule to a run's measurements, and ignores brief changes. Its state need not survive a restart."""
 
     def __init__(self) -> None:
-        self._direction = 0
-        """1 while the rule asks for a longer H, -1 for a shorter one, and otherwise 0."""
+        self._planned: Choice | None = None
+        """The last result of `poll`."""
+        self._request: tuple[int, int, str] | None = None
+        """What the rule has been asking for: the current H, the direction of the change, or else a new reason."""
         self._since = 0.0
-        self._choice = Choice(0, "")
+        self._smallest = Choice(0, "")
         """The smallest change that the rule has asked for since then."""
 
     def poll(self, rounds: Rounds, settings: RunSettings, now: float) -> Choice | None:
-        """Return the H to change to, or None. The first result may confirm the initial H. Call about once per second.
+        """Return the H for the next cycle, or None if there is nothing new. Call about once per second.
+
+        A result may repeat the current H: to report it or a new reason for it, or to cancel a planned change.
 
         Args:
             rounds: The run's rounds, with the current H.
@@ -171,56 +188,52 @@ class IntervalController:
             now: The time in seconds.
         """
         H, choice = rounds.schedule.H, _measured_choice(rounds, settings)
-        direction = 0 if choice is None else _direction(H, choice.sync_every, settings.min_sync_every)
-        has_turned = direction != self._direction
-        if has_turned:
-            self._direction, self._since = direction, now
         if choice is None:
+            self._request = None
             return None
-        if not direction:
-            return None if rounds.sync_choice else Choice(H, choice.reason)
-        if has_turned or abs(choice.sync_every - H) <= abs(self._choice.sync_every - H):
-            self._choice = choice
-        if now - self._since < (RAISE_SECONDS if direction > 0 else LOWER_SECONDS):
+        direction = (choice.sync_every > H) - (choice.sync_every < H)
+        request = (H, direction, "" if direction else choice.reason)
+        if request != self._request:
+            self._request, self._since, self._smallest = request, now, choice
+        is_change_planned = rounds.next_interval is not None and rounds.next_interval[0] != H
+        if direction > 0:
+            patience = RAISE_SECONDS
+        elif direction < 0:  # the learner that H was raised for may only have been preempted
+            patience = max(LOWER_SECONDS, (H - USUAL_SYNC_EVERY) * rounds.step_seconds)
+        else:
+            patience = 0.0 if is_change_planned or not rounds.sync_choice else LOWER_SECONDS
+        if now - self._since < patience:
+            self._smallest = min(choice, self._smallest, key=lambda each: abs(each.sync_every - H))
             return None
-        self._direction = 0
-        return self._choice
-
-
-def _direction(current: int, wanted: int, shortest: int) -> int:
-    if wanted > TOLERANCE * current:
-        return 1
-    returns_to_shortest = wanted == shortest < current
-    return -1 if returns_to_shortest or TOLERANCE * wanted < current else 0
+        if self._smallest == self._planned:
+            return None
+        self._planned = self._smallest
+        return self._planned
 
 
 def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
-    """Apply the rule to the learners that have been measured. Returns None if they are fewer than a quorum."""
+    """Apply the rule to the learners that train or wait for a longer H. Returns None below the quorum."""
     step, P = rounds.step_seconds, rounds.schedule.P
     if rounds.state != "running" or rounds.returning or not step:
         return None
     present = [member for member in rounds.members.live() if not (member.leaving or member.is_idle)]
-    measured = [member for member in present if _has_measurements(member, rounds.schedule.H * step)]
+    measured = [member for member in present if member.step_seconds or _is_thin(member, settings.min_sync_every * step)]
     if len(measured) < settings.quorum:
         return None
-    merge_seconds, log_seconds = rounds.xi_sync.value or 0.0, rounds.xi_log.value or 0.0
+    merge_seconds, log_seconds = rounds.xi_sync.value or 0.0, rounds.log_seconds
     choice = choose_sync_every(
         _costs(rounds, measured, merge_seconds + log_seconds),
         settings,
         fragments=P,
+        current=rounds.schedule.H,
         syncer_steps=syncer_steps(P, merge_seconds, log_seconds, step),
     )
     return choice._replace(sync_every=min(choice.sync_every, max(settings.steps, USUAL_SYNC_EVERY)))
 
 
-def _has_measurements(member: Member, cycle_seconds: float) -> bool:
-    """A learner on a thin downlink counts before its first upload, since it could not join at a shorter interval.
-
-    It also counts at an interval that was raised for it, where its updates take half of a cycle.
-    """
-    download_seconds = member.alive.download_seconds if member.alive else 0.0
-    is_thin = TOLERANCE**2 * HEADROOM * download_seconds > cycle_seconds
-    return is_thin or (member.step_seconds > 0 and member.link.has_uploads)
+def _is_thin(member: Member, cycle_seconds: float) -> bool:
+    """Whether a learner's downlink cannot carry the updates of cycles this short, in which case it cannot join."""
+    return member.alive is not None and HEADROOM * member.alive.download_seconds > cycle_seconds
 
 
 def _costs(rounds: Rounds, members: Sequence[Member], round_seconds: float) -> list[LearnerCost]:

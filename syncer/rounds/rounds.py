@@ -97,7 +97,7 @@ class Rounds:
         """With the current length and H."""
         self.sync_choice = ""
         """Describes an adaptive H to the user; '' until the syncer has chosen one."""
-        self._next_interval: tuple[int, str] | None = None
+        self.next_interval: tuple[int, str] | None = None
         """The H that takes effect with the next cycle, and its description."""
         self.epoch = epoch
         self.schedule = Schedule(self.settings.sync_every, P, first_step=settings.start_step)
@@ -168,13 +168,13 @@ class Rounds:
 
     def set_interval(self, sync_every: int, sync_choice: str) -> None:
         """Change H at the next cycle boundary, so that all fragments of a cycle have the same interval."""
-        self._next_interval = sync_every, sync_choice
+        self.next_interval = sync_every, sync_choice
         if not self.slot:
             self._apply_interval(0, self.t)
 
     def _apply_interval(self, first_slot: int, first_step: int) -> None:
-        if self._next_interval is not None:
-            (sync_every, sync_choice), self._next_interval = self._next_interval, None
+        if self.next_interval is not None:
+            (sync_every, sync_choice), self.next_interval = self.next_interval, None
             self.reschedule(sync_every, first_slot, first_step, sync_choice)
 
     def reschedule(self, sync_every: int, first_slot: int, first_step: int, sync_choice: str) -> None:
@@ -415,9 +415,14 @@ class Rounds:
         return {call.slot: call.merge for call in self.calls.values() if call.merge is not None}[slot]
 
     @property
+    def log_seconds(self) -> float:
+        """The usual latency of a log write."""
+        return median_low(self._log_latencies or [0.0])
+
+    @property
     def outage_seconds(self) -> float:
         """The duration from which a log write counts as a storage outage."""
-        return max(OUTAGE_SECONDS, OUTAGE_LATENCIES * median_low(self._log_latencies or [0.0]))
+        return max(OUTAGE_SECONDS, OUTAGE_LATENCIES * self.log_seconds)
 
     def merged(self, slot: int, seconds: float, log_seconds: float = 0.0) -> None:
         """Record that this slot's merge is durable: enter its intervals in the ledger and close the call.

@@ -104,6 +104,7 @@ def test_a_pretrained_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exa
 
 
 @pytest.mark.extras
+@pytest.mark.skipif(bool(MODE), reason="initializing a DTensor on cuda needs the Philox generator of a real GPU")
 def test_torchtitan(tmp_path: Path) -> None:
     for library in ("torchtitan", "triton"):
         pytest.importorskip(library, reason="needs pip install torchtitan==0.3.0 triton")

@@ -32,7 +32,7 @@
 {{- /* An upgrade that the syncer would refuse must fail before it replaces the running one. */}}
 {{- if include "diloco.installedSettings" . }}
 {{- $before := include "diloco.installedSettings" . | fromJson }}
-{{- range $name, $value := omit .Values.settings "steps" "data" "init" "keepGb" "leaseSeconds" "memoryGb" "measureLearners" }}
+{{- range $name, $value := omit .Values.settings "steps" "data" "init" "keepGb" "leaseSeconds" "memoryGb" }}
 {{- if ne (toJson $value) (toJson (get $before $name)) }}
 {{- fail (printf "settings.%s cannot change in an existing run; to start a new run, add --set run=NAME" $name) }}
 {{- end }}

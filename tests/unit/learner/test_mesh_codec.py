@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -84,6 +85,7 @@ class Mesh:
             self.keepers.append(keeper)
         self.others = OtherShards([Stream(each, rank) for rank, each in enumerate(self.sockets, 1)], self.shards)
         self.others.begin(plan)
+        self.hold(self.random_vector())  # as in a join, which ends after every rank has replied
 
     @property
     def traffic(self) -> int:
@@ -175,3 +177,13 @@ def test_few_bytes_per_parameter_and_cycle_pass_through_rank_0(layout: str, widt
         shared_memory = len(payload) if layout == "ddp" else 0
         per_cycle = (mesh.traffic - before) / FULL_DIGEST_EVERY + shared_memory
         assert per_cycle <= 1.5 * mesh.fragment.parameters
+
+
+@pytest.mark.parametrize("layout", ["ddp", "hsdp"])
+def test_a_replica_does_not_keep_its_captures(layout: str) -> None:
+    with mesh_of(ODD, layout) as mesh:
+        theta = mesh.random_vector()
+        reference = weakref.ref(theta)
+        mesh.keepers[-1].mailbox.put_capture(Capture(CALL, 0, theta, theta, Counts(0, 0), Counts(1, 1), ()))
+        del theta
+        assert reference() is None

@@ -104,6 +104,22 @@ def test_the_interval_falls_again_when_the_thin_link_has_left() -> None:
     assert intervals[-1] == 24
 
 
+def test_a_change_is_cancelled_if_its_cause_is_gone_before_the_cycle_ends() -> None:
+    run = cluster(1000, step_seconds=2, learners=2, machines="2:down_mbit=1")
+    run.members = [run.members[0], VirtualMember("learner-2", [(steady(2, begins=146), 166.0)])]
+    intervals, was_planned = intervals_of(run), list[bool]()
+    run.on_progress = lambda _: was_planned.append((run.coordinator.rounds.next_interval or (0,))[0] > 24)
+    run.run()
+    assert any(was_planned)
+    assert intervals == [24]
+
+
+def test_slow_storage_raises_the_interval_instead_of_slowing_the_run() -> None:
+    outcome = cluster(1000, storage_seconds=2).run()
+    assert (outcome.figures.sync_every or 0) >= 64
+    assert outcome.virtual_seconds < 1.8 * 1000 * STEP_SECONDS  # four times as long at H = 24
+
+
 def test_a_learner_with_little_compute_does_not_lengthen_the_interval() -> None:
     outcome = cluster(1000, machines="2:up_mbit=2,slowdown=8").run()
     assert outcome.figures.sync_every == 24

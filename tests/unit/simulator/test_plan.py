@@ -70,7 +70,7 @@ def test_the_recommended_interval_serves_a_thin_link_but_not_at_any_price() -> N
         ({"machines": "2:slowdown=40"}, "of its work: each of its steps takes 40.0 global steps"),
         ({"machines": "3:up_mbit=2"}, "of its work: its link needs --sync-every 129"),
         ({"machines": "2:down_mbit=40,life_steps=30"}, "learner-2 spends most of its time rejoining"),
-        ({"machines": "1:up_mbit=4 2:up_mbit=4"}, "rounds wait for transfers"),
+        ({"machines": "1:up_mbit=1 2:up_mbit=1"}, "rounds wait for transfers"),
     ],
 )
 def test_what_will_not_work_is_named(options: dict[str, Any], problem: str) -> None:

@@ -9,11 +9,13 @@ from decoupled_diloco.common.config import ADAPTIVE, AUTO, MAX_SYNC_EVERY, RunSe
 from decoupled_diloco.syncer.rounds.interval import Choice, LearnerCost, choose_sync_every
 
 
-def choose(fast: int, *others: dict[str, float], syncer_steps: float = 0.0, **options: Any) -> Choice:
+def choose(fast: int, *others: dict[str, float], current: int = 1, syncer_steps: float = 0.0, **options: Any) -> Choice:
     learners = [LearnerCost(name=f"fast-{n}") for n in range(fast)]
     learners += [LearnerCost(name=f"other-{n}", **cost) for n, cost in enumerate(others)]
     defaults: dict[str, Any] = {"sync_every": AUTO, "steps": 10_000, "adopt": "hybrid"}
-    return choose_sync_every(learners, RunSettings(**defaults | options), fragments=12, syncer_steps=syncer_steps)
+    return choose_sync_every(
+        learners, RunSettings(**defaults | options), fragments=12, current=current, syncer_steps=syncer_steps
+    )
 
 
 def test_fast_links_get_the_shortest_interval_unless_merges_overwrite_work() -> None:
@@ -41,6 +43,15 @@ def test_a_thin_link_is_served_only_if_its_work_is_worth_the_longer_interval() -
     assert choose(1, {"download": 2000}).sync_every == 3
 
 
+@pytest.mark.parametrize("current", [24, 204])
+def test_noise_does_not_flip_between_two_intervals_of_equal_value(current: int) -> None:
+    for download in range(98, 108):
+        assert (
+            choose(2, {"download": download}, sync_every=ADAPTIVE, adopt="overwrite", current=current).sync_every
+            == current
+        )
+
+
 def test_a_minority_leaves_the_run_ten_cycles() -> None:
     assert choose(1, {"download": 20}, steps=390).sync_every == 3
 
@@ -52,7 +63,7 @@ def test_links_that_every_round_waits_for_are_always_served() -> None:
 
 
 def test_the_syncer_limits_the_interval() -> None:
-    assert choose(4, syncer_steps=9.5) == (10, "limited by the syncer's speed")
+    assert choose(4, syncer_steps=9.5) == (10, "limited by the syncer or its storage")
 
 
 def test_the_message_gives_the_traffic_per_hour() -> None:
