@@ -70,12 +70,17 @@ def test_the_recommended_interval_serves_a_thin_link_but_not_at_any_price() -> N
         ({"machines": "2:slowdown=40"}, "of its work: each of its steps takes 40.0 global steps"),
         ({"machines": "3:up_mbit=2"}, "of its work: its link needs --sync-every 129"),
         ({"machines": "2:down_mbit=40,life_steps=30"}, "learner-2 spends most of its time rejoining"),
-        ({"machines": "1:up_mbit=1 2:up_mbit=1"}, "rounds wait for transfers"),
     ],
 )
 def test_what_will_not_work_is_named(options: dict[str, Any], problem: str) -> None:
     (found,) = planned(sync_every=24, **options).problems
     assert problem in found
+
+
+def test_a_fixed_interval_that_no_uplink_carries_slows_the_run_and_loses_work() -> None:
+    slowed, *of_machines = planned(sync_every=24, machines="1:up_mbit=1 2:up_mbit=1").problems
+    assert slowed.startswith("rounds wait for transfers")
+    assert len(of_machines) == 2
 
 
 def test_a_run_that_is_slowed_by_preemptions_does_not_blame_its_transfers() -> None:
