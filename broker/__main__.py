@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, closing, nullcontext
 from ..common.config import BrokerConfig
 from ..common.log import get_logger
 from ..common.net.sockets import Waker
-from ..common.process.limits import keep_freed_memory, raise_file_limit
+from ..common.process.limits import raise_file_limit
 from ..common.process.signals import handle_stop_signals, stop_exit_code
 from .broker import Broker
 
@@ -27,7 +27,6 @@ def main(config: BrokerConfig) -> int:
         LimitReached: The system limit on open files or threads is too low.
     """
     raise_file_limit()
-    keep_freed_memory()
     stop = Waker()  # a signal handler may write to a socket, but must not take the lock inside an Event
     handle_stop_signals(lambda *_: stop.wake())
     broker = Broker(config, on_failure=stop.wake)

@@ -10,7 +10,6 @@ from contextlib import closing
 from ..common.config import SyncerConfig
 from ..common.errors import DilocoError, Malformed
 from ..common.log import get_logger
-from ..common.process.limits import keep_freed_memory
 from ..common.process.loading import loading
 from ..common.process.signals import handle_stop_signals, stop_exit_code
 from ..common.registry.client import redact_url, save_and_shut_down
@@ -24,7 +23,6 @@ from .transport import Transport
 
 def main(config: SyncerConfig) -> int:
     """Serve the run until it finishes or a stop signal arrives, and return the exit code. Raises DilocoError."""
-    keep_freed_memory()
     stopping = threading.Event()
     with closing(Exporters(config)) as exporters:
         is_finished = _serve(config, exporters, stopping, results_are_saved=False)

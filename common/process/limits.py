@@ -5,11 +5,9 @@ Files and threads are checked before ZeroMQ opens sockets, since libzmq aborts t
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import math
 import os
-import platform
 import sys
 import threading
 from contextlib import suppress
@@ -151,15 +149,3 @@ def _limit(name: str) -> str:
     number = getattr(resource, name, None)
     soft = -1 if number is None else resource.getrlimit(number)[0]
     return "any number of" if soft < 0 else str(soft)
-
-
-def keep_freed_memory() -> None:
-    """Make glibc reuse the memory of chunks. Only for our own processes, since it affects every allocation.
-
-    By default, it returns each freed megabyte to the system. Faulting it in again takes as long as receiving a chunk.
-    """
-    if platform.libc_ver()[0] == "glibc":
-        trim_threshold, mmap_threshold = -1, -3  # from malloc.h
-        mallopt = ctypes.CDLL(None).mallopt
-        mallopt(mmap_threshold, 4 * 2**20)
-        mallopt(trim_threshold, 32 * 2**20)

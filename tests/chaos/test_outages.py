@@ -88,7 +88,7 @@ def test_a_learner_that_slept_through_many_versions_takes_the_current_state_and_
         merged, slept = run.merged_of("learner-1"), len(run.events("syncer", "merged"))
         run.wait_for_versions(20, "while one sleeps")
     wait_for(lambda: run.merged_of("learner-1") > merged, "its work is merged again")
-    assert run.learner("learner-1")["state"] == "live"
+    wait_for(lambda: run.learner("learner-1")["state"] == "live", "a heartbeat has reported a recent step")
     rows = run.events("syncer", "merged")[slept:]
     back = next(row for row in rows if "learner-1" in row["learners"].split(","))
     newest = max(row["tokens"] for row in rows if row["learners"] == "learner-2")
