@@ -118,7 +118,9 @@ def test_nothing_is_estimated_for_a_run_that_does_not_train(change: dict[str, An
 def test_the_estimated_merged_share_is_close_to_the_simulated_one(rtt_ms: float, up: float, down: float) -> None:
     machines = f"4:rtt_ms={rtt_ms},up_mbit={up},down_mbit={down}"
     plan = ClusterPlan(learners=4, step_seconds=STEP_SECONDS, machines=machines, cost_only=True, params=PARAMETERS)
-    outcome = in_cluster(counting_run(RunSettings(steps=720, sync_every=24), PARAMETERS, 1000), plan, FailureModel()).run()
+    outcome = in_cluster(
+        counting_run(RunSettings(steps=720, sync_every=24), PARAMETERS, 1000), plan, FailureModel()
+    ).run()
     simulated = next(row.merged_share for row in outcome.learners if row.name == "learner-4")
     assert check_capacity(link(rtt_ms, up, down), beat()).metrics["merged_share"] == pytest.approx(simulated, abs=0.1)
 
