@@ -86,7 +86,7 @@ def test_a_thin_or_far_link_gets_the_planned_interval_and_merged_share(machines:
 
 @pytest.mark.parametrize("kill_seconds", [0.0, 100.0], ids=["one syncer", "a restart after the change"])
 def test_the_interval_rises_for_a_late_learner_that_could_not_join_otherwise(kill_seconds: float) -> None:
-    faults = {"kill_seconds": kill_seconds, "outage_seconds": 1} if kill_seconds else {}
+    faults: dict[str, Any] = {"kill_seconds": kill_seconds, "outage_seconds": 1} if kill_seconds else {}
     run = cluster(1500, learners=1, late=1, late_seconds=30, machines="2:down_mbit=7", storage_seconds=0.01, **faults)
     intervals, outcome = intervals_of(run), run.run()
     assert intervals == [24, 48]
