@@ -70,7 +70,7 @@ def test_every_setting_of_a_run_reaches_the_syncer() -> None:
     defaults = {option.name: option.default for option in group.commands["syncer"].params}
     given = {name: default for name in names if isinstance(default := defaults[name], int | float | str)}
     given |= {name: not value for name, value in given.items() if isinstance(value, bool)}
-    given |= {"steps": 10_000_000, "inner_lr": 2e-7}
+    given |= {"steps": 10_000_000, "inner_lr": 2e-7, "sync_every": 50}
     rendered = render(values=json.dumps({"settings": {names[name]: value for name, value in given.items()}}))
     for workload in ("Deployment/syncer", "Job/setup"):
         assert options(rendered[workload]).items() >= given.items()
