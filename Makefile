@@ -26,10 +26,10 @@ help:            ## list these targets
 
 setup: $(DONE)   ## create .venv and install the package; reinstalls only when dependencies change
 
-$(DONE): pyproject.toml constraints.txt
+$(DONE): pyproject.toml lab/pyproject.toml constraints.txt
 	@test -x $(BIN)/python || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version)'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/$(INSTALL) --editable '.[dashboard,dev]'
+	$(BIN)/$(INSTALL) --editable '.[dashboard,dev]' --editable lab
 	@touch $(DONE)
 
 run: setup       ## train a small language model with 2 learners on this machine
@@ -104,7 +104,7 @@ test-browser: $(BROWSER_TOOLS) ## install Playwright and Chromium, and test the 
 	$(BIN)/pytest -m browser tests/browser
 
 screenshots: $(BROWSER_TOOLS) ## train a small model, and replace the dashboard's screenshots in docs/images
-	$(BIN)/python benchmarks/scripts/screenshots.py
+	$(BIN)/python lab/benchmarks/scripts/screenshots.py
 
 test-compose: setup ## run the tests that need a Docker Engine (skipped if missing)
 	$(BIN)/pytest -m compose tests/compose

@@ -43,7 +43,7 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
     """
     options_after = _options(scheduler) if math.isfinite(period) else None
     if options_after is None:
-        log.warning("schedule_is_local", learner=session.name, schedule=type(scheduler).__name__, sentence=_LOCAL)
+        log.warning("schedule_is_local", learner=session.name, schedule=type(scheduler).__name__, message=_LOCAL)
         return lambda **_: None
     step = 0
 

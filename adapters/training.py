@@ -169,12 +169,12 @@ class Training:
             break
         if number == 1:
             return wanted
-        sentence = f"another learner is saving to {wanted}, so this one saves to {directory}"
-        log.info("output_moved", learner=self.session.name, sentence=sentence)
+        message = f"another learner is saving to {wanted}, so this one saves to {directory}"
+        log.info("output_moved", learner=self.session.name, message=message)
         return str(directory)
 
-    def warn(self, event: str, sentence: str) -> None:
-        log.warning(event, learner=self.session.name, sentence=sentence)
+    def warn(self, event: str, message: str) -> None:
+        log.warning(event, learner=self.session.name, message=message)
 
     def _sample(self) -> list[Tensor]:
         return [sample_of(each.detach(), 16).cpu() for each in self._model.parameters() if each.requires_grad]

@@ -22,7 +22,7 @@ from ..common.net.messages import (
     MESSAGES,
     NAMED_KINDS,
     Plane,
-    beat_topic,
+    heartbeat_topic,
     prefix,
 )
 
@@ -52,13 +52,26 @@ DIAGNOSTIC_KINDS = frozenset({"ping", "probe"})
 DIAGNOSTIC = re.compile(f"{NAME}/(?:ping|probe)/".encode())
 
 SAYS: Mapping[Role, frozenset[str]] = {
-    "syncer": ADDRESSED_KINDS | {"beat", "call", "fragment", "survey"},
-    "learner": frozenset({"hello", "alive", "metrics", "goodbye", "fetch", "delta", "seed", "buffers", "inventory"}),
+    "syncer": ADDRESSED_KINDS | {"syncer_heartbeat", "call", "fragment", "survey"},
+    "learner": frozenset(
+        {"hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed", "buffers", "inventory"}
+    ),
     "observer": frozenset({"hello", "fetch"}),
 }
 """Kinds that each role may publish in its own run, in addition to the diagnostic ones."""
 HEARS: Mapping[Role, tuple[str, ...]] = {
-    "syncer": ("hello", "alive", "metrics", "goodbye", "stop", "fetch", "delta", "seed", "buffers", "inventory"),
+    "syncer": (
+        "hello",
+        "learner_heartbeat",
+        "metrics",
+        "goodbye",
+        "stop",
+        "fetch",
+        "delta",
+        "seed",
+        "buffers",
+        "inventory",
+    ),
     "learner": ("call", "fragment", "survey"),
     "observer": ("call", "fragment"),
 }
@@ -68,7 +81,7 @@ HEARS: Mapping[Role, tuple[str, ...]] = {
 def topic_pattern(
     plane: Plane, run: str = NAME, kinds: Mapping[str, str] = dict.fromkeys(MESSAGES, NAME)
 ) -> re.Pattern[bytes]:
-    """Compile the pattern of topics permitted on `plane`: RUN/KIND/[FRAGMENT/][NAME/], or _/beat/RUN/.
+    """Compile the pattern of topics permitted on `plane`: RUN/KIND/[FRAGMENT/][NAME/], or _/heartbeat/RUN/.
 
     `run` and the values of `kinds` are regular expressions, for the run and for the name in each kind's topic.
     """
@@ -77,9 +90,9 @@ def topic_pattern(
         + ("/[0-9]{1,6}" if kind in FRAGMENT_KINDS else "")
         + (f"/{name}" if kind in NAMED_KINDS else "")
         for kind, name in kinds.items()
-        if (MESSAGES[kind].PLANE is plane or kind in BOTH_PLANES) and kind != "beat"
+        if (MESSAGES[kind].PLANE is plane or kind in BOTH_PLANES) and kind != "syncer_heartbeat"
     ]
-    allowed += [f"_/beat/{run}"] if "beat" in kinds else []
+    allowed += [f"_/heartbeat/{run}"] if "syncer_heartbeat" in kinds else []
     return re.compile(f"(?:{'|'.join(allowed)})/".encode())
 
 
@@ -101,7 +114,7 @@ class Rule:
         kinds = {kind: NAME if kind in ADDRESSED_KINDS else own for kind in SAYS[grant.role] | DIAGNOSTIC_KINDS}
         if grant.can_stop:
             kinds["stop"] = own
-        readable = [beat_topic(run), *(prefix(run, kind) for kind in HEARS[grant.role])]
+        readable = [heartbeat_topic(run), *(prefix(run, kind) for kind in HEARS[grant.role])]
         for kind in sorted(DIAGNOSTIC_KINDS if grant.role == "syncer" else DIAGNOSTIC_KINDS | ADDRESSED_KINDS):
             readable += [prefix(run, kind, name), prefix(run, kind) + f"{name}-".encode()]
         return cls(grant, topic_pattern(plane, run, kinds).fullmatch, tuple(readable))

@@ -57,7 +57,7 @@ class AuthorizedForwarder(Forwarder):
         rule = self._access.rule(user)
         if self.subscriptions.admit(user, prefix, rule):
             self._sink.setsockopt(zmq.SUBSCRIBE, prefix)
-            self._beats.wanted.add(prefix)
+            self._heartbeats.wanted.add(prefix)
             self.visited |= not DIAGNOSTIC.match(prefix)
             return
         self.dropped["subscription"] += 1

@@ -10,17 +10,17 @@ from collections.abc import Callable
 
 import zmq
 
-from ..common.config import BEAT_SECONDS, MESSAGE_BYTES
+from ..common.config import HEARTBEAT_SECONDS, MESSAGE_BYTES
 from ..common.errors import Malformed
 from ..common.log import get_logger
-from ..common.net.messages import Plane, beat_topic
+from ..common.net.messages import Plane, heartbeat_topic
 from ..common.net.sockets import SUBSCRIBE, UNSUBSCRIBE, Socket, Waker
 from .acl import DIAGNOSTIC, PROBE, Subscriptions, topic_pattern
 from .probes import ProbeResponder
 
 log = get_logger("broker")
 
-BEATS = beat_topic()
+HEARTBEATS = heartbeat_topic()
 RUNS_KEPT = 16
 """Number of runs whose newest heartbeat is kept. Each takes at most 1 MiB."""
 BATCH = 256
@@ -37,20 +37,20 @@ OpenPair = Callable[[], tuple[Socket, Socket]]
 """Opens and binds `source` and `sink` of a plane."""
 
 
-class NewestBeats:
+class NewestHeartbeats:
     """The newest heartbeat of each run, replayed to new subscribers so that a join need not wait for the next one."""
 
     def __init__(self) -> None:
         self.wanted: set[bytes] = set()
         """Prefixes subscribed since the last repetition."""
-        self._beats: dict[bytes, tuple[float, bytes]] = {}
+        self._heartbeats: dict[bytes, tuple[float, bytes]] = {}
         self._repeated_at = 0.0
 
     def keep(self, topic: bytes, header: bytes, now: float) -> None:
-        self._beats.pop(topic, None)
-        self._beats[topic] = now, header
-        if len(self._beats) > RUNS_KEPT:
-            del self._beats[next(iter(self._beats))]
+        self._heartbeats.pop(topic, None)
+        self._heartbeats[topic] = now, header
+        if len(self._heartbeats) > RUNS_KEPT:
+            del self._heartbeats[next(iter(self._heartbeats))]
 
     def due(self, now: float) -> list[tuple[bytes, bytes]]:
         """Return the (topic, header) pairs to replay now. Overdue heartbeats are skipped: their syncer may be dead."""
@@ -59,8 +59,8 @@ class NewestBeats:
         prefixes, self.wanted, self._repeated_at = tuple(self.wanted), set(), now
         return [
             (topic, header)
-            for topic, (at, header) in self._beats.items()
-            if topic.startswith(prefixes) and now - at < 1.5 * BEAT_SECONDS
+            for topic, (at, header) in self._heartbeats.items()
+            if topic.startswith(prefixes) and now - at < 1.5 * HEARTBEAT_SECONDS
         ]
 
 
@@ -86,7 +86,7 @@ class Forwarder(threading.Thread):
         self._source, self._sink = open_pair()
         self._topic = topic_pattern(plane)
         self._waker = Waker()
-        self._beats = NewestBeats()
+        self._heartbeats = NewestHeartbeats()
         self._probes = ProbeResponder()
         self._stopping = self._reopening = False
         self._logged_at, self._logged = 0.0, 0
@@ -132,14 +132,14 @@ class Forwarder(threading.Thread):
         for socket in (self._source, self._sink, self._waker.socket):
             poller.register(socket, zmq.POLLIN)
         while not (self._stopping or self._reopening):
-            ready = dict(poller.poll(int(1000 * (REPEAT_SECONDS if self._beats.wanted else 1))))
+            ready = dict(poller.poll(int(1000 * (REPEAT_SECONDS if self._heartbeats.wanted else 1))))
             if self._waker.fileno() in ready:
                 self._waker.clear()
             if self._sink in ready:
                 self._take_subscriptions()
             if self._source in ready:
                 self._forward_some()
-            for topic, header in self._beats.due(time.monotonic()):
+            for topic, header in self._heartbeats.due(time.monotonic()):
                 self._forward(topic, header, None)
             self._log_drops()
 
@@ -165,7 +165,7 @@ class Forwarder(threading.Thread):
                 frame = self._sink.recv(zmq.NOBLOCK)
                 if frame[:1] == SUBSCRIBE:
                     self.subscriptions.live[frame[1:]] = 1  # libzmq reports only the last unsubscription
-                    self._beats.wanted.add(frame[1:])
+                    self._heartbeats.wanted.add(frame[1:])
                     self.visited = self.visited or not DIAGNOSTIC.match(frame, 1)
                 elif frame[:1] == UNSUBSCRIBE:
                     self.subscriptions.cancel(frame[1:])
@@ -193,8 +193,8 @@ class Forwarder(threading.Thread):
                 self.messages += 1
                 self.bytes += size
                 self._forward(topic, header, payload)
-                if topic.startswith(BEATS):
-                    self._beats.keep(topic, header, time.monotonic())
+                if topic.startswith(HEARTBEATS):
+                    self._heartbeats.keep(topic, header, time.monotonic())
                 if not (self.visited and self.has_served) and not DIAGNOSTIC.match(topic):
                     self.visited = self.has_served = True
 

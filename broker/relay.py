@@ -319,7 +319,7 @@ class Relay(threading.Thread):
         if self._unlogged_reasons["broker_full"]:
             log.warning(
                 "broker_full",
-                sentence=f"all {self._max_connections} connections are in use, and each learner needs four; raise "
+                message=f"all {self._max_connections} connections are in use, and each learner needs four; raise "
                 "--max-connections and the open file limit (ulimit -n)",
             )
         self._logged_at = now

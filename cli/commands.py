@@ -38,13 +38,11 @@ from ..common.process.loading import loading
 from ..common.process.signals import stop_exit_code
 from ..common.process.stdio import echo, make_stdout_expendable, protect
 from ..common.run.folder import RunFolder, display_path, find_run
-from ..compose.local.config import UpConfig
-from .bench import bench
+from ..launcher.config import UpConfig
 from .environment import EnvironmentGroup, effective_settings, from_environment, unknown_variables
 from .keys_command import keys
 from .options_from_settings import AS_JSON, PATH, explicit_options, options_of, reject_options
 from .plan import plan
-from .simulate import compare, replay, simulate
 
 if TYPE_CHECKING:
     from ..monitor.doctor.checks import Check
@@ -62,10 +60,11 @@ _FOLDER_ARGUMENT = click.argument("folder", metavar="[RUN]", default="", type=fi
 
 
 @click.group(
+    "diloco",
     cls=EnvironmentGroup,
     invoke_without_command=True,
     context_settings={"max_content_width": 110},
-    commands=[keys, plan, simulate, replay, compare, bench],
+    commands=[keys, plan],
 )
 @click.version_option(package_name="decoupled-diloco")
 @click.option("--parent", type=int, hidden=True)
@@ -132,7 +131,7 @@ def up(context: click.Context, /, **_options: Any) -> int:
 
     Example: diloco up --learners 4 --steps 1000 --data my-text.txt
     """
-    from ..compose.local import up
+    from ..launcher import up
 
     return up.up(explicit_options(context), context.obj)
 
@@ -176,7 +175,7 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
 
     Example: diloco syncer --broker tcp://HOST:5550 --run my-run --steps 1000
     """
-    from ..compose.local.preflight import new_setup, syncer_config
+    from ..launcher.preflight import new_setup, syncer_config
 
     if check:
         given = explicit_options(context)
@@ -218,7 +217,7 @@ def rescue(context: click.Context, /, exclude: tuple[str, ...], timeout_seconds:
     Example: diloco rescue --broker tcp://HOST:5550 --run my-run
     """
     from ..common.run.folder import RunFolder
-    from ..compose.local.rescue import rescue_config, rescue_run
+    from ..launcher.rescue import rescue_config, rescue_run
     from ..syncer.__main__ import main as run_syncer
 
     config = rescue_config(explicit_options(context))
@@ -260,7 +259,7 @@ def learner(context: click.Context, /, command: tuple[str, ...], **options: Any)
     # reads this variable at import time.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     if command:
-        from ..compose.learner_command import run_learner_command
+        from ..launcher.learner_command import run_learner_command
 
         target = ("broker", "run", "name", "key")
         reject_options(
@@ -273,7 +272,7 @@ def learner(context: click.Context, /, command: tuple[str, ...], **options: Any)
     own = resolve_name(options["run"], options["name"] or None, options["key"], "learner")
     config = LearnerConfig.of(options | own)
     with loading():
-        from ..learner.task.main import main as run_learner
+        from ..recipes.main import main as run_learner
 
     work = {name: options[name] for name in ("data", "device", "save_state")}
     work["threads"], local = options["threads"] or usable_cores(), LocalOptions.of(options)
@@ -310,9 +309,9 @@ def evaluator(context: click.Context, /, **options: Any) -> int:
     make_stdout_expendable()
     with loading():
         if options["report"]:
-            from ..compose.local.final_report import evaluate_and_report as run_evaluator
+            from ..launcher.final_report import evaluate_and_report as run_evaluator
         else:
-            from ..learner.task.evaluator import main as run_evaluator
+            from ..recipes.evaluator import main as run_evaluator
     return run_evaluator(config, options["data"], options["eval_every"], local)
 
 
@@ -390,8 +389,11 @@ def stop(run: str, broker: str | None, key: Path | None, timeout_seconds: float)
     """
     from ..monitor.stop_run import locate, stop_run
 
-    beat = stop_run(*locate(run, broker, key), timeout_seconds)
-    echo(f"run {beat.run} finished at step {beat.t} of {beat.steps}; final model {beat.model_hash[:16]}")
+    heartbeat = stop_run(*locate(run, broker, key), timeout_seconds)
+    echo(
+        f"run {heartbeat.run} finished at step {heartbeat.t} of {heartbeat.steps}; final model "
+        f"{heartbeat.model_hash[:16]}"
+    )
 
 
 @group.command()
@@ -469,7 +471,7 @@ def sample(folder: RunFolder, prompt: str, length: int, seed: int) -> None:
 
     Example: diloco sample my-run --prompt "import " --bytes 500
     """
-    from ..compose.local.final_report import sample_text
+    from ..launcher.final_report import sample_text
 
     echo(sample_text(folder, prompt, length, seed))
 
@@ -501,8 +503,8 @@ def export(run: str, storage: str, to: Path | None, model: str, *, merge: bool, 
 
     Example: diloco export --storage s3://bucket/my-run --to model.safetensors
     """
-    from ..compose.local.final_report import find_kept
-    from ..compose.local.run_storage import borrowed_folder
+    from ..launcher.final_report import find_kept
+    from ..launcher.run_storage import borrowed_folder
     from ..syncer.model import spill
     from ..syncer.storage.origin import split_init
 
@@ -524,7 +526,7 @@ def export(run: str, storage: str, to: Path | None, model: str, *, merge: bool, 
 
 
 def _export_to_stdout(folder: RunFolder, kept: KeptModel | None) -> None:
-    from ..compose.local.final_report import export_model
+    from ..launcher.final_report import export_model
 
     if sys.stdout.isatty():
         raise SettingError("--to - writes binary data; redirect it, as in `> model.safetensors`")
@@ -536,7 +538,7 @@ def _export_to_stdout(folder: RunFolder, kept: KeptModel | None) -> None:
 
 
 def _export(folder: RunFolder, to: Path | None, model: str, kept: KeptModel | None, *, merge: bool) -> None:
-    from ..compose.local.final_report import export_folder, export_model, exports_as_folder
+    from ..launcher.final_report import export_folder, export_model, exports_as_folder
 
     is_file = to is not None and to.suffix == ".safetensors"
     if not is_file and (merge or model or exports_as_folder(folder, to)):
@@ -613,7 +615,7 @@ def report(run: str, redis: str | None, to: Path | None) -> None:
 
     Example: diloco report my-run
     """
-    from ..compose.local.final_report import show_report
+    from ..launcher.final_report import show_report
     from ..monitor.dashboard.report import render_report
     from ..monitor.read_status import find_source
 
@@ -624,10 +626,10 @@ def report(run: str, redis: str | None, to: Path | None) -> None:
         show_report(source, to)
 
 
-def main(arguments: list[str] | None = None) -> NoReturn:
+def main(arguments: list[str] | None = None, program: click.Group = group) -> NoReturn:
     """Run the command and exit the process with its exit code."""
     output = protect()
-    code = run_command(arguments)
+    code = run_command(arguments, program)
     # All files are closed and all threads joined by now. A normal exit would spend a second of CPU time unloading
     # torch, which adds up when all processes of a run exit at once.
     atexit._run_exitfuncs()  # noqa: SLF001 the only public way is the slow one
@@ -638,11 +640,11 @@ def main(arguments: list[str] | None = None) -> NoReturn:
     os._exit(code)
 
 
-def run_command(arguments: list[str] | None = None) -> int:
+def run_command(arguments: list[str] | None = None, program: click.Group = group) -> int:
     """Run one command and return its exit code. Errors are printed to standard error as one line."""
     logging: dict[str, Any] = {}
     try:
-        return int(group.main(arguments, prog_name="diloco", standalone_mode=False, obj=logging) or 0)
+        return int(program.main(arguments, prog_name=program.name, standalone_mode=False, obj=logging) or 0)
     except click.ClickException as error:
         message, code = error.format_message(), 2
     except DilocoError as error:
@@ -663,6 +665,6 @@ def run_command(arguments: list[str] | None = None) -> int:
     return _fail(message, code)
 
 
-def _fail(sentence: str, code: int) -> int:
-    echo(f"diloco: {' '.join(sentence.split())}", err=True)
+def _fail(message: str, code: int) -> int:
+    echo(f"diloco: {' '.join(message.split())}", err=True)
     return code

@@ -80,7 +80,7 @@ def from_environment(ctx: click.Context) -> list[str]:
     return [name for name in ctx.params if ctx.get_parameter_source(name) is ParameterSource.ENVIRONMENT]
 
 
-def _name_variables(ctx: click.Context, sentence: str) -> str:
+def _name_variables(ctx: click.Context, message: str) -> str:
     """Rewrite an error message to name the variables that supplied its options.
 
     If the message contains only an option's value, the variable's name is appended.
@@ -90,16 +90,16 @@ def _name_variables(ctx: click.Context, sentence: str) -> str:
         if ctx.get_parameter_source(name) is not ParameterSource.ENVIRONMENT:
             continue
         flags = "|".join(map(re.escape, (*option.opts, *option.secondary_opts)))
-        sentence, replaced = re.subn(rf"(?<![\w-])(?:{flags})(?![\w-])", variable(name), sentence)
+        message, replaced = re.subn(rf"(?<![\w-])(?:{flags})(?![\w-])", variable(name), message)
         value = ctx.params.get(name)
         if (
             not replaced
             and isinstance(value, str | Path)
             and name != "run"  # a run's name may occur in the message by chance
-            and re.search(rf"(?<!\w){re.escape(printable(str(value)))}(?!\w)", sentence)
+            and re.search(rf"(?<!\w){re.escape(printable(str(value)))}(?!\w)", message)
         ):
-            sentence = f"{sentence.removesuffix('.')} (from {variable(name)})"
-    return sentence
+            message = f"{message.removesuffix('.')} (from {variable(name)})"
+    return message
 
 
 def unknown_variables(group: click.Group, environment: Mapping[str, str]) -> str:

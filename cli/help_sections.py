@@ -17,7 +17,7 @@ COMMANDS = {
     "Monitor a run": "dashboard status watch report doctor",
     "Use the model": "export sample",
     "Deploy the services separately": "broker syncer evaluator keys rescue",
-    "Plan and measure": "plan simulate compare bench replay",
+    "Plan a run": "plan",
 }
 COMMON_OPTIONS = {
     "up": "--run --learners --steps --device --data --model --lora --host --resume",

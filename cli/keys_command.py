@@ -132,7 +132,7 @@ def init(folders: Path, run: str) -> None:
 
     Each role gets a folder, mounted as a separate volume. Existing keys and passwords are kept.
     """
-    from ..compose.container_credentials import init as create_missing
+    from .container_credentials import init as create_missing
 
     created = create_missing(folders, run)
     echo(f"keys for run {run}: {'created ' + ', '.join(created) if created else 'all exist already'}")
@@ -151,7 +151,7 @@ def secret(name: str, run: str, *, create: bool) -> None:
 
     Example: diloco keys secret my-keys --run my-run | kubectl create -f -
     """
-    from ..compose.kubernetes_secret import create_in_cluster, new_secret
+    from .kubernetes_secret import create_in_cluster, new_secret
 
     manifest = new_secret(name, run)
     if create:

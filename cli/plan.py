@@ -7,19 +7,19 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
+from diloco_lab.cli.simulate import progress_printer
+from diloco_lab.simulator.settings import PlanRequest
 
 from ..common.config import SYNC_EVERY_NAMES, USUAL_SYNC_EVERY, LocalOptions, RunSettings, TaskSettings, flag
 from ..common.errors import SettingError
 from ..common.printable import json_line
 from ..common.process.loading import loading
 from ..common.process.stdio import echo
-from ..simulator.settings import PlanRequest
 from .environment import EnvironmentCommand
 from .options_from_settings import AS_JSON, explicit_options, options_of
-from .simulate import progress_printer
 
 if TYPE_CHECKING:
-    from ..simulator.plan import Forecast
+    from diloco_lab.simulator.plan import Forecast
 
 INT2_TIP = "tip: if bandwidth is the limit, --codec-up int2 --codec-down int2 halves the bytes of each merge"
 
@@ -60,8 +60,9 @@ def plan(*, as_json: bool, **options: Any) -> None:
             "longer run"
         )
     with loading():
+        from diloco_lab.simulator.plan import ASSUMED_TENSORS, forecast
+
         from ..common.log import configure
-        from ..simulator.plan import ASSUMED_TENSORS, forecast
 
     configure("plan", level="error")  # the warnings of simulated learners would repeat the plan's own
     size = _trainable_size() if task.model else (round(request.params), ASSUMED_TENSORS)
@@ -71,8 +72,8 @@ def plan(*, as_json: bool, **options: Any) -> None:
 
 def _trainable_size() -> tuple[int, int]:
     """Return the numbers of trainable parameters and tensors of --model."""
-    from ..learner.task.hub import new_task_settings
-    from ..learner.task.huggingface_task import HuggingFaceTask
+    from ..recipes.hub import new_task_settings
+    from ..recipes.huggingface_task import HuggingFaceTask
 
     settings = new_task_settings(explicit_options(click.get_current_context()))
     task = HuggingFaceTask(settings, local=LocalOptions(model=settings.model))
@@ -82,8 +83,9 @@ def _trainable_size() -> tuple[int, int]:
 
 
 def _describe(run: Forecast, request: PlanRequest) -> str:
+    from diloco_lab.simulator.tables import table
+
     from ..monitor.watch import duration, size
-    from ..simulator.tables import table
 
     rows = [
         [

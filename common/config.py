@@ -27,7 +27,8 @@ CHUNK_BYTES = 2**20
 MESSAGE_BYTES = CHUNK_BYTES + 2**16
 """Maximum size of any message, in bytes: a chunk and its header."""
 MAX_FRAGMENTS = 16_384
-"""Maximum number of fragments in a plan. An Alive must fit in one message, and takes 35 bytes per fragment."""
+"""Maximum number of fragments in a plan. A LearnerHeartbeat must fit in one message, and takes 35 bytes per fragment.
+"""
 MAX_STEPS = 2**40
 MAX_DATASET_SIZE = 2**53
 MAX_SYNC_EVERY = 1_000_000
@@ -43,7 +44,7 @@ AUTO_SYNC_EVERY, AUTO_FRAGMENTS = 3, 12
 merge, and a step of new work. More fragments would cost too many rounds per step."""
 MAX_TENSORS = 100_000
 """Maximum number of tensors in a model."""
-BEAT_SECONDS = 1.0
+HEARTBEAT_SECONDS = 1.0
 """Interval between the syncer's heartbeats."""
 MOMENTUM_ROUNDS = 200
 """Rounds per fragment in the longest runs that compared outer momentum with no momentum. Momentum hardly changed the
@@ -51,7 +52,7 @@ final loss in those runs; longer runs were not measured (docs/results.md)."""
 MAX_LAG = 2
 """Maximum number of versions by which a delta's anchor may lag. A stale delta does little harm, while discarding it
 wastes work."""
-SILENT_BEATS = 3
+SILENT_HEARTBEATS = 3
 """A peer is considered lost after this many heartbeat intervals of silence."""
 DERIVED = ("model_commit", "model_signature", "start_step")
 """Settings without an option: they are derived from --model or --init when a run is created."""
@@ -334,12 +335,12 @@ class RunSettings(Settings):
         """Return warnings about settings that are valid but rarely a good choice."""
         rounds = self.steps // self.initial_sync_every
         if self.outer_optimizer == "nesterov" and self.outer_momentum > 0 and rounds <= MOMENTUM_ROUNDS:
-            sentence = (
+            message = (
                 f"--outer-momentum {self.outer_momentum} with {rounds} rounds per fragment is unlikely to help: in "
                 f"comparisons of up to {MOMENTUM_ROUNDS} rounds, momentum gained at most 0.2% of the final loss, and "
                 "0.9 was worse; leave it at 0, or compare both"
             )
-            return [sentence]
+            return [message]
         return []
 
     def resolved_overlap(self, fragments: int) -> int:
@@ -599,7 +600,7 @@ class SyncerConfig(Settings):
     """Memory budget of the syncer in GB. State that does not fit spills to temporary files in the run's folder. 0 =
     three quarters of the machine's or container's memory."""
     tape: Path | None = None
-    """Folder in which to record an event tape for `diloco replay`. By default, no tape is recorded."""
+    """Folder in which to record an event tape for `diloco-lab replay`. By default, no tape is recorded."""
     stop_redis: bool = False
     """Tell Redis to save and shut down once the run has finished and is saved."""
     keep_serving: bool = False
@@ -644,7 +645,7 @@ class LearnerConfig(Settings):
     key: Path | None = None
     """Key file from `diloco keys new`, if the broker requires keys. The key also determines the run's name."""
     tape: Path | None = None
-    """Folder in which to record this learner's event tape for `diloco replay`. By default, no tape is recorded."""
+    """Folder in which to record this learner's event tape for `diloco-lab replay`. By default, no tape is recorded."""
     length: ScriptLength | None = None
     """The length that the script has passed to join()."""
 

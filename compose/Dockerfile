@@ -44,7 +44,6 @@ ARG EXTRA=""
 RUN pip install -c /requirements/constraints.txt -r /requirements/requirements-learner.txt ${EXTRA}
 COPY --from=package /package /package
 RUN pip install --no-deps /package/*.whl && python -m decoupled_diloco.common.tensors.kernels
-ENV MPLCONFIGDIR=/tmp/matplotlib
 # GKE mounts the GPU driver here, and does not add it to the linker's cache. NVIDIA's images set the same path.
 ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib:/usr/local/nvidia/lib64
 USER 10001:10001

@@ -14,7 +14,7 @@ from ..common.config import MAX_DATASET_SIZE, MAX_STEPS, ScriptLength, variable
 from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..common.net.auth_keys import Key
-from ..common.net.messages import Beat
+from ..common.net.messages import SyncerHeartbeat
 
 log = get_logger("learner")
 
@@ -45,33 +45,37 @@ def script_length(
     return ScriptLength(total, float(per_step), epochs is not None, bool(shared_data), round(dataset_size or 0))
 
 
-def announce_length(learner: str, length: ScriptLength, beat: Beat) -> None:
+def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbeat) -> None:
     """Log the run's length, with a warning if the script implies a different one."""
-    learners = max(1, beat.starters)
+    learners = max(1, heartbeat.starters)
     if length.steps:
-        log.info("run_length", learner=learner, steps=beat.steps, sentence=length.describe(beat.steps, learners))
+        log.info(
+            "run_length", learner=learner, steps=heartbeat.steps, message=length.describe(heartbeat.steps, learners)
+        )
         own = length.global_steps(learners)
-        if own < beat.steps and not length.shared_data:
-            sentence = (
-                f"this script implies {own} global steps, but the run has {beat.steps}, usually because a site with "
+        if own < heartbeat.steps and not length.shared_data:
+            message = (
+                f"this script implies {own} global steps, but the run has {heartbeat.steps}, usually because a site "
+                "with "
                 "more data set its length; this learner should repeat its data until the end, and a schedule that "
                 "follows the run's progress is stretched"
             )
-            log.info("schedule_scaled", learner=learner, sentence=sentence)
-        elif beat.steps not in (own, length.steps):
-            sentence = (
-                f"this script implies {own} global steps, but the run has {beat.steps}; the run's length applies, and "
-                "a schedule that follows the run's progress is scaled to it"
+            log.info("schedule_scaled", learner=learner, message=message)
+        elif heartbeat.steps not in (own, length.steps):
+            message = (
+                f"this script implies {own} global steps, but the run has {heartbeat.steps}; the run's length "
+                "applies, and a schedule that follows the run's progress is scaled to it"
             )
-            log.warning("length_differs", learner=learner, sentence=sentence)
-        elif sentence := length.trade_off(beat.steps, learners):
-            log.warning("epochs_divided", learner=learner, sentence=sentence)
+            log.warning("length_differs", learner=learner, message=message)
+        elif message := length.trade_off(heartbeat.steps, learners):
+            log.warning("epochs_divided", learner=learner, message=message)
     elif length.in_epochs:
-        sentence = (
-            f"the number of steps in an epoch is unknown, so the run ends after {beat.steps} global steps, or earlier "
+        message = (
+            f"the number of steps in an epoch is unknown, so the run ends after {heartbeat.steps} global steps, or "
+            "earlier "
             "if all learners are out of data; to change that, give the script or the run (--steps) a length in steps"
         )
-        log.warning("length_unknown", learner=learner, sentence=sentence)
+        log.warning("length_unknown", learner=learner, message=message)
 
 
 def may_stop(key: Key | None) -> bool:

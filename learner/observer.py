@@ -11,7 +11,7 @@ from torch import nn
 
 from ..common.config import RunSettings, TaskSettings
 from ..common.errors import DilocoError
-from ..common.net.messages import Beat
+from ..common.net.messages import SyncerHeartbeat
 from ..common.tensors.fragments import Plan
 from .arguments import address_text
 from .checks.owner import Owner
@@ -87,12 +87,12 @@ class Observer:
         self._owner = Owner(f"observer {self._link.me.name}")
 
     @property
-    def beat(self) -> Beat:
+    def heartbeat(self) -> SyncerHeartbeat:
         """The syncer's latest heartbeat."""
         self.check()
-        if self._mailbox.beat is None:
+        if self._mailbox.heartbeat is None:
             raise DilocoError("no heartbeat has been received from the syncer yet")
-        return self._mailbox.beat
+        return self._mailbox.heartbeat
 
     @property
     def progress(self) -> Progress:

@@ -243,13 +243,13 @@ def join(
     # No warning for a late joiner that loaded the run's initial checkpoint: it loses nothing.
     is_superseded = any(session.versions) and loaded.id == joined.weights_id
     if (mesh is None or mesh.rank == 0) and not is_superseded and (first := loaded.first_replaced()):
-        log.warning("weights_replaced", learner=session.name, first=first, sentence=_DISCARDED)
+        log.warning("weights_replaced", learner=session.name, first=first, message=_DISCARDED)
     if group is not None:
         session._span(group, split)  # noqa: SLF001
     if (live := live_buffers(entries)) and (mesh is None or mesh.rank == 0):
-        log.info("buffers_stay_local", buffers=len(live), first=live[0], sentence=_LOCAL_BUFFERS)
-    if link.mailbox.beat is not None:  # in a mesh, only on rank 0
-        announce_length(session.name, length, link.mailbox.beat)
+        log.info("buffers_stay_local", buffers=len(live), first=live[0], message=_LOCAL_BUFFERS)
+    if link.mailbox.heartbeat is not None:  # in a mesh, only on rank 0
+        announce_length(session.name, length, link.mailbox.heartbeat)
     # Under our own launchers, SIGTERM would kill the script and its unmerged work. It still exits, but uploads first.
     is_launched = COPY_VARIABLE in os.environ or outcome.VARIABLE in os.environ
     session._exits_if_preempted = is_launched and not leave_on_sigterm and is_killed_by_sigterm()  # noqa: SLF001
@@ -311,7 +311,7 @@ class Session:
             frozen = {spec.name for spec in self.plan.layout.static if spec.kind == "frozen"}
             is_pretrained = self.plan.layout.base or link.me.layout.provenance.base
             report = log.warning if is_pretrained and replaced[0] in frozen else log.info
-            report("static_from_run", learner=self.name, tensors=len(replaced), first=replaced[0], sentence=_REPLACED)
+            report("static_from_run", learner=self.name, tensors=len(replaced), first=replaced[0], message=_REPLACED)
         self._static_tensors = StaticTensorWatch(local_model)
         self._checks = StepChecks(
             self.name, local_model, optimizer, self._link.now(), in_mid_run=joined.t > 0, adoption=adoption
@@ -484,7 +484,7 @@ class Session:
         self._owner.check_thread("stop_run()")
         if not (self.finished or self.preempted):
             if not self.may_stop:
-                log.warning("stop_not_allowed", learner=self.name, sentence=_NO_RIGHT.format(run=self.run))
+                log.warning("stop_not_allowed", learner=self.name, message=_NO_RIGHT.format(run=self.run))
                 return False
             if self._mailbox.preempted_at is None:
                 self._mailbox.request_stop()
@@ -599,7 +599,7 @@ class Session:
         if missing := {"run", "model", "step", "merges", "total_steps", "ramps", "optimizers", "rng"} - {*state_dict}:
             raise SettingError(f"this state has no {min(missing)!r}; pass the result of session.state_dict()")
         if problem := self._problem_with(state_dict):
-            log.warning("state_ignored", learner=self.name, sentence=f"starting without the saved state: {problem}")
+            log.warning("state_ignored", learner=self.name, message=f"starting without the saved state: {problem}")
             return False
         for index, optimizer in enumerate(self._optimizer_states()):
             optimizer.load_state_dict(state_dict["optimizers"][str(index)])
@@ -673,7 +673,7 @@ class Session:
         if reason == "left" and not self.finished:
             pending = self._mailbox.boundary(leaves=True)
             if pending.failure is not None:
-                log.warning("left_without_answers", learner=self.name, sentence=str(pending.failure))
+                log.warning("left_without_answers", learner=self.name, message=str(pending.failure))
             elif pending.final is None and not self._swapped:
                 overwritten = {arrival.fragment for arrival in pending.arrivals}
                 calls = tuple(call for call in pending.calls if call.fragment not in overwritten)
@@ -682,7 +682,7 @@ class Session:
                 if not (self._resetting or pending.nonfinite):
                     self._exchange.hand_in(deadline, overwritten)
             if self._mailbox.preempted_at is None:
-                log.warning("left_before_the_end", learner=self.name, sentence=_EARLY)
+                log.warning("left_before_the_end", learner=self.name, message=_EARLY)
         reason = "finished" if self.finished else reason
         self._journal.close(finished=self.finished)  # first, because the process may be killed while it uploads
         try:
@@ -828,7 +828,7 @@ class Session:
     # --- failures ----------------------------------------------------------------------------------------------------
     def _abandon(self, why: str) -> None:
         """Leave without an upload, because the program may have stopped mid-step or changed the model since."""
-        log.info("session_closed", learner=self.name, sentence=why)
+        log.info("session_closed", learner=self.name, message=why)
         self._abandoned_because = why
         self.close("stopped")
 

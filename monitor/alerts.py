@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from ..common.printable import first_names, printable
-from ..common.run.metrics import LearnerFigures, RunFigures
+from ..common.run.metrics import LearnerMetrics, RunMetrics
 
 OVER = ("finished", "stopped")
 MAX_PER_KIND = 3
@@ -39,7 +39,7 @@ class Alert:
     message: str
 
 
-def run_alerts(run: RunFigures, trouble: str, blocked: str, saving: str) -> Iterator[Alert]:
+def run_alerts(run: RunMetrics, trouble: str, blocked: str, saving: str) -> Iterator[Alert]:
     """Yield the problems of the run as a whole. The other arguments are those of `RunStatus`."""
     if run.state == "unknown":
         yield Alert("source", "critical", "The syncer is not reporting", trouble)
@@ -66,7 +66,7 @@ def run_alerts(run: RunFigures, trouble: str, blocked: str, saving: str) -> Iter
 
 
 def learner_alerts(
-    learners: Sequence[LearnerFigures], silent_seconds: Mapping[str, float], requested: Sequence[str]
+    learners: Sequence[LearnerMetrics], silent_seconds: Mapping[str, float], requested: Sequence[str]
 ) -> Iterator[Alert]:
     """Yield the problems of single learners. `silent_seconds` is the time since each was last heard."""
     down = [
@@ -94,7 +94,7 @@ def learner_alerts(
         yield Alert("rejected", "warning", f"Messages from {row.name} are rejected", message)
 
 
-def outlier_alerts(learners: Sequence[LearnerFigures]) -> Iterator[Alert]:
+def outlier_alerts(learners: Sequence[LearnerMetrics]) -> Iterator[Alert]:
     """Yield the learners that may have harmed the model. They stay listed after they have left or the run is over."""
     for row in [row for row in learners if row.outlier_reason][:MAX_PER_KIND]:
         yield Alert("outlier", "warning", f"{row.name} is unlike its peers", printable(row.outlier_reason or ""))

@@ -19,10 +19,10 @@ from ..common.printable import printable
 from ..common.registry.client import connect
 from ..common.registry.registry import list_runs, read_status
 from ..common.run.folder import REPORTED_PART, RunFolder, all_runs, find_run, parse_evaluations, saved_at
-from ..common.run.metrics import LearnerFigures, LoggedValue, RunFigures, newest_logged, perplexity, read_logged
+from ..common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, newest_logged, perplexity, read_logged
 from .alerts import OVER, Alert, learner_alerts, outlier_alerts, run_alerts
 
-SYNCER_FIGURES = (
+SYNCER_METRICS = (
     "run",
     "cycles",
     "merges",
@@ -37,7 +37,7 @@ SYNCER_FIGURES = (
     "model_hash",
     "seconds",
 )
-"""Figures that `--json` has as the syncer made them."""
+"""Metrics that `--json` has as the syncer made them."""
 TRAINING = ("running", "draining", "stopping", "finished")
 """States in which Redis has the run's step and tokens."""
 NOTES = 3
@@ -69,8 +69,8 @@ NOT_BEGUN = "no learner has joined yet, and its syncer is still starting or has 
 class RunStatus:
     """A run at one moment. Unknown values are None or empty."""
 
-    figures: RunFigures
-    learners: Sequence[LearnerFigures] = ()
+    metrics: RunMetrics
+    learners: Sequence[LearnerMetrics] = ()
     """Sorted by name."""
     evaluations: Sequence[Mapping[str, Any]] = ()
     logged: Mapping[str, LoggedValue] = field(default_factory=dict)
@@ -91,7 +91,7 @@ class RunStatus:
     @property
     def blocked(self) -> str:
         """Why the run makes no progress, and for how long; '' while it does."""
-        why, seconds = self.figures.blocked, self.figures.blocked_seconds or 0
+        why, seconds = self.metrics.blocked, self.metrics.blocked_seconds or 0
         return f"blocked for {seconds:.0f} s: {printable(why)}" if why else ""
 
     @property
@@ -102,7 +102,7 @@ class RunStatus:
     @property
     def saving(self) -> str:
         """Age of the newest checkpoint, and why there is no newer one; "" if neither is known."""
-        saved_at, error = self.figures.saved_at, self.figures.save_error
+        saved_at, error = self.metrics.saved_at, self.metrics.save_error
         failing = f", failing: {printable(error)}" if error else ""
         if saved_at is None:
             return failing and f"no checkpoint yet{failing}"
@@ -111,23 +111,23 @@ class RunStatus:
     @property
     def leader(self) -> str:
         """The syncer that serves the run, and the last durable version; '' if unknown."""
-        figures = self.figures
-        if not figures.leader:
+        metrics = self.metrics
+        if not metrics.leader:
             return ""
-        durable = "" if figures.durable_version is None else f", last durable version {figures.durable_version}"
-        return f"{printable(figures.leader)} (epoch {figures.epoch}){durable}"
+        durable = "" if metrics.durable_version is None else f", last durable version {metrics.durable_version}"
+        return f"{printable(metrics.leader)} (epoch {metrics.epoch}){durable}"
 
     @property
     def sync_choice(self) -> str:
         """The adaptive interval, its reason and the traffic per hour; '' with a fixed interval, and at first."""
-        return printable(self.figures.sync_choice or "")
+        return printable(self.metrics.sync_choice or "")
 
     @property
     def alerts(self) -> list[Alert]:
         """The run's current problems, with their remedies."""
-        is_current = self.figures.state not in (*OVER, "unknown")
+        is_current = self.metrics.state not in (*OVER, "unknown")
         return [
-            *run_alerts(self.figures, self.trouble, self.blocked, self.saving),
+            *run_alerts(self.metrics, self.trouble, self.blocked, self.saving),
             *outlier_alerts(self.learners),
             *(learner_alerts(self.learners, self.silent_seconds, self.requested) if is_current else ()),
         ]
@@ -142,7 +142,7 @@ class RunStatus:
     def outdated_val_step(self) -> int | None:
         """The step of `val_loss`, if it predates half of the training so far, or a quarter of the whole run."""
         steps = [row["t"] for row in self.evaluations if row["part"] == REPORTED_PART]
-        if not steps or (self.figures.step or 0) - steps[-1] <= min(steps[-1], (self.figures.steps_total or 0) / 4):
+        if not steps or (self.metrics.step or 0) - steps[-1] <= min(steps[-1], (self.metrics.steps_total or 0) / 4):
             return None
         return int(steps[-1])
 
@@ -157,43 +157,43 @@ class RunStatus:
 
     def results(self) -> dict[str, Any]:
         """The output of `diloco up --json`, as docs/glossary.md defines it."""
-        figures, learners = self.figures, self.learners
+        metrics, learners = self.metrics, self.learners
         first, last = validation(self.evaluations)
         perplexities = {"perplexity_first": perplexity(first), "perplexity_last": perplexity(last)}
         worked = _sum((row for row in learners if row.name in self.requested or not self.requested), "inner_seconds")
         # Learners that join on their own come and go, so they count only while they are in the run.
-        allocated = len(self.requested) * (figures.seconds or 0) or _sum(learners, "since_first_step_seconds")
-        return {name: getattr(figures, name) for name in SYNCER_FIGURES} | {
-            "steps": figures.step,
+        allocated = len(self.requested) * (metrics.seconds or 0) or _sum(learners, "since_first_step_seconds")
+        return {name: getattr(metrics, name) for name in SYNCER_METRICS} | {
+            "steps": metrics.step,
             "learners": [row.work() | row.contribution() | {"stall_share": _stall_share([row])} for row in learners],
             "val_loss_first": first,
             "val_loss_last": last,
             **(perplexities if loss_unit(self.evaluations) == "token" else {}),
             **({"logged": {name: each._asdict() for name, each in self.logged.items()}} if self.logged else {}),
-            **({"missing_work": figures.missing_work} if figures.missing_work else {}),
+            **({"missing_work": metrics.missing_work} if metrics.missing_work else {}),
             "faults": self.faults,
             "goodput": _share(worked, allocated),
             "stall_share": _stall_share(learners),
-            "bytes_up": figures.bytes_up if learners else None,
-            "bytes_down": figures.bytes_down if learners else None,
+            "bytes_up": metrics.bytes_up if learners else None,
+            "bytes_down": metrics.bytes_down if learners else None,
         }
 
     def to_json(self) -> dict[str, Any]:
         """The output of `diloco status --json`: the keys of `diloco up --json`, the state, and process ids."""
-        figures, trouble = self.figures, {"trouble": self.trouble} if self.trouble else {}
+        metrics, trouble = self.metrics, {"trouble": self.trouble} if self.trouble else {}
         return (
             self.results()
             | trouble
             | {
-                "state": figures.state,
-                "sync_every": figures.sync_every,
-                "steps_total": figures.steps_total,
+                "state": metrics.state,
+                "sync_every": metrics.sync_every,
+                "steps_total": metrics.steps_total,
                 "processes": dict(self.processes),
-                "leader": figures.leader,
-                "epoch": figures.epoch,
-                "durable_version": figures.durable_version,
-                "saved_at": figures.saved_at,
-                "save_error": figures.save_error or "",
+                "leader": metrics.leader,
+                "epoch": metrics.epoch,
+                "durable_version": metrics.durable_version,
+                "saved_at": metrics.saved_at,
+                "save_error": metrics.save_error or "",
                 "blocked": self.blocked,
                 "rejected": self.rejected,
             }
@@ -214,18 +214,18 @@ def validation(evaluations: Sequence[Mapping[str, Any]]) -> tuple[float | None, 
     return first, later[-1]["val_loss"] if later else first
 
 
-def tokens_per_second(learner: LearnerFigures) -> float | None:
+def tokens_per_second(learner: LearnerMetrics) -> float | None:
     """A learner's current speed, or its average speed once the run is over."""
     steps = learner.local_steps or 0
     seconds = learner.step_seconds * steps if learner.step_seconds else learner.inner_seconds
     return (learner.tokens_reported or 0) / seconds if seconds else None
 
 
-def _sum(learners: Iterable[LearnerFigures], name: str) -> float:
+def _sum(learners: Iterable[LearnerMetrics], name: str) -> float:
     return sum(getattr(row, name) or 0 for row in learners)
 
 
-def _stall_share(learners: Sequence[LearnerFigures]) -> float | None:
+def _stall_share(learners: Sequence[LearnerMetrics]) -> float | None:
     return _share(_sum(learners, "session_seconds"), _sum(learners, "since_first_step_seconds"))
 
 
@@ -244,7 +244,7 @@ class RunSource:
         self._has_ended = False
         self._evaluations: list[dict[str, Any]] = []
         self._tail = folder and LineTail(folder.evaluations_file)
-        self._last = RunStatus(figures=RunFigures(run=run, state="starting"))
+        self._last = RunStatus(metrics=RunMetrics(run=run, state="starting"))
         self._seen: deque[tuple[float, int, int]] = deque()
         """(seconds, global step, tokens reported) of recent readings."""
         self._stored: Mapping[str, Any] = {}
@@ -297,9 +297,9 @@ class RunSource:
 
     def _from_redis(self, stored: Mapping[str, Any], local: Mapping[str, Any]) -> RunStatus:
         notes = stored["notes"]
-        figures = RunFigures.read({"state": "starting", "step": 0, "steps_total": 0, **stored["run"], "run": self.run})
+        metrics = RunMetrics.read({"state": "starting", "step": 0, "steps_total": 0, **stored["run"], "run": self.run})
         learners = [
-            LearnerFigures.read({**row, "name": name, "local_steps": row.get("local_step")})
+            LearnerMetrics.read({**row, "name": name, "local_steps": row.get("local_step")})
             for name, row in sorted(stored["learners"].items())
         ]
         pids = {row.name: row.pid for row in learners if row.host == socket.gethostname()} | local.get("processes", {})
@@ -308,15 +308,15 @@ class RunSource:
         silent_seconds = {name: written_at - row.get("last_seen", 0) for name, row in stored["learners"].items()}
         # A separate thread writes to Redis, even if the main loop hangs. That loop would mark silent learners as lost.
         loop_age = min((silent_seconds[row.name] for row in learners if row.state == "live"), default=0.0)
-        if age > STALE_SECONDS and figures.state not in OVER:
-            notes, figures = [STALE.format(age), *notes], replace(figures, state="unknown")
-        elif loop_age > HUNG_SECONDS and figures.state == "running" and stored["run"].get("updated_at"):
-            notes, figures = [HUNG.format(loop_age), *notes], replace(figures, state="unknown")
+        if age > STALE_SECONDS and metrics.state not in OVER:
+            notes, metrics = [STALE.format(age), *notes], replace(metrics, state="unknown")
+        elif loop_age > HUNG_SECONDS and metrics.state == "running" and stored["run"].get("updated_at"):
+            notes, metrics = [HUNG.format(loop_age), *notes], replace(metrics, state="unknown")
         if not stored["run"] and not (self.folder and self.folder.is_up()):
             notes = [NOT_IN_REDIS.format(self.run), *notes]
-        speed, seconds_left = self._pace(figures, learners)
+        speed, seconds_left = self._pace(metrics, learners)
         return RunStatus(
-            figures=figures,
+            metrics=metrics,
             learners=learners,
             logged=newest_logged(learners),
             silent_seconds=silent_seconds,
@@ -336,26 +336,26 @@ class RunSource:
         self._updated_at, self._read_at = updated_at, now
         return now - updated_at - self._clock_offset
 
-    def _pace(self, figures: RunFigures, learners: Sequence[LearnerFigures]) -> tuple[float | None, float | None]:
+    def _pace(self, metrics: RunMetrics, learners: Sequence[LearnerMetrics]) -> tuple[float | None, float | None]:
         """(tokens per second, seconds left) over RATE_SECONDS, or from the current step times at the first reading."""
-        if figures.state not in TRAINING:  # even a resumed run is at step 0, and the jump would distort the pace
+        if metrics.state not in TRAINING:  # even a resumed run is at step 0, and the jump would distort the pace
             return None, None
-        now, t, tokens = time.monotonic(), figures.step or 0, figures.tokens_reported or 0
+        now, t, tokens = time.monotonic(), metrics.step or 0, metrics.tokens_reported or 0
         self._seen.append((now, t, tokens))
         while len(self._seen) > 2 and now - self._seen[0][0] > RATE_SECONDS:
             self._seen.popleft()
         began, t_then, tokens_then = self._seen[0]
         seconds = now - began
         if t <= t_then or tokens < tokens_then:
-            if figures.typical_step_seconds and figures.state == "running":
+            if metrics.typical_step_seconds and metrics.state == "running":
                 speed = sum(tokens_per_second(row) or 0 for row in learners if row.state == "live")
-                return speed, None if figures.blocked else (
-                    (figures.steps_total or 0) - t
-                ) * figures.typical_step_seconds
-            t_then, tokens_then, seconds = 0, 0, figures.seconds or 0.0
+                return speed, None if metrics.blocked else (
+                    (metrics.steps_total or 0) - t
+                ) * metrics.typical_step_seconds
+            t_then, tokens_then, seconds = 0, 0, metrics.seconds or 0.0
         if t <= t_then or not seconds:
             return None, None
-        return (tokens - tokens_then) / seconds, ((figures.steps_total or 0) - t) * seconds / (t - t_then)
+        return (tokens - tokens_then) / seconds, ((metrics.steps_total or 0) - t) * seconds / (t - t_then)
 
 
 def read_summary(folder: RunFolder) -> RunStatus:
@@ -367,9 +367,9 @@ def _summarized(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
     summary, settings = folder.summary(), folder.setup().settings
     state = "finished" if summary.get("state") == "finished" else "stopped"
     return RunStatus(
-        figures=RunFigures.read({"steps_total": settings.steps, **summary, "state": state, "run": settings.run}),
+        metrics=RunMetrics.read({"steps_total": settings.steps, **summary, "state": state, "run": settings.run}),
         learners=[
-            LearnerFigures.read({**row, "state": "lost" if row.get("state") == "lost" else "left"})
+            LearnerMetrics.read({**row, "state": "lost" if row.get("state") == "lost" else "left"})
             for row in summary.get("learners", ())
         ],
         logged=read_logged(summary.get("logged")),
@@ -380,12 +380,12 @@ def _summarized(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
 def _ended(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
     """The status of a run that is not up: from its summary, or from its last checkpoint if it has none or goes on."""
     status, served = _summarized(folder, local), folder.is_served()
-    figures = _at_last_checkpoint(folder, "running" if served else "stopped")
-    is_stopped, step = status.figures.state == "stopped", status.figures.step
+    metrics = _at_last_checkpoint(folder, "running" if served else "stopped")
+    is_stopped, step = status.metrics.state == "stopped", status.metrics.step
     # A later checkpoint or a greater length means that the run was continued after this summary, and then crashed.
-    is_extended = not is_stopped and (status.figures.steps_total or 0) < folder.setup().settings.steps
-    if step is not None and not served and step >= (figures.step or 0) and not is_extended:
-        return replace(status, figures=replace(status.figures, saved_at=figures.saved_at)) if is_stopped else status
+    is_extended = not is_stopped and (status.metrics.steps_total or 0) < folder.setup().settings.steps
+    if step is not None and not served and step >= (metrics.step or 0) and not is_extended:
+        return replace(status, metrics=replace(status.metrics, saved_at=metrics.saved_at)) if is_stopped else status
     if storage := folder.setup().storage:
         trouble = f"its state is in {storage}; pass the syncer's --redis URL to see the current step"
         if not served:
@@ -394,13 +394,13 @@ def _ended(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
         trouble = NO_REDIS
     else:
         trouble = (NOT_BEGUN if folder.saved_step() is None else NO_SUMMARY).format(folder.how_to_continue)
-    return replace(status, figures=figures, learners=(), trouble=trouble)
+    return replace(status, metrics=metrics, learners=(), trouble=trouble)
 
 
-def _at_last_checkpoint(folder: RunFolder, state: str) -> RunFigures:
+def _at_last_checkpoint(folder: RunFolder, state: str) -> RunMetrics:
     """The run as of its last checkpoint. The step is unknown if its --storage is not a folder on this machine."""
     setup, storage = folder.setup(), Path(folder.storage_location)
-    return RunFigures(
+    return RunMetrics(
         run=setup.settings.run,
         state=state,
         step=(folder.saved_step() or 0) if not setup.storage or storage.is_dir() else None,
@@ -411,9 +411,9 @@ def _at_last_checkpoint(folder: RunFolder, state: str) -> RunFigures:
 
 def _from_shared_folder(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
     """The status of a run whose Redis accepts only connections from the hub's machine."""
-    figures = _at_last_checkpoint(folder, "running")
+    metrics = _at_last_checkpoint(folder, "running")
     trouble = REMOTE_HUB.format(printable(folder.remote_hub()))
-    return RunStatus(figures=figures, evaluations=local["evaluations"], trouble=trouble)
+    return RunStatus(metrics=metrics, evaluations=local["evaluations"], trouble=trouble)
 
 
 def _read_files(folder: RunFolder, evaluations: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from ..common.config import DEFAULT_BROKER, NAME_PATTERN, check_bounds
 from ..common.errors import PeerLost, SettingError
 from ..common.net.auth_keys import held_key, run_of
 from ..common.net.brokers import BrokerList, contexts_for
-from ..common.net.messages import Beat, Stop
+from ..common.net.messages import Stop, SyncerHeartbeat
 from ..common.net.sockets import CONTROL_MESSAGES, Address, PublishSocket, check_sockets
 from ..common.run.folder import find_run
 
@@ -33,7 +33,7 @@ def locate(run: str, broker: str | None, key: Path | None) -> tuple[str, str, Pa
     return broker or DEFAULT_BROKER, run_of(held_key(key), run, key), key
 
 
-def stop_run(address: str, run: str, key: Path | None = None, timeout_seconds: float = 10.0) -> Beat:
+def stop_run(address: str, run: str, key: Path | None = None, timeout_seconds: float = 10.0) -> SyncerHeartbeat:
     """Finish a run early and return the heartbeat that announces its final model.
 
     Raises:
@@ -58,12 +58,12 @@ def stop_run(address: str, run: str, key: Path | None = None, timeout_seconds: f
         deadline = time.monotonic() + timeout_seconds
         while time.monotonic() < deadline:
             brokers.wait(POLL_SECONDS)
-            for beat in brokers.leader_beats():
-                if beat.model_hash:
-                    return beat
-                if beat.state in ("waiting", "seeding"):
+            for heartbeat in brokers.leader_heartbeats():
+                if heartbeat.model_hash:
+                    return heartbeat
+                if heartbeat.state in ("waiting", "seeding"):
                     raise SettingError(f"run {run} has no model yet, so it cannot finish; stop it with Ctrl-C")
-                if beat.state == "draining":
+                if heartbeat.state == "draining":
                     deadline = time.monotonic() + timeout_seconds
             if brokers.leader is not None:
                 uplinks[brokers.leader].look()

@@ -49,7 +49,7 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     samples = [record for record in records if record["kind"] == "sample"]
     training = [(row["step"], loss) for row in samples if (loss := finite(row.get("loss"))) is not None]
     name, curve, shown = _evaluations(status, samples)
-    step, steps = status.figures.step or 0, status.figures.steps_total or 0
+    step, steps = status.metrics.step or 0, status.metrics.steps_total or 0
     start = samples[0]["step"] if samples else 0  # above 0 with --init RUN@STEP
     if status.learners and all(learner.diverged for learner in status.learners):
         # The merges just before may have damaged the model, and no learner is left to report its loss.
@@ -57,7 +57,7 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
         message = f"every learner has diverged, so the model may be damaged; {way_back}"
         return Verdict("critical", None, "", "No loss is finite", Alert("model", "critical", _DIVERGED, message))
     # A run that starts from a checkpoint may have converged already.
-    is_late = not start and (status.figures.state == "finished" or step >= WARM_UP_SHARE * steps)
+    is_late = not start and (status.metrics.state == "finished" or step >= WARM_UP_SHARE * steps)
     of_training = _judge_training(training, run, is_late=is_late and len(training) > RECENT_POINTS)
     if of_training.tone == "ok" and step - training[-1][0] > (steps - start) / 4:
         of_training = of_training._replace(tone="neutral", note=f"Last reported at step {training[-1][0]:,}")
@@ -82,7 +82,7 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     verdict = trend.verdict(_best_way_back(run), run, expects_fall=is_late and expects_fall)
     # The model can break between two evaluations, or after the last one.
     is_newer = bool(training) and training[-1][0] > curve[-1][0] and of_training.note.startswith("Up")
-    is_unevaluated_end = status.figures.state in OVER and is_newer and verdict.alert is None
+    is_unevaluated_end = status.metrics.state in OVER and is_newer and verdict.alert is None
     return of_training if is_unevaluated_end else verdict
 
 

@@ -51,9 +51,9 @@ class LiveDisplay:
         self._dashboard = dashboard(status)
         self._draw()
 
-    def note(self, sentence: str) -> None:
+    def note(self, message: str) -> None:
         clock = time.strftime("%H:%M:%S")
-        self._notes = [*self._notes, f"{clock} {sentence}"][-NOTES:]
+        self._notes = [*self._notes, f"{clock} {message}"][-NOTES:]
         self._draw()
 
     def _draw(self) -> None:
@@ -73,13 +73,13 @@ class PlainDisplay:
 
     def show(self, status: RunStatus) -> None:
         now = time.monotonic()
-        state = status.figures.state, bool(status.blocked)
+        state = status.metrics.state, bool(status.blocked)
         if now - self._shown_at >= LINE_SECONDS or state != self._state:
             self._shown_at, self._state = now, state
             self.note(line(status))
 
-    def note(self, sentence: str) -> None:
-        self._console.print(sentence, soft_wrap=True)
+    def note(self, message: str) -> None:
+        self._console.print(message, soft_wrap=True)
 
     def close(self) -> None:
         """Nothing to close."""
@@ -95,55 +95,55 @@ def open_display(console: Console) -> Display:
 def follow(source: RunSource) -> None:
     """Show a run until it is over, Ctrl-C, or standard output is closed."""
     with closing(open_display(PlainConsole())) as display, suppress(KeyboardInterrupt):
-        while (status := source.read()).figures.state not in OVER and stdout_failure() is None:  # None: it has a reader
+        while (status := source.read()).metrics.state not in OVER and stdout_failure() is None:  # None: it has a reader
             display.show(status)
             time.sleep(READ_SECONDS)
         display.show(status)
 
 
 def _position(status: RunStatus) -> str:
-    figures = status.figures
-    passes = f" ({figures.passes_total:.3g} passes in total)" if figures.passes_total else ""
-    return f"step {_number(figures.step, '')}/{figures.steps_total}{passes}"
+    metrics = status.metrics
+    passes = f" ({metrics.passes_total:.3g} passes in total)" if metrics.passes_total else ""
+    return f"step {_number(metrics.step, '')}/{metrics.steps_total}{passes}"
 
 
 def _starting(status: RunStatus) -> str:
     """A run whose length is unknown. It may also be one that cannot be read, or whose syncer has died."""
-    run, trouble = status.figures.run, status.trouble
+    run, trouble = status.metrics.run, status.trouble
     return f"{run} has no current status ({trouble})" if trouble else f"{run} is starting"
 
 
 def line(status: RunStatus) -> str:
     """The run as one plain line."""
-    figures = status.figures
-    if not figures.steps_total:
+    metrics = status.metrics
+    if not metrics.steps_total:
         return _starting(status)
     loss, lost = status.training_loss, sum(row.state == "lost" for row in status.learners)
     parts = [
-        f"{figures.run} {figures.state} {_position(status)}",
+        f"{metrics.run} {metrics.state} {_position(status)}",
         f"loss {_number(status.val_loss, '.3f')}{_unit(status)}" if loss is None else f"training loss {loss:.4g}",
         *(f"{name} {value}" for name, value, _ in _logged(status)[:LOGGED_IN_PROGRESS]),
         f"{_number(status.tokens_per_second, ',.0f')} tokens/s",
         f"{sum(row.state in ('live', 'stalled') for row in status.learners)} live",
         *([f"{lost} lost"] if lost else []),
-        f"up {size(figures.bytes_up)} down {size(figures.bytes_down)}",
-        *([] if figures.state in OVER else [f"{duration(status.seconds_left)} left"]),
+        f"up {size(metrics.bytes_up)} down {size(metrics.bytes_down)}",
+        *([] if metrics.state in OVER else [f"{duration(status.seconds_left)} left"]),
     ]
     return ", ".join(parts) + "".join(f" ({each.message})" for each in status.alerts if each.kind not in NOT_IN_LINE)
 
 
 def dashboard(status: RunStatus) -> RenderableType:
-    """The run as a progress bar, one line of figures, and a table of its learners."""
-    figures = status.figures
-    if not figures.steps_total:
+    """The run as a progress bar, one line of metrics, and a table of its learners."""
+    metrics = status.metrics
+    if not metrics.steps_total:
         return styled(_starting(status))
     bar = Table.grid(padding=(0, 1))
     bar.add_row(
-        styled(figures.run, "bold"),
-        ProgressBar(total=figures.steps_total, completed=figures.step or 0, width=20),
+        styled(metrics.run, "bold"),
+        ProgressBar(total=metrics.steps_total, completed=metrics.step or 0, width=20),
         _position(status),
-        styled(figures.state, "cyan"),
-        "" if figures.state in OVER else f"{duration(status.seconds_left)} left",
+        styled(metrics.state, "cyan"),
+        "" if metrics.state in OVER else f"{duration(status.seconds_left)} left",
     )
     loss = status.training_loss
     row = Text.assemble(
@@ -153,7 +153,7 @@ def dashboard(status: RunStatus) -> RenderableType:
         "   tokens/s ",
         (_number(status.tokens_per_second, ",.0f"), "bold"),
         "   merges ",
-        (_number(figures.merges, ","), "bold"),
+        (_number(metrics.merges, ","), "bold"),
         "   faults ",
         (_number(status.faults, ""), "bold"),
     )
@@ -198,20 +198,20 @@ def _unit(status: RunStatus) -> str:
 
 
 def table(status: RunStatus) -> RenderableType:
-    """The run with all its figures, as shown by `diloco status`."""
-    figures = Table.grid(Column(), Column(overflow="fold"), padding=(0, 2))
+    """The run with all its metrics, as shown by `diloco status`."""
+    metrics = Table.grid(Column(), Column(overflow="fold"), padding=(0, 2))
     for label, text in (*logged_rows(status), *efficiency_rows(status)):
-        figures.add_row(styled(label, "dim"), styled(text))
-    if status.figures.model_hash:
-        figures.add_row(styled("model hash", "dim"), styled(status.figures.model_hash))
+        metrics.add_row(styled(label, "dim"), styled(text))
+    if status.metrics.model_hash:
+        metrics.add_row(styled("model hash", "dim"), styled(status.metrics.model_hash))
     if status.sync_choice:
-        figures.add_row(styled("sync_every", "dim"), status.sync_choice)
+        metrics.add_row(styled("sync_every", "dim"), status.sync_choice)
     if status.leader:
-        figures.add_row(styled("leader", "dim"), status.leader)
-    if status.saving and not status.figures.save_error:
-        figures.add_row(styled("saved", "dim"), status.saving)
+        metrics.add_row(styled("leader", "dim"), status.leader)
+    if status.saving and not status.metrics.save_error:
+        metrics.add_row(styled("saved", "dim"), status.saving)
     pids = styled(", ".join(f"{name} {pid}" for name, pid in status.processes.items()), "dim")
-    return Group(dashboard(status), figures, *([Text.assemble("processes: ", pids)] if status.processes else []))
+    return Group(dashboard(status), metrics, *([Text.assemble("processes: ", pids)] if status.processes else []))
 
 
 @dataclass(frozen=True)
@@ -249,7 +249,7 @@ def _learners(status: RunStatus, columns: Sequence[str]) -> Table:
         )
         rows.add_row(row.name, styled(state, STATES.get(state, "")), *cells[: len(columns)])
     if "down" in columns and len(status.learners) > 1:
-        totals = {"up": size(status.figures.bytes_up), "down": size(status.figures.bytes_down)}
+        totals = {"up": size(status.metrics.bytes_up), "down": size(status.metrics.bytes_down)}
         rows.add_row("all", "", *(totals.get(name, "") for name in columns), style="dim")
     return rows
 

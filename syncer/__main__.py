@@ -47,8 +47,8 @@ def _serve(config: SyncerConfig, exporters: Exporters, stopping: threading.Event
         telemetry.reject(name, wrong.reason, message=kind, detail=str(wrong)[:200])
 
     def absent(seconds: float) -> None:
-        kind, sentence = transport.problem
-        log.warning(kind, sentence=sentence, seconds=round(seconds))
+        kind, message = transport.problem
+        log.warning(kind, message=message, seconds=round(seconds))
 
     def stop(number: int, _frame: object) -> None:
         stopping.set()

@@ -10,9 +10,9 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from itertools import compress
 
-from ..common.config import BEAT_SECONDS, SILENT_BEATS
+from ..common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
 from ..common.log import Silence
-from ..common.net.messages import Alive, Beat, Who
+from ..common.net.messages import LearnerHeartbeat, SyncerHeartbeat, Who
 from .transport import Transport
 
 WAIT_SECONDS = 0.1
@@ -44,10 +44,10 @@ class KnownEpochs:
     """Name -> (time, incarnation, digests) of its last report. Version 0 is excluded, since runs can share it."""
 
     def take(self, message: object, now: float = 0.0) -> None:
-        if isinstance(message, Beat):
+        if isinstance(message, SyncerHeartbeat):
             self.is_served = "" in self._reports
             self._reports[""] = (message.epoch, message.versions)
-        elif isinstance(message, Alive) and (message.name in self._reports or len(self._reports) < SENDERS):
+        elif isinstance(message, LearnerHeartbeat) and (message.name in self._reports or len(self._reports) < SENDERS):
             self._reports[message.name] = (message.epoch, message.versions)
             merged = tuple(compress(message.digests, message.digest_versions))[:DIGESTS]
             self._learners[message.name] = (now, message.incarnation, merged)
@@ -76,7 +76,9 @@ class KnownEpochs:
     def strangers(self, members: Collection[Who], digests: Collection[str], now: float) -> list[str]:
         """Return the live learners that hold merges, unless any is one of `members` or holds one of `digests`."""
         live = {
-            (name, n): held for name, (at, n, held) in self._learners.items() if now - at < SILENT_BEATS * BEAT_SECONDS
+            (name, n): held
+            for name, (at, n, held) in self._learners.items()
+            if now - at < SILENT_HEARTBEATS * HEARTBEAT_SECONDS
         }
         if any(who in members or any(each in digests for each in held) for who, held in live.items()):
             return []

@@ -11,7 +11,7 @@ from .protocol.coordinator import Coordinator
 from .protocol.core import Phase, SyncerCore
 from .protocol.end_of_run import describe_missing
 from .protocol.final_buffers import FinalBuffers
-from .protocol.run_metrics import learner_rows, run_figures
+from .protocol.run_metrics import learner_rows, run_metrics
 from .storage.backend import patiently
 from .storage.checkpoint import Checkpoints
 from .storage.model_file import save_model
@@ -34,7 +34,7 @@ def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, tel
     names = origin.names if origin else ()
     state = "finished" if core.phase is Phase.FINISHED else "stopped"
     summary = (
-        run_figures(rounds, coordinator.metrics, state, now).lasting()
+        run_metrics(rounds, coordinator.metrics, state, now).lasting()
         | {
             "steps": core.settings.steps,
             "t": rounds.t,
@@ -62,19 +62,19 @@ def warn_unconfirmed(core: SyncerCore, telemetry: Telemetry) -> None:
     if not unconfirmed:
         return
     names, folder = describe_missing(unconfirmed), shlex.quote(str(config.directory.parent))
-    sentence = (
+    message = (
         f"{names} had not confirmed the final model when the syncer exited (it waits {config.drain_seconds:g} s "
         f"after the run ends or a learner's last request, and {config.drain_most_seconds:g} s at most); the model is "
         f"saved, and `diloco syncer --broker {config.broker} --dir {folder}` sends it to learners that are still "
         "training"
     )
-    telemetry.warn("unconfirmed", learners=names, count=len(unconfirmed), sentence=sentence)
+    telemetry.warn("unconfirmed", learners=names, count=len(unconfirmed), message=message)
 
 
 def warn_outliers(core: SyncerCore, telemetry: Telemetry) -> None:
     """Repeat the warnings about learners that may have harmed the model, since the first ones have scrolled away."""
     for name, warning in sorted(core.outliers.warnings.items()):
-        telemetry.log.warning("outlier", learner=name, sentence=warning)
+        telemetry.log.warning("outlier", learner=name, message=warning)
 
 
 def warn_buffers(core: SyncerCore, telemetry: Telemetry) -> None:
@@ -93,7 +93,7 @@ def warn_buffers(core: SyncerCore, telemetry: Telemetry) -> None:
         reason = _without_buffers(buffers) if finished else "the run was stopped"
         telemetry.warn(
             "buffers_of_version_0",
-            sentence=f"model.safetensors has the buffers of version 0, because {reason}; only the learners have "
+            message=f"model.safetensors has the buffers of version 0, because {reason}; only the learners have "
             f"the trained values (first of {len(live)}: {', '.join(live[:1]) or 'frozen parameters'})",
         )
 

@@ -152,7 +152,7 @@ class Syncer:
         core.optional = telemetry.optional
         if restored is not None:
             for warning in restored.warnings:
-                telemetry.warn("checkpoint_damaged", sentence=warning)
+                telemetry.warn("checkpoint_damaged", message=warning)
             if restored.state.plan.parameters >= REPLAY_KERNELS_FROM and config.settings.codec_down == "int4":
                 load_kernels(restored.state.plan.parameters)
             store = FragmentStore(restored.state, log.epoch)
@@ -167,13 +167,13 @@ class Syncer:
                 telemetry.keep_published_step(core.steps)
         telemetry.event("syncer_started", epoch=log.epoch, resumed=restored is not None, step=t)
         if core.phase is Phase.FINISHED:
-            sentence = (
+            message = (
                 f"run {config.settings.run} has already finished its {t} steps, and learners that join get its "
                 "final model; raise --steps to continue it, or use a different --run to start a new one"
             )
-            telemetry.event("already_finished", sentence=sentence)
-        for sentence in (*config.settings.advice(), *(redis_advice(config.redis) if config.redis is not None else ())):
-            telemetry.warn("advice", sentence=sentence)
+            telemetry.event("already_finished", message=message)
+        for message in (*config.settings.advice(), *(redis_advice(config.redis) if config.redis is not None else ())):
+            telemetry.warn("advice", message=message)
         return core
 
     def _read_log(self, log: Log, core: SyncerCore) -> Iterator[tuple[int, Records]]:
@@ -187,7 +187,7 @@ class Syncer:
                 if self._stop_requested:
                     raise DilocoError(f"{problem}; restart the syncer once the storage is back") from error
                 if warnings.due(time.monotonic()):
-                    self.telemetry.warn("log_failed", sentence=f"{problem}; retrying")
+                    self.telemetry.warn("log_failed", message=f"{problem}; retrying")
                 time.sleep(MAX_RETRY_SECONDS)
             else:
                 return
@@ -255,10 +255,10 @@ class Syncer:
 
     def _note_broker(self, core: SyncerCore) -> None:
         """Tell the core whether the broker forwards messages, and log once why it does not."""
-        kind, sentence = self.transport.problem
-        if kind not in ("", "broker_absent") and sentence != core.broker_problem:
-            self.telemetry.warn(kind, sentence=sentence)
-        core.broker_problem = sentence
+        kind, message = self.transport.problem
+        if kind not in ("", "broker_absent") and message != core.broker_problem:
+            self.telemetry.warn(kind, message=message)
+        core.broker_problem = message
 
     def _take_written(self, core: SyncerCore) -> None:
         """Process the checkpoint writer's results."""
@@ -365,7 +365,7 @@ class Syncer:
         """Publish the merges that have become durable. Raises Superseded if another syncer has taken over the log."""
         number, problem = self._log_writer.result(wait_seconds), self._log_writer.error
         if problem and not core.storage_problem:
-            self.telemetry.warn("log_failed", sentence=describe_storage_outage(problem))
+            self.telemetry.warn("log_failed", message=describe_storage_outage(problem))
         elif core.storage_problem and not problem:
             self.telemetry.event("log_recovered", seconds=round(self.clock.now() - core.wal.began_at, 1))
         core.storage_problem = problem
@@ -411,7 +411,7 @@ class Syncer:
         """Write the final checkpoint, the model and the summary. Raises SaveFailed if any of them fails."""
         telemetry, outage = self.telemetry, self._flush_log(core)
         if not self.finished:  # announce that no call is open, so that leaving learners stop waiting for receipts
-            self.transport.send(core.beat(self.clock.now()), Plane.CONTROL)
+            self.transport.send(core.heartbeat(self.clock.now()), Plane.CONTROL)
         if core.coordinator is not None:
             if not outage:
                 self._take_evaluations(core)
@@ -436,7 +436,7 @@ class Syncer:
                 telemetry.warn("export_failed", error=str(wrong))
                 saved = False
         if self.finished:  # the broker replays the last heartbeat to newcomers, who must not wait for this run
-            self.transport.send(replace(core.beat(self.clock.now()), state="stopping"), Plane.CONTROL)
+            self.transport.send(replace(core.heartbeat(self.clock.now()), state="stopping"), Plane.CONTROL)
         warn_unconfirmed(core, telemetry)
         warn_outliers(core, telemetry)
         warn_buffers(core, telemetry)

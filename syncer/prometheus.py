@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from prometheus_client import Metric
 
-from ..common.run.metrics import LearnerFigures, RunFigures, Status, newest_logged
+from ..common.run.metrics import LearnerMetrics, RunMetrics, Status, newest_logged
 
 RUN_STATES = ("waiting", "seeding", "running", "draining", "finished", "stopping", "stopped")
 LEARNER_STATES = ("live", "stalled", "lost", "left")
@@ -23,7 +23,7 @@ class _Spec(NamedTuple):
     name: str
     """A name that ends in _total is a counter, and any other is a gauge."""
     source: str | Callable[[Any], float | None]
-    """A field of the figures, or a function of them."""
+    """A field of the metrics, or a function of them."""
     help: str
 
 
@@ -114,5 +114,5 @@ def syncer_metrics(name: str, status: Status | None) -> Iterator[Metric]:
         yield family(spec.name, spec.help, (({"learner": row.name}, _read(spec, row)) for row in present))
 
 
-def _read(spec: _Spec, figures: RunFigures | LearnerFigures) -> Any:
-    return getattr(figures, spec.source) if isinstance(spec.source, str) else spec.source(figures)
+def _read(spec: _Spec, metrics: RunMetrics | LearnerMetrics) -> Any:
+    return getattr(metrics, spec.source) if isinstance(spec.source, str) else spec.source(metrics)

@@ -27,7 +27,7 @@ from .storage.run_setup import read_setup
 from .telemetry import Telemetry
 
 WARNING_SECONDS = 30.0
-HEARTBEAT_SECONDS = 1.2
+LISTEN_SECONDS = 1.2
 """Time in which every learner sends a heartbeat. It normally passes while torch is imported."""
 
 
@@ -68,7 +68,7 @@ class Startup:
             try:
                 leader = watch.poll(time.monotonic())
                 if leader is Leader.FINISHED and is_spare and not self._is_extended():
-                    self._telemetry.log.info("spare_finished", sentence="the leader has finished the run")
+                    self._telemetry.log.info("spare_finished", message="the leader has finished the run")
                     self.run_has_finished = True
                     return False
                 if leader in (Leader.GONE, Leader.FINISHED):
@@ -128,7 +128,7 @@ class Startup:
         """Try to create the takeover entry."""
         watch, registry = self._watch, self._telemetry.registry
         if self._checkpoints.is_seeded():
-            is_new, known = False, self._discovery.survey(self._stopped, 0.0 if watch.is_local else HEARTBEAT_SECONDS)
+            is_new, known = False, self._discovery.survey(self._stopped, 0.0 if watch.is_local else LISTEN_SECONDS)
         else:
             self._prepare_init()
             is_new, known = True, self._discovery.survey(self._stopped)
@@ -205,16 +205,16 @@ class Startup:
         if record is None or self.config.open_length or steps <= record.steps:
             return False
         if self._warnings.due(time.monotonic()):
-            sentence = f"the leader finished with --steps {record.steps}; start learners again to continue to {steps}"
-            self._telemetry.log.warning("advice", sentence=sentence)
+            message = f"the leader finished with --steps {record.steps}; start learners again to continue to {steps}"
+            self._telemetry.log.warning("advice", message=message)
         return True
 
     def _announce_spare(self) -> None:
         record = self._watch.record
         holder = f"syncer {record.holder}" if record else "another syncer"
-        sentence = f"{holder} holds the lease in {self._log.storage}; waiting as a spare until it expires"
-        self._telemetry.log.info("spare_waiting", sentence=sentence)
+        message = f"{holder} holds the lease in {self._log.storage}; waiting as a spare until it expires"
+        self._telemetry.log.info("spare_waiting", message=message)
 
     def _report(self, error: OSError) -> None:
         if self._warnings.due(time.monotonic()):
-            self._telemetry.log.warning("storage_unavailable", sentence=f"waiting for {self._log.storage}: {error}")
+            self._telemetry.log.warning("storage_unavailable", message=f"waiting for {self._log.storage}: {error}")

@@ -16,10 +16,10 @@ from ..common.log import Repeats
 from ..common.registry.registry import Registry
 from ..common.run.folder import RunFolder
 from ..common.run.history import HistoryRecorder
-from ..common.run.metrics import LearnerFigures, LoggedValue, RunFigures, Status, logged_fields
+from ..common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, Status, logged_fields
 from .exporters import Exporters
 from .protocol.rejections import MEANINGS
-from .protocol.run_metrics import learner_figures, run_figures
+from .protocol.run_metrics import learner_metrics, run_metrics
 from .rounds.membership import Member
 from .storage.lease import process_name
 
@@ -61,10 +61,8 @@ class Telemetry:
         except Exception as error:
             self.failures[part] = repr(error)
             if self._failure_reports[part].due(time.monotonic()):
-                sentence = (
-                    f"the syncer's {part} failed and may be incomplete, but merging continues; please report this"
-                )
-                self.log.exception("telemetry_failed", sentence=sentence)
+                message = f"the syncer's {part} failed and may be incomplete, but merging continues; please report this"
+                self.log.exception("telemetry_failed", message=message)
 
     def keep_published_step(self, steps: int) -> None:
         """Never publish a lower step than the previous syncer did. The log only has the step of the last merge."""
@@ -137,7 +135,7 @@ class Telemetry:
                 file.replace(file.with_suffix(".1.jsonl"))
         self._append(file, lines)
 
-    def _record_history(self, folder: Path, run: RunFigures, learners: list[LearnerFigures]) -> None:
+    def _record_history(self, folder: Path, run: RunMetrics, learners: list[LearnerMetrics]) -> None:
         records = self._history.update(time.time(), run, learners)
         lines = [json.dumps(record, separators=(",", ":")) for record in records]
         for line, record in zip(lines, records, strict=True):
@@ -150,7 +148,7 @@ class Telemetry:
             append_lines(file, lines)
         except OSError as error:
             if self._write_failures.due(time.monotonic()):
-                self.warn("metrics_not_saved", sentence=f"{file.name} cannot be written, and will have a gap: {error}")
+                self.warn("metrics_not_saved", message=f"{file.name} cannot be written, and will have a gap: {error}")
 
     def publish_fragments(self, model: GlobalModel, t: int) -> None:
         """All fragments, after a start or a resume."""
@@ -181,7 +179,7 @@ class Telemetry:
         }
         if coordinator is None:
             settings = core.settings
-            figures = RunFigures(
+            metrics = RunMetrics(
                 run=settings.run,
                 state=state,
                 epoch=core.epoch,
@@ -191,11 +189,11 @@ class Telemetry:
                 learners_live=0,
                 **more,
             )
-            self._publish(figures, [])
+            self._publish(metrics, [])
             return
         step = coordinator.rounds.step(now)
-        figures = replace(
-            run_figures(coordinator.rounds, coordinator.metrics, state, now),
+        metrics = replace(
+            run_metrics(coordinator.rounds, coordinator.metrics, state, now),
             step=max(step, self._published_step) if state == "running" else step,
             missing_work=core.end_of_run.missing_work,
             steps_total=core.steps,
@@ -225,10 +223,10 @@ class Telemetry:
                 **core.outliers.metrics(member.name),
             )
             learners.append(row)
-        self._publish(figures, learners)
-        self._record_history(core.config.directory.parent, figures, learners)
+        self._publish(metrics, learners)
+        self._record_history(core.config.directory.parent, metrics, learners)
 
-    def _publish(self, run: RunFigures, learners: list[LearnerFigures]) -> None:
+    def _publish(self, run: RunMetrics, learners: list[LearnerMetrics]) -> None:
         self.registry.publish_run(**vars(run))
         if self._exporters is not None:
             with self.optional("exporters"):
@@ -238,13 +236,13 @@ class Telemetry:
         """Number of rejected messages, by `learner:reason`."""
         return {f"{name}:{reason}": times for (name, reason), times in sorted(self.rejected.items())}
 
-    def publish_learner(self, member: Member, rounds: Rounds, now: float, **more: Any) -> LearnerFigures:
+    def publish_learner(self, member: Member, rounds: Rounds, now: float, **more: Any) -> LearnerMetrics:
         """Write one learner's hash and its entry in the sorted set of learners, and return its metrics."""
         clock_began_at = time.time() - now
         joined_at = round(clock_began_at + member.joined_at, 3)
-        figures = replace(learner_figures(rounds, member), joined_at=joined_at, **more)
-        row = vars(figures) | {name: round(getattr(figures, name), digits) for name, digits in SHORTENED.items()}
+        metrics = replace(learner_metrics(rounds, member), joined_at=joined_at, **more)
+        row = vars(metrics) | {name: round(getattr(metrics, name), digits) for name, digits in SHORTENED.items()}
         row |= logged_fields(row.pop("logged"))
         seen = clock_began_at + member.heard_at
         self.registry.publish_learner(last_seen_unix=seen, local_step=row.pop("local_steps"), **row)
-        return figures
+        return metrics

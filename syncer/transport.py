@@ -15,19 +15,19 @@ from ..common.errors import Malformed
 from ..common.net import sockets
 from ..common.net.auth_keys import held_key
 from ..common.net.messages import (
-    Alive,
     Buffers,
     Delta,
     Fetch,
     Goodbye,
     Hello,
     Inventory,
+    LearnerHeartbeat,
     Message,
     Metrics,
     Plane,
     Seed,
     Stop,
-    beat_topic,
+    heartbeat_topic,
     prefix,
 )
 
@@ -60,7 +60,7 @@ class Transport:
         self._context: zmq.Context[Any] = zmq.Context()
         self._up: dict[Plane, sockets.PublishSocket] = {}
         self._down: dict[Plane, sockets.SubscribeSocket] = {}
-        control_kinds = (Hello, Alive, Metrics, Goodbye, Fetch, Stop, Inventory)
+        control_kinds = (Hello, LearnerHeartbeat, Metrics, Goodbye, Fetch, Stop, Inventory)
         for plane, up, down, kinds in (
             (Plane.CONTROL, address.control_in, address.control_out, control_kinds),
             (Plane.BULK, address.bulk_in, address.bulk_out, (Delta, Seed, Buffers)),
@@ -73,7 +73,7 @@ class Transport:
             self._down[plane].on_malformed = lambda *wrong: self.on_malformed(*wrong)  # noqa: PLW0108 it is replaced
             for kind in kinds:
                 self._down[plane].subscribe(prefix(run, kind.KIND))
-        self._down[Plane.CONTROL].subscribe(beat_topic(run))
+        self._down[Plane.CONTROL].subscribe(heartbeat_topic(run))
         self._all: tuple[sockets.BrokerConnection, ...] = (*self._up.values(), *self._down.values())
         self._outbox: deque[Message] = deque()
         self.dropped = 0
@@ -99,10 +99,10 @@ class Transport:
     @property
     def problem(self) -> tuple[str, str]:
         """The event name and message for why the broker is not forwarding; empty strings while it is."""
-        if sentence := sockets.refusal_of(self._all, self._broker, self._key):
-            return "broker_refuses", sentence
-        if sentence := sockets.unresolved_of(self._all):
-            return "host_unresolved", sentence
+        if message := sockets.refusal_of(self._all, self._broker, self._key):
+            return "broker_refuses", message
+        if message := sockets.unresolved_of(self._all):
+            return "host_unresolved", message
         if not self.proven:
             return "broker_absent", f"the broker at {self._broker} does not respond; is it running?"
         return "", ""

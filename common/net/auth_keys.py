@@ -229,10 +229,10 @@ def _text(rows: Mapping[str, object]) -> str:
     return json.dumps({"diloco_key": FORMAT, **rows}, indent=1) + "\n"
 
 
-def _warn(sentence: str) -> None:
+def _warn(message: str) -> None:
     from ..log import get_logger  # noqa: PLC0415 slow to import, and not needed by clients that only read a key
 
-    get_logger("keys").warning("grant_unreadable", why=sentence)
+    get_logger("keys").warning("grant_unreadable", why=message)
 
 
 def _may_pass(read: Grant | SettingError) -> bool:

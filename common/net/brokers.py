@@ -10,9 +10,9 @@ from pathlib import Path
 
 import zmq
 
-from ..config import BEAT_SECONDS, SILENT_BEATS
+from ..config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
 from .auth_keys import Key
-from .messages import Beat, Survey, beat_topic, prefix
+from .messages import Survey, SyncerHeartbeat, heartbeat_topic, prefix
 from .sockets import CONTROL_MESSAGES, Address, Context, SubscribeSocket, refusal_of
 
 BATCH = 64
@@ -44,20 +44,20 @@ class BrokerList:
 
     def __init__(self, contexts: dict[Address, Context], run: str, key: Key | None) -> None:
         self.leader: Address | None = None
-        """The broker with the highest epoch, as of the last `leader_beats`."""
+        """The broker with the highest epoch, as of the last `leader_heartbeats`."""
         self.downlinks = {
             address: SubscribeSocket(context, address.control_out, hwm_messages=CONTROL_MESSAGES, key=key)
             for address, context in contexts.items()
         }
         for downlink in self.downlinks.values():
-            downlink.subscribe(beat_topic(run))
+            downlink.subscribe(heartbeat_topic(run))
         self.epoch, self._heard_at = -1, -math.inf
         self._surveyed_at: dict[Address, float] = {}
 
     @property
     def has_leader(self) -> bool:
         """Whether the leader's heartbeats still arrive."""
-        return time.monotonic() - self._heard_at < SILENT_BEATS * BEAT_SECONDS
+        return time.monotonic() - self._heard_at < SILENT_HEARTBEATS * HEARTBEAT_SECONDS
 
     def follow_rescues(self, run: str) -> None:
         """While there is no leader, treat a broker at which `diloco rescue` runs as the leader's."""
@@ -68,31 +68,35 @@ class BrokerList:
         """Block until a message arrives, for at most `seconds`."""
         zmq.select([downlink.socket for downlink in self.downlinks.values()], [], [], seconds)
 
-    def beats(self) -> Iterator[tuple[Address, Beat]]:
+    def heartbeats(self) -> Iterator[tuple[Address, SyncerHeartbeat]]:
         """Yield the heartbeats that have arrived, with their brokers."""
         for address, downlink in self.downlinks.items():
             downlink.look()
             for _ in range(BATCH):
                 if (message := downlink.receive()) is None:
                     break
-                if isinstance(message, Beat):
+                if isinstance(message, SyncerHeartbeat):
                     yield address, message
                 else:
                     self._surveyed_at[address] = time.monotonic()
 
-    def leader_beats(self, ignores: Callable[[Beat], bool] = lambda _: False) -> list[Beat]:
+    def leader_heartbeats(self, ignores: Callable[[SyncerHeartbeat], bool] = lambda _: False) -> list[SyncerHeartbeat]:
         """Update `leader` and return its new heartbeats, except those that the caller `ignores`. Requires a `run`."""
-        beats, now = [], time.monotonic()
-        for address, beat in sorted(self.beats(), key=lambda each: (-each[1].epoch, each[0] != self.leader)):
+        heartbeats, now = [], time.monotonic()
+        for address, heartbeat in sorted(self.heartbeats(), key=lambda each: (-each[1].epoch, each[0] != self.leader)):
             # Two addresses may be different routes to one broker.
             is_usable = address == self.leader or not self.has_leader
-            if not ignores(beat) and (beat.epoch > self.epoch or (beat.epoch == self.epoch and is_usable)):
-                self.leader, self.epoch, self._heard_at = address, beat.epoch, now
-                beats.append(beat)
-        rescuers = [address for address, at in self._surveyed_at.items() if now - at < SILENT_BEATS * BEAT_SECONDS]
+            if not ignores(heartbeat) and (
+                heartbeat.epoch > self.epoch or (heartbeat.epoch == self.epoch and is_usable)
+            ):
+                self.leader, self.epoch, self._heard_at = address, heartbeat.epoch, now
+                heartbeats.append(heartbeat)
+        rescuers = [
+            address for address, at in self._surveyed_at.items() if now - at < SILENT_HEARTBEATS * HEARTBEAT_SECONDS
+        ]
         if rescuers and not self.has_leader and self.leader not in rescuers:
             self.leader = rescuers[0]
-        return beats
+        return heartbeats
 
     def problems(self, key: Path | None) -> list[str]:
         """Return a message for each broker that rejects the key in the file `key`, or cannot be resolved."""

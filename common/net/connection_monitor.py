@@ -78,7 +78,7 @@ class Refusal(Enum):
     OTHER_BROKER = "is not the one that the key {file} was created for: get this hub's learner.key, or a new key"
     NO_BROKER = "uses a different protocol: it is not a diloco broker"
 
-    def sentence(self, broker: str, file: Path | None) -> str:
+    def message(self, broker: str, file: Path | None) -> str:
         """Return the error message. `file` is the key file."""
         return f"the broker at {broker} {self.value.format(file=file)}"
 

@@ -122,13 +122,17 @@ CALL_BYTES, NAMED_IN_CALL_BYTES, NAMED_IN_UPDATE_BYTES = 256, 96, 72
 
 
 def most_calls(fragments: int, learners: int) -> int:
-    """Maximum number of open calls that fit into a Beat of a run with `fragments`, if each call names `learners`."""
+    """Maximum number of open calls that fit into a SyncerHeartbeat of a run with `fragments`, if each call names
+    `learners`.
+    """
     room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments
     return max(0, min(MAX_CALLS, room // (CALL_BYTES + NAMED_IN_CALL_BYTES * learners)))
 
 
 def most_learners(fragments: int, calls: int) -> int:
-    """Maximum number of learners that fit into a Beat with `fragments` and `calls`, and into a chunk of an Update."""
+    """Maximum number of learners that fit into a SyncerHeartbeat with `fragments` and `calls`, and into a chunk of an
+    Update.
+    """
     room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments
     in_update = (MESSAGE_BYTES - CHUNK_BYTES - HEADER_BYTES) // NAMED_IN_UPDATE_BYTES
     return max(1, min(in_update, (room // calls - CALL_BYTES) // NAMED_IN_CALL_BYTES))

@@ -13,7 +13,7 @@ from ..config import CODEC_NAMES, MAX_DATASET_SIZE, MAX_FRAGMENTS, MAX_STEPS, MA
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 14
+PROTOCOL = 15
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""
@@ -22,7 +22,7 @@ MAX_LOSS = 1e15
 """Maximum durations and losses in a message. Senders clamp their values, so that no message becomes invalid."""
 GOODBYE_REASONS = ("finished", "left", "stopped", "diverged", "failed")
 MAX_CALLS = 1_000
-"""Open calls in one Beat."""
+"""Open calls in one SyncerHeartbeat."""
 FETCH_WINDOW = 16
 """Maximum number of chunks of one Fetch."""
 RESEND_CHUNKS = 4096
@@ -156,7 +156,7 @@ def _scalars(limit: int) -> Check:
 
 
 def _part(cls: type[Any]) -> Check:
-    """A message nested in another one as a map of its fields (open calls in a Beat)."""
+    """A message nested in another one as a map of its fields (open calls in a SyncerHeartbeat)."""
 
     def check(value: Any) -> Any:
         if isinstance(value, cls):
@@ -255,10 +255,10 @@ class Call(Message, kind="call"):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Beat(Message, kind="beat"):
+class SyncerHeartbeat(Message, kind="syncer_heartbeat"):
     """Syncer -> all: the heartbeat, which has everything a joining process needs to know.
 
-    Sent every second on both planes, under `_/beat/RUN/`.
+    Sent every second on both planes, under `_/heartbeat/RUN/`.
     """
 
     epoch: int = _f(_epoch)
@@ -298,7 +298,9 @@ class Beat(Message, kind="beat"):
     sent_at: float = _f(_seconds, default=0.0)
     """The syncer's clock in seconds, which learners echo to measure the round trip."""
     syncer: int = _f(_whole(0))
-    """Random number of the syncer process. A Beat with a different number and a higher epoch supersedes this syncer."""
+    """Random number of the syncer process. A SyncerHeartbeat with a different number and a higher epoch supersedes this
+    syncer.
+    """
     package: str = _f(_text(64), default="")
     """The syncer's package version."""
     delta_bytes: int = _f(_count, default=0)
@@ -307,7 +309,7 @@ class Beat(Message, kind="beat"):
     """Payload bytes of one delta, one update and one keyframe of every fragment; 0 until the run is seeded."""
 
     def topic(self) -> bytes:
-        return beat_topic(self.run)
+        return heartbeat_topic(self.run)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -394,7 +396,7 @@ class Welcome(Identified, kind="welcome"):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Alive(Identified, kind="alive"):
+class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
     """Learner -> syncer, each second: counters, cumulative since the learner's start."""
 
     epoch: int = _f(_epoch)
@@ -420,7 +422,7 @@ class Alive(Identified, kind="alive"):
     gaps: int = _f(_count, default=0)
     """Messages that did not arrive, counted by gaps in the sequence numbers."""
     echo: float | None = _f(_or_none(_seconds), default=None)
-    """`sent_at` of the newest Beat, plus the seconds since it arrived."""
+    """`sent_at` of the newest SyncerHeartbeat, plus the seconds since it arrived."""
     downlink: tuple[int, int] = _f(_tuple(_count, _count), default=(0, 0))
     """While its downlink is saturated: the bytes per second that arrive, and that the run's updates need."""
     download_seconds: float = _f(_seconds, default=0.0)
@@ -569,7 +571,7 @@ class Seed(Identified, Chunked, kind="seed"):
 
 @dataclass(frozen=True, kw_only=True)
 class Buffers(Identified, Chunked, kind="buffers"):
-    """Learner named by the Beat -> syncer: the static tensors that its training has changed (fragment = P)."""
+    """Learner named by the heartbeat -> syncer: the static tensors that its training has changed (fragment = P)."""
 
     epoch: int = _f(_epoch)
     digest: str = _f(_digest)
@@ -596,7 +598,7 @@ class Inventory(Identified, kind="inventory"):
     has_syncer: bool = _f(_flag)
     """The learner receives heartbeats, and so offers nothing."""
     t: int = _f(_count, default=0)
-    """The highest global step in any Beat or Update."""
+    """The highest global step in any SyncerHeartbeat or Update."""
     settings: dict[str, Any] = _f(_scalars(64), default_factory=dict)
     task: dict[str, Any] = _f(_scalars(64), default_factory=dict)
     data_hash: str = _f(_digest, default="")
@@ -604,7 +606,7 @@ class Inventory(Identified, kind="inventory"):
     pacer: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
     ended_early: str = _f(_text(200), default="")
     chosen_sync_every: int = _f(_whole(0, MAX_SYNC_EVERY), default=0)
-    """These seven are from the last Beat."""
+    """These seven are from the last SyncerHeartbeat."""
     plan_digest: str = _f(_digest, default="")
     static_dtypes: str = _f(_text(MAX_TENSORS), default="")
     weights_id: str = _f(_digest, default="")
@@ -645,11 +647,11 @@ class Probe(Message, kind="probe"):
 MESSAGES: dict[str, type[Message]] = {
     cls.KIND: cls
     for cls in (
-        Beat,
+        SyncerHeartbeat,
         Call,
         Hello,
         Welcome,
-        Alive,
+        LearnerHeartbeat,
         Metrics,
         Goodbye,
         Stop,
@@ -676,7 +678,7 @@ ADDRESSED_KINDS = frozenset({"welcome", "resend", "repair", "keyframe"})
 """Kinds that the syncer sends to one learner or observer, under that receiver's name."""
 NAMED_KINDS = ADDRESSED_KINDS | {
     "hello",
-    "alive",
+    "learner_heartbeat",
     "metrics",
     "goodbye",
     "stop",
@@ -688,13 +690,13 @@ NAMED_KINDS = ADDRESSED_KINDS | {
     "ping",
     "probe",
 }
-BOTH_PLANES = frozenset({"beat", "ping"})
+BOTH_PLANES = frozenset({"syncer_heartbeat", "ping"})
 """Kinds that are sent on both planes."""
 
 
-def beat_topic(run: str = "") -> bytes:
+def heartbeat_topic(run: str = "") -> bytes:
     """Return the topic of a run's heartbeats or, without a run, the prefix for all runs."""
-    return f"_/beat/{run}/".encode() if run else b"_/beat/"
+    return f"_/heartbeat/{run}/".encode() if run else b"_/heartbeat/"
 
 
 def prefix(run: str, kind: str, detail: str | int = "") -> bytes:

@@ -115,7 +115,7 @@ class MetricsServer(ThreadingTCPServer):
             return any(at < began and now < at + 1.5 * interval + 2 * CACHE_SECONDS for at, interval in scrapers)
 
         if is_due():
-            log.info("waiting_for_scrape", sentence="exiting once Prometheus has seen that the run has finished")
+            log.info("waiting_for_scrape", message="exiting once Prometheus has seen that the run has finished")
         while is_due() and not stop.is_set():
             time.sleep(0.1)  # a signal handler sets `stop`, which could deadlock with stop.wait()
 
@@ -137,7 +137,7 @@ class MetricsServer(ThreadingTCPServer):
     def handle_error(self, request: Any, client_address: Any) -> None:  # noqa: ARG002
         error = sys.exception()
         if not isinstance(error, ConnectionError) and self._failures.due(time.monotonic()):
-            log.warning("metrics_failed", sentence=f"a request for /metrics failed: {error!r}")
+            log.warning("metrics_failed", message=f"a request for /metrics failed: {error!r}")
 
 
 def _is_known_host(header: str, own: str) -> bool:

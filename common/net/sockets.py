@@ -40,7 +40,7 @@ LINGER_SECONDS = 2.0
 CONNECT_SECONDS = 10.0
 """An unanswered connection attempt is replaced after this time. TCP alone would keep trying for two minutes, during
 which a load balancer keeps routing that attempt to a broker that is gone."""
-HEARTBEAT_SECONDS = 5.0
+KEEPALIVE_SECONDS = 5.0
 SILENCE_SECONDS = 60.0
 """A connection without any traffic for this time, not even a heartbeat, is closed and its queue is freed."""
 RECONNECT_SECONDS = 8.0
@@ -134,7 +134,7 @@ def configure(socket: Socket, *, hwm_messages: int, message_bytes: int = MESSAGE
     """Set the options that all sockets share, also the broker's. Call before connect or bind."""
     socket.set_hwm(hwm_messages)
     socket.setsockopt(zmq.LINGER, int(LINGER_SECONDS * 1000))
-    socket.setsockopt(zmq.HEARTBEAT_IVL, int(HEARTBEAT_SECONDS * 1000))
+    socket.setsockopt(zmq.HEARTBEAT_IVL, int(KEEPALIVE_SECONDS * 1000))
     socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, int(SILENCE_SECONDS * 1000))
     socket.setsockopt(zmq.CONNECT_TIMEOUT, int(CONNECT_SECONDS * 1000))
     socket.setsockopt(zmq.RECONNECT_IVL, 100)
@@ -215,7 +215,7 @@ class BrokerConnection:
 
 def refusal_of(connections: Iterable[BrokerConnection], broker: str, key: Path | None) -> str:
     """Return a message if the broker rejects one of `connections`; "" if it rejects none or is unreachable."""
-    return next((each.refusal.sentence(broker, key) for each in connections if each.refusal is not None), "")
+    return next((each.refusal.message(broker, key) for each in connections if each.refusal is not None), "")
 
 
 def unresolved_of(connections: Iterable[BrokerConnection]) -> str:
@@ -396,7 +396,7 @@ class SubscribeSocket(BrokerConnection):
         self._newest[sender] = max(message.sequence, before or 0)
         if len(self._newest) > SENDERS_REMEMBERED:
             del self._newest[next(iter(self._newest))]
-        return message.KIND == "beat" and message.sequence == before
+        return message.KIND == "syncer_heartbeat" and message.sequence == before
 
 
 # --- waking a poller -------------------------------------------------------------------------------------------------

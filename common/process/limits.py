@@ -91,7 +91,7 @@ def check_room(who: str, *, files: int, threads: int) -> None:
         while len(opened) < files:
             opened.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
     except OSError as wrong:
-        raise LimitReached(f"{who} needs {files} more open files: {_files_sentence()}") from wrong
+        raise LimitReached(f"{who} needs {files} more open files: {_files_message()}") from wrong
     finally:
         for descriptor in opened:
             os.close(descriptor)
@@ -101,7 +101,7 @@ def check_room(who: str, *, files: int, threads: int) -> None:
         for thread in waiting:
             thread.start()
     except RuntimeError as wrong:
-        raise LimitReached(f"{who} needs {threads} more threads: {_threads_sentence()}") from wrong
+        raise LimitReached(f"{who} needs {threads} more threads: {_threads_message()}") from wrong
     finally:
         end.set()
         for thread in waiting:
@@ -113,10 +113,10 @@ def limit_of(wrong: BaseException) -> str:
     """Return a message that names the resource limit behind the error `wrong`, or "" if no limit caused it."""
     number = getattr(wrong, "errno", None)  # ZeroMQ's errors have it, too
     if number in (errno.EMFILE, errno.ENFILE):
-        return _files_sentence()
+        return _files_message()
     no_process = isinstance(wrong, BlockingIOError) and wrong.filename is None
     if no_process or (isinstance(wrong, RuntimeError) and NO_THREAD in str(wrong)):
-        return _threads_sentence()
+        return _threads_message()
     return ""
 
 
@@ -134,11 +134,11 @@ def file_limit() -> int:
     return sys.maxsize if soft < 0 else soft
 
 
-def _files_sentence() -> str:
+def _files_message() -> str:
     return f"this process may have {_limit('RLIMIT_NOFILE')} files open at a time (ulimit -n); raise that limit"
 
 
-def _threads_sentence() -> str:
+def _threads_message() -> str:
     return (
         f"its user may have {_limit('RLIMIT_NPROC')} processes and threads at a time (ulimit -u), and a container has "
         "its own limit; raise the one that is reached"

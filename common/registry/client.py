@@ -272,12 +272,12 @@ def redis_advice(url: str) -> list[str]:
         return []
     if not limit or not policy.startswith(EVICTS_ANY_KEY):
         return []
-    sentence = (
+    message = (
         f"Redis at {redact_url(url)} evicts keys, including those of the run, once it holds {limit:,} bytes "
         f"(maxmemory-policy {policy}), and then status and watch are incomplete; set the policy to noeviction, or use "
         "a different Redis"
     )
-    return [sentence]
+    return [message]
 
 
 def _eviction(client: Any) -> tuple[int, str]:

@@ -34,7 +34,7 @@ TEXT_CHARACTERS = 1_000
 
 _WHOLE = re.compile(r"-?[0-9]{1,20}")
 _REAL = re.compile(r"-?[0-9]{1,40}(\.[0-9]{1,40})?(e[+-]?[0-9]{1,4})?")
-_TEXTS = {"kind", "learner", "learners", "reason", "sentence", *TEXTS}
+_TEXTS = {"kind", "learner", "learners", "reason", "message", *TEXTS}
 """Fields that are text, even if their value looks like a number. All other fields of a hash are numbers."""
 _FRAGMENTS_AT_ONCE = 256
 

@@ -33,7 +33,7 @@ from ..config import LocalOptions, RunSettings, TaskSettings
 from ..errors import Malformed, SettingError
 from ..files import write_json
 from ..printable import printable
-from .metrics import TEXTS, LearnerFigures, RunFigures
+from .metrics import TEXTS, LearnerMetrics, RunMetrics
 
 Part = Literal["A", "B"]
 TUNING_PART: Part = "A"
@@ -223,8 +223,8 @@ class RunFolder:
         learners = rows.get("learners", [])
         if not isinstance(learners, list) or not all(isinstance(row, dict) and row.get("name") for row in learners):
             self._check("summary.json", ["learners"])
-        figures = [RunFigures.read(rows), *map(LearnerFigures.read, learners)]
-        known = [(name, value) for each in figures for name, value in vars(each).items() if value is not None]
+        metrics = [RunMetrics.read(rows), *map(LearnerMetrics.read, learners)]
+        known = [(name, value) for each in metrics for name, value in vars(each).items() if value is not None]
         known = [(name, value) for name, value in known if name != "logged"]  # checked by `read`
         invalid = [name for name, value in known if not isinstance(value, str if name in TEXTS else int | float)]
         invalid += [name for name, value in known if isinstance(value, int) and abs(value) > 1e100]

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from .evaluation import is_evaluation_loss
-from .metrics import LearnerFigures, LoggedValue, RunFigures, newest_logged
+from .metrics import LearnerMetrics, LoggedValue, RunMetrics, newest_logged
 
 Record = dict[str, Any]
 
@@ -96,7 +96,7 @@ class HistoryRecorder:
         if len(self._norms) == fragments:
             self._peak_norm = max(self._peak_norm or 0.0, math.hypot(*self._norms.values()))
 
-    def update(self, at: float, run: RunFigures, learners: Sequence[LearnerFigures]) -> list[Record]:
+    def update(self, at: float, run: RunMetrics, learners: Sequence[LearnerMetrics]) -> list[Record]:
         """Return the records that are due at Unix time `at`."""
         self._first_at = at if self._first_at is None else self._first_at
         records = [self._events.popleft() for _ in range(min(self._allowance, len(self._events)))]
@@ -118,7 +118,7 @@ class HistoryRecorder:
             record.update(at=self._last_at, seconds=run.seconds or 0.0)
         return records
 
-    def _sample(self, at: float, run: RunFigures, learners: Sequence[LearnerFigures]) -> Record | None:
+    def _sample(self, at: float, run: RunMetrics, learners: Sequence[LearnerMetrics]) -> Record | None:
         is_over = run.state in ("finished", "stopped")
         interval = (
             0.0 if is_over else max(MIN_SAMPLE_SECONDS, (run.seconds or at - (self._first_at or at)) / RESOLUTION)
@@ -142,7 +142,7 @@ class HistoryRecorder:
         self._run_state, self._sampled_at, self._peak_norm, self._allowance = run.state, at, None, MAX_BETWEEN_SAMPLES
         return sample
 
-    def _new_logged_values(self, learners: Sequence[LearnerFigures]) -> dict[str, list[float | None]]:
+    def _new_logged_values(self, learners: Sequence[LearnerMetrics]) -> dict[str, list[float | None]]:
         new = {}
         for name, logged in newest_logged(learners).items():
             if is_evaluation_loss(name):
@@ -152,7 +152,7 @@ class HistoryRecorder:
                 new[name] = [logged.step, _short(logged.value)]
         return new
 
-    def _of_one_learner(self, name: str, learners: Sequence[LearnerFigures]) -> LoggedValue:
+    def _of_one_learner(self, name: str, learners: Sequence[LearnerMetrics]) -> LoggedValue:
         """Follow one learner while it is live, since learners may evaluate on different data."""
         rows = {row.name: row for row in learners if name in row.logged}
         newest = max(rows.values(), key=lambda row: row.logged[name].step)

@@ -5,7 +5,8 @@ A tape is a folder. Each process writes its own file, so that no process waits f
     syncer-EPOCH.jsonl          every input of the round machine with its time, and every decision
     NAME-INCARNATION.jsonl      every step boundary of one incarnation of a learner: what it adopted, what it captured
 
-The first line of a file names its writer. Runs and simulations write the same format, and `diloco replay` reads both.
+The first line of a file names its writer. Runs and simulations write the same format, and `diloco-lab replay` reads
+both.
 """
 
 from __future__ import annotations
@@ -83,8 +84,8 @@ class JournalFile:
             raise TapeError(f"{self.path} is not a tape of this version: its first line has no {name!r}")
         return self.head[name]
 
-    def error(self, line: int, sentence: str) -> TapeError:
-        return TapeError(f"{self.path}, line {line}: {sentence}")
+    def error(self, line: int, message: str) -> TapeError:
+        return TapeError(f"{self.path}, line {line}: {message}")
 
 
 @dataclass(frozen=True)

@@ -44,7 +44,7 @@ def read_logged(rows: object) -> dict[str, LoggedValue]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Figures:
+class _StoredMetrics:
     """Totals of a run and of each learner; None if unknown. Tokens are weighted by the fragments' parameters."""
 
     tokens_reported: int | None = None
@@ -71,7 +71,7 @@ class _Figures:
 
 
 @dataclass(frozen=True, kw_only=True)
-class RunFigures(_Figures):
+class RunMetrics(_StoredMetrics):
     run: str
     """Name of the run."""
     state: str
@@ -143,7 +143,7 @@ class RunFigures(_Figures):
     durable_version: int | None = field(default=None, metadata=WHILE_UP)
     """Last durable version of the whole model: the sum of its fragments' versions."""
     blocked: str | None = field(default=None, metadata=WHILE_UP)
-    """Why the run makes no progress, in a sentence; empty while it does."""
+    """Why the run makes no progress, in a message; empty while it does."""
     blocked_seconds: int | None = field(default=None, metadata=WHILE_UP)
     """Seconds for which that has been so."""
     saved_at: float | None = field(default=None, metadata=WHILE_UP)
@@ -161,7 +161,7 @@ class RunFigures(_Figures):
 
 
 @dataclass(frozen=True, kw_only=True)
-class LearnerFigures(_Figures):
+class LearnerMetrics(_StoredMetrics):
     """Tokens, bytes, steps and times are sums over all incarnations of the name."""
 
     name: str
@@ -249,11 +249,11 @@ class Status(NamedTuple):
 
     at: float
     """Unix time."""
-    run: RunFigures
-    learners: Sequence[LearnerFigures] = ()
+    run: RunMetrics
+    learners: Sequence[LearnerMetrics] = ()
 
 
-def newest_logged(learners: Iterable[LearnerFigures]) -> dict[str, LoggedValue]:
+def newest_logged(learners: Iterable[LearnerMetrics]) -> dict[str, LoggedValue]:
     """Return each logged metric's value at the highest step, from whichever learner has logged it."""
     newest: dict[str, LoggedValue] = {}
     for learner in learners:
@@ -263,7 +263,7 @@ def newest_logged(learners: Iterable[LearnerFigures]) -> dict[str, LoggedValue]:
     return newest
 
 
-TEXTS = {f.name for kind in (RunFigures, LearnerFigures) for f in fields(kind) if str(f.type).startswith("str")}
+TEXTS = {f.name for kind in (RunMetrics, LearnerMetrics) for f in fields(kind) if str(f.type).startswith("str")}
 """The metrics that are text; all others are numbers."""
 
 

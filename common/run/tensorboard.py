@@ -60,4 +60,4 @@ class EventWriter:
                     raise OSError(f"no space left for {path}")
         except OSError as error:
             if self._failures.due(time.monotonic()):
-                log.warning("tensorboard_failed", sentence=f"events are lost until they can be written: {error}")
+                log.warning("tensorboard_failed", message=f"events are lost until they can be written: {error}")

@@ -45,15 +45,15 @@ def load_kernels(parameters: int) -> None:
     if int4 is not None or parameters < FROM_PARAMETERS or not find_spec("numba"):
         return
     began = time.monotonic()
-    said = threading.Timer(SAID_SECONDS, lambda: log.info("loading_kernels", sentence=_COMPILES))
+    said = threading.Timer(SAID_SECONDS, lambda: log.info("loading_kernels", message=_COMPILES))
     said.daemon = True
     said.start()
     try:
         with _precompiled_cache():
             from . import int4_kernels  # noqa: PLC0415
     except Exception as failure:  # noqa: BLE001 numba fails in many ways: another numpy, a full disk, a damaged cache
-        sentence = f"numba cannot be used, so encoding and merging are slower: {type(failure).__name__}: {failure}"
-        log.warning("kernels_unavailable", sentence=sentence[:300])
+        message = f"numba cannot be used, so encoding and merging are slower: {type(failure).__name__}: {failure}"
+        log.warning("kernels_unavailable", message=message[:300])
     else:
         int4 = int4_kernels
         if (seconds := time.monotonic() - began) > SAID_SECONDS:

@@ -98,8 +98,8 @@ class StepChecks:
             raise SettingError(self.optimizers.problem)
         stepped, self.optimizers.stepped = self.optimizers.stepped or not self.optimizers.watches, False
         counted = self.steps.begin_call(tokens, stepped=stepped)
-        for event, sentence in self.steps.warnings():
-            self._warn(event, sentence)
+        for event, message in self.steps.warnings():
+            self._warn(event, message)
         if counted is not None:
             if self._rates is not None or self.low_precision.wants_rate:
                 self._check_rate(rate_of(self.optimizers.all))
@@ -160,16 +160,16 @@ class StepChecks:
             self._warn("rate_is_local", _LOCAL_RATE)
 
     def _check_low_precision(self, optimizer: torch.optim.Optimizer) -> None:
-        if sentence := self.low_precision.verdict(optimizer):
-            self._warn("parameters_stand_still", sentence)
+        if message := self.low_precision.verdict(optimizer):
+            self._warn("parameters_stand_still", message)
         if self.low_precision.over:
             self.optimizers.after_step = None
 
-    def _warn(self, event: str, sentence: str) -> None:
+    def _warn(self, event: str, message: str) -> None:
         """Log a probable mistake, once."""
         if event not in self._warned:
             self._warned.add(event)
-            log.warning(event, learner=self._learner, sentence=sentence)
+            log.warning(event, learner=self._learner, message=message)
 
 
 _BASE_CHANGED = (

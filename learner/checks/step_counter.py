@@ -126,8 +126,8 @@ class StepCounter:
         """Yield (event, message) for each probable mistake in the recent calls."""
         if self._unstepped >= UNSTEPPED_CALLS:
             skipped = 2 * self._without_gradients >= self._unstepped
-            event, sentence = ("steps_skipped", _SKIPPED) if skipped else ("calls_without_step", _MICRO)
-            yield event, sentence.format(self._unstepped, self._calls)
+            event, message = ("steps_skipped", _SKIPPED) if skipped else ("calls_without_step", _MICRO)
+            yield event, message.format(self._unstepped, self._calls)
         if self._empty >= EMPTY_STEPS:
             yield "no_tokens", _EMPTY.format(self._empty)
 

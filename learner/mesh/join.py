@@ -130,8 +130,8 @@ class Mesh:
             make_link = partial(RankZeroLink, self._training, others)
             link, joined = connect(entries, address, initial_model=initial, make_link=make_link, **options)
         except BaseException as error:
-            sentence = "rank 0 of this learner was interrupted while joining"
-            self._tell({"error": packed(error if isinstance(error, DilocoError) else DilocoError(sentence))})
+            message = "rank 0 of this learner was interrupted while joining"
+            self._tell({"error": packed(error if isinstance(error, DilocoError) else DilocoError(message))})
             raise
         self._tell(
             {

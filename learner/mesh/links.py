@@ -84,8 +84,8 @@ class MeshCore(LearnerCore):
         if not rank:
             self._silence.end()
         elif self._silence.report_due(seconds):
-            sentence = f"rank {rank} of this learner has not called session.step() for {seconds:.0f} s; the others wait"
-            log.warning("rank_silent", learner=self.me.name, rank=rank, seconds=round(seconds, 1), sentence=sentence)
+            message = f"rank {rank} of this learner has not called session.step() for {seconds:.0f} s; the others wait"
+            log.warning("rank_silent", learner=self.me.name, rank=rank, seconds=round(seconds, 1), message=message)
         yield from super().tick(now, **more)
 
     def encode(self, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:

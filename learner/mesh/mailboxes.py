@@ -83,7 +83,7 @@ class MeshMailbox(Mailbox):
 
     def agree_to_finish(self) -> None:
         # Only a warning, because another rank may be saving a checkpoint.
-        fields = {"global_rank": distributed.get_rank(), "sentence": _FINISHES_ALONE}
+        fields = {"global_rank": distributed.get_rank(), "message": _FINISHES_ALONE}
         notice = threading.Timer(NOTICE_SECONDS, log.warning, ["rank_finishes_alone"], fields)
         notice.start()
         try:
@@ -210,11 +210,11 @@ class RankZeroMailbox(MeshMailbox):
         """Leave everything in the mailbox until DDP has given the exhausted ranks the current weights."""
         self._uneven_steps += stepped
         if stepped and self._uneven_steps == self._sync_every:
-            sentence = (
+            message = (
                 f"rank {', '.join(map(str, exhausted))} of this learner ran out of data {self._uneven_steps} steps "
                 "ago; nothing is merged until all ranks leave model.join(), so split the data more evenly"
             )
-            log.warning("uneven_inputs", sentence=sentence)
+            log.warning("uneven_inputs", message=message)
         return Boundary((), (), reset=False, nonfinite=False, final=None, failure=None, exhausted=exhausted)
 
     def _decision(self, boundary: Boundary) -> Decision:

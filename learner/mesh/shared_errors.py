@@ -16,8 +16,8 @@ def packed(error: DilocoError) -> tuple[str, str]:
 
 def unpacked(error: Sequence[str]) -> DilocoError:
     """Deserialize an error from a different rank."""
-    kind, sentence = error
-    found: DilocoError = getattr(errors, kind, DilocoError)(sentence)
+    kind, message = error
+    found: DilocoError = getattr(errors, kind, DilocoError)(message)
     return found
 
 
@@ -25,9 +25,9 @@ def common_error(reports: Sequence[Mapping[str, Any]]) -> DilocoError | None:
     """Return the error for all ranks to raise, if any. It names the failing rank unless all report the same error."""
     found = {rank: report["error"] for rank, report in enumerate(reports) if "error" in report}
     if found:
-        rank, (kind, sentence) = next(iter(found.items()))
-        same = all(report.get("error") == (kind, sentence) for report in reports)
-        return unpacked([kind, sentence if same else f"rank {rank} of this learner: {sentence}"])
+        rank, (kind, message) = next(iter(found.items()))
+        same = all(report.get("error") == (kind, message) for report in reports)
+        return unpacked([kind, message if same else f"rank {rank} of this learner: {message}"])
     left = [rank for rank, report in enumerate(reports) if report.get("leaves")]
     if left and len(left) < len(reports):
         return SettingError(

@@ -14,7 +14,7 @@ from ...common.errors import PeerLost, Refused, SettingError
 from ...common.log import get_logger
 from ...common.net.auth_keys import Key, Role, check_called, held_key, run_of
 from ...common.net.brokers import BrokerList, contexts_for
-from ...common.net.messages import Beat
+from ...common.net.messages import SyncerHeartbeat
 from ...common.net.sockets import Address, check_sockets
 from ..protocol.syncer_contact import other_version
 
@@ -27,7 +27,7 @@ SAY_SECONDS = 5.0
 NAME_CHARACTERS = 40
 
 
-def discover(address: str, run: str = "", timeout_seconds: float = 60.0, key: Path | None = None) -> Beat:
+def discover(address: str, run: str = "", timeout_seconds: float = 60.0, key: Path | None = None) -> SyncerHeartbeat:
     """Return a heartbeat of `run`, or else of the key's run, or else of the only run on the brokers in `address`.
 
     Logs what it is waiting for every few seconds.
@@ -43,35 +43,37 @@ def discover(address: str, run: str = "", timeout_seconds: float = 60.0, key: Pa
     run = run_of(held, run, key)
     check_sockets("looking for a run", len(places), contexts=len(places))
     with contexts_for(places) as contexts, closing(BrokerList(contexts, run, held)) as brokers:
-        beats = _listen(brokers, address, run, timeout_seconds, key)
-    if len(beats) > 1:
+        heartbeats = _listen(brokers, address, run, timeout_seconds, key)
+    if len(heartbeats) > 1:
         raise SettingError(
-            f"several runs are at {address}: {', '.join(sorted(beats))}; choose one with --run, or with run= in a "
+            f"several runs are at {address}: {', '.join(sorted(heartbeats))}; choose one with --run, or with run= in a "
             "script"
         )
-    return next(iter(beats.values()))
+    return next(iter(heartbeats.values()))
 
 
-def _listen(brokers: BrokerList, address: str, run: str, timeout_seconds: float, key: Path | None) -> dict[str, Beat]:
+def _listen(
+    brokers: BrokerList, address: str, run: str, timeout_seconds: float, key: Path | None
+) -> dict[str, SyncerHeartbeat]:
     start = time.monotonic()
     until, logged_at = start + timeout_seconds, start
-    beats: dict[str, Beat] = {}
+    heartbeats: dict[str, SyncerHeartbeat] = {}
     problem = hint = ""
     missing = f"syncer of run {run}" if run else "syncer"
     while (now := time.monotonic()) < until:
         brokers.wait(min(0.1, until - now))
-        for _, beat in brokers.beats():
-            if beat.run == run:
-                return {run: beat}
-            if beat.state == "stopping":
+        for _, heartbeat in brokers.heartbeats():
+            if heartbeat.run == run:
+                return {run: heartbeat}
+            if heartbeat.state == "stopping":
                 continue
-            if not beats:
+            if not heartbeats:
                 until = now + SINCE_FIRST_SECONDS
-            if beat.run not in beats or beat.epoch >= beats[beat.run].epoch:
-                beats[beat.run] = beat
+            if heartbeat.run not in heartbeats or heartbeat.epoch >= heartbeats[heartbeat.run].epoch:
+                heartbeats[heartbeat.run] = heartbeat
         hint = max(other_version(downlink.rejected) for downlink in brokers.downlinks.values())
         problem = "; ".join(brokers.problems(key))
-        if not beats and now - logged_at >= SAY_SECONDS:
+        if not heartbeats and now - logged_at >= SAY_SECONDS:
             logged_at = now
             log.info(
                 "waiting",
@@ -79,7 +81,7 @@ def _listen(brokers: BrokerList, address: str, run: str, timeout_seconds: float,
                 address=address,
                 seconds=round(now - start),
             )
-    if not beats:
+    if not heartbeats:
         if problem:
             error = Refused if brokers.all_refuse else PeerLost
             raise error(f"{problem}; nothing arrived for {timeout_seconds:g} s")
@@ -87,7 +89,7 @@ def _listen(brokers: BrokerList, address: str, run: str, timeout_seconds: float,
             f"no {missing} answered at {address} within {timeout_seconds:g} s{hint}; "
             "are the broker and the syncer running, and is the address right?"
         )
-    return beats
+    return heartbeats
 
 
 def default_name(key: Key | None = None) -> str:

@@ -25,7 +25,7 @@ from ...common.log import get_logger
 from ...common.net.auth_keys import held_key
 from ...common.net.brokers import BrokerList, contexts_for
 from ...common.net.channels import Endpoint
-from ...common.net.messages import ADDRESSED_KINDS, MESSAGES, Alive, Hello, Plane, beat_topic, prefix
+from ...common.net.messages import ADDRESSED_KINDS, MESSAGES, Hello, LearnerHeartbeat, Plane, heartbeat_topic, prefix
 from ...common.net.sockets import (
     CONTROL_MESSAGES,
     Address,
@@ -43,7 +43,7 @@ from ...common.process.limits import limit_of
 from ...common.tensors.device import make_current, own_stream
 from ..length import may_stop
 from ..protocol.core import LearnerCore
-from ..protocol.heartbeat import ALIVE_SECONDS, ByteCounts
+from ..protocol.heartbeat import HEARTBEAT_SECONDS, ByteCounts
 from ..protocol.join import InitialModelOf
 from ..state.identity import Identity
 from ..state.mailbox import Mailbox
@@ -64,7 +64,7 @@ BATCH = 64
 """Maximum number of messages read from one plane before the other is read."""
 SEND_BATCH = 16
 """Maximum number of bulk messages sent in one turn of the loop."""
-OVERDUE_SECONDS = ALIVE_SECONDS + 2 * POLL_MS / 1000
+OVERDUE_SECONDS = HEARTBEAT_SECONDS + 2 * POLL_MS / 1000
 """Time without a heartbeat after which the heartbeat thread sends one."""
 STUCK_SECONDS = 120.0
 """After the network thread has been blocked for this long, heartbeats stop, so that the learner can be replaced."""
@@ -157,8 +157,8 @@ class Link:
             self._report(failure)
         finally:
             if not (self.core.over or self._abandoned):  # the first failure counts
-                sentence = f"the network thread of {self.me.name}, connected to {self.address}, has exited unexpectedly"
-                self.mailbox.fail(DilocoError(sentence))
+                message = f"the network thread of {self.me.name}, connected to {self.address}, has exited unexpectedly"
+                self.mailbox.fail(DilocoError(message))
             self._waker.close()
 
     def _report(self, failure: BaseException) -> None:
@@ -190,12 +190,12 @@ class Link:
             topics[Plane.CONTROL].append(prefix(run, "survey"))
         for kind in ADDRESSED_KINDS:
             topics[MESSAGES[kind].PLANE].append(prefix(run, kind, self.me.name))
-        beats = beat_topic(run)
+        heartbeats = heartbeat_topic(run)
         down = {
             Plane.CONTROL: self._subscriber(
-                context, address.control_out, CONTROL_MESSAGES, *topics[Plane.CONTROL], beats
+                context, address.control_out, CONTROL_MESSAGES, *topics[Plane.CONTROL], heartbeats
             ),
-            Plane.BULK: self._subscriber(context, address.bulk_out, DOWN_MESSAGES, *topics[Plane.BULK], beats),
+            Plane.BULK: self._subscriber(context, address.bulk_out, DOWN_MESSAGES, *topics[Plane.BULK], heartbeats),
         }
         up = {
             Plane.CONTROL: PublishSocket(context, address.control_in, hwm_messages=CONTROL_MESSAGES, key=self._key),
@@ -230,13 +230,15 @@ class Link:
 
     def _switch_broker(self, brokers: BrokerList) -> bool:
         """Set `address` to the leader's broker. Returns whether that changed it."""
-        beats = brokers.leader_beats(self.core.ignores)
+        heartbeats = brokers.leader_heartbeats(self.core.ignores)
         if brokers.leader is None or brokers.leader == self.address:
             return False
         self.address = brokers.leader
         log.info("broker_changed", learner=self.me.name, broker=str(self.address), epoch=brokers.epoch)
-        if beats:
-            self.core.receive(beats[-1], Plane.CONTROL, time.monotonic())  # drops what was queued for the old leader
+        if heartbeats:
+            self.core.receive(
+                heartbeats[-1], Plane.CONTROL, time.monotonic()
+            )  # drops what was queued for the old leader
         return True
 
     @contextmanager
@@ -287,7 +289,7 @@ class Link:
             event = "broker_refuses" if refusal else "host_unresolved"
         for problem in problems:
             if problem and problem not in self._problems:
-                log.warning(event, learner=self.me.name, sentence=problem)
+                log.warning(event, learner=self.me.name, message=problem)
         self._problems = problems
         self.mailbox.note_refusal("" if brokers.has_leader else "; ".join(problems), by_broker=is_refused)
 
@@ -311,7 +313,7 @@ class Link:
         for message in core.tick(now, **proven, traffic=self._traffic(up, down)):
             if up[Plane.CONTROL].send(message):
                 core.sent(message, now)
-                if isinstance(message, Alive | Hello):
+                if isinstance(message, LearnerHeartbeat | Hello):
                     self._overdue_at = now + OVERDUE_SECONDS
 
     def _send_bulk(self, uplink: PublishSocket) -> None:

@@ -16,7 +16,6 @@ from ...common.errors import DilocoError, Malformed
 from ...common.log import get_logger
 from ...common.net.messages import (
     LAST_DELTA,
-    Beat,
     Buffers,
     Call,
     Delta,
@@ -29,6 +28,7 @@ from ...common.net.messages import (
     Resend,
     Seed,
     Survey,
+    SyncerHeartbeat,
     Update,
     Welcome,
 )
@@ -109,8 +109,8 @@ class LearnerCore:
         if message.run != self.me.run:
             return
         try:
-            if isinstance(message, Beat):
-                self._on_beat(message, plane, now)
+            if isinstance(message, SyncerHeartbeat):
+                self._on_heartbeat(message, plane, now)
             elif isinstance(message, Welcome):
                 self._on_welcome(message, now)
             elif isinstance(message, Call):
@@ -133,60 +133,69 @@ class LearnerCore:
         if self.rejected[error.reason].bit_count() == 1:
             log.warning("rejected", reason=error.reason, detail=str(error)[:200], times=self.rejected[error.reason])
 
-    def ignores(self, beat: Beat) -> bool:
+    def ignores(self, heartbeat: SyncerHeartbeat) -> bool:
         """Whether following this syncer would undo published updates. Logs a warning once per syncer.
 
         A syncer on empty or outdated storage refuses to start only if it hears of the run in time. Otherwise the
         learners' copies may be the only ones left. A rescue may drop one version, so that much is accepted.
         """
-        if not self._joined or self.public_model is None or beat.epoch < self.epoch or beat.syncer == self._syncer:
+        if (
+            not self._joined
+            or self.public_model is None
+            or heartbeat.epoch < self.epoch
+            or heartbeat.syncer == self._syncer
+        ):
             return False
         held = [public.version for public in self.public_model.fragments()]
-        if not beat.versions:
-            is_behind = any(held) or beat.epoch == self.epoch
+        if not heartbeat.versions:
+            is_behind = any(held) or heartbeat.epoch == self.epoch
         else:
-            pairs = zip(held, beat.versions, strict=True) if len(held) == len(beat.versions) else ()
+            pairs = zip(held, heartbeat.versions, strict=True) if len(held) == len(heartbeat.versions) else ()
             is_behind = any(own > version + 1 for own, version in pairs)
-        if is_behind and beat.syncer not in self._ignored:
-            self._ignored.add(beat.syncer)
-            sentence = (
-                f"ignoring a syncer of run {beat.run} that has {sum(beat.versions)} merges, because {self.me.name} has "
+        if is_behind and heartbeat.syncer not in self._ignored:
+            self._ignored.add(heartbeat.syncer)
+            message = (
+                f"ignoring a syncer of run {heartbeat.run} that has {sum(heartbeat.versions)} merges, because "
+                f"{self.me.name} has "
                 f"{sum(held)}; stop that syncer and pass it the run's current --storage or --dir, or if that is lost, "
                 f"run `diloco rescue`. To discard the newer merges instead, restart {self.me.name}"
             )
-            log.warning("syncer_outdated", learner=self.me.name, epoch=beat.epoch, sentence=sentence)
+            log.warning("syncer_outdated", learner=self.me.name, epoch=heartbeat.epoch, message=message)
         return is_behind
 
-    def _on_beat(self, beat: Beat, plane: Plane, now: float) -> None:
-        if beat.epoch < self.epoch:
+    def _on_heartbeat(self, heartbeat: SyncerHeartbeat, plane: Plane, now: float) -> None:
+        if heartbeat.epoch < self.epoch:
             return
-        self._hears_ignored = self.ignores(beat)
+        self._hears_ignored = self.ignores(heartbeat)
         if self._hears_ignored:
             return
         if plane is Plane.BULK:  # proves the path; its content may be older than that of the control plane
-            self._contact.bulk_beat = beat
-            if self.public_model is not None and beat.syncer == self._syncer:
+            self._contact.bulk_heartbeat = heartbeat
+            if self.public_model is not None and heartbeat.syncer == self._syncer:
                 self.public_model.drained_at = min(now, self._contact.drained_at)
             if self._downlink is not None and not self._contact.has_backlog:
                 self._downlink.note_caught_up()
             return
-        self._contact.receive(beat, now)
-        self.donor.note_beat(beat, now)
-        self.mailbox.post_beat(beat, now, is_pacer=beat.pacer == self.me.who)
+        self._contact.receive(heartbeat, now)
+        self.donor.note_heartbeat(heartbeat, now)
+        self.mailbox.post_heartbeat(heartbeat, now, is_pacer=heartbeat.pacer == self.me.who)
         if self.phase is Phase.FINISHED:
-            self.epoch = beat.epoch
-            self._departure.send_buffers(beat, now)
+            self.epoch = heartbeat.epoch
+            self._departure.send_buffers(heartbeat, now)
             return  # nothing is newer than the final model
-        if (beat.epoch, beat.syncer) > (self.epoch, self._syncer):  # in a tie of epochs, the higher number wins
-            self._syncer = beat.syncer
-            self._enter_epoch(beat.epoch)
+        if (heartbeat.epoch, heartbeat.syncer) > (
+            self.epoch,
+            self._syncer,
+        ):  # in a tie of epochs, the higher number wins
+            self._syncer = heartbeat.syncer
+            self._enter_epoch(heartbeat.epoch)
         if self.public_model is None:
             return
-        self.public_model.note_versions(beat.versions, now)
-        if beat.state == "finished":
+        self.public_model.note_versions(heartbeat.versions, now)
+        if heartbeat.state == "finished":
             self._conclude()
             return
-        self.outbox.update_open_calls(beat.calls, now)
+        self.outbox.update_open_calls(heartbeat.calls, now)
         self._publish_calls()
 
     def _enter_epoch(self, epoch: int) -> None:
@@ -242,17 +251,17 @@ class LearnerCore:
                 last.acknowledge(welcome.received, now, welcome.reason)
             return
         if welcome.verdict in _WARNINGS:
-            log.warning(_WARNINGS[welcome.verdict], learner=self.me.name, sentence=welcome.reason)
+            log.warning(_WARNINGS[welcome.verdict], learner=self.me.name, message=welcome.reason)
             return
         if welcome.verdict == "notice":
-            sentence = f"the syncer repeatedly rejects messages from {self.me.name}: {welcome.reason}"
-            log.warning("messages_rejected", learner=self.me.name, sentence=sentence)
+            message = f"the syncer repeatedly rejects messages from {self.me.name}: {welcome.reason}"
+            log.warning("messages_rejected", learner=self.me.name, message=message)
             if self.phase is Phase.JOINING:
                 self.mailbox.note_wait(f"its Hello to be accepted ({welcome.reason})")
             return
         if not self.join_request.is_stalled(welcome):
             self.mailbox.note_progress(now)
-        beat = self._contact.beat
+        heartbeat = self._contact.heartbeat
         if welcome.verdict == "reset":
             if self.phase is Phase.FOLLOWING:
                 log.warning("reset_ordered", reason=welcome.reason)
@@ -260,16 +269,16 @@ class LearnerCore:
         elif self.phase is Phase.FOLLOWING and welcome.verdict == "wait":
             log.warning("membership_lost", reason=welcome.reason)
             self._join_again()
-        elif beat is not None and (self.phase is Phase.JOINING or welcome.verdict == "refused"):
-            admitted = self.join_request.receive(welcome, beat, now)
+        elif heartbeat is not None and (self.phase is Phase.JOINING or welcome.verdict == "refused"):
+            admitted = self.join_request.receive(welcome, heartbeat, now)
             if admitted is not None:
                 self._heartbeats.begin(is_member=self.me.role == "learner" and welcome.verdict == "welcome")
-                self._follow(admitted, welcome, beat, now)
+                self._follow(admitted, welcome, heartbeat, now)
 
-    def _follow(self, admitted: Admitted, welcome: Welcome, beat: Beat, now: float) -> None:
+    def _follow(self, admitted: Admitted, welcome: Welcome, heartbeat: SyncerHeartbeat, now: float) -> None:
         """Fetch what is missing of the public model, and follow it from then on."""
         plan, self._admitted = admitted.plan, admitted
-        self._welcomed_at_step = beat.t
+        self._welcomed_at_step = heartbeat.t
         if self.public_model is None:
             static_bytes = 0 if self._joined else plan.layout.static_bytes
             self.public_model = self.new_model(plan, admitted.settings.codec_down, self.epoch, static_bytes)
@@ -279,10 +288,10 @@ class LearnerCore:
             self._outdated = self.public_model.resume(self.epoch, welcome.versions, welcome.digests)
             log.info("rejoined", epoch=self.epoch, fragments=plan.P, fragments_kept=plan.P - len(self._outdated))
         self.phase = Phase.FOLLOWING
-        self.public_model.note_versions(beat.versions, now)
+        self.public_model.note_versions(heartbeat.versions, now)
         self.public_model.window.round_trip_seconds = self.join_request.round_trip_seconds or 0.0
         self.public_model.drained_at = min(now, self._contact.drained_at)
-        self._downlink = DownlinkMeter(self.public_model, admitted.settings, beat, now)
+        self._downlink = DownlinkMeter(self.public_model, admitted.settings, heartbeat, now)
         self._weights_id = welcome.weights_id
         # Once the model trains, this thread must not read it.
         if self._initial_model is not None and not self._joined and welcome.static_digest:
@@ -330,11 +339,11 @@ class LearnerCore:
         self._conclude()
 
     def _measure_downlink(self, chunk: Update | Keyframe, public_model: PublicModel, now: float) -> None:
-        meter, beat, has_backlog = self._downlink, self._contact.beat, self._contact.has_backlog
-        if meter is None or beat is None:
+        meter, heartbeat, has_backlog = self._downlink, self._contact.heartbeat, self._contact.has_backlog
+        if meter is None or heartbeat is None:
             return
         if has_backlog or public_model.is_fetching:
-            meter.record(public_model.size_of(chunk), beat, now, has_backlog=has_backlog)
+            meter.record(public_model.size_of(chunk), heartbeat, now, has_backlog=has_backlog)
         else:
             meter.note_idle()
         self._heartbeats.downlink = (meter.rate, meter.needed) if has_backlog or meter.is_slow else (0.0, 0.0)
@@ -345,7 +354,7 @@ class LearnerCore:
             seconds_per_byte = self._download_timer.seconds_per_byte or (1 / meter.rate if meter.rate else 0.0)
             self._heartbeats.download_seconds = seconds_per_byte * sum(public_model.update_bytes)
         if not self._joined:
-            is_slow = meter.is_slow and beat.t >= meter.may_adapt_until
+            is_slow = meter.is_slow and heartbeat.t >= meter.may_adapt_until
             self.mailbox.note_slow_downlink(meter.problem if is_slow else "")
             # Updates count as progress only while the fetched chunks are queued behind them.
             if not is_slow and (has_backlog or isinstance(chunk, Keyframe | Repair)):
@@ -354,7 +363,7 @@ class LearnerCore:
     @property
     def _is_falling_behind(self) -> bool:
         """Whether updates pile up in front of the downlink. A low rate alone may only mean a busy machine."""
-        is_running = self._contact.beat is not None and self._contact.beat.state == "running"
+        is_running = self._contact.heartbeat is not None and self._contact.heartbeat.state == "running"
         return is_running and self._downlink is not None and self._downlink.is_slow and self._contact.has_backlog
 
     def _arrival(self, fragment: int, public: PublicFragment, *, is_delayed: bool = False) -> Arrival:
@@ -368,14 +377,16 @@ class LearnerCore:
         self._conclude()
         if self._fetching_all:
             return  # the final model did not match its hash and is fetched again
-        beat = self._contact.beat
+        heartbeat = self._contact.heartbeat
         if self._joined:
             self.mailbox.deliver([self._arrival(p, public) for p, public in enumerate(fragments)], reset=True)
-        elif beat is not None and self._admitted is not None:
+        elif heartbeat is not None and self._admitted is not None:
             self._joined = True
             if not (self.me.role == "learner" and self._downlink is not None and self._downlink.is_bottleneck):
                 self.mailbox.note_slow_downlink("")
-            t = self._welcomed_at_step if beat.starters else beat.t  # a pacer does not wait for others' downloads
+            t = (
+                self._welcomed_at_step if heartbeat.starters else heartbeat.t
+            )  # a pacer does not wait for others' downloads
             joined = Joined(*self._admitted, self.epoch, t, fragments, public_model.take_static(), self._weights_id)
             if self.me.role == "learner":
                 self.donor.note_join(joined)
@@ -391,25 +402,30 @@ class LearnerCore:
 
     def _conclude(self) -> None:
         """If the run has finished and all final fragments are here, verify the hash and deliver the final model."""
-        beat, public_model = self._contact.beat, self.public_model
-        if self.phase is not Phase.FOLLOWING or beat is None or beat.state != "finished" or public_model is None:
+        heartbeat, public_model = self._contact.heartbeat, self.public_model
+        if (
+            self.phase is not Phase.FOLLOWING
+            or heartbeat is None
+            or heartbeat.state != "finished"
+            or public_model is None
+        ):
             return
         fragments = public_model.fragments()
-        if not public_model.complete or tuple(p.version for p in fragments) != beat.versions:
+        if not public_model.complete or tuple(p.version for p in fragments) != heartbeat.versions:
             return
         own_hash = public_model.hash()
-        if own_hash != beat.model_hash:
+        if own_hash != heartbeat.model_hash:
             self._mismatches += 1
             if self._mismatches >= FINAL_TRIES:
                 raise DilocoError(
                     f"the final model of run {self.me.run} was fetched {FINAL_TRIES} times, but its hash "
-                    f"{own_hash[:16]} does not match the syncer's {beat.model_hash[:16]}"
+                    f"{own_hash[:16]} does not match the syncer's {heartbeat.model_hash[:16]}"
                 )
             self._reset()
             return
         self.log_finished(own_hash)
-        if beat.missing_work:
-            log.warning("work_missing", learner=self.me.name, sentence=beat.missing_work)
+        if heartbeat.missing_work:
+            log.warning("work_missing", learner=self.me.name, message=heartbeat.missing_work)
         self.phase, self._final_hash = Phase.FINISHED, own_hash
         self._drop_work()
         self.mailbox.finish(fragments)
@@ -478,10 +494,10 @@ class LearnerCore:
             self._contact.log_silence(now)
 
     def _hellos(self, now: float, *, bulk_proven: bool) -> Iterator[Message]:
-        beat, bulk_beat = self._contact.beat, self._contact.bulk_beat
-        if beat is None:
+        heartbeat, bulk_heartbeat = self._contact.heartbeat, self._contact.bulk_heartbeat
+        if heartbeat is None:
             self.mailbox.note_wait("a heartbeat from the syncer" + other_version(self.rejected))
-        elif not (bulk_proven and bulk_beat and bulk_beat.epoch == beat.epoch):
+        elif not (bulk_proven and bulk_heartbeat and bulk_heartbeat.epoch == heartbeat.epoch):
             self.mailbox.note_wait("its bulk connections to the broker")
         else:
             yield from self.join_request.hello(now)

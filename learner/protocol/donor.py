@@ -11,10 +11,10 @@ from collections import deque
 from dataclasses import replace
 from tempfile import SpooledTemporaryFile
 
-from ...common.config import BEAT_SECONDS, SILENT_BEATS
+from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
 from ...common.log import get_logger
 from ...common.net.frames import split
-from ...common.net.messages import MAX_RESCUED_FRAGMENTS, Beat, Hello, Inventory, Seed, Survey
+from ...common.net.messages import MAX_RESCUED_FRAGMENTS, Hello, Inventory, Seed, Survey, SyncerHeartbeat
 from ...common.tensors.digests import digest
 from ...common.tensors.flat_vectors import bytes_of
 from ..state.identity import Identity
@@ -34,8 +34,8 @@ class Donor:
         self.replies: list[Hello | Inventory] = []
         self.chunks: deque[Seed] = deque()
         self._me = me
-        self._beat: Beat | None = None
-        self._beat_at, self._t = -math.inf, 0
+        self._heartbeat: SyncerHeartbeat | None = None
+        self._heartbeat_at, self._t = -math.inf, 0
         self._weights_id = self._static_digest = ""
         self._static = SpooledTemporaryFile(STATIC_MEMORY_BYTES)  # noqa: SIM115 closed by the finalizer
         weakref.finalize(self, self._static.close)
@@ -54,18 +54,18 @@ class Donor:
             self._static.write(joined.static)
             self._static.flush()
         except OSError as error:
-            sentence = f"`diloco rescue` cannot get the frozen tensors from this learner ({error}); set TMPDIR"
-            log.warning("static_not_kept", learner=self._me.name, sentence=sentence)
+            message = f"`diloco rescue` cannot get the frozen tensors from this learner ({error}); set TMPDIR"
+            log.warning("static_not_kept", learner=self._me.name, message=message)
         else:
             self._static_digest = digest(joined.static)
 
-    def note_beat(self, beat: Beat, now: float) -> None:
-        if beat.versions and beat != self._beat:  # the broker repeats a dead syncer's last heartbeat
-            self._beat, self._beat_at, self._t = beat, now, max(self._t, beat.t)
+    def note_heartbeat(self, heartbeat: SyncerHeartbeat, now: float) -> None:
+        if heartbeat.versions and heartbeat != self._heartbeat:  # the broker repeats a dead syncer's last heartbeat
+            self._heartbeat, self._heartbeat_at, self._t = heartbeat, now, max(self._t, heartbeat.t)
             self._upload, self._digests = None, {}
             self.chunks.clear()
-        elif self._beat is None:  # the syncer may die between seeding and its first heartbeat with versions
-            self._beat = beat
+        elif self._heartbeat is None:  # the syncer may die between seeding and its first heartbeat with versions
+            self._heartbeat = heartbeat
 
     def note_capture(self, capture: Capture) -> None:
         self._tokens_from[capture.call.fragment] = capture.since.tokens
@@ -79,15 +79,15 @@ class Donor:
 
     def answer(self, survey: Survey, model: PublicModel | None, epoch: int, tokens: int, now: float) -> bool:
         """Queue the answer to a survey. Returns whether this learner takes part, that is, has no live syncer."""
-        has_syncer = now - self._beat_at < SILENT_BEATS * BEAT_SECONDS
+        has_syncer = now - self._heartbeat_at < SILENT_HEARTBEATS * HEARTBEAT_SECONDS
         if has_syncer or model is None or not model.complete or model.plan.P > MAX_RESCUED_FRAGMENTS:
             model = None
         if survey.donor is None and self._me.name not in survey.received:
             inventory = Inventory(**self._me.sender, epoch=max(0, epoch), tokens=tokens, has_syncer=has_syncer)
-            if model is None or self._beat is None:
+            if model is None or self._heartbeat is None:
                 self.replies = [inventory]
             else:
-                self.replies = [self._me.hello, self._describe(inventory, model, self._beat)]
+                self.replies = [self._me.hello, self._describe(inventory, model, self._heartbeat)]
         elif survey.donor is None:
             self._digests.clear()  # a later rescue must see the content as it is then
         elif survey.donor == self._me.who and model is not None and survey.fragment <= model.plan.P:
@@ -100,7 +100,7 @@ class Donor:
     def next(self) -> Seed | None:
         return self.chunks.popleft() if self.chunks else None
 
-    def _describe(self, inventory: Inventory, model: PublicModel, beat: Beat) -> Inventory:
+    def _describe(self, inventory: Inventory, model: PublicModel, heartbeat: SyncerHeartbeat) -> Inventory:
         held = list(enumerate(model.fragments()))
         for p, public in held:
             if (p, public.digest) not in self._digests:
@@ -109,13 +109,13 @@ class Donor:
         return replace(
             inventory,
             t=self._t,
-            settings=beat.settings,
-            task=beat.task,
-            data_hash=beat.data_hash,
-            starters=beat.starters,
-            pacer=beat.pacer,
-            ended_early=beat.ended_early,
-            chosen_sync_every=beat.chosen_sync_every,
+            settings=heartbeat.settings,
+            task=heartbeat.task,
+            data_hash=heartbeat.data_hash,
+            starters=heartbeat.starters,
+            pacer=heartbeat.pacer,
+            ended_early=heartbeat.ended_early,
+            chosen_sync_every=heartbeat.chosen_sync_every,
             plan_digest=model.plan.digest,
             static_dtypes=model.plan.layout.static_dtypes,
             weights_id=self._weights_id,

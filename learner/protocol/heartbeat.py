@@ -1,4 +1,4 @@
-"""A learner's Alive and Goodbye messages: its heartbeat every second, and its departure. No I/O.
+"""A learner's LearnerHeartbeat and Goodbye messages: its heartbeat every second, and its departure. No I/O.
 
 A message with any value out of range is rejected entirely, and its sender is then considered lost. Every value is
 therefore clamped to its range here.
@@ -18,12 +18,12 @@ from ...common.net.messages import (
     MAX_LOSS,
     MAX_SECONDS,
     METRICS_SECONDS,
-    Alive,
-    Beat,
     Buffers,
     Goodbye,
+    LearnerHeartbeat,
     Metrics,
     Stop,
+    SyncerHeartbeat,
 )
 from ...common.tensors.digests import digest
 from ..state.counters import Counts
@@ -37,8 +37,8 @@ from .syncer_contact import SyncerContact
 
 log = get_logger("learner")
 
-ALIVE_SECONDS = 1.0
-"""Interval between Alive messages."""
+HEARTBEAT_SECONDS = 1.0
+"""Interval between LearnerHeartbeat messages."""
 GOODBYE_SECONDS = 1.0
 """Interval between the Goodbyes of a learner that holds the final model."""
 LEAVE_SECONDS = 5.0
@@ -65,12 +65,12 @@ class ByteCounts:
 
 
 class Heartbeats:
-    """The Alive messages of one process: one each second, and a last one."""
+    """The LearnerHeartbeat messages of one process: one each second, and a last one."""
 
     def __init__(self, me: Identity, mailbox: Mailbox, contact: SyncerContact) -> None:
         self._me, self._mailbox, self._contact = me, mailbox, contact
         self.downlink = (0.0, 0.0)
-        """See `Alive.downlink`."""
+        """See `LearnerHeartbeat.downlink`."""
         self.download_seconds = 0.0
         self._is_member, self._due = False, 0.0
         self._has_reported_speed = self._has_reported_leaving = self._has_reported_end = False
@@ -80,7 +80,7 @@ class Heartbeats:
         self._remaining: tuple[int, ...] | None = None
 
     def begin(self, *, is_member: bool) -> None:
-        """Start reporting after admission. Observers, and learners that join a finished run, send no Alive."""
+        """Start reporting after admission. Observers, and learners that join a finished run, send no heartbeats."""
         self._is_member, self._due = is_member, 0.0
 
     def note_answer(self) -> None:
@@ -88,7 +88,7 @@ class Heartbeats:
         if not self._has_reported_speed:
             self._due = 0.0
 
-    def due(self, model: PublicModel, traffic: ByteCounts, now: float) -> Iterator[Alive | Stop]:
+    def due(self, model: PublicModel, traffic: ByteCounts, now: float) -> Iterator[LearnerHeartbeat | Stop]:
         if not self._is_member:
             return
         status = self._mailbox.status
@@ -99,8 +99,8 @@ class Heartbeats:
         if status is not None and status.remaining != self._remaining:
             self._remaining, self._due = status.remaining, now  # so may the end of the run
         if now >= self._due:
-            self._due = now + ALIVE_SECONDS
-            yield self._alive(model, traffic, now)
+            self._due = now + HEARTBEAT_SECONDS
+            yield self._heartbeat(model, traffic, now)
             if self._mailbox.wants_stop:
                 yield Stop(run=self._me.run, name=self._me.name)
 
@@ -111,8 +111,8 @@ class Heartbeats:
 
     def metrics(self, now: float, *, is_finished: bool, is_last: bool) -> Iterator[Metrics]:
         """Yield the logged values, if any are due. They are kept while the syncer is silent."""
-        pending, beat = self._mailbox.metrics, self._contact.beat
-        has_exited = is_finished and beat is not None and beat.state == "stopping"
+        pending, heartbeat = self._mailbox.metrics, self._contact.heartbeat
+        has_exited = is_finished and heartbeat is not None and heartbeat.state == "stopping"
         is_heard = self._is_member and self._contact.is_live(now) and not has_exited
         if is_last:
             is_due = self.owes_metrics
@@ -124,27 +124,27 @@ class Heartbeats:
         values, evaluation = pending.take()
         self._metrics_due, self._is_awaited = now + METRICS_SECONDS, is_finished and not is_last
         if values and not is_heard:
-            log.warning("metrics_not_sent", learner=self._me.name, first=values[0][0], sentence=_TOO_LATE)
+            log.warning("metrics_not_sent", learner=self._me.name, first=values[0][0], message=_TOO_LATE)
         if self._is_member:
             yield Metrics(**self._me.sender, values=values, evaluation=evaluation, leaving=is_last)
 
-    def current(self, model: PublicModel, traffic: ByteCounts, now: float) -> Alive | None:
+    def current(self, model: PublicModel, traffic: ByteCounts, now: float) -> LearnerHeartbeat | None:
         """Return a member's report, whether or not one is due. Changes no state."""
-        return self._alive(model, traffic, now) if self._is_member else None
+        return self._heartbeat(model, traffic, now) if self._is_member else None
 
-    def last(self, model: PublicModel, traffic: ByteCounts, now: float) -> Iterator[Alive]:
+    def last(self, model: PublicModel, traffic: ByteCounts, now: float) -> Iterator[LearnerHeartbeat]:
         """Yield one final report with the total traffic and time, when the learner leaves or holds the final model."""
         if self._is_member and not self._has_reported_end:
             self._has_reported_end = True
-            yield self._alive(model, traffic, now)
+            yield self._heartbeat(model, traffic, now)
 
-    def _alive(self, model: PublicModel, traffic: ByteCounts, now: float) -> Alive:
+    def _heartbeat(self, model: PublicModel, traffic: ByteCounts, now: float) -> LearnerHeartbeat:
         before_join = TrainingStatus(Counts(), StepTimes(now, now), None, (0,) * model.plan.P)
         counts, times, loss, versions, remaining, batches = self._mailbox.status or before_join
         fragments = model.fragments()
         held = fragments if len(fragments) == model.plan.P else []
         rate, needed = self.downlink
-        return Alive(
+        return LearnerHeartbeat(
             **self._me.sender,
             epoch=model.epoch,
             local_steps=_count(counts.steps),
@@ -194,22 +194,22 @@ class Departure:
             is_current: False if the run has discarded this whole model.
             is_member: False while a new syncer has yet to welcome this learner.
         """
-        work, beat = self._mailbox.unmerged, self._contact.beat
-        if work is None or beat is None:
+        work, heartbeat = self._mailbox.unmerged, self._contact.heartbeat
+        if work is None or heartbeat is None:
             return None
         last = self.last_deltas = self.last_deltas or LastDeltas(work)
         last.skip(outdated)
         why = ""
-        if not is_current or self._mailbox.failure or beat.state == "finished":
+        if not is_current or self._mailbox.failure or heartbeat.state == "finished":
             last.cancel()
-        elif beat.state == "stopping":
+        elif heartbeat.state == "stopping":
             why = "the syncer is stopping; stop the learners first"
         elif now >= work.deadline:
             why = "the notice period ended; raise --notice-seconds, or notice_seconds= of join() or the callback"
         elif not self._contact.is_live(now):
             why = "the syncer is silent"
         if why and last.missing:
-            log.warning("last_deltas_unconfirmed", learner=self._me.name, fragments=len(last.missing), sentence=why)
+            log.warning("last_deltas_unconfirmed", learner=self._me.name, fragments=len(last.missing), message=why)
             last.cancel()
         return None if self._outbox.queue or not is_member else last.next_capture(now)
 
@@ -250,23 +250,33 @@ class Departure:
             log.warning("goodbye_not_sent", learner=self._me.name, answers_unconfirmed=self._outbox.unconfirmed)
         return True
 
-    def send_buffers(self, beat: Beat, now: float) -> None:
+    def send_buffers(self, heartbeat: SyncerHeartbeat, now: float) -> None:
         """Queue the changed static tensors if the syncer requests them, and again later if it still does."""
-        changed, is_asked = self._mailbox.static_changes, beat.buffer_source == self._me.who and not beat.buffers_held
+        changed, is_asked = (
+            self._mailbox.static_changes,
+            heartbeat.buffer_source == self._me.who and not heartbeat.buffers_held,
+        )
         if changed is None or not is_asked or now < self._buffers_due or self._outbox.queue:
             return
         self._buffers_wait = min(LONGEST_RESEND_SECONDS, 2 * self._buffers_wait)
         self._buffers_due = now + self._buffers_wait
-        fields = self._me.sender | {"fragment": len(beat.versions), "digest": digest(changed.payload)}
-        self._outbox.queue.extend(Buffers(**fields, epoch=beat.epoch, **part) for part in split(changed.payload))
+        fields = self._me.sender | {"fragment": len(heartbeat.versions), "digest": digest(changed.payload)}
+        self._outbox.queue.extend(Buffers(**fields, epoch=heartbeat.epoch, **part) for part in split(changed.payload))
 
     def awaits_buffers(self, now: float) -> bool:
         """Whether the syncer may still request this learner's buffers, so that it does not leave yet."""
-        changed, beat = self._mailbox.static_changes, self._contact.beat
-        if changed is None or not changed.count or beat is None or (beat.state == "finished" and beat.buffers_held):
+        changed, heartbeat = self._mailbox.static_changes, self._contact.heartbeat
+        if (
+            changed is None
+            or not changed.count
+            or heartbeat is None
+            or (heartbeat.state == "finished" and heartbeat.buffers_held)
+        ):
             return False
         self._leaving_since = now if self._leaving_since is None else self._leaving_since
-        may_be_asked = self._contact.is_live(now) or beat.state != "stopping"  # a crashed syncer may get a successor
+        may_be_asked = (
+            self._contact.is_live(now) or heartbeat.state != "stopping"
+        )  # a crashed syncer may get a successor
         if may_be_asked and now - self._leaving_since < BUFFERS_SECONDS:
             self._mailbox.note_progress(now)
             return True
@@ -284,7 +294,7 @@ class Departure:
     def _deadline(self, now: float, most_seconds: float = LEAVE_SECONDS) -> float:
         if self._leaving_since is None:
             self._leaving_since = now
-        is_stopping = self._contact.beat is not None and self._contact.beat.state == "stopping"
+        is_stopping = self._contact.heartbeat is not None and self._contact.heartbeat.state == "stopping"
         patience = LEAVE_SECONDS if self._mailbox.leaving == "left" and not is_stopping else HURRY_SECONDS
         return self._leaving_since + min(patience, most_seconds)
 

@@ -16,7 +16,7 @@ from ...common.config import RunSettings, TaskSettings
 from ...common.errors import Malformed, Occupied, PeerLost, Refused
 from ...common.log import get_logger
 from ...common.net.frames import split
-from ...common.net.messages import Beat, Hello, Seed, Welcome
+from ...common.net.messages import Hello, Seed, SyncerHeartbeat, Welcome
 from ...common.tensors.digests import digest
 from ...common.tensors.fragmentation import balanced_plan
 from ...common.tensors.fragments import Fragment, Plan
@@ -133,7 +133,7 @@ def _content(model: InitialModel, plan: Plan, index: int) -> memoryview:
 
 
 class Admitted(NamedTuple):
-    """The run's parameters, from a Welcome and the Beat before it."""
+    """The run's parameters, from a Welcome and the SyncerHeartbeat before it."""
 
     plan: Plan
     settings: RunSettings
@@ -172,7 +172,7 @@ class JoinRequest:
         """
         return self.me.role == "learner" and welcome.verdict == "wait" and welcome.reason == self._wait_reason
 
-    def receive(self, welcome: Welcome, beat: Beat, now: float) -> Admitted | None:
+    def receive(self, welcome: Welcome, heartbeat: SyncerHeartbeat, now: float) -> Admitted | None:
         """Take the syncer's answer. Returns the run's parameters once admitted. Raises Refused or PeerLost."""
         if self.round_trip_seconds is None and now >= self._first_hello_at:
             self.round_trip_seconds = min(MAX_ROUND_TRIP_SECONDS, now - self._first_hello_at)
@@ -191,10 +191,10 @@ class JoinRequest:
             self.mailbox.note_wait("its version 0 to be stored by the syncer")
             if self.seed_sender.request(self._plan_of(welcome), welcome.missing, welcome.epoch):
                 log.info("seeding", parts=len(welcome.missing))
-        elif welcome.verdict in ("welcome", "finished") and beat.steps:  # else the length is not known yet
+        elif welcome.verdict in ("welcome", "finished") and heartbeat.steps:  # else the length is not known yet
             self.seed_sender.drop()
             self.plan = self._plan_of(welcome)
-            return self._admitted(self.plan, beat)
+            return self._admitted(self.plan, heartbeat)
         return None
 
     def _plan_of(self, welcome: Welcome) -> Plan:
@@ -208,10 +208,10 @@ class JoinRequest:
             )
         return self.plan or plan
 
-    def _admitted(self, plan: Plan, beat: Beat) -> Admitted:
+    def _admitted(self, plan: Plan, heartbeat: SyncerHeartbeat) -> Admitted:
         try:
-            settings = RunSettings.from_map(beat.settings)
-            return Admitted(plan, settings, TaskSettings.from_map(beat.task) if beat.task else None)
+            settings = RunSettings.from_map(heartbeat.settings)
+            return Admitted(plan, settings, TaskSettings.from_map(heartbeat.task) if heartbeat.task else None)
         except Malformed as wrong:
             raise Refused(
                 f"the settings of run {self.me.run} are not valid for this version ({wrong}); "

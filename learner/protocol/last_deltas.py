@@ -58,8 +58,8 @@ class LastDeltas:
             return
         count, discarded = len(self.work.calls), self._discarded
         if discarded:
-            sentence = f"the unmerged work on {len(discarded)} of {count} fragments is lost: {discarded[0]}"
-            log.warning("last_deltas_discarded", fragments=len(discarded), sentence=sentence)
+            message = f"the unmerged work on {len(discarded)} of {count} fragments is lost: {discarded[0]}"
+            log.warning("last_deltas_discarded", fragments=len(discarded), message=message)
         else:
             log.info("last_deltas_delivered", fragments=count)
 

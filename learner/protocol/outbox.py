@@ -156,7 +156,7 @@ class Outbox:
 
     @property
     def unconfirmed(self) -> int:
-        """Number of answers to open calls that no Beat has listed as received."""
+        """Number of answers to open calls that no SyncerHeartbeat has listed as received."""
         return sum(self.name not in self.calls[slot].received for slot in self._kept if slot in self.calls)
 
     def drop(self) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections import Counter
 
-from ...common.config import BEAT_SECONDS, SILENT_BEATS, LearnerConfig
+from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS, LearnerConfig
 from ...common.errors import Orphaned
 from ...common.log import FIRST_SECONDS, Silence, get_logger
-from ...common.net.messages import Beat
+from ...common.net.messages import SyncerHeartbeat
 from ..state.identity import Identity
 from ..state.mailbox import Mailbox
 
@@ -24,39 +24,44 @@ class SyncerContact:
     """The latest heartbeat and its age. Ages exclude the time during which this process was suspended."""
 
     def __init__(self, config: LearnerConfig, me: Identity, mailbox: Mailbox) -> None:
-        self.beat: Beat | None = None
-        self.bulk_beat: Beat | None = None
+        self.heartbeat: SyncerHeartbeat | None = None
+        self.bulk_heartbeat: SyncerHeartbeat | None = None
         """The latest heartbeat on the bulk plane, where it queues behind all chunks that were sent before it."""
         self.clock_offset = 0.0
         """The syncer's clock minus this process's, less the one-way delay."""
         self._config, self._me, self._mailbox = config, me, mailbox
-        self._beat_at = self._ticked_at = self._proven_at = 0.0
+        self._heartbeat_at = self._ticked_at = self._proven_at = 0.0
         self._rescue_at = -math.inf
-        self._no_beat, self._not_accepted = Silence(), Silence()
+        self._no_heartbeat, self._not_accepted = Silence(), Silence()
 
-    def receive(self, beat: Beat, now: float) -> None:
-        if self._no_beat.end():
+    def receive(self, heartbeat: SyncerHeartbeat, now: float) -> None:
+        if self._no_heartbeat.end():
             log.info("syncer_heard_again", learner=self._me.name, seconds=round(self.silent_seconds(now), 1))
-        if self.beat is None or beat.sent_at != self.beat.sent_at:  # the broker repeats heartbeats for new subscribers
-            self.clock_offset = beat.sent_at - now
-        self.beat, self._beat_at = beat, now
+        if (
+            self.heartbeat is None or heartbeat.sent_at != self.heartbeat.sent_at
+        ):  # the broker repeats heartbeats for new subscribers
+            self.clock_offset = heartbeat.sent_at - now
+        self.heartbeat, self._heartbeat_at = heartbeat, now
 
     @property
     def drained_at(self) -> float:
         """When the latest bulk heartbeat would have arrived on an idle link."""
-        if self.beat is None or self.bulk_beat is None or self.beat.syncer != self.bulk_beat.syncer:
+        if self.heartbeat is None or self.bulk_heartbeat is None or self.heartbeat.syncer != self.bulk_heartbeat.syncer:
             return -math.inf
-        return self.bulk_beat.sent_at - self.clock_offset
+        return self.bulk_heartbeat.sent_at - self.clock_offset
 
     @property
     def has_backlog(self) -> bool:
-        return self.beat is not None and self.beat.sent_at - self.clock_offset - self.drained_at > BACKLOG_SECONDS
+        return (
+            self.heartbeat is not None
+            and self.heartbeat.sent_at - self.clock_offset - self.drained_at > BACKLOG_SECONDS
+        )
 
     def silent_seconds(self, now: float) -> float:
-        return now - self._beat_at
+        return now - self._heartbeat_at
 
     def is_live(self, now: float) -> bool:
-        return self.silent_seconds(now) < SILENT_BEATS * BEAT_SECONDS
+        return self.silent_seconds(now) < SILENT_HEARTBEATS * HEARTBEAT_SECONDS
 
     def note_rescue(self, now: float) -> None:
         """Restart the orphan timeout, because `diloco rescue` is running."""
@@ -65,7 +70,7 @@ class SyncerContact:
     def exclude_pause(self, now: float) -> None:
         """Call at each tick. While this process was stopped or swapped out, missing messages prove nothing."""
         if self._ticked_at and now - self._ticked_at > PAUSE_SECONDS:
-            self._beat_at += now - self._ticked_at
+            self._heartbeat_at += now - self._ticked_at
             self._proven_at += now - self._ticked_at
         self._ticked_at = now
 
@@ -74,20 +79,24 @@ class SyncerContact:
 
         If the run has probably finished in the meantime, the error says how to get the final model.
         """
-        config, beat, silent = self._config, self.beat, self.silent_seconds(now)
-        if beat is None or min(silent, now - self._rescue_at) <= config.orphan_timeout_seconds:
+        config, heartbeat, silent = self._config, self.heartbeat, self.silent_seconds(now)
+        if heartbeat is None or min(silent, now - self._rescue_at) <= config.orphan_timeout_seconds:
             return None
-        sentence = f"{config.name} received no heartbeat from run {beat.run} for {config.orphan_timeout_seconds:g} s"
+        message = (
+            f"{config.name} received no heartbeat from run {heartbeat.run} for {config.orphan_timeout_seconds:g} s"
+        )
         if self._mailbox.refusal:
-            sentence += f": {self._mailbox.refusal}"
-        ahead = silent / beat.step_seconds if beat.step_seconds else 0.0
-        if beat.state in ("draining", "finished") or (beat.state == "running" and beat.t + ahead >= beat.steps):
-            sentence += (
-                f"; the run was at step {beat.t} of {beat.steps} and has probably finished: its final model is "
-                "model.safetensors in its syncer's folder; while `diloco syncer --broker "
+            message += f": {self._mailbox.refusal}"
+        ahead = silent / heartbeat.step_seconds if heartbeat.step_seconds else 0.0
+        if heartbeat.state in ("draining", "finished") or (
+            heartbeat.state == "running" and heartbeat.t + ahead >= heartbeat.steps
+        ):
+            message += (
+                f"; the run was at step {heartbeat.t} of {heartbeat.steps} and has probably finished: its final model "
+                "is model.safetensors in its syncer's folder; while `diloco syncer --broker "
                 f"{config.broker.split(',')[0]} --dir FOLDER` runs there, a restarted learner receives it"
             )
-        return Orphaned(sentence)
+        return Orphaned(message)
 
     def note_proof(self, now: float) -> None:
         """Record that the broker accepts this learner's messages. Also called during the join, to suppress warnings."""
@@ -98,18 +107,16 @@ class SyncerContact:
     def log_silence(self, now: float) -> None:
         """Warn, at growing intervals, that no heartbeat arrives or that the broker accepts no messages."""
         silent = self.silent_seconds(now)
-        if self._no_beat.report_due(silent):
-            log.warning(
-                "syncer_silent", learner=self._me.name, seconds=round(silent, 1), sentence=self._silence(silent)
-            )
+        if self._no_heartbeat.report_due(silent):
+            log.warning("syncer_silent", learner=self._me.name, seconds=round(silent, 1), message=self._silence(silent))
         elif silent < FIRST_SECONDS and self._not_accepted.report_due(now - self._proven_at):
             seconds = now - self._proven_at
             why = self._mailbox.refusal or "is one of its ports blocked?"
-            sentence = (
+            message = (
                 f"heartbeats of run {self._me.run} arrive, but the broker at {self._config.broker} has accepted no "
                 f"message from {self._me.name} for {seconds:.0f} s: {why}"
             )
-            log.warning("broker_accepts_nothing", learner=self._me.name, seconds=round(seconds, 1), sentence=sentence)
+            log.warning("broker_accepts_nothing", learner=self._me.name, seconds=round(seconds, 1), message=message)
 
     def _silence(self, seconds: float) -> str:
         why = f" ({self._mailbox.refusal})" if self._mailbox.refusal else ""

@@ -7,7 +7,7 @@ from collections import deque
 from ...common.config import RunSettings
 from ...common.log import get_logger
 from ...common.net.capacity import HEADROOM, downlink_advice, join_seconds, mbit
-from ...common.net.messages import Beat
+from ...common.net.messages import SyncerHeartbeat
 from ...common.numerics import weighted_quantile
 from .public_model import PublicModel
 
@@ -16,7 +16,7 @@ log = get_logger("learner")
 LOG_SECONDS = 10.0
 MIN_RATE_SECONDS, RATE_SECONDS = 1.0, 20.0
 """Shortest and usual period over which a learner compares its download rate with the run's updates."""
-BACKLOG_BEATS = 3
+BACKLOG_HEARTBEATS = 3
 """A backlog that lasts through chunks at this many different heartbeats is due to the link, not to a pause."""
 ADAPT_CYCLES = 3
 """The syncer may need one cycle to measure a new link, and another to reach the boundary at which H changes."""
@@ -74,22 +74,22 @@ class DownlinkMeter:
     Args:
         model: The public model, before any of it is fetched.
         settings: The run's settings.
-        beat: The newest Beat when the download begins.
+        heartbeat: The newest SyncerHeartbeat when the download begins.
         now: The time at which it begins.
     """
 
-    def __init__(self, model: PublicModel, settings: RunSettings, beat: Beat, now: float) -> None:
+    def __init__(self, model: PublicModel, settings: RunSettings, heartbeat: SyncerHeartbeat, now: float) -> None:
         self.rate = self.needed = 0.0
         """Bytes per second that arrive (0 if unknown), and that the updates take."""
         self.is_slow = False
         self.is_bottleneck = False
         """Whether the link has been seen to limit the rate. Otherwise a busy machine may be the cause."""
-        self._backlog_beats: set[float] = set()
+        self._backlog_heartbeats: set[float] = set()
         self._update_bytes, self._model_bytes = model.update_bytes, model.missing_bytes
-        self._sync_every = beat.chosen_sync_every or settings.initial_sync_every
-        self.may_adapt_until = beat.t + ADAPT_CYCLES * self._sync_every if settings.adapts else 0
+        self._sync_every = heartbeat.chosen_sync_every or settings.initial_sync_every
+        self.may_adapt_until = heartbeat.t + ADAPT_CYCLES * self._sync_every if settings.adapts else 0
         """Before this global step, a slow link is no reason to give up: the syncer may yet raise H for it."""
-        self._samples = deque([(now, 0, self._published(beat))])
+        self._samples = deque([(now, 0, self._published(heartbeat))])
         """(time, bytes received, bytes of updates published), all cumulative."""
 
     @property
@@ -107,27 +107,27 @@ class DownlinkMeter:
         self.rate, self.is_slow = 0.0, False
 
     def note_caught_up(self) -> None:
-        self._backlog_beats.clear()
+        self._backlog_heartbeats.clear()
 
-    def record(self, size: int, beat: Beat, now: float, *, has_backlog: bool) -> None:
+    def record(self, size: int, heartbeat: SyncerHeartbeat, now: float, *, has_backlog: bool) -> None:
         """Record a chunk of `size` bytes."""
         if has_backlog and not self.is_bottleneck:
-            self._backlog_beats.add(beat.sent_at)
-            self.is_bottleneck = len(self._backlog_beats) >= BACKLOG_BEATS
+            self._backlog_heartbeats.add(heartbeat.sent_at)
+            self.is_bottleneck = len(self._backlog_heartbeats) >= BACKLOG_HEARTBEATS
         samples = self._samples
-        samples.append((now, samples[-1][1] + size if samples else 0, self._published(beat)))
+        samples.append((now, samples[-1][1] + size if samples else 0, self._published(heartbeat)))
         while len(samples) > 1 and now - samples[1][0] >= RATE_SECONDS:
             samples.popleft()
         seconds, received, published = (new - old for new, old in zip(samples[-1], samples[0], strict=True))
-        self._sync_every = beat.chosen_sync_every or self._sync_every
-        cycle_seconds = self._sync_every * beat.step_seconds
+        self._sync_every = heartbeat.chosen_sync_every or self._sync_every
+        cycle_seconds = self._sync_every * heartbeat.step_seconds
         self.needed = sum(self._update_bytes) / cycle_seconds if cycle_seconds > 1e-9 else 0.0
         self.rate = received / seconds if seconds >= MIN_RATE_SECONDS else 0.0
         demand = self.needed * seconds
         # Once rounds have begun, they may be slower than scheduled. The next update may be about to appear.
         if published and samples[0][2]:
             demand = min(demand, published + max(self._update_bytes))
-        self.is_slow = beat.state == "running" and self.rate > 0 and received < demand
+        self.is_slow = heartbeat.state == "running" and self.rate > 0 and received < demand
 
-    def _published(self, beat: Beat) -> int:
-        return sum(version * size for version, size in zip(beat.versions, self._update_bytes, strict=False))
+    def _published(self, heartbeat: SyncerHeartbeat) -> int:
+        return sum(version * size for version, size in zip(heartbeat.versions, self._update_bytes, strict=False))

@@ -77,7 +77,7 @@ class PendingMetrics:
         """Report an ignored metric once."""
         if name[:64] not in self._warned and len(self._warned) < _MAX_WARNINGS:
             self._warned.add(name[:64])
-            log.warning("metric_ignored", sentence=f"session.log() ignores {name[:64]!r}: {reason}")
+            log.warning("metric_ignored", message=f"session.log() ignores {name[:64]!r}: {reason}")
 
     def _store(self, row: MetricRow) -> bool:
         with self._lock:

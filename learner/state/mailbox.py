@@ -15,7 +15,7 @@ from torch import Tensor
 
 from ...common.config import RunSettings, TaskSettings
 from ...common.errors import DilocoError
-from ...common.net.messages import Beat, Call, Who
+from ...common.net.messages import Call, SyncerHeartbeat, Who
 from ...common.tensors.device import Events
 from ...common.tensors.fragments import Plan
 from ..model.static_tensor_changes import StaticChanges
@@ -104,7 +104,7 @@ class UnmergedWork:
 
 
 class TrainingStatus(NamedTuple):
-    """Counters and times of the training thread, for Alive."""
+    """Counters and times of the training thread, for LearnerHeartbeat."""
 
     counts: Counts
     times: StepTimes
@@ -113,7 +113,7 @@ class TrainingStatus(NamedTuple):
     """The adopted version of each fragment."""
     remaining: tuple[int, ...] | None = None
     batches: tuple[int, ...] = ()
-    """See `Alive` for both."""
+    """See `LearnerHeartbeat` for both."""
 
 
 class Boundary(NamedTuple):
@@ -163,7 +163,7 @@ class Mailbox:
         """The final model, once it has arrived."""
         self.failure: DilocoError | None = None
         """Why the network thread cannot continue."""
-        self.beat: Beat | None = None
+        self.heartbeat: SyncerHeartbeat | None = None
         """The latest heartbeat."""
         self.waits_for = "a connection to the broker"
         """What a join is waiting for, for log lines and errors."""
@@ -199,10 +199,10 @@ class Mailbox:
             self.failure = self.failure or failure
             self._changed.notify_all()
 
-    def post_beat(self, beat: Beat, now: float, *, is_pacer: bool = False) -> None:
+    def post_heartbeat(self, heartbeat: SyncerHeartbeat, now: float, *, is_pacer: bool = False) -> None:
         with self._changed:
-            self.beat = beat
-            self._clock.receive(beat, now, is_pacer=is_pacer)
+            self.heartbeat = heartbeat
+            self._clock.receive(heartbeat, now, is_pacer=is_pacer)
 
     def note_merge(self, t: int, now: float) -> None:
         with self._changed:
@@ -222,8 +222,8 @@ class Mailbox:
     def note_slow_downlink(self, problem: str) -> None:
         self.slow_downlink = problem
 
-    def note_refusal(self, sentence: str, *, by_broker: bool = False) -> None:
-        self.broker_refuses, self.refusal = by_broker, sentence
+    def note_refusal(self, message: str, *, by_broker: bool = False) -> None:
+        self.broker_refuses, self.refusal = by_broker, message
 
     def deliver(self, arrivals: Sequence[Arrival], *, reset: bool = False) -> None:
         """Queue fragments to adopt. With `reset`, they are the whole model and replace all local progress."""
@@ -302,7 +302,7 @@ class Mailbox:
     def _counted(self, boundary: Boundary) -> Boundary:
         """Count the boundary's step, if any, and fill in `is_over` and `may_stop`."""
         with self._changed:
-            if boundary.tokens is not None and (status := self.status) and self.beat:
+            if boundary.tokens is not None and (status := self.status) and self.heartbeat:
                 self._clock.count_step(status.times.step_seconds)
             is_over = self._clock.is_over or self._clock.is_probably_over
             return boundary._replace(is_over=is_over and not boundary.exhausted, may_stop=self.may_stop)

@@ -8,8 +8,8 @@ from itertools import pairwise
 from operator import lt
 from typing import NamedTuple
 
-from ...common.config import BEAT_SECONDS, SILENT_BEATS
-from ...common.net.messages import Beat
+from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
+from ...common.net.messages import SyncerHeartbeat
 from ...common.numerics import Ema
 
 MERGES, MEASURED_STEPS = 8, 4
@@ -45,7 +45,7 @@ class RunClock:
     """
 
     def __init__(self) -> None:
-        self._beat: Beat | None = None
+        self._heartbeat: SyncerHeartbeat | None = None
         self._is_pacer = False
         self._t, self._received_at, self._trained = 0, 0.0, 0.0
         """The newest global step from the syncer, its arrival, and this learner's training since, in global steps."""
@@ -54,24 +54,28 @@ class RunClock:
         """Local steps, and global steps per local step."""
         self._merges: deque[tuple[int, int]] = deque(maxlen=MERGES)
         """Global and local step at each recent merge."""
-        self._steps_at_beat, self._is_cut_off = 0, False
+        self._steps_at_heartbeat, self._is_cut_off = 0, False
 
-    def receive(self, beat: Beat, now: float, *, is_pacer: bool = False) -> None:
+    def receive(self, heartbeat: SyncerHeartbeat, now: float, *, is_pacer: bool = False) -> None:
         if (
-            self._beat is not None
-            and beat.epoch != self._beat.epoch
-            and any(map(lt, beat.versions, self._beat.versions))
+            self._heartbeat is not None
+            and heartbeat.epoch != self._heartbeat.epoch
+            and any(map(lt, heartbeat.versions, self._heartbeat.versions))
         ):
             self._t, self._reported = -1, 0.0  # for example, the storage was restored from a backup
             self._merges.clear()
-        if self._beat is None or self._beat.pacer is None or beat.t > self._t + self._trained:
-            self._t, self._received_at, self._trained = beat.t, now, 0.0
-        last, self._beat, self._is_pacer = self._beat or beat, beat, is_pacer
+        if self._heartbeat is None or self._heartbeat.pacer is None or heartbeat.t > self._t + self._trained:
+            self._t, self._received_at, self._trained = heartbeat.t, now, 0.0
+        last, self._heartbeat, self._is_pacer = self._heartbeat or heartbeat, heartbeat, is_pacer
         # After an outage, the syncer's step is outdated until the pacer has reported or has been replaced.
-        if not self._is_cut_off or beat.pacer != last.pacer or (beat.epoch == last.epoch and beat.t > last.t):
-            self._steps_at_beat, self._is_cut_off = self._steps, False
+        if (
+            not self._is_cut_off
+            or heartbeat.pacer != last.pacer
+            or (heartbeat.epoch == last.epoch and heartbeat.t > last.t)
+        ):
+            self._steps_at_heartbeat, self._is_cut_off = self._steps, False
         if is_pacer:
-            self._reported = max(self._reported, beat.t)
+            self._reported = max(self._reported, heartbeat.t)
 
     def note_merge(self, t: int, now: float) -> None:
         """Use the global step of a merge, at which the syncer has just heard from the pacer."""
@@ -84,53 +88,57 @@ class RunClock:
         self._steps += 1
         if self._is_pacer:
             self._reported += 1
-        elif (beat := self._beat) is not None and beat.pacer is not None:
+        elif (heartbeat := self._heartbeat) is not None and heartbeat.pacer is not None:
             spans = [(b[0] - a[0], b[1] - a[1]) for a, b in pairwise(self._merges)]
             # Unlike step times, merges are not distorted by a pause of all learners. Skip those during an own pause.
-            ratio = step_seconds / beat.step_seconds if beat.step_seconds else 1.0
+            ratio = step_seconds / heartbeat.step_seconds if heartbeat.step_seconds else 1.0
             spans = [(theirs, ours) for theirs, ours in spans if theirs <= ratio * ours + MEASURED_STEPS]
             if (own := sum(ours for _, ours in spans)) >= MEASURED_STEPS:
                 self._step_size = sum(theirs for theirs, _ in spans) / own
-            elif step_seconds and beat.step_seconds:
-                self._step_size = step_seconds / beat.step_seconds
+            elif step_seconds and heartbeat.step_seconds:
+                self._step_size = step_seconds / heartbeat.step_seconds
             self._trained += self._step_size
-            self._is_cut_off = (self._steps - self._steps_at_beat - 1) * step_seconds >= SILENT_BEATS * BEAT_SECONDS
+            self._is_cut_off = (
+                self._steps - self._steps_at_heartbeat - 1
+            ) * step_seconds >= SILENT_HEARTBEATS * HEARTBEAT_SECONDS
 
     @property
     def is_counted(self) -> bool:
-        return self._beat is not None and self._beat.starters > 0
+        return self._heartbeat is not None and self._heartbeat.starters > 0
 
     @property
     def is_over(self) -> bool:
         """Whether a run that counts steps wants no more of them."""
-        if self._beat is None or not self.is_counted:
+        if self._heartbeat is None or not self.is_counted:
             return False
         # After the last step, heartbeats have no pacer but still say "running" until the end is in the syncer's log.
-        reached = self._reported if self._is_pacer else self._beat.t
-        return self._beat.state in ("draining", "finished") or reached >= self._beat.steps
+        reached = self._reported if self._is_pacer else self._heartbeat.t
+        return self._heartbeat.state in ("draining", "finished") or reached >= self._heartbeat.steps
 
     @property
     def is_probably_over(self) -> bool:
         """Whether the pacer should have taken the last step by now, although no syncer is reachable to confirm it."""
-        beat = self._beat
-        return beat is not None and self._is_cut_off and self._t + self._trained >= beat.steps
+        heartbeat = self._heartbeat
+        return heartbeat is not None and self._is_cut_off and self._t + self._trained >= heartbeat.steps
 
     def progress(self, now: float) -> Progress:
-        beat = self._beat
-        if beat is None:
+        heartbeat = self._heartbeat
+        if heartbeat is None:
             return Progress(0.0, 0)
-        if beat.state == "finished" or self.is_over:
-            return Progress(float(beat.t if beat.ended_early else beat.steps), beat.steps)
-        since = now - self._received_at if beat.state == "running" else 0.0
+        if heartbeat.state == "finished" or self.is_over:
+            return Progress(float(heartbeat.t if heartbeat.ended_early else heartbeat.steps), heartbeat.steps)
+        since = now - self._received_at if heartbeat.state == "running" else 0.0
         if not self.is_counted:
-            ahead = min(since, 2 * BEAT_SECONDS) / beat.step_seconds if beat.step_seconds else 0.0
-            self._reported = max(self._reported, min(beat.t + ahead, float(beat.steps)))
+            ahead = min(since, 2 * HEARTBEAT_SECONDS) / heartbeat.step_seconds if heartbeat.step_seconds else 0.0
+            self._reported = max(self._reported, min(heartbeat.t + ahead, float(heartbeat.steps)))
         elif not self._is_pacer:  # time without training does not count, because the pacer may be evaluating too
             ahead = self._trained
-            if beat.step_seconds:  # the first of these steps began before the message, which was about one step old
-                ahead = max(ahead - max(0.0, self._step_size - 1), min(ahead, since / beat.step_seconds))
-            self._reported = min(max(self._reported, self._t + ahead), beat.steps - 1)
-        return Progress(float(self._reported), beat.steps)
+            if (
+                heartbeat.step_seconds
+            ):  # the first of these steps began before the message, which was about one step old
+                ahead = max(ahead - max(0.0, self._step_size - 1), min(ahead, since / heartbeat.step_seconds))
+            self._reported = min(max(self._reported, self._t + ahead), heartbeat.steps - 1)
+        return Progress(float(self._reported), heartbeat.steps)
 
 
 class StepTimes(NamedTuple):

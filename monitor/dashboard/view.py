@@ -16,7 +16,7 @@ from ...common.errors import DilocoError
 from ...common.net.capacity import LOW_MERGED_SHARE
 from ...common.run.folder import REPORTED_PART
 from ...common.run.history import MAX_LOSSES, SAMPLED, Record
-from ...common.run.metrics import LearnerFigures, RunFigures
+from ...common.run.metrics import LearnerMetrics, RunMetrics
 from ...common.version import __version__
 from ..alerts import MAX_PER_KIND, OVER, Alert, exit_alerts, lost_work_alert
 from ..history import History, finite
@@ -39,7 +39,7 @@ class RunView:
     def __init__(self, source: RunSource) -> None:
         self.source = source
         self._history = History(source.folder.history_file if source.folder else None)
-        self.status = RunStatus(figures=RunFigures(run=source.run, state="starting"))
+        self.status = RunStatus(metrics=RunMetrics(run=source.run, state="starting"))
         self._records: list[Record] = []
         self._charts: dict[str, Any] = {"revision": None}
         self.verdict = Verdict("neutral", None, "", "")
@@ -75,8 +75,8 @@ class RunView:
 def status_view(status: RunStatus, records: Sequence[Record]) -> dict[str, Any]:
     """Return the current values. Those that `status` lacks, as after a crash, come from the last sample."""
     last = next((record for record in reversed(records) if record["kind"] == "sample"), {})
-    run = vars(status.figures) | {
-        name: last[name] for name in (*SAMPLED, "seconds") if last and getattr(status.figures, name) is None
+    run = vars(status.metrics) | {
+        name: last[name] for name in (*SAMPLED, "seconds") if last and getattr(status.metrics, name) is None
     }
     results = status.results()
     view = {
@@ -94,7 +94,7 @@ def status_view(status: RunStatus, records: Sequence[Record]) -> dict[str, Any]:
     return plain
 
 
-def _learner(row: LearnerFigures) -> dict[str, Any]:
+def _learner(row: LearnerMetrics) -> dict[str, Any]:
     names = ("name", "activity", "host", "device", "loss", "tokens_lost")
     return (
         {name: getattr(row, name) for name in names}
@@ -105,9 +105,9 @@ def _learner(row: LearnerFigures) -> dict[str, Any]:
 
 def _past_alerts(status: RunStatus, records: Sequence[Record]) -> list[Alert]:
     """Explain, for a run that is over, why it failed, and why a learner lost most of its work."""
-    if status.figures.state not in OVER:
+    if status.metrics.state not in OVER:
         return []
-    reasons = {str(row.get("learner")): str(row.get("sentence")) for row in records if row.get("event") == "work_lost"}
+    reasons = {str(row.get("learner")): str(row.get("message")) for row in records if row.get("event") == "work_lost"}
     wasted = [row.name for row in status.learners if row.name in reasons and (row.merged_share or 0) < LOW_MERGED_SHARE]
     last = next((row for row in reversed(records) if row.get("event") in ("syncer_started", "syncer_stopped")), {})
     return [
@@ -207,7 +207,7 @@ def _timeline(records: Sequence[Record]) -> dict[str, Any]:
                 events.append(record | {"event": state})
             elif was in ("down", "left"):
                 events.append(record | {"event": "returned" if len(changes) > 1 else "joined"})
-    keys = ("at", "seconds", "event", "learner", "sentence", "error", "reason", "detail", "epoch", "resumed")
+    keys = ("at", "seconds", "event", "learner", "message", "error", "reason", "detail", "epoch", "resumed")
     return {
         "states": {name: _coarse(changes) for name, changes in list(states.items())[-1024:]},
         "events": _plain([{key: event[key] for key in keys if key in event} for event in events[-MAX_EVENTS:]]),

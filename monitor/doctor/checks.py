@@ -18,7 +18,7 @@ from ...common.net.capacity import (
     sync_every_for_downlink,
     sync_every_for_uplink,
 )
-from ...common.net.messages import PROTOCOL, Beat
+from ...common.net.messages import PROTOCOL, SyncerHeartbeat
 from ...common.printable import first_names, printable
 from ...common.version import __version__
 from .bandwidth import Rate
@@ -85,19 +85,19 @@ def check_versions(peers: Mapping[str, Version]) -> Check:
     return Check("versions", "warn" if is_compatible else "fail", message, metrics, Refused.exit_code)
 
 
-def check_run(runs: Mapping[str, Beat | Version], wanted: str, *, required: bool) -> Check:
+def check_run(runs: Mapping[str, SyncerHeartbeat | Version], wanted: str, *, required: bool) -> Check:
     """Report the runs whose heartbeats arrived. `wanted` is empty if any run will do."""
     if not runs:
         message = f"no heartbeat of {f'run {wanted}' if wanted else 'any run'} arrived; is the syncer running?"
         return Check("run", "fail" if required else "warn", message, exit_code=PeerLost.exit_code)
     if len(runs) > 1:
         return Check("run", "warn", f"the broker has several runs: {first_names(sorted(runs))}; choose one with --run")
-    ((name, beat),) = runs.items()
-    if isinstance(beat, Version):
+    ((name, heartbeat),) = runs.items()
+    if isinstance(heartbeat, Version):
         return Check("run", "skip", f"the heartbeats of {name} use a different protocol", {"run": name})
-    progress = f" at step {beat.t} of {beat.steps}" if beat.versions else ""
-    metrics = {"run": name, "state": beat.state, "step": beat.t, "steps": beat.steps}
-    return Check("run", "ok", f"{name} is {beat.state}{progress}", metrics)
+    progress = f" at step {heartbeat.t} of {heartbeat.steps}" if heartbeat.versions else ""
+    metrics = {"run": name, "state": heartbeat.state, "step": heartbeat.t, "steps": heartbeat.steps}
+    return Check("run", "ok", f"{name} is {heartbeat.state}{progress}", metrics)
 
 
 @dataclass(frozen=True)
@@ -114,39 +114,39 @@ class Link:
         return Check("bandwidth", "ok", f"{up} Mbit/s up, {down} Mbit/s down", metrics)
 
 
-def check_capacity(link: Link, beat: Beat) -> Check:
+def check_capacity(link: Link, heartbeat: SyncerHeartbeat) -> Check:
     """Estimate whether a learner behind `link`, with the run's typical step time, keeps up with the run."""
     try:
-        settings = RunSettings.from_map(beat.settings)
+        settings = RunSettings.from_map(heartbeat.settings)
     except Malformed as error:
         message = f"this version cannot read the run's {error}; install the syncer's version"
         return Check("capacity", "fail", message, exit_code=Refused.exit_code)
-    if beat.state in ("draining", "finished", "stopping"):
-        return Check("capacity", "skip", f"the run is {beat.state}")
-    if not (beat.versions and beat.step_seconds > 1e-9):
+    if heartbeat.state in ("draining", "finished", "stopping"):
+        return Check("capacity", "skip", f"the run is {heartbeat.state}")
+    if not (heartbeat.versions and heartbeat.step_seconds > 1e-9):
         return Check("capacity", "skip", "the run's size and step time are unknown until its first learner trains")
-    H = beat.chosen_sync_every or settings.initial_sync_every
-    check = _capacity(link, beat, settings, H)
+    H = heartbeat.chosen_sync_every or settings.initial_sync_every
+    check = _capacity(link, heartbeat, settings, H)
     longer = check.metrics["suggested_sync_every"]
     if settings.adapts and check.status != "ok" and longer > H:
-        adapted = _capacity(link, beat, settings, longer)
-        if adapted.status == "ok" and longer <= beat.steps // MIN_CYCLES:
+        adapted = _capacity(link, heartbeat, settings, longer)
+        if adapted.status == "ok" and longer <= heartbeat.steps // MIN_CYCLES:
             message = (
                 f"this link needs about {longer} steps between merges (now {H}), and the syncer raises the interval if "
                 f"this machine adds enough compute; then {adapted.message}"
             )
             return replace(adapted, status="warn", message=message)
     best_case = Link(link.rtt_seconds, *(Rate(UNLIMITED) if r.is_lower_bound else r for r in (link.up, link.down)))
-    if check.status == "fail" and _capacity(best_case, beat, settings, H).status != "fail":
+    if check.status == "fail" and _capacity(best_case, heartbeat, settings, H).status != "fail":
         return replace(check, status="warn", message=f"{check.message}; the link may be faster than measured")
     return check
 
 
-def _capacity(link: Link, beat: Beat, settings: RunSettings, H: int) -> Check:
-    P, step = len(beat.versions), beat.step_seconds
+def _capacity(link: Link, heartbeat: SyncerHeartbeat, settings: RunSettings, H: int) -> Check:
+    P, step = len(heartbeat.versions), heartbeat.step_seconds
     up, down = link.up.bytes_per_second, link.down.bytes_per_second
-    needed_up, needed_down = beat.delta_bytes / (H * step), beat.update_bytes / (H * step)
-    upload_steps, download_steps = beat.delta_bytes / up / step, beat.update_bytes / down / step
+    needed_up, needed_down = heartbeat.delta_bytes / (H * step), heartbeat.update_bytes / (H * step)
+    upload_steps, download_steps = heartbeat.delta_bytes / up / step, heartbeat.update_bytes / down / step
     transit_steps = link.rtt_seconds / step + upload_steps / P
     delay_steps = transit_steps + download_steps / P
 
@@ -159,7 +159,7 @@ def _capacity(link: Link, beat: Beat, settings: RunSettings, H: int) -> Check:
     is_too_late = transit_steps > settings.max_lead * H + 1  # no lead time is long enough
     if not can_join or is_too_late:
         share = 0.0
-    join = join_seconds(beat.model_bytes, down, needed_down) if can_join else None
+    join = join_seconds(heartbeat.model_bytes, down, needed_down) if can_join else None
     enough = max(sync_every_for_uplink(upload_steps, delay_steps + 1), sync_every_for_downlink(down, needed_down, H))
 
     status: Status = "ok"

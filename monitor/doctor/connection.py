@@ -11,10 +11,20 @@ from pathlib import Path
 
 import zmq
 
-from ...common.config import BEAT_SECONDS, NAME_PATTERN
+from ...common.config import HEARTBEAT_SECONDS, NAME_PATTERN
 from ...common.errors import Malformed, PeerLost, ProtocolMismatch
 from ...common.net.auth_keys import Key
-from ...common.net.messages import MAX_COUNT, PROBE_BYTES, PROTOCOL, Beat, Ping, Plane, Probe, beat_topic, prefix
+from ...common.net.messages import (
+    MAX_COUNT,
+    PROBE_BYTES,
+    PROTOCOL,
+    Ping,
+    Plane,
+    Probe,
+    SyncerHeartbeat,
+    heartbeat_topic,
+    prefix,
+)
 from ...common.net.sockets import (
     CONTROL_MESSAGES,
     Address,
@@ -34,7 +44,7 @@ BATCH = 256
 """Maximum number of messages read at a time, so that a flood cannot extend a timeout."""
 MAX_RUNS = 64
 RTT_SAMPLES = 5
-HEARTBEAT_WAIT_SECONDS = 2.5 * BEAT_SECONDS
+HEARTBEAT_WAIT_SECONDS = 2.5 * HEARTBEAT_SECONDS
 OTHER_RUNS_SECONDS = 0.15
 """A new subscriber receives the newest heartbeats of all runs within this time of each other."""
 NUMBERS = random.SystemRandom()
@@ -55,7 +65,7 @@ class Connection:
         self.address, self.run, self.timeout_seconds = address, run, timeout_seconds
         self.round_trips: dict[Plane, list[float]] = {plane: [] for plane in Plane}
         self.broker_version: Version | None = None
-        self.runs: dict[str, Beat | Version] = {}
+        self.runs: dict[str, SyncerHeartbeat | Version] = {}
         """The newest heartbeat of each run, or only its syncer's version if that uses a different protocol."""
         self.is_cancelled = False
         """Set by another thread to abort `contact`."""
@@ -92,7 +102,7 @@ class Connection:
         """
         deadline = time.monotonic() + self.timeout_seconds
         if require_run or not quick:  # a broker with a subscriber does not count as idle
-            self._down[Plane.CONTROL].subscribe(beat_topic(self.run))
+            self._down[Plane.CONTROL].subscribe(heartbeat_topic(self.run))
         self._wait(lambda: self.is_reachable or bool(self.refusal(None)), self._send_pings)
         if require_run and self.is_reachable:
             self._wait(lambda: bool(self.runs), seconds=max(POLL_SECONDS, deadline - time.monotonic()))
@@ -187,7 +197,7 @@ class Connection:
                     case Probe():
                         self.broker_version = Version(PROTOCOL, message.package)
                         answers.append(message)
-                    case Beat():
+                    case SyncerHeartbeat():
                         self._record_run(message.run, message)
         return answers
 
@@ -195,11 +205,11 @@ class Connection:
         if isinstance(error, ProtocolMismatch):
             version = Version(error.protocol, error.package)
             _, kind, name, *_ = topic.decode("ascii", "replace").split("/")
-            if kind == Beat.KIND:
+            if kind == SyncerHeartbeat.KIND:
                 self._record_run(name, version)
             elif kind == Probe.KIND:
                 self.broker_version = version
 
-    def _record_run(self, run: str, heard: Beat | Version) -> None:
+    def _record_run(self, run: str, heard: SyncerHeartbeat | Version) -> None:
         if run in self.runs or len(self.runs) < MAX_RUNS:
             self.runs[run] = heard

@@ -11,7 +11,7 @@ from ...common.config import check_bounds, check_name
 from ...common.errors import PeerLost, Refused
 from ...common.net.auth_keys import Key, held_key, run_of
 from ...common.net.brokers import contexts_for
-from ...common.net.messages import PROTOCOL, Beat, Plane
+from ...common.net.messages import PROTOCOL, Plane, SyncerHeartbeat
 from ...common.net.sockets import Address, check_sockets
 from .checks import OWN_VERSION, Check, Link, Version, check_capacity, check_run, check_versions
 from .connection import Connection
@@ -72,7 +72,9 @@ def exit_code(checks: Iterable[Check]) -> int:
 
 def _preference(connection: Connection) -> tuple[bool, int, bool]:
     """Rank brokers as a learner does: by their syncer's epoch. A retry may help unless all of them reject the key."""
-    epochs = [beat.epoch if isinstance(beat, Beat) else 0 for beat in connection.runs.values()]
+    epochs = [
+        heartbeat.epoch if isinstance(heartbeat, SyncerHeartbeat) else 0 for heartbeat in connection.runs.values()
+    ]
     return connection.is_reachable, max(epochs, default=-1), not connection.refusal(None)
 
 
@@ -91,11 +93,11 @@ def _checks(
     yield Check("broker", "ok", f"{connection.address} answers, round trip {rtt_ms:g} ms", {"rtt_ms": rtt_ms})
 
     heard = list(connection.runs.values())
-    beats = [beat for beat in heard if isinstance(beat, Beat)]
+    heartbeats = [heartbeat for heartbeat in heard if isinstance(heartbeat, SyncerHeartbeat)]
     broker_version = connection.broker_version
     versions = {"broker": broker_version} if broker_version else {}
-    if len(heard) == 1 or (heard and not beats):
-        versions["syncer"] = Version(PROTOCOL, heard[0].package) if isinstance(heard[0], Beat) else heard[0]
+    if len(heard) == 1 or (heard and not heartbeats):
+        versions["syncer"] = Version(PROTOCOL, heard[0].package) if isinstance(heard[0], SyncerHeartbeat) else heard[0]
     if not quick:
         accepted = (
             f"accepted (role: {key.role}, name: {key.name}, run: {key.run})" if key else "the broker requires none"
@@ -109,10 +111,10 @@ def _checks(
     if require_run or not quick:
         yield check_run(connection.runs, connection.run, required=require_run)
     if broker_version and broker_version.protocol == PROTOCOL:
-        yield from _link_checks(connection, rtt_seconds, beats[0] if len(beats) == len(heard) == 1 else None)
+        yield from _link_checks(connection, rtt_seconds, heartbeats[0] if len(heartbeats) == len(heard) == 1 else None)
 
 
-def _link_checks(connection: Connection, rtt_seconds: float, beat: Beat | None) -> Iterator[Check]:
+def _link_checks(connection: Connection, rtt_seconds: float, heartbeat: SyncerHeartbeat | None) -> Iterator[Check]:
     try:
         down = connection.measure(rtt_seconds, upload=False)
         up = down and connection.measure(rtt_seconds, upload=True)
@@ -125,4 +127,4 @@ def _link_checks(connection: Connection, rtt_seconds: float, beat: Beat | None) 
         return
     link = Link(rtt_seconds, up, down)
     yield link.check()
-    yield Check("capacity", "skip", "needs a run") if beat is None else check_capacity(link, beat)
+    yield Check("capacity", "skip", "needs a run") if heartbeat is None else check_capacity(link, heartbeat)

@@ -89,9 +89,9 @@ class _Budget:
             exceeds = f"the syncer's state exceeds its memory budget of {self.limit_bytes / 1e9:.3g} GB (--memory-gb)"
             if self._can_spill:
                 raise_file_limit()  # each mapping holds a descriptor
-                log.info("spilling", sentence=f"{exceeds}; the rest is kept in temporary files in {self.directory}")
+                log.info("spilling", message=f"{exceeds}; the rest is kept in temporary files in {self.directory}")
             else:
-                log.warning("cannot_spill", sentence=f"{exceeds}, but {_on_tmpfs(self.directory)}")
+                log.warning("cannot_spill", message=f"{exceeds}, but {_on_tmpfs(self.directory)}")
         return self._can_spill
 
 
@@ -142,7 +142,7 @@ def keep(tensor: Tensor) -> Tensor:
             raise SpillAborted(budget.problem)
         if time.monotonic() >= warn_at:
             warn_at = time.monotonic() + WARN_SECONDS
-            log.warning("spill_failed", sentence=f"{budget.problem}, and the syncer resumes automatically")
+            log.warning("spill_failed", message=f"{budget.problem}, and the syncer resumes automatically")
         time.sleep(RETRY_SECONDS)
     if warn_at:
         budget.problem = ""

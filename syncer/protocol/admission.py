@@ -16,7 +16,7 @@ from torch import Tensor
 from ...common.config import CHUNK_BYTES, RunSettings, SyncerConfig, TaskSettings
 from ...common.errors import Malformed, SettingError
 from ...common.net.frames import Assembly, most_learners, unpack_layout
-from ...common.net.messages import Alive, Chunked, Hello, Seed, Welcome, Who
+from ...common.net.messages import Chunked, Hello, LearnerHeartbeat, Seed, Welcome, Who
 from ...common.printable import printable
 from ...common.tensors.digests import digest
 from ...common.tensors.flat_vectors import bytes_of
@@ -176,12 +176,17 @@ class Admission:
             "weights_id": "" if self._config.init else model.plan.layout.provenance.weights_id,
         }
 
-    def answer_stranger(self, alive: Alive, members: Membership) -> None:
+    def answer_stranger(self, heartbeat: LearnerHeartbeat, members: Membership) -> None:
         """Tell a learner that it is no longer a member after a long silence; otherwise it would train in vain."""
-        reply, holder = Reply("wait", "you were silent for too long; repeat the Hello"), members.by_name.get(alive.name)
+        reply, holder = (
+            Reply("wait", "you were silent for too long; repeat the Hello"),
+            members.by_name.get(heartbeat.name),
+        )
         if holder is not None and holder.state in ("live", "stalled"):
-            reply = Reply("refused", f"another learner took the name {alive.name} while you were silent", occupied=True)
-        self.welcome(alive.who, reply)
+            reply = Reply(
+                "refused", f"another learner took the name {heartbeat.name} while you were silent", occupied=True
+            )
+        self.welcome(heartbeat.who, reply)
 
     # --- version 0 ---------------------------------------------------------------------------------------------------
     def seed(self, message: Seed, now: float) -> None:

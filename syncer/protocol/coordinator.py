@@ -8,13 +8,13 @@ from typing import Any
 
 from ...common.config import CHUNK_BYTES, RunSettings
 from ...common.errors import Malformed
-from ...common.net.messages import Alive, Delta
+from ...common.net.messages import Delta, LearnerHeartbeat
 from ...common.run.journal import JournalWriter, Row
 from ..rounds.journal import Answer, Begin, Commit, Forget, Report, RoundEvent, Tick, Upload
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
 from ..rounds.types import ClosedRound, Contribution
-from .run_metrics import RunMetrics
+from .run_metrics import MetricsTracker
 
 
 class Coordinator:
@@ -44,11 +44,11 @@ class Coordinator:
     ) -> None:
         self.rounds = Rounds(settings, parameters, epoch)
         self.members = self.rounds.members
-        self.metrics = RunMetrics(sum(parameters), self.rounds.schedule.steps_between)
+        self.metrics = MetricsTracker(sum(parameters), self.rounds.schedule.steps_between)
         self._tape = tape
         self._recorded_since_tick = False
         if resumed is not None:
-            self.metrics.load_json(resumed["figures"], now)
+            self.metrics.load_json(resumed["metrics"], now)
         self.handle(Begin(list(versions or self.rounds.versions), resumed and resumed["rounds"], now))
 
     def handle(self, event: RoundEvent) -> Any:
@@ -60,11 +60,11 @@ class Coordinator:
             self._tape.write(event.what, **event.row(), **event.decided(result))
         return result
 
-    def report(self, alive: Alive, now: float) -> Member | None:
+    def report(self, heartbeat: LearnerHeartbeat, now: float) -> Member | None:
         """Record a heartbeat and return its sender, or None if the sender is not a member."""
-        member: Member | None = self.handle(Report(now, alive))
+        member: Member | None = self.handle(Report(now, heartbeat))
         if member is not None:
-            self.metrics.record_first_step(now, alive.since_first_step_seconds)
+            self.metrics.record_first_step(now, heartbeat.since_first_step_seconds)
         return member
 
     def time_upload(self, delta: Delta, now: float) -> None:
@@ -100,7 +100,7 @@ class Coordinator:
         self.handle(Commit(closed.call.slot, seconds, digest, log_seconds))
         self._count_merge(self.metrics, closed, now, seconds)
 
-    def _count_merge(self, metrics: RunMetrics, closed: ClosedRound, now: float, seconds: float) -> None:
+    def _count_merge(self, metrics: MetricsTracker, closed: ClosedRound, now: float, seconds: float) -> None:
         rounds, answered = self.rounds, sum(not answer.is_last for answer in closed.answers)
         metrics.steps_between = max(1.0, rounds.schedule.steps_between)
         metrics.record_step(rounds.t, len(self.members.live()))
@@ -113,7 +113,7 @@ class Coordinator:
         metrics = replace(self.metrics)
         for merge in merges:
             self._count_merge(metrics, *merge)
-        return {"rounds": self.rounds.to_json([merge[0] for merge in merges]), "figures": metrics.to_json()}
+        return {"rounds": self.rounds.to_json([merge[0] for merge in merges]), "metrics": metrics.to_json()}
 
     def close(self) -> None:
         """Flush and close the tape."""

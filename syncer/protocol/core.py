@@ -18,13 +18,11 @@ from operator import le
 from statistics import fmean
 from typing import Any
 
-from ...common.config import BEAT_SECONDS, SyncerConfig
+from ...common.config import HEARTBEAT_SECONDS, SyncerConfig
 from ...common.errors import DilocoError, Diverged, Malformed, MergeFailed, Superseded
 from ...common.net.messages import (
     LAST_DELTA,
     MAX_METRIC_NAMES,
-    Alive,
-    Beat,
     Buffers,
     Delta,
     Fetch,
@@ -32,11 +30,13 @@ from ...common.net.messages import (
     Hello,
     Identified,
     Inventory,
+    LearnerHeartbeat,
     Message,
     Metrics,
     Plane,
     Seed,
     Stop,
+    SyncerHeartbeat,
     Who,
 )
 from ...common.printable import first_names
@@ -96,7 +96,7 @@ class SyncerCore:
     """The syncer's side of the protocol."""
 
     def __init__(
-        self, config: SyncerConfig, epoch: int, number: int, real: float, beat_seconds: float = BEAT_SECONDS
+        self, config: SyncerConfig, epoch: int, number: int, real: float, heartbeat_seconds: float = HEARTBEAT_SECONDS
     ) -> None:
         """`number` is a random identifier of this syncer process, published in its heartbeats."""
         self.config, self.settings, self.epoch = config, config.settings, epoch
@@ -145,8 +145,8 @@ class SyncerCore:
             "package": __version__,
         }
         """Heartbeat fields that never change."""
-        self._number, self._beat_seconds = number, beat_seconds
-        self._echo_at = self._beat_at = real
+        self._number, self._heartbeat_seconds = number, heartbeat_seconds
+        self._echo_at = self._heartbeat_at = real
         """When the syncer's own heartbeat last returned through the broker, and when the next one is due."""
         self._stop_at: float | None = None
         self._saved_step = 0
@@ -200,11 +200,11 @@ class SyncerCore:
         is_alone = self.epoch > 1 and all(m.is_restored for m in self.coordinator.members.by_name.values())
         self.end_of_run.finish(model_hash, real, is_resumed=is_resumed or is_alone)
         self.coordinator.handle(RunEnded(model_hash))
-        self._beat_at = real
+        self._heartbeat_at = real
         if not is_resumed:
             self.actions.event("finished", step=self.coordinator.rounds.t, model_hash=model_hash)
             if self.end_of_run.missing_work:
-                self.actions.warn("work_missing", sentence=self.end_of_run.missing_work)
+                self.actions.warn("work_missing", message=self.end_of_run.missing_work)
 
     def stop(self, real: float) -> None:
         """Request a stop: finish the open rounds, merge the last deltas that are held, then exit."""
@@ -235,9 +235,9 @@ class SyncerCore:
             case Seed():
                 if coordinator is None:  # otherwise it is a duplicate chunk of version 0
                     self.admission.seed(message, now)
-            case Alive():
+            case LearnerHeartbeat():
                 if coordinator is not None:
-                    self._alive(message, coordinator, now)
+                    self._heartbeat(message, coordinator, now)
             case Metrics():
                 self._metrics(message, now)
             case Goodbye():
@@ -265,8 +265,8 @@ class SyncerCore:
                 self.end_of_run.take_buffers(message, self.store.model, now)
             case Inventory():
                 pass  # an answer to `diloco rescue`
-            case Beat():
-                self._other_beat(message, real)
+            case SyncerHeartbeat():
+                self._other_heartbeat(message, real)
             case _:
                 raise Malformed("run", f"a {message.KIND} of {message.run}")
 
@@ -304,7 +304,7 @@ class SyncerCore:
             self._start(starters, self.coordinator, now, real)
         elif reply is not None:
             if self._announcements() != self._published:  # a learner needs the length and pacer for its first step
-                self._publish_beat(now, real)
+                self._publish_heartbeat(now, real)
             is_admitted = reply.verdict in ("welcome", "finished")
             self.admission.welcome(hello.who, reply, self.store.model if is_admitted else None)
 
@@ -317,9 +317,9 @@ class SyncerCore:
             has_keys = self.config.key is not None  # without keys, anyone may end the run anyway
             coordinator.handle(SetLength(self.steps, count, length.passes_per_step(count), limits_pace=has_keys))
         if is_news:
-            self.actions.event("run_length", steps=self.steps, sentence=length.describe(self.steps, count))
+            self.actions.event("run_length", steps=self.steps, message=length.describe(self.steps, count))
         if trade_off := length.trade_off(self.steps, count):
-            self.actions.event("epochs_divided", sentence=trade_off)
+            self.actions.event("epochs_divided", message=trade_off)
         for hello in starters:
             self._hello(hello, now, real)
 
@@ -334,32 +334,32 @@ class SyncerCore:
         rounds, sizes = coordinator.rounds, self.store.payload_bytes
         if not self.settings.adapts or (choice := self._interval.poll(rounds, self.settings, now)) is None:
             return
-        sentence = choice.describe(rounds.step_seconds, sizes["delta_bytes"], sizes["update_bytes"])
-        coordinator.handle(SetInterval(choice.sync_every, sentence))
+        message = choice.describe(rounds.step_seconds, sizes["delta_bytes"], sizes["update_bytes"])
+        coordinator.handle(SetInterval(choice.sync_every, message))
 
     def _end_early(self, stop: Stop, now: float) -> None:
         if self.coordinator is not None and self.phase is Phase.RUNNING:
             self._fix_length()
             self.coordinator.handle(EndEarly(now, f"stopped by {stop.name}"))
 
-    def _alive(self, alive: Alive, coordinator: Coordinator, now: float) -> None:
+    def _heartbeat(self, heartbeat: LearnerHeartbeat, coordinator: Coordinator, now: float) -> None:
         members = coordinator.members
-        was = members.get(alive.who)
+        was = members.get(heartbeat.who)
         if was is not None and was.is_restored:
             return  # it was sent to the previous syncer
         was_lost = was is not None and was.state == "lost"
-        member = coordinator.report(alive, now)
+        member = coordinator.report(heartbeat, now)
         if member is None:
             if was is None:
-                self.admission.answer_stranger(alive, members)
+                self.admission.answer_stranger(heartbeat, members)
             raise Malformed("stranger", "not a member")
         if was_lost:
             self.actions.event("returned", learner=member.name)
         with self.optional("advice"):
-            if warning := self.duplicates.check(alive):
-                self.actions.warn("duplicate_batches", learner=member.name, sentence=warning)
+            if warning := self.duplicates.check(heartbeat):
+                self.actions.warn("duplicate_batches", learner=member.name, message=warning)
                 self.admission.welcome(member.who, Reply("duplicate", warning))
-        if alive.epoch == self.epoch and self.store.differs(alive):
+        if heartbeat.epoch == self.epoch and self.store.differs(heartbeat):
             self._reset(member, "its copy of the public model differs from the run's", now)
 
     def _metrics(self, message: Metrics, now: float) -> None:
@@ -405,15 +405,17 @@ class SyncerCore:
         if goodbye.reason == "finished" and not confirms:
             self.actions.warn("model_hash_differs", learner=goodbye.name, theirs=goodbye.model_hash[:16])
 
-    def _other_beat(self, beat: Beat, real: float) -> None:
+    def _other_heartbeat(self, heartbeat: SyncerHeartbeat, real: float) -> None:
         """Handle a syncer heartbeat: our own confirms the broker, and one with a higher epoch supersedes us.
 
         Syncers that start at the same time can take the same epoch. Their random numbers break the tie.
         """
-        if beat.syncer == self._number:
+        if heartbeat.syncer == self._number:
             self._echo_at = real
-        elif (beat.epoch, beat.syncer) > (self.epoch, self._number):
-            where = f"another syncer serves run {beat.run} under epoch {beat.epoch}, this one has {self.epoch}"
+        elif (heartbeat.epoch, heartbeat.syncer) > (self.epoch, self._number):
+            where = (
+                f"another syncer serves run {heartbeat.run} under epoch {heartbeat.epoch}, this one has {self.epoch}"
+            )
             self._end(Superseded(f"{where}; this one exits, since a run has only one syncer"))
 
     # --- rejections --------------------------------------------------------------------------------------------------
@@ -483,8 +485,8 @@ class SyncerCore:
         """Handle a completed AppendLog: publish and return the merges in the now durable entry `number`."""
         assert self.coordinator is not None  # noqa: S101 nothing is logged before version 0
         announced, merges = self.wal.durable.sync_choice, self.wal.complete(number)
-        if (sentence := self.wal.durable.sync_choice) != announced:
-            self.actions.event("sync_every_chosen", sync_every=self.wal.durable.sync_every, sentence=sentence)
+        if (message := self.wal.durable.sync_choice) != announced:
+            self.actions.event("sync_every_chosen", sync_every=self.wal.durable.sync_every, message=message)
         for merge in merges:
             self._commit(self.coordinator, merge, now)
         self._log_if_due(self.coordinator, now)
@@ -504,7 +506,7 @@ class SyncerCore:
             self.rejections.accepted(answer.who, Delta.KIND)
             with self.optional("advice"):
                 if (watch := self.store.deltas.zero_watch).completes_cycle(answer):
-                    self.actions.warn("zero_deltas", learner=answer.who[0], sentence=watch.ADVICE)
+                    self.actions.warn("zero_deltas", learner=answer.who[0], message=watch.ADVICE)
         for answer in closed.unreported:
             self._count_rejection(answer.who, "unreported", {"message": Delta.KIND, "fragment": fragment}, now)
 
@@ -523,7 +525,7 @@ class SyncerCore:
 
     def idle_seconds(self, now: float, real: float) -> float:
         """Return the seconds until the next `tick` is due if no message arrives."""
-        due = [self._beat_at - real if self._announcements() == self._published else 0.0]
+        due = [self._heartbeat_at - real if self._announcements() == self._published else 0.0]
         if self.coordinator is not None and self.phase is not Phase.FINISHED:
             due.append(self.coordinator.rounds.next_deadline(now) - now)
         if self.wal.is_requested and not self.wal.is_writing:
@@ -545,8 +547,8 @@ class SyncerCore:
                 if (entry := self.store.retransmissions.next_read()) is not None:
                     self.actions.append(ReadLog(entry))
         self.end_of_run.buffers.select_source(now)
-        if real >= self._beat_at or self._announcements() != self._published:
-            self._publish_beat(now, real)
+        if real >= self._heartbeat_at or self._announcements() != self._published:
+            self._publish_heartbeat(now, real)
         if self.coordinator is not None:
             self._log_if_due(self.coordinator, now)
         self._end_if_over(now, real)
@@ -564,8 +566,8 @@ class SyncerCore:
                 case Lost(member):
                     self.actions.event("lost", learner=member.name, incarnation=member.incarnation)
                 case Unmet(call) if coordinator.rounds.paused:
-                    sentence = f"its last deltas are lost, because fewer than --quorum {self.settings.quorum} arrived"
-                    self.actions.warn("last_deltas_discarded", fragment=call.fragment, sentence=sentence)
+                    message = f"its last deltas are lost, because fewer than --quorum {self.settings.quorum} arrived"
+                    self.actions.warn("last_deltas_discarded", fragment=call.fragment, message=message)
                 case Unmet(call):
                     self.actions.warn("drain_unmet", fragment=call.fragment, attempt=call.attempt)
                 case Drained():
@@ -641,7 +643,7 @@ class SyncerCore:
         }
 
     # --- heartbeats --------------------------------------------------------------------------------------------------
-    def beat(self, now: float) -> Beat:
+    def heartbeat(self, now: float) -> SyncerHeartbeat:
         """Build the heartbeat that announces the run's state."""
         coordinator, buffers = self.coordinator, self.end_of_run.buffers
         model: dict[str, Any] = {"t": self.settings.start_step, "step_seconds": 0.0}
@@ -658,7 +660,7 @@ class SyncerCore:
                 "ended_early": self.wal.durable.ended_early,
                 "chosen_sync_every": self.wal.durable.sync_every if self.wal.durable.sync_choice else 0,
             }
-        beat = Beat(
+        heartbeat = SyncerHeartbeat(
             state=self.phase.value,
             steps=self.steps,
             model_hash=self.end_of_run.model_hash,
@@ -669,7 +671,7 @@ class SyncerCore:
             **self._about,
             **model,
         )
-        return replace(beat, calls=()) if self.ended else beat
+        return replace(heartbeat, calls=()) if self.ended else heartbeat
 
     def _announcements(self) -> tuple[object, ...]:
         """Return the state whose changes trigger an immediate heartbeat."""
@@ -679,11 +681,11 @@ class SyncerCore:
         counting = (rounds.pacer and rounds.pacer.who, self.wal.durable.state) if rounds and rounds.starters else None
         return buffers.source, buffers.held, self.steps, has_started, counting, self.wal.durable.sync_choice
 
-    def _publish_beat(self, now: float, real: float) -> None:
-        self._published, self._beat_at = self._announcements(), real + self._beat_seconds
-        beat, coordinator = self.beat(now), self.coordinator
-        self.actions.send(beat, Plane.CONTROL)
-        self.actions.send(beat, Plane.BULK)
+    def _publish_heartbeat(self, now: float, real: float) -> None:
+        self._published, self._heartbeat_at = self._announcements(), real + self._heartbeat_seconds
+        heartbeat, coordinator = self.heartbeat(now), self.coordinator
+        self.actions.send(heartbeat, Plane.CONTROL)
+        self.actions.send(heartbeat, Plane.BULK)
         if coordinator is not None and not self.wal.is_writing:
             self.wal.is_requested |= self.wal.durable.is_outdated(coordinator.rounds)
         if self.phase in (Phase.FINISHED, Phase.STOPPING):
@@ -718,25 +720,25 @@ class SyncerCore:
         if is_outage:
             self.lost_work.skip_outage(rounds)
         for who, warning in self.lost_work.update(rounds, now):
-            self.actions.warn("work_lost", learner=who[0], sentence=warning)
+            self.actions.warn("work_lost", learner=who[0], message=warning)
             self.admission.welcome(who, Reply("advice", warning))
         for member, warning in self.outliers.update(rounds.members.live()):
-            self.actions.warn("outlier", learner=member.name, sentence=warning)
+            self.actions.warn("outlier", learner=member.name, message=warning)
             self.admission.welcome(member.who, Reply("outlier", warning))
         senior = rounds.pace_limit and rounds.pace_limit.senior
         names = [member.name for member in rounds.members.live() if member.is_too_fast]
         if senior and names and senior.who != self._too_fast:
             self._too_fast = senior.who
-            sentence = (
+            message = (
                 f"the steps of {first_names(names)} do not count toward the run's length, because they claim over "
                 f"{MAX_SPEEDUP} times the speed of {senior.name}, which joined earlier; if that is true, stop "
                 f"{senior.name}, and otherwise revoke their key"
             )
-            self.actions.warn("pace_limited", sentence=sentence)
+            self.actions.warn("pace_limited", message=message)
 
 
 def _training_loss(coordinator: Coordinator, now: float) -> float | None:
     """Return the mean of the losses that learners have reported recently."""
-    recent = (m.alive for m in coordinator.members.by_name.values() if now - m.heard_at < RECENT_LOSS_SECONDS)
-    losses = [alive.loss for alive in recent if alive is not None and alive.loss is not None]
+    recent = (m.heartbeat for m in coordinator.members.by_name.values() if now - m.heard_at < RECENT_LOSS_SECONDS)
+    losses = [heartbeat.loss for heartbeat in recent if heartbeat is not None and heartbeat.loss is not None]
     return fmean(losses) if losses else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 
-from ...common.net.messages import Alive, Who
+from ...common.net.messages import LearnerHeartbeat, Who
 
 WINDOW = 6
 """Consecutive batches that must be equal. Single batches of a small dataset also coincide in different shuffles."""
@@ -22,17 +22,17 @@ class DuplicateWork:
         self.warnings: OrderedDict[Who, str] = OrderedDict()
         self._first_seen: OrderedDict[int, Who] = OrderedDict()
 
-    def check(self, alive: Alive) -> str:
+    def check(self, heartbeat: LearnerHeartbeat) -> str:
         """Return a warning the first time that this learner repeats a different one, and otherwise ''."""
-        if alive.who in self.warnings:
+        if heartbeat.who in self.warnings:
             return ""
-        windows = [hash(alive.batches[i : i + WINDOW]) for i in range(len(alive.batches) - WINDOW + 1)]
-        owners = Counter(self._first_seen.setdefault(window, alive.who) for window in windows)
-        del owners[alive.who]
+        windows = [hash(heartbeat.batches[i : i + WINDOW]) for i in range(len(heartbeat.batches) - WINDOW + 1)]
+        owners = Counter(self._first_seen.setdefault(window, heartbeat.who) for window in windows)
+        del owners[heartbeat.who]
         for (name, _), _count in owners.most_common(1):
-            other = "before its restart" if name == alive.name else name
-            self.warnings[alive.who] = f"{alive.name} trains on the same batches as {other}, {_REMEDY}"
+            other = "before its restart" if name == heartbeat.name else name
+            self.warnings[heartbeat.who] = f"{heartbeat.name} trains on the same batches as {other}, {_REMEDY}"
         for table in (self._first_seen, self.warnings):
             while len(table) > REMEMBERED_WINDOWS:
                 table.popitem(last=False)
-        return self.warnings.get(alive.who, "")
+        return self.warnings.get(heartbeat.who, "")

@@ -92,11 +92,11 @@ class EndOfRun:
             raise stored.refused
         model.replace_static(learner, stored.moved, stored.static)
         if stored.error:
-            sentence = (
+            message = (
                 f"the buffers of {learner} could not be stored ({stored.error}); model.safetensors still gets them, "
                 "but a restarted syncer would not have them"
             )
-            self._actions.warn("buffers_not_saved", learner=learner, error=stored.error, sentence=sentence)
+            self._actions.warn("buffers_not_saved", learner=learner, error=stored.error, message=message)
         names = [model.plan.layout.static[index].name for index in stored.moved]
         self._actions.event("buffers_taken", learner=learner, tensors=len(names), first=", ".join(names[:3]))
 

@@ -10,7 +10,7 @@ from statistics import fmean
 
 from ...common.errors import Malformed
 from ...common.net.frames import split
-from ...common.net.messages import Alive, Delta, Update
+from ...common.net.messages import Delta, LearnerHeartbeat, Update
 from ...common.tensors.codec import CODECS
 from ..model import spill
 from ..model.global_model import GlobalModel, MergeResult
@@ -36,7 +36,7 @@ class FragmentStore:
 
     @cached_property
     def payload_bytes(self) -> dict[str, int]:
-        """The fields of a Beat that give the size of the run's traffic."""
+        """The fields of a SyncerHeartbeat that give the size of the run's traffic."""
         model = self.model
         fragments, settings = model.plan.fragments, model.settings
         return {
@@ -120,10 +120,10 @@ class FragmentStore:
         self.model.commit(result)
         self.retransmissions.note_logged(result.fragment, result.version, entry)
 
-    def differs(self, alive: Alive) -> bool:
+    def differs(self, heartbeat: LearnerHeartbeat) -> bool:
         """Whether the learner reports a different digest for a recent version."""
         recent = ([*older, self._current(p)] for p, older in enumerate(self._digests))
-        rows = zip(recent, alive.digest_versions, alive.digests, strict=False)
+        rows = zip(recent, heartbeat.digest_versions, heartbeat.digests, strict=False)
         return any(v == version and not ours.startswith(theirs) for known, version, theirs in rows for v, ours in known)
 
     def _current(self, fragment: int) -> tuple[int, str]:

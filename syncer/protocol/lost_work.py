@@ -213,7 +213,7 @@ class LostWorkMonitor:
 
 
 def _downlink_cause(rounds: Rounds, member: Member) -> str:
-    rate, needed = member.alive.downlink if member.alive else (0, 0)
+    rate, needed = member.heartbeat.downlink if member.heartbeat else (0, 0)
     if not rate:
         return ""
     if rate < needed:

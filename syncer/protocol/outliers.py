@@ -135,7 +135,7 @@ class OutlierMonitor:
         records = {member.name: self._record(*member.who) for member in members}
         peaks = sorted((max(each.losses), name) for name, each in records.items() if len(each.losses) == PEER_REPORTS)
         for member in members:
-            record, loss = records[member.name], member.alive.loss if member.alive else None
+            record, loss = records[member.name], member.heartbeat.loss if member.heartbeat else None
             # Heartbeats repeat the latest loss, which may be old. So a loss counts only when it has changed.
             if loss is None or (record.losses and loss == record.losses[-1]):
                 continue

@@ -35,7 +35,7 @@ class Streak:
     """Consecutive rejections of one message kind from one sender."""
 
     kind: str
-    sentence: str = ""
+    message: str = ""
     """Why the last one was rejected."""
     times: int = 0
     _apart: int = 0
@@ -46,13 +46,13 @@ class Streak:
         """Whether the streak is long enough to report."""
         return self._apart >= REPEATED
 
-    def add(self, sentence: str, now: float) -> None:
-        self.times, self.sentence = self.times + 1, sentence
+    def add(self, message: str, now: float) -> None:
+        self.times, self.message = self.times + 1, message
         if now - self._counted_at >= APART_SECONDS:
             self._apart, self._counted_at = self._apart + 1, now
 
     def __str__(self) -> str:
-        return f"{self.kind} {self.sentence} ({self.times} in a row)"
+        return f"{self.kind} {self.message} ({self.times} in a row)"
 
 
 @dataclass
@@ -68,11 +68,11 @@ class Rejections:
     def __init__(self) -> None:
         self._senders: dict[Who, _Sender] = {}
 
-    def rejected(self, who: Who, kind: str, sentence: str, now: float) -> str:
+    def rejected(self, who: Who, kind: str, message: str, now: float) -> str:
         """Count a rejection; returns the notice to send to its sender now, or ''."""
         sender = self._senders.setdefault(who, _Sender())
         streak = sender.streaks.setdefault(kind, Streak(kind))
-        streak.add(sentence, now)
+        streak.add(message, now)
         while len(self._senders) > SENDERS:
             del self._senders[next(iter(self._senders))]
         return str(streak) if streak.repeated and sender.notices.due(now) else ""

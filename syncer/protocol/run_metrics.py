@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ...common.net.capacity import mbit
-from ...common.run.metrics import LOST_CAUSES, LearnerFigures, RunFigures
+from ...common.run.metrics import LOST_CAUSES, LearnerMetrics, RunMetrics
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
 
 
 @dataclass
-class RunMetrics:
+class MetricsTracker:
     """Sums over a run's merges. `parameters` is N, the number of elements of the model.
 
     Run time is counted from the first inner step. That moment moves back whenever a learner reports an earlier one:
@@ -124,20 +124,20 @@ _SUMS = (
 )
 
 
-def learner_rows(rounds: Rounds) -> list[LearnerFigures]:
+def learner_rows(rounds: Rounds) -> list[LearnerMetrics]:
     """Return the metrics of each learner name, including former members."""
     members = rounds.members.by_name
     return [
-        learner_figures(rounds, members.get(name) or Member(name, 0, joined_at=0.0, heard_at=0.0, state="gone"))
+        learner_metrics(rounds, members.get(name) or Member(name, 0, joined_at=0.0, heard_at=0.0, state="gone"))
         for name in sorted({*rounds.ledger.names(), *members})
     ]
 
 
-def learner_figures(rounds: Rounds, member: Member) -> LearnerFigures:
+def learner_metrics(rounds: Rounds, member: Member) -> LearnerMetrics:
     """Tokens and counters are sums over all incarnations of the member's name."""
     account = rounds.ledger.account(member.name)
     settled = account.merged + account.lost
-    return LearnerFigures(
+    return LearnerMetrics(
         name=member.name,
         incarnation=member.incarnation,
         state=member.state,
@@ -146,21 +146,21 @@ def learner_figures(rounds: Rounds, member: Member) -> LearnerFigures:
         device=member.device,
         pid=member.pid,
         step_seconds=round(member.step_seconds, 6),
-        loss=member.alive.loss if member.alive else None,
+        loss=member.heartbeat.loss if member.heartbeat else None,
         loss_step=member.heard_step,
         merged_share=round(account.merged / settled, 4) if settled else None,
         rtt_ms=round(member.link.rtt_seconds * 1000, 1) or None,
         uplink_mbit=mbit(member.link.bytes_per_second) or None,
-        **account.figures(),
+        **account.metrics(),
         **rounds.members.counters.of(member.name),
     )
 
 
-def run_figures(rounds: Rounds, metrics: RunMetrics, state: str, now: float) -> RunFigures:
+def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str, now: float) -> RunMetrics:
     """Return the run's metrics for summary.json. `publish_status` adds those that only apply to a live run."""
     total, settings, members, able = rounds.ledger.total(), rounds.settings, rounds.members, rounds.may_answer()
     counters = members.counters.total()
-    return RunFigures(
+    return RunMetrics(
         run=settings.run,
         state=state,
         epoch=rounds.epoch,
@@ -179,17 +179,17 @@ def run_figures(rounds: Rounds, metrics: RunMetrics, state: str, now: float) -> 
         useful_share=round(total.merged / total.reported, 4) if total.reported else 0.0,
         bytes_up=counters["bytes_up"],
         bytes_down=counters["bytes_down"],
-        **total.figures(),
-        **_lost_figures(metrics.lost_by_cause, total.lost, is_finished=state == "finished"),
+        **total.metrics(),
+        **_lost_metrics(metrics.lost_by_cause, total.lost, is_finished=state == "finished"),
         **metrics.to_summary(),
     )
 
 
-def _lost_figures(known: dict[str, int], total: int, *, is_finished: bool) -> dict[str, Any]:
+def _lost_metrics(known: dict[str, int], total: int, *, is_finished: bool) -> dict[str, Any]:
     """Split `total` by cause. It can differ from the sum of `known`, which lags by a heartbeat."""
-    figures = dict.fromkeys(LOST_CAUSES, 0)
+    metrics = dict.fromkeys(LOST_CAUSES, 0)
     for cause in reversed(LOST_CAUSES):
-        figures[cause] = min(known.get(cause, 0), total - sum(figures.values()))
-    newest_cause = "left" if is_finished else max(("overwritten", "late"), key=figures.__getitem__)
-    figures[newest_cause] += total - sum(figures.values())
-    return {f"tokens_lost_{cause}": tokens for cause, tokens in figures.items()}
+        metrics[cause] = min(known.get(cause, 0), total - sum(metrics.values()))
+    newest_cause = "left" if is_finished else max(("overwritten", "late"), key=metrics.__getitem__)
+    metrics[newest_cause] += total - sum(metrics.values())
+    return {f"tokens_lost_{cause}": tokens for cause, tokens in metrics.items()}

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-from ...common.config import BEAT_SECONDS
+from ...common.config import HEARTBEAT_SECONDS
 from ...common.log import Repeats
 from ...common.printable import NAMES, first_names
 from ..rounds.length import RETURN_SECONDS
@@ -19,7 +19,7 @@ from .rejections import Rejections
 
 SURE_SECONDS = 5.0
 """How long a cause that blocks every round must last before it is reported. Learners never join simultaneously."""
-ECHO_SECONDS = 3 * BEAT_SECONDS
+ECHO_SECONDS = 3 * HEARTBEAT_SECONDS
 """Timeout for the syncer's own heartbeats to return through the broker."""
 STALL_SECONDS = 30.0
 """Reporting delay if live learners take no steps: they may be inside session.global_weights(), or saving."""
@@ -69,11 +69,11 @@ def seed_stall(seeding: SeedAssembly | None, now: float) -> StallReason | None:
     """Why a run without a model does not start, if the learner chosen to send it is silent."""
     if seeding is None or now - seeding.progress_at < SEED_SECONDS:
         return None
-    sentence = (
+    message = (
         f"{seeding.who[0]} was chosen to send version 0 and has sent nothing for {now - seeding.progress_at:.0f} s "
         f"({len(seeding.missing)} of {len(seeding.parts)} parts are missing)"
     )
-    return StallReason("seed", sentence, patience_seconds=0.0)
+    return StallReason("seed", message, patience_seconds=0.0)
 
 
 def stall_reason(rounds: Rounds, rejections: Rejections, now: float) -> StallReason | None:
@@ -112,17 +112,17 @@ def _below_quorum(rounds: Rounds, rejections: Rejections, now: float) -> str:
 
 def _absence(member: Member, rejections: Rejections, now: float) -> str:
     """Why no round waits for this learner."""
-    last_step = member.alive.last_step_age_seconds if member.alive else 0.0
+    last_step = member.heartbeat.last_step_age_seconds if member.heartbeat else 0.0
     if member.state == "lost":
-        sentence = f"{member.name} has been silent for {now - member.heard_at:.0f} s"
+        message = f"{member.name} has been silent for {now - member.heard_at:.0f} s"
     elif member.leaving:
-        sentence = f"{member.name} is leaving"
+        message = f"{member.name} is leaving"
     elif member.state == "stalled":
-        sentence = f"{member.name} has taken no step for {last_step + now - member.heard_at:.0f} s"
+        message = f"{member.name} has taken no step for {last_step + now - member.heard_at:.0f} s"
     else:
-        sentence = f"{member.name} has not completed two steps since it joined {now - member.joined_at:.0f} s ago"
-    rejected = rejections.of(member.who, "alive")
-    return f"{sentence}, and its reports are rejected, {rejected.sentence}" if rejected else sentence
+        message = f"{member.name} has not completed two steps since it joined {now - member.joined_at:.0f} s ago"
+    rejected = rejections.of(member.who, "learner_heartbeat")
+    return f"{message}, and its reports are rejected, {rejected.message}" if rejected else message
 
 
 def _unanswered(rounds: Rounds, rejections: Rejections, call: OpenCall) -> str:
@@ -138,24 +138,24 @@ def _unanswered(rounds: Rounds, rejections: Rejections, call: OpenCall) -> str:
         if member.who not in counted:
             alike.setdefault(_wrong(member, rejections, call), []).append(member.name)
     silent = alike.pop("", [])
-    wrong = [f"those of {first_names(names)} {sentence}" for sentence, names in alike.items()]
+    wrong = [f"those of {first_names(names)} {message}" for message, names in alike.items()]
     return _listed(count, [*failed, *wrong, *([f"none of {first_names(silent)}"] if silent else [])])
 
 
 def _wrong(member: Member, rejections: Rejections, call: OpenCall) -> str:
     """Why the answers of this learner do not count, or would not; '' if it simply has not answered."""
-    if member.alive is not None and member.alive.local_steps and not member.tokens:
+    if member.heartbeat is not None and member.heartbeat.local_steps and not member.tokens:
         return "do not count, because 0 tokens are reported: session.step(tokens=...) must count what is trained on"
     if member.who in call.answers:
         return "cover more tokens than were reported"
     rejected = rejections.of(member.who, "delta")
-    return f"are rejected, {rejected.sentence}" if rejected else ""
+    return f"are rejected, {rejected.message}" if rejected else ""
 
 
 def _listed(first: str, more: Iterable[str]) -> str:
-    sentences = list(more)
-    left = len(sentences) - NAMES
-    return "; ".join([first, *sentences[:NAMES], *([f"and {left} more"] if left > 0 else [])])
+    messages = list(more)
+    left = len(messages) - NAMES
+    return "; ".join([first, *messages[:NAMES], *([f"and {left} more"] if left > 0 else [])])
 
 
 class StallMonitor:
@@ -188,7 +188,7 @@ class StallMonitor:
         Returns:
             A `blocked` event (repeated with backoff), an `unblocked` event, or None.
         """
-        passed = 0.0 if self._updated_at is None else min(real - self._updated_at, 2 * BEAT_SECONDS)
+        passed = 0.0 if self._updated_at is None else min(real - self._updated_at, 2 * HEARTBEAT_SECONDS)
         moved, known = progress != self._progress, self._reason
         self._updated_at, self._progress, self._reason = real, progress, reason
         blocked, seconds = self._reports is not None, self.seconds + passed
@@ -206,4 +206,4 @@ class StallMonitor:
         self._reports = self._reports or Repeats(REPEAT_SECONDS, LONGEST_REPEAT_SECONDS)
         if not self._reports.due(seconds):
             return None
-        return Event("blocked", {"sentence": reason.text, "seconds": round(seconds)}, is_warning=True)
+        return Event("blocked", {"message": reason.text, "seconds": round(seconds)}, is_warning=True)

@@ -6,10 +6,20 @@ import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from ...common.config import BEAT_SECONDS, SILENT_BEATS
+from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
 from ...common.errors import Malformed, PeerLost, SettingError
 from ...common.net.frames import Assembly
-from ...common.net.messages import FETCH_WINDOW, Alive, Beat, Hello, Inventory, Message, Seed, Survey, Welcome
+from ...common.net.messages import (
+    FETCH_WINDOW,
+    Hello,
+    Inventory,
+    LearnerHeartbeat,
+    Message,
+    Seed,
+    Survey,
+    SyncerHeartbeat,
+    Welcome,
+)
 from ...common.tensors.digests import digest
 from ..protocol.rejections import SENDERS
 from .vote import Decision, Witness, decide
@@ -17,7 +27,7 @@ from .vote import Decision, Witness, decide
 SURVEY_SECONDS = 0.5
 GATHER_SECONDS = 3.0
 """The survey lasts until no new learner has appeared for this long."""
-LIVE_SECONDS = 3 * SILENT_BEATS * BEAT_SECONDS
+LIVE_SECONDS = 3 * SILENT_HEARTBEATS * HEARTBEAT_SECONDS
 """A learner that still reports a syncer after this long is hearing a live one, not remembering a dead one."""
 RETRY_SECONDS = 2.0
 DEAD_SECONDS = 10.0
@@ -51,13 +61,13 @@ class RescueCore:
     ) -> None:
         self._stored = stored
         self.decision: Decision | None = None
-        self.alive: dict[str, Alive] = {}
+        self.heartbeat: dict[str, LearnerHeartbeat] = {}
         self.warnings: list[str] = []
         self.verified: list[tuple[int, memoryview]] = []
         """(part, content) for the caller to take. A later entry replaces an earlier one for the same part."""
         self._run, self._exclude, self._timeout_seconds = run, exclude, timeout_seconds
         self._began_at = self._newcomer_at = self._survey_at = now
-        self._beat: Beat | None = None
+        self._heartbeat: SyncerHeartbeat | None = None
         self._heard_at: dict[str, float] = {}
         self._hellos: dict[str, Hello] = {}
         self._answers: dict[str, Witness | None] = {}
@@ -75,11 +85,11 @@ class RescueCore:
 
     def receive(self, message: Message, now: float) -> None:
         """Handle one message. Raises SettingError if the run has a live syncer."""
-        if isinstance(message, Beat):
-            if self._beat not in (None, message):  # the broker replays a dead syncer's last heartbeat
+        if isinstance(message, SyncerHeartbeat):
+            if self._heartbeat not in (None, message):  # the broker replays a dead syncer's last heartbeat
                 raise self._served("its heartbeats arrive here")
-            self._beat = message
-        if not isinstance(message, Alive | Hello | Inventory | Seed):
+            self._heartbeat = message
+        if not isinstance(message, LearnerHeartbeat | Hello | Inventory | Seed):
             return
         if isinstance(message, Hello) and message.role != "learner":
             return
@@ -88,8 +98,8 @@ class RescueCore:
                 return
             self._newcomer_at = now
         self._heard_at[message.name] = now
-        if isinstance(message, Alive):
-            self.alive[message.name] = message
+        if isinstance(message, LearnerHeartbeat):
+            self.heartbeat[message.name] = message
         elif isinstance(message, Hello):
             self._hellos[message.name] = message
         elif isinstance(message, Seed):

@@ -19,7 +19,7 @@ from torch import Tensor
 from ...common.config import SyncerConfig
 from ...common.errors import LogDamaged, Malformed, PeerLost, SettingError
 from ...common.log import get_logger
-from ...common.net.messages import Alive
+from ...common.net.messages import LearnerHeartbeat
 from ...common.registry.registry import Registry
 from ...common.run.folder import CHECKPOINT, VERSION_ZERO, Setup
 from ..model import spill
@@ -74,8 +74,8 @@ def rebuild(config: SyncerConfig, exclude: Collection[str], timeout_seconds: flo
         _await_broker(transport, timeout_seconds)
         core = RescueCore(run, exclude, timeout_seconds, time.monotonic(), versions)
         decision, model = _collect(core, transport, config, stored)
-        for sentence in decision.warnings():
-            log.warning("rescue_warning", sentence=sentence)
+        for message in decision.warnings():
+            log.warning("rescue_warning", message=message)
         old = _archive(storage, 4 * 4 * model.plan.parameters + len(model.static))
         checkpoints = Checkpoints(storage)  # the old instance remembers the damaged run's checkpoint
         epoch = checkpoints.log.start_over(above=max(epoch, decision.epoch), after=watch.last)
@@ -85,7 +85,7 @@ def rebuild(config: SyncerConfig, exclude: Collection[str], timeout_seconds: flo
                 storage.delete(key)
             run_setup.write_setup(storage, decision.witnesses[0].setup)
             checkpoints.write_version_zero(model)
-            rows = bookkeeping(decision, core.alive, epoch, has_keys=config.key is not None)
+            rows = bookkeeping(decision, core.heartbeat, epoch, has_keys=config.key is not None)
             rows["log_position"] = checkpoints.log.position
             checkpoints.save(model.snapshot(), rows)
         finally:
@@ -127,7 +127,7 @@ def _recoverable_versions(checkpoints: Checkpoints, watch: lease.LeaseWatch, sto
         entries = ((entry.number, entry.records) for entry in checkpoints.log.read(position))
         WriteAhead().replay(FragmentStore(restored.state, 0), restored.bookkeeping, entries)
     except SettingError as error:
-        log.info("storage_damaged", sentence=str(error).partition(";")[0])
+        log.info("storage_damaged", message=str(error).partition(";")[0])
         return ()
     return restored.state.versions
 
@@ -155,7 +155,7 @@ def _collect(
                 transport.send(survey)
         finally:
             while core.warnings:
-                log.warning("rescue_warning", sentence=core.warnings.pop(0))
+                log.warning("rescue_warning", message=core.warnings.pop(0))
         if core.decision is None:
             continue
         plan, setup = core.decision.witnesses[0].plan, core.decision.witnesses[0].setup
@@ -197,7 +197,7 @@ def _archive(storage: Storage, most_bytes: int) -> list[str]:
 
 
 def bookkeeping(
-    decision: Decision, alive: Mapping[str, Alive], epoch: int, *, has_keys: bool = False
+    decision: Decision, heartbeat: Mapping[str, LearnerHeartbeat], epoch: int, *, has_keys: bool = False
 ) -> dict[str, Any]:
     """Return a checkpoint's bookkeeping, with the schedule, members and ledger as the learners remember them."""
     witnesses, first, copies = decision.witnesses, decision.witnesses[0], decision.copies[:-1]
@@ -211,8 +211,8 @@ def bookkeeping(
         member = rounds.join(*who, 0.0)
         if witness.inventory.pacer == who:
             rounds.pacer = member
-        if witness.name in alive:
-            rounds.members.counters.report(alive[witness.name])
+        if witness.name in heartbeat:
+            rounds.members.counters.report(heartbeat[witness.name])
         rounds.ledger.report(who, witness.inventory.tokens)
         for p, (merged, mark) in enumerate(witness.inventory.merged):
             rounds.ledger.merge(who, p, mark - merged, mark)

@@ -6,7 +6,7 @@ from collections import deque
 from statistics import median_low
 from typing import NamedTuple
 
-from ...common.config import BEAT_SECONDS
+from ...common.config import HEARTBEAT_SECONDS
 from ...common.numerics import weighted_quantile
 
 SAMPLES = 7
@@ -115,7 +115,7 @@ class StepRate:
     def record(self, steps: int, now: float) -> None:
         if self._last is not None:
             seconds, done = now - self._last[0], steps - self._last[1]
-            if done <= 0 or seconds < BEAT_SECONDS / 2:
+            if done <= 0 or seconds < HEARTBEAT_SECONDS / 2:
                 return
             self._intervals.append((seconds, done))
             steady = sorted(self._intervals, key=lambda interval: interval[0] / interval[1])[:-2]
@@ -132,10 +132,10 @@ class StepRate:
         The check uses the widest recent bounds, because a pause or a delayed heartbeat distorts a single interval.
         """
         if not self.is_measured:  # a counter that does not advance is evidence, too
-            idle = now - self._last[0] - BEAT_SECONDS if self._last else 0.0
+            idle = now - self._last[0] - HEARTBEAT_SECONDS if self._last else 0.0
             return max(reported_seconds, idle / STEP_TIME_TOLERANCE)
         low = min(seconds / (steps + 1) for seconds, steps in self._intervals)
-        high = max((seconds + BEAT_SECONDS) / steps for seconds, steps in self._intervals)
+        high = max((seconds + HEARTBEAT_SECONDS) / steps for seconds, steps in self._intervals)
         if low / STEP_TIME_TOLERANCE <= reported_seconds <= high * STEP_TIME_TOLERANCE:
             return reported_seconds
         return median_low(seconds / steps for seconds, steps in self._intervals)

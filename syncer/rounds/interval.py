@@ -233,7 +233,7 @@ def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
 
 def _is_thin(member: Member, cycle_seconds: float) -> bool:
     """Whether a learner's downlink cannot carry the updates of cycles this short, in which case it cannot join."""
-    return member.alive is not None and HEADROOM * member.alive.download_seconds > cycle_seconds
+    return member.heartbeat is not None and HEADROOM * member.heartbeat.download_seconds > cycle_seconds
 
 
 def _costs(rounds: Rounds, members: Sequence[Member], round_seconds: float) -> list[LearnerCost]:
@@ -242,7 +242,7 @@ def _costs(rounds: Rounds, members: Sequence[Member], round_seconds: float) -> l
     weights = dict(zip((member.name for member in training), compute_weights(training), strict=True))
     typical_weight, costs = median_low(weights.values() or [1.0]), []
     for member in members:
-        download = member.alive.download_seconds if member.alive else 0.0
+        download = member.heartbeat.download_seconds if member.heartbeat else 0.0
         is_training = member.name in weights
         cost = LearnerCost(
             name=member.name,

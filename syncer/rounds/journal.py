@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 from ...common.config import RunSettings
 from ...common.errors import Malformed, TapeError
-from ...common.net.messages import Alive
+from ...common.net.messages import LearnerHeartbeat
 from ...common.run.journal import BROKEN, JournalFile, JournalWriter, Row
 from .membership import Member
 from .rounds import Rounds
@@ -35,7 +35,7 @@ REPORTED = (
     "t",
     "remaining",
 )
-"""Fields of an Alive that the rounds read."""
+"""Fields of a LearnerHeartbeat that the rounds read."""
 
 
 @dataclass(frozen=True)
@@ -96,19 +96,21 @@ class Join(RoundEvent):
 class Report(RoundEvent):
     what = "alive"
     at: float
-    alive: Alive
+    heartbeat: LearnerHeartbeat
 
     def apply(self, rounds: Rounds) -> Member | None:
-        return rounds.alive(self.alive, self.at)
+        return rounds.heartbeat(self.heartbeat, self.at)
 
     def row(self) -> Row:
-        reported = {name: getattr(self.alive, name) for name in REPORTED}
-        return {"at": self.at, "learner": self.alive.name, "incarnation": self.alive.incarnation, **reported}
+        reported = {name: getattr(self.heartbeat, name) for name in REPORTED}
+        return {"at": self.at, "learner": self.heartbeat.name, "incarnation": self.heartbeat.incarnation, **reported}
 
     @classmethod
     def from_row(cls, row: Row) -> Report:
         reported = {name: row[name] for name in REPORTED}
-        return cls(row["at"], Alive(run="run", name=row["learner"], incarnation=row["incarnation"], **reported))
+        return cls(
+            row["at"], LearnerHeartbeat(run="run", name=row["learner"], incarnation=row["incarnation"], **reported)
+        )
 
 
 @dataclass(frozen=True)
@@ -234,10 +236,10 @@ class SetInterval(RoundEvent):
 
     what = "interval"
     sync_every: int
-    sentence: str
+    message: str
 
     def apply(self, rounds: Rounds) -> None:
-        rounds.set_interval(self.sync_every, self.sentence)
+        rounds.set_interval(self.sync_every, self.message)
 
 
 @dataclass(frozen=True)

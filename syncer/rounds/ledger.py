@@ -31,7 +31,7 @@ class TokenAccount:
     def __add__(self, other: TokenAccount) -> TokenAccount:
         return TokenAccount(*map(add, vars(self).values(), vars(other).values()))
 
-    def figures(self) -> dict[str, Any]:
+    def metrics(self) -> dict[str, Any]:
         return {f"tokens_{name}": tokens for name, tokens in vars(self).items()}
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
-from ...common.config import BEAT_SECONDS
+from ...common.config import HEARTBEAT_SECONDS
 from .membership import Member, Membership
 
 PACER_TOLERANCE, PACER_SECONDS = 1.5, 3.0
@@ -50,7 +50,7 @@ class PaceLimit:
         """
         by_seniority = members.by_name.values()  # in the order of their first joins
         senior = next((m for m in by_seniority if _is_training(m) or m.name in returning), None)
-        report = member.alive
+        report = member.heartbeat
         if senior is None or report is None:
             self.senior, self._max_step, member.is_too_fast = None, math.inf, False
         elif senior.name in returning:
@@ -59,7 +59,7 @@ class PaceLimit:
             # After an outage, one report covers many steps. Without an earlier report, trust the senior's own estimate.
             taken = report.local_steps - self._senior_steps if senior is self.senior else 0
             reached = t if senior is self.senior else max(t, report.t)
-            expected = BEAT_SECONDS / (senior.step_seconds or UNTIMED_STEP_SECONDS)
+            expected = HEARTBEAT_SECONDS / (senior.step_seconds or UNTIMED_STEP_SECONDS)
             self._max_step = reached + MAX_SPEEDUP * max(taken, expected) + SPARE_STEPS
             self.senior, self._senior_steps, member.is_too_fast = senior, report.local_steps, False
         else:

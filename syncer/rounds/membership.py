@@ -18,8 +18,8 @@ from operator import attrgetter
 from statistics import median_high, median_low
 from typing import Any, Literal
 
-from ...common.config import BEAT_SECONDS, SILENT_BEATS
-from ...common.net.messages import MAX_COUNT, Alive, Delta, Who
+from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
+from ...common.net.messages import MAX_COUNT, Delta, LearnerHeartbeat, Who
 from ...common.numerics import weighted_quantile
 from .estimates import LinkEstimate, StepRate
 from .ledger import FORGOTTEN
@@ -33,7 +33,7 @@ SUMMED = (
     "bytes_down",
     "gaps",
 )
-"""Counters of an Alive, cumulative since its sender's start."""
+"""Counters of a LearnerHeartbeat, cumulative since its sender's start."""
 Sums = dict[str, Any]
 
 
@@ -47,15 +47,15 @@ class LifetimeCounters:
     _ended: dict[str, Sums] = field(default_factory=dict)
     _present: dict[str, tuple[int, Sums]] = field(default_factory=dict)
 
-    def report(self, alive: Alive) -> None:
+    def report(self, heartbeat: LearnerHeartbeat) -> None:
         """Record a report. A new incarnation implies that the previous one has exited."""
-        incarnation, before = self._present.get(alive.name, (alive.incarnation, _NOTHING))
-        row = {name: getattr(alive, name) for name in SUMMED}
-        if incarnation != alive.incarnation:
-            self._ended[alive.name] = _added(self._ended.get(alive.name, _NOTHING), before)
+        incarnation, before = self._present.get(heartbeat.name, (heartbeat.incarnation, _NOTHING))
+        row = {name: getattr(heartbeat, name) for name in SUMMED}
+        if incarnation != heartbeat.incarnation:
+            self._ended[heartbeat.name] = _added(self._ended.get(heartbeat.name, _NOTHING), before)
         else:
             row["local_steps"] = max(row["local_steps"], before["local_steps"])
-        self._present[alive.name] = (alive.incarnation, row)
+        self._present[heartbeat.name] = (heartbeat.incarnation, row)
 
     def reached(self, who: Who, local_steps: int) -> None:
         """Record the step count stated by a delta, which may exceed the learner's last report."""
@@ -93,7 +93,7 @@ def _added(one: Sums, other: Sums) -> Sums:
 
 
 State = Literal["live", "stalled", "lost", "left", "gone"]
-SILENCE_SECONDS = SILENT_BEATS * BEAT_SECONDS
+SILENCE_SECONDS = SILENT_HEARTBEATS * HEARTBEAT_SECONDS
 STALL_FACTOR = 10
 """A learner is stalled after this many of its usual step times without a step, but not before SILENCE_SECONDS."""
 PACE_FACTOR, SPARE_STEPS = 2, 2
@@ -118,7 +118,7 @@ CONTENT_REASONS = frozenset({"nonfinite", "scale", "code", "size", "stale"})
 
 @dataclass
 class Member:
-    """One learner as the syncer sees it; `alive` is its last report."""
+    """One learner as the syncer sees it; `learner_heartbeat` is its last report."""
 
     name: str
     incarnation: int
@@ -132,7 +132,7 @@ class Member:
     """Identifies its dataset. Learners of the same site draw from the same data."""
     dataset_size: int = 0
     """As passed to join(); 0 if unknown."""
-    alive: Alive | None = None
+    heartbeat: LearnerHeartbeat | None = None
     heard_step: int | None = None
     """Global step at its last report."""
     rejected: int = 0
@@ -159,11 +159,15 @@ class Member:
     @property
     def is_idle(self) -> bool:
         """Whether it has stopped training and waits for the final model. It still answers calls."""
-        return self.alive is not None and self.alive.remaining is not None
+        return self.heartbeat is not None and self.heartbeat.remaining is not None
 
     def is_done_with(self, fragment: int) -> bool:
         """Whether it is idle and has no unmerged work on this fragment."""
-        return self.alive is not None and self.alive.remaining is not None and fragment not in self.alive.remaining
+        return (
+            self.heartbeat is not None
+            and self.heartbeat.remaining is not None
+            and fragment not in self.heartbeat.remaining
+        )
 
     def reject(self, kind: str, reason: str) -> bool:
         """Count a rejected message. Returns whether too many answers in a row were rejected for their content."""
@@ -182,21 +186,21 @@ class Member:
     @property
     def step_seconds(self) -> float:
         """EMA of its inner step time in seconds; 0 until it has timed a step after joining."""
-        return self.alive.step_seconds if self.alive else 0.0
+        return self.heartbeat.step_seconds if self.heartbeat else 0.0
 
     @property
     def tokens(self) -> int:
-        return self.alive.tokens if self.alive else 0
+        return self.heartbeat.tokens if self.heartbeat else 0
 
     @property
     def credible_tokens(self) -> int:
         """Upper bound on its token counter until it reports again or times out, assuming PACE_FACTOR times its pace."""
-        alive = self.alive
-        if alive is None or not alive.local_steps:
+        heartbeat = self.heartbeat
+        if heartbeat is None or not heartbeat.local_steps:
             return 0
-        more = PACE_FACTOR * SILENCE_SECONDS / alive.step_seconds if alive.step_seconds > 0 else 0
+        more = PACE_FACTOR * SILENCE_SECONDS / heartbeat.step_seconds if heartbeat.step_seconds > 0 else 0
         steps = SPARE_STEPS + min(more, MAX_COUNT)  # a tiny step time would give an infinite number of steps
-        return alive.tokens + math.ceil(steps * alive.tokens / alive.local_steps)
+        return heartbeat.tokens + math.ceil(steps * heartbeat.tokens / heartbeat.local_steps)
 
 
 def compute_weights(members: Sequence[Member]) -> list[float]:
@@ -205,7 +209,7 @@ def compute_weights(members: Sequence[Member]) -> list[float]:
     for member in members:
         claimed = member.credible_step_seconds
         counted = max(claimed, member.step_rate.sustained_seconds)
-        batch = max(1, member.tokens) / max(1, member.alive.local_steps if member.alive else 0)
+        batch = max(1, member.tokens) / max(1, member.heartbeat.local_steps if member.heartbeat else 0)
         rates.append(batch / counted * claimed / counted)  # overstating its speed must lose weight, not gain it
     median = median_low(rates) if rates else 0.0
     return [min(rate, MAX_WEIGHT * median) for rate in rates]
@@ -262,25 +266,25 @@ class Membership:
             member = self.by_name[name] = Member(name, incarnation, joined_at=now, heard_at=now)
         return member
 
-    def alive(self, alive: Alive, now: float) -> Member | None:
+    def heartbeat(self, heartbeat: LearnerHeartbeat, now: float) -> Member | None:
         """Record a report and return its sender, or None for a non-member. A lost member becomes live again."""
-        member = self.get(alive.who)
+        member = self.get(heartbeat.who)
         if member is None or member.state == "left":
             return None
-        last = member.alive
-        if last is not None and (alive.tokens < last.tokens or alive.local_steps < last.local_steps):
+        last = member.heartbeat
+        if last is not None and (heartbeat.tokens < last.tokens or heartbeat.local_steps < last.local_steps):
             return member  # an older report, overtaken by a newer one: counters never decrease
-        member.alive, member.heard_at = alive, now
-        member.leaving |= alive.leaving
-        self.counters.report(alive)
-        ema = alive.step_seconds
+        member.heartbeat, member.heard_at = heartbeat, now
+        member.leaving |= heartbeat.leaving
+        self.counters.report(heartbeat)
+        ema = heartbeat.step_seconds
         if ema:  # the first step may include compilation
-            member.step_rate.record(alive.local_steps, now)
+            member.step_rate.record(heartbeat.local_steps, now)
         if not (member.is_idle and last is not None and last.remaining is not None):  # waiting is not slowness
             member.credible_step_seconds = max(STEP_SECONDS_FLOOR, member.step_rate.credible(ema, now))
-        if alive.echo is not None and 0 <= now - alive.echo <= MAX_RTT_SECONDS:
-            member.link.record_rtt(now - alive.echo)
-        stalled = ema > 0 and alive.last_step_age_seconds > max(STALL_FACTOR * ema, SILENCE_SECONDS)
+        if heartbeat.echo is not None and 0 <= now - heartbeat.echo <= MAX_RTT_SECONDS:
+            member.link.record_rtt(now - heartbeat.echo)
+        stalled = ema > 0 and heartbeat.last_step_age_seconds > max(STALL_FACTOR * ema, SILENCE_SECONDS)
         member.state = "stalled" if stalled and not member.is_idle else "live"
         return member
 
@@ -289,9 +293,9 @@ class Membership:
         member = self.get(who)
         if member is not None:
             member.state = "left"
-            if member.alive is not None and local_steps > member.alive.local_steps:
-                member.alive = replace(member.alive, local_steps=local_steps, tokens=tokens)
-                self.counters.report(member.alive)
+            if member.heartbeat is not None and local_steps > member.heartbeat.local_steps:
+                member.heartbeat = replace(member.heartbeat, local_steps=local_steps, tokens=tokens)
+                self.counters.report(member.heartbeat)
 
     def silent(self, now: float) -> list[Member]:
         """Mark silent members as lost, and return the newly lost ones."""

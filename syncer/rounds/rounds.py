@@ -32,7 +32,7 @@ from typing import Any, Literal
 from ...common.config import MAX_LAG, RunSettings
 from ...common.errors import Diverged
 from ...common.net.frames import most_calls
-from ...common.net.messages import MAX_SECONDS, Alive, Call, Who
+from ...common.net.messages import MAX_SECONDS, Call, LearnerHeartbeat, Who
 from ...common.numerics import Ema
 from .lead_times import RoundPlan, plan_last_round, plan_round
 from .ledger import Ledger
@@ -191,9 +191,9 @@ class Rounds:
 
     def _count(self, member: Member | None, local_steps: int) -> None:
         """Advance the global step if this is the pacer. Only its heartbeat is exact enough to end the run."""
-        if self.state == "running" and member is self.pacer and member is not None and member.alive is not None:
-            ahead = local_steps - member.alive.local_steps
-            step = min(member.alive.t + ahead, self.settings.steps - bool(ahead))
+        if self.state == "running" and member is self.pacer and member is not None and member.heartbeat is not None:
+            ahead = local_steps - member.heartbeat.local_steps
+            step = min(member.heartbeat.t + ahead, self.settings.steps - bool(ahead))
             if self.pace_limit is None or self.pace_limit.allows(member, step):
                 self.t = max(self.t, step)
 
@@ -218,17 +218,17 @@ class Rounds:
             self._choose_pacer(now)
         return member
 
-    def alive(self, alive: Alive, now: float) -> Member | None:
+    def heartbeat(self, heartbeat: LearnerHeartbeat, now: float) -> Member | None:
         """Record a report and return its sender, or None if the sender is not a member."""
-        member = self.members.alive(alive, now)
+        member = self.members.heartbeat(heartbeat, now)
         if member is not None:
             if member.name in self.returning:
                 self.returning.remove(member.name)
                 self._after_outage = set(range(self.schedule.P))
-            self.ledger.report(member.who, alive.tokens)
+            self.ledger.report(member.who, heartbeat.tokens)
             if self.pace_limit is not None:
                 self.pace_limit.check(self.members, member, self.t, self.returning)
-            self._count(member, alive.local_steps)
+            self._count(member, heartbeat.local_steps)
             member.heard_step = self.t
             if self._is_survey_due(now):
                 self._set_clock(now)

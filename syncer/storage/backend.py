@@ -122,7 +122,7 @@ def patiently(operation: Callable[[], T]) -> T:
         except (ConnectionError, TimeoutError) as error:
             if time.monotonic() >= deadline:
                 raise
-            get_logger("syncer").warning("storage_unavailable", sentence=f"{error}; retrying")
+            get_logger("syncer").warning("storage_unavailable", message=f"{error}; retrying")
         time.sleep(pause)
         pause = min(2 * pause, 5.0)
 
@@ -137,7 +137,7 @@ def persistently(operation: Callable[[], T]) -> T:
             if type(error) is not OSError:  # such as a wrong path or missing permissions
                 raise
             if warnings.due(time.monotonic()):
-                get_logger("syncer").warning("storage_unavailable", sentence=f"waiting for the run's storage: {error}")
+                get_logger("syncer").warning("storage_unavailable", message=f"waiting for the run's storage: {error}")
         time.sleep(0.5)
 
 

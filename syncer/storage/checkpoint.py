@@ -392,7 +392,7 @@ def _pruning() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        get_logger("syncer").warning("prune_failed", sentence=f"the next checkpoint deletes the old files: {error}")
+        get_logger("syncer").warning("prune_failed", message=f"the next checkpoint deletes the old files: {error}")
 
 
 def _raw(values: bytes | memoryview) -> Tensor:

@@ -135,7 +135,7 @@ class Lease:
         except (OSError, DilocoError) as error:
             problem = str(error)
         if problem and not self._is_lapsing:
-            self._warn("lease_not_renewed", sentence=f"a spare, if there is one, may take over: {problem}")
+            self._warn("lease_not_renewed", message=f"a spare, if there is one, may take over: {problem}")
         self._is_lapsing = bool(problem)
 
 

@@ -41,7 +41,7 @@ class LogReader:
         except FileNotFoundError:
             logger.info("log_entry_truncated", entry=entry)
         except (OSError, DilocoError, Malformed) as error:
-            logger.warning("log_entry_unreadable", entry=entry, sentence=f"sending a keyframe instead: {error}")
+            logger.warning("log_entry_unreadable", entry=entry, message=f"sending a keyframe instead: {error}")
         finally:
             self._results.put((entry, updates))
             self._wake()

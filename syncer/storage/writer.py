@@ -166,9 +166,9 @@ class CheckpointWriter:
         except Exception as failure:  # noqa: BLE001 training continues, and the failure is reported
             problem = _described(failure)
         if problem and self._evaluation_warnings.due(time.monotonic()):
-            sentence = f"the model of step {job.evaluation.step} could not be marked as the best: {problem}"
+            message = f"the model of step {job.evaluation.step} could not be marked as the best: {problem}"
             with self._changed:
-                self._events.append(Event("best_not_kept", {"sentence": sentence}, is_warning=True))
+                self._events.append(Event("best_not_kept", {"message": message}, is_warning=True))
 
     def _checked_and_written(self, job: StoreBuffers) -> StoredBuffers:
         received, layout, error = job.received, job.plan.layout, ""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from decoupled_diloco.benchmarks.scripts.chromium import chromium
+from diloco_lab.benchmarks.scripts.chromium import chromium
 
 WAIT_MS = 120_000
 

@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco.benchmarks.scripts.synthetic_run import write_synthetic_run
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.files import append_lines
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.run.history import HistoryRecorder
-from decoupled_diloco.common.run.metrics import LearnerFigures, LoggedValue, RunFigures
+from decoupled_diloco.common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics
 from decoupled_diloco.monitor.dashboard.report import write_report
 from decoupled_diloco.monitor.read_status import RunSource
+from diloco_lab.benchmarks.scripts.synthetic_run import write_synthetic_run
 
 pytestmark = pytest.mark.browser
 Open = Callable[..., Any]
@@ -73,8 +73,8 @@ def write_history(folder: RunFolder, losses: list[float], **event: Any) -> None:
     for step, loss in enumerate(losses, 1):
         if event and step == len(losses):
             recorder.event("syncer_stopped", event)
-        row = LearnerFigures(name="a", state="live", step_seconds=1, loss=loss)
-        records += recorder.update(step, RunFigures(run="it", state="running", step=step, seconds=step), [row])
+        row = LearnerMetrics(name="a", state="live", step_seconds=1, loss=loss)
+        records += recorder.update(step, RunMetrics(run="it", state="running", step=step, seconds=step), [row])
     append_lines(folder.history_file, map(json.dumps, records))
 
 
@@ -102,14 +102,14 @@ def test_a_run_whose_redis_is_missing_is_not_shown_as_starting(folder: RunFolder
 
 def test_markup_is_text_and_nan_is_not_called_learning(folder: RunFolder, open_page: Open) -> None:
     recorder, records = HistoryRecorder(), []
-    recorder.event("work_lost", {"learner": MARKUP, "sentence": MARKUP})
+    recorder.event("work_lost", {"learner": MARKUP, "message": MARKUP})
     for step, value in enumerate((2.0, 1.0, math.nan), 1):
         logged = dict.fromkeys((MARKUP, "__proto__", "eval_loss"), LoggedValue(step, value))
         rows = [
-            LearnerFigures(name=name, state="live", step_seconds=1, loss=value * 1e90, logged=logged)
+            LearnerMetrics(name=name, state="live", step_seconds=1, loss=value * 1e90, logged=logged)
             for name in (MARKUP, "constructor")
         ]
-        records += recorder.update(step, RunFigures(run="it", state="running", step=step, seconds=step), rows)
+        records += recorder.update(step, RunMetrics(run="it", state="running", step=step, seconds=step), rows)
     append_lines(folder.history_file, map(json.dumps, records))
     learners = [{"name": MARKUP, "merged_share": 0, "rtt_ms": math.inf}, {"name": "constructor", "loss": math.nan}]
     summary = {"state": MARKUP, "step": 3, "uptime": math.nan, "ended_early": MARKUP, "learners": learners}

@@ -69,8 +69,8 @@ def test_a_port_that_another_process_has_is_named_and_nothing_is_begun(tmp_path:
         taken.listen()
         with Run(tmp_path, option, str(port)) as run:
             assert run.wait() == 2
-            assert f"port {port} on 127.0.0.1 is in use" in run.error_sentence
-            assert option in run.error_sentence
+            assert f"port {port} on 127.0.0.1 is in use" in run.error_message
+            assert option in run.error_message
         assert not run.folder.path.exists()
 
 
@@ -80,7 +80,7 @@ def test_a_run_in_a_place_of_umlauts_blanks_and_pictures_needs_no_locale(tmp_pat
     folder = place / "Größe ½"
     with Run(place, "--dir", str(folder), steps=60, evaluator=True, environment=bare) as run:
         run.folder = type(run.folder)(folder)
-        told = run.final_figures()
+        told = run.final_metrics()
     assert told["steps"] == 60
     for name in ("redis", "broker", "syncer", "learner-1", "evaluator"):
         assert name == "redis" or run.log(name), name

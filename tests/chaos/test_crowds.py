@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.net.auth_keys import revoke
-from decoupled_diloco.common.net.messages import Alive, Goodbye, Hello, Message, Plane, Welcome, prefix
+from decoupled_diloco.common.net.messages import Goodbye, Hello, LearnerHeartbeat, Message, Plane, Welcome, prefix
 from decoupled_diloco.learner.model.layout import inventory
 from decoupled_diloco.learner.state.identity import identify, layout_to_send
-from decoupled_diloco.learner.task.transformer import Transformer
+from decoupled_diloco.recipes.transformer import Transformer
 from keyed import RUN, TASK, Insider, KeyedRun
 
 pytestmark = [pytest.mark.chaos, pytest.mark.xdist_group("3")]
@@ -49,7 +49,7 @@ class SpotLearner:
             self.hello, self.reports = replace(joined, incarnation=joined.incarnation + 1), None
             return farewell(joined, steps)
         times = dict.fromkeys(("inner_seconds", "session_seconds", "since_first_step_seconds"), 0.0)
-        return Alive(
+        return LearnerHeartbeat(
             run=RUN,
             name=joined.name,
             incarnation=joined.incarnation,

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.monitor.read_status import RunSource
-from decoupled_diloco.simulator.replay import replay_decisions
+from diloco_lab.cli.commands import run_command
+from diloco_lab.simulator.replay import replay_decisions
 from run import START_SECONDS, TEXT, Process, Run, check_token_ledger, wait_until_ended
 from waiting import wait_for
 
@@ -47,7 +47,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Run:
         assert run.interrupt() == 130, run.output
         wait_until_ended(pids)
         assert run.folder.summary()["state"] == "stopped"
-        assert run.figures["faults"] == 6
+        assert run.metrics["faults"] == 6
     return run
 
 
@@ -83,13 +83,13 @@ def guest_joins_and_leaves(run: Run) -> None:
 @pytest.fixture(scope="module")
 def killed(stopped: Run) -> Run:
     """The second part."""
-    figures, versions = stopped.figures, last_versions(stopped)
+    metrics, versions = stopped.metrics, last_versions(stopped)
     with Run(stopped.place, resumes=True) as run:
         wait_for(lambda: run.figure("merges") > 0, "it is resumed", START_SECONDS)
         shown = run.redis_hash("dd:it:run")
         assert all(now >= versions[p] for p, now in enumerate(run.versions()))
         for name in ("tokens_reported", "tokens_merged", "merges"):
-            assert int(shown[name]) >= figures[name], name
+            assert int(shown[name]) >= metrics[name], name
         run.wait_for_versions(1, "the resumed run merges")
         wait_for(lambda: run.learner("learner-1").get("state") == "live", "learner-1 is back")
         check_token_ledger({k: int(v) for k, v in run.redis_hash("dd:it:run").items() if k.startswith("tokens_")})
@@ -115,7 +115,7 @@ def finished(killed: Run) -> Run:
     with Run(killed.place, resumes=True) as run:
         wait_for(lambda: run.events("syncer", "finished"), "the last round is over", START_SECONDS)
         os.kill(run.pid_of("evaluator"), signal.SIGKILL)
-        run.final_figures()
+        run.final_metrics()
     return run
 
 
@@ -130,25 +130,25 @@ def merged_rounds(run: Run) -> list[dict[str, Any]]:
 
 # --- what it survives ------------------------------------------------------------------------------------------------
 def test_a_stopped_run_says_how_to_continue_and_ends_all_its_processes_by_itself(stopped: Run) -> None:
-    figures = stopped.figures
-    assert {row["name"] for row in figures["learners"]} == {"learner-1", "learner-2", "guest"}
+    metrics = stopped.metrics
+    assert {row["name"] for row in metrics["learners"]} == {"learner-1", "learner-2", "guest"}
     assert "continue with: diloco up --resume runs/it" in stopped.output
     assert not stopped.events("up", "processes_killed")
 
 
 def test_a_run_that_was_killed_by_a_second_interrupt_can_be_resumed_and_finishes(stopped: Run, finished: Run) -> None:
-    before, figures = stopped.figures, finished.figures
+    before, metrics = stopped.metrics, finished.metrics
     for name in ("tokens_merged", "tokens_reported", "merges", "steps"):
-        assert figures[name] > before[name], name
-    assert figures["val_loss_last"] < figures["val_loss_first"]
+        assert metrics[name] > before[name], name
+    assert metrics["val_loss_last"] < metrics["val_loss_first"]
     assert not finished.events("syncer", "model_hash_differs")
     assert not finished.events("syncer", "drain_unmet")
 
 
 def test_the_final_model_is_evaluated_although_the_evaluator_was_killed_before(finished: Run) -> None:
-    last, figures = finished.folder.evaluations()[-1], finished.figures
-    assert (last["t"], last["size"], last["part"]) == (figures["steps"], "full", "B")
-    assert figures["val_loss_last"] == last["val_loss"]
+    last, metrics = finished.folder.evaluations()[-1], finished.metrics
+    assert (last["t"], last["size"], last["part"]) == (metrics["steps"], "full", "B")
+    assert metrics["val_loss_last"] == last["val_loss"]
 
 
 def test_versions_never_go_back(finished: Run) -> None:
@@ -160,10 +160,10 @@ def test_versions_never_go_back(finished: Run) -> None:
 
 
 def test_a_finished_run_is_not_resumed(finished: Run) -> None:
-    steps = finished.figures["steps"]
+    steps = finished.metrics["steps"]
     with Process(finished.place, "up", "--resume", "runs/it") as again:
         assert again.wait() == 2
-        assert f"has finished its {steps} steps; to continue it, raise --steps above {steps}" in again.error_sentence
+        assert f"has finished its {steps} steps; to continue it, raise --steps above {steps}" in again.error_message
 
 
 # --- its tape --------------------------------------------------------------------------------------------------------
@@ -186,13 +186,13 @@ def test_each_incarnation_of_a_learner_has_a_tape_of_its_own(stopped: Run) -> No
     assert sorted(names) == ["learner-1", "learner-1", "learner-2"]
 
 
-def test_a_changed_tape_is_reported_in_one_sentence(
+def test_a_changed_tape_is_reported_in_one_message(
     finished: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tape = shutil.copytree(finished.folder.path / "tape", tmp_path / "tape")
     path = tape / "syncer-1.jsonl"
     path.write_text(path.read_text().replace('"refused":""', '"refused":"late"', 1))
     assert run_command(["replay", str(path), "--decisions"]) == 2
-    sentence = capsys.readouterr().err
-    assert "decisions of answer differ" in sentence
-    assert sentence.count("\n") == 1
+    message = capsys.readouterr().err
+    assert "decisions of answer differ" in message
+    assert message.count("\n") == 1

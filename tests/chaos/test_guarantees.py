@@ -23,13 +23,13 @@ from statistics import median
 from typing import Any
 
 import pytest
-from decoupled_diloco.benchmarks.chaos.cluster import KEYS, TOKENS, Cluster, Task
-from decoupled_diloco.benchmarks.settings import ChaosBench
-from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.errors import Superseded
 from decoupled_diloco.common.process.signals import execute
 from decoupled_diloco.common.run.folder import CHECKPOINT, MANIFEST
 from decoupled_diloco.common.tensors.kernels import FROM_PARAMETERS, load_kernels
+from diloco_lab.benchmarks.chaos.cluster import KEYS, TOKENS, Cluster, Task
+from diloco_lab.benchmarks.settings import ChaosBench
+from diloco_lab.cli.commands import run_command
 from tripwire import Tripwire
 
 USUAL = ChaosBench(learners=2, million=0.02, step_seconds=0.2, fragments=24)
@@ -72,7 +72,7 @@ def finish_and_verify(cluster: Cluster, site: int = 1, *, is_rescued: bool = Fal
     cluster.wait_for_new_work()
     summary, history = cluster.finish(site), cluster.history
     if is_rescued:  # the run's metrics start again
-        summary["merges"] += sum(history.first_beats[history.epoch].versions)
+        summary["merges"] += sum(history.first_heartbeats[history.epoch].versions)
     assert list(history.violations()) == []
     assert not history.keyframes
     assert history.missed == 0
@@ -294,12 +294,12 @@ def is_redis_right(cluster: Cluster, leader: str) -> bool:
     run, *learners = transaction.execute()
     if not run.get("leader", "").endswith(f":{cluster.pid(leader)}") or not run.get("durable_version"):
         return False
-    version, beat = int(run["durable_version"]), history.first_beats[history.epoch]
+    version, heartbeat = int(run["durable_version"]), history.first_heartbeats[history.epoch]
     merged = history.merged_tokens(version)
     return (
-        int(run["epoch"]) == beat.epoch
-        and int(run["step"]) >= beat.t
-        and sum(beat.versions) <= version <= sum(history.versions)
+        int(run["epoch"]) == heartbeat.epoch
+        and int(run["step"]) >= heartbeat.t
+        and sum(heartbeat.versions) <= version <= sum(history.versions)
         and int(run["tokens_merged"]) == merged.total()
         and [(row.get("state"), row.get("tokens_merged")) for row in learners]
         == [("live", str(merged[name])) for name in cluster.learners]

@@ -25,7 +25,7 @@ from waiting import wait_for
 pytestmark = pytest.mark.slow
 
 HEAL_SECONDS = 10.0
-"""Two beats are meant; a busy machine may need longer."""
+"""Two heartbeats are meant; a busy machine may need longer."""
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +37,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
         left = run.pids()
         assert run.interrupt() == 130, run.output
         wait_until_ended(left)
-        names = {row["name"] for row in run.figures["learners"]}
+        names = {row["name"] for row in run.metrics["learners"]}
         assert names == {"learner-1", "learner-2"} | ({"guest"} if run.events("syncer", "left") else set())
 
 
@@ -47,7 +47,7 @@ def join(run: Run, name: str, *, of: str = "a") -> Process:
 
 
 # --- the store -------------------------------------------------------------------------------------------------------
-def test_what_is_taken_from_the_store_is_there_again_within_a_beat_or_two(run: Run) -> None:
+def test_what_is_taken_from_the_store_is_there_again_within_a_heartbeat_or_two(run: Run) -> None:
     before = {name: run.figure(name) for name in ("merges", "step", "tokens_reported", "tokens_merged")}
     keys = set(run.store.keys("dd:a:*"))
     run.store.flushall()

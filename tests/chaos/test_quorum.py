@@ -53,7 +53,7 @@ def test_forged_answers_to_an_open_call_are_refused_for_what_they_are_and_the_ge
         with run.frozen("learner-2"):  # below the quorum, calls stay open
             wait_for(refused, "every forgery was refused for its reason", 60)
             wait_for(
-                lambda: any(r["sentence"].startswith("1 of the 2 learners") for r in run.events("syncer", "blocked")),
+                lambda: any(r["message"].startswith("1 of the 2 learners") for r in run.events("syncer", "blocked")),
                 "the syncer's log says that it is below the quorum, and for how long",
             )
         run.wait_for_versions(2, "after the forgeries")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from decoupled_diloco.common.registry.registry import read_status
 from decoupled_diloco.common.run.folder import RunFolder
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from keyed import RUN, START_SECONDS, KeyedRun
 from run import TEXT, Process
 from waiting import wait_for

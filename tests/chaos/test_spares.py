@@ -7,11 +7,11 @@ import time
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.benchmarks.chaos.cluster import RUN, Cluster
-from decoupled_diloco.benchmarks.settings import ChaosBench
 from decoupled_diloco.common.errors import Superseded
 from decoupled_diloco.monitor.stop_run import stop_run
 from decoupled_diloco.syncer.storage.lease import PATIENCE
+from diloco_lab.benchmarks.chaos.cluster import RUN, Cluster
+from diloco_lab.benchmarks.settings import ChaosBench
 
 pytestmark = [pytest.mark.chaos, pytest.mark.xdist_group("4")]
 LEASE_SECONDS = 3

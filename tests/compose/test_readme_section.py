@@ -98,7 +98,7 @@ def test_the_section_pasted_line_by_line_works_beside_a_second_project(build_fil
 
 
 def check_results(folder: Path) -> None:
-    """Model, figures, curve and picture of a finished run."""
+    """Model, metrics, curve and picture of a finished run."""
     summary = json.loads((folder / "summary.json").read_text())
     assert summary["state"] == "finished"
     assert summary["tokens_merged"] > 0

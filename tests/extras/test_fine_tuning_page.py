@@ -20,9 +20,9 @@ from decoupled_diloco import join
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.errors import Refused, SettingError
 from decoupled_diloco.common.run.folder import RunFolder
-from decoupled_diloco.compose.local.hub import REMOTE, key_file
-from decoupled_diloco.learner.task.catalogue import make_task
-from decoupled_diloco.learner.task.hub import fetch
+from decoupled_diloco.launcher.hub import REMOTE, key_file
+from decoupled_diloco.recipes.catalogue import make_task
+from decoupled_diloco.recipes.hub import fetch
 from torch import nn
 from waiting import wait_for
 

@@ -169,7 +169,7 @@ def test_sigterm_uploads_last_deltas_and_exits_with_143(broker: str, syncer: Scr
     assert {delta.fragment for delta in syncer.all_of(Delta, attempt=LAST_DELTA)} == {0, 1}
 
 
-def test_a_wrong_address_is_one_sentence(tmp_path: Path) -> None:
+def test_a_wrong_address_is_one_message(tmp_path: Path) -> None:
     with pytest.raises(DilocoError, match=r"^no syncer answered at tcp://127.0.0.1:9 [^\n]*$"):
         trainer(tmp_path, DilocoCallback("tcp://127.0.0.1:9", join_timeout_seconds=0.5)).train()
 

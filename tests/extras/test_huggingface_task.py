@@ -29,25 +29,25 @@ from decoupled_diloco.common.numerics import generator
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
-from decoupled_diloco.compose.local.final_report import judge_final
-from decoupled_diloco.compose.local.preflight import prepare
+from decoupled_diloco.launcher.final_report import judge_final
+from decoupled_diloco.launcher.preflight import prepare
 from decoupled_diloco.learner.model import base
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
-from decoupled_diloco.learner.task import hub, rows
-from decoupled_diloco.learner.task.catalogue import make_task
-from decoupled_diloco.learner.task.huggingface_task import HuggingFaceTask
-from decoupled_diloco.learner.task.sequences import IGNORED, sequences
-from decoupled_diloco.learner.task.task import BatchStream
 from decoupled_diloco.monitor.read_status import read_summary
-from decoupled_diloco.simulator.replay import replay
-from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
-from decoupled_diloco.simulator.virtual_run import run
+from decoupled_diloco.recipes import hub, rows
+from decoupled_diloco.recipes.catalogue import make_task
+from decoupled_diloco.recipes.huggingface_task import HuggingFaceTask
+from decoupled_diloco.recipes.sequences import IGNORED, sequences
+from decoupled_diloco.recipes.task import BatchStream
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.storage.atomic_folder import write_folder
 from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.model_file import check_model_file, read_model, save_model
+from diloco_lab.simulator.replay import replay
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.virtual_run import run
 from syncer_run import syncer_run
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 

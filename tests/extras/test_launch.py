@@ -67,5 +67,5 @@ def test_copies_are_interrupted_resumed_and_awaited(tmp_path: Path) -> None:
         saving.unlink()
         assert up.wait(120) == 1, up.output
     assert re.findall(r"final (.*)", up.output) == [f"True {load_file(folder.model)['bias'].item()}"] * 2
-    assert "its model is saved, but learner-2 failed (exit code 1)" in up.error_sentence
+    assert "its model is saved, but learner-2 failed (exit code 1)" in up.error_message
     assert re.search(r"steps +24", up.output)

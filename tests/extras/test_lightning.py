@@ -187,7 +187,7 @@ def test_pytorch_lightning_is_served_as_well(tmp_path: Path, imports: tuple[str,
         wait_for((run.directory / "model.safetensors").exists, "the final model is written")
 
 
-def test_a_wrong_address_is_one_sentence(tmp_path: Path) -> None:
+def test_a_wrong_address_is_one_message(tmp_path: Path) -> None:
     with pytest.raises(DilocoError, match=r"^no syncer answered at tcp://127.0.0.1:9 [^\n]*$"):
         trainer(tmp_path, DilocoCallback("tcp://127.0.0.1:9", join_timeout_seconds=0.5)).fit(Module(), batches())
 

@@ -88,7 +88,7 @@ def test_parameters_in_another_order_are_refused(run: SyncerRun, library: str) -
     assert left_nothing()
 
 
-def test_a_wrong_key_is_one_sentence(tmp_path: Path, library: str) -> None:
+def test_a_wrong_key_is_one_message(tmp_path: Path, library: str) -> None:
     for place in ("theirs", "mine"):
         (tmp_path / place).mkdir()
         new_key(tmp_path / place, role="learner", run="run", name="me")

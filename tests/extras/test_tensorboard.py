@@ -13,7 +13,7 @@ import transformers
 from adapted import BATCH, Model, Module, batches, loss, rows
 from decoupled_diloco.adapters import huggingface, lightning
 from decoupled_diloco.common.run.folder import RunFolder
-from decoupled_diloco.common.run.metrics import LoggedValue, RunFigures, Status
+from decoupled_diloco.common.run.metrics import LoggedValue, RunMetrics, Status
 from decoupled_diloco.common.run.tensorboard import EventWriter
 from decoupled_diloco.syncer.tensorboard import TensorBoardExport
 from lightning.pytorch import Trainer
@@ -62,7 +62,7 @@ def test_events_after_a_partial_write_are_still_readable(tmp_path: Path) -> None
 
 
 def test_frequent_logging_in_a_long_run_is_thinned_and_keeps_the_final_value(tmp_path: Path) -> None:
-    export, run = TensorBoardExport(tmp_path), RunFigures(run="it", state="running", seconds=1e7)
+    export, run = TensorBoardExport(tmp_path), RunMetrics(run="it", state="running", seconds=1e7)
     for step in range(1, 100):
         export.write_status(Status(step, replace(run, step=step)))
         export.write_logged(

@@ -259,7 +259,7 @@ def test_the_best_checkpoint_is_loaded_and_reported(run: SyncerRun, tmp_path: Pa
     more: dict[str, Any] = {"load_best_model_at_end": True, "save_strategy": "epoch", **worst}
     with logged(tmp_path) as events:
         script = Script("huggingface", run.address).train(**more)
-        assert "checkpoint-10" in events("best_checkpoint_loaded")[0]["sentence"]
+        assert "checkpoint-10" in events("best_checkpoint_loaded")[0]["message"]
     best, last = (load_file(f"out/checkpoint-{step}/model.safetensors") for step in (10, len(script.rates)))
     assert torch.equal(script.net.linear.weight, best["linear.weight"])
     assert torch.equal(final_weight(run), last["linear.weight"])
@@ -284,7 +284,7 @@ def test_a_hook_cannot_replace_the_final_model(run: SyncerRun, tmp_path: Path, l
 def test_weight_averaging_ends_with_the_final_model(run: SyncerRun, tmp_path: Path) -> None:
     with logged(tmp_path) as events:
         script = Script("lightning", run.address).train(pl.callbacks.WeightAveraging(), max_steps=12)
-        assert "WeightAveraging" in events("callback_copies_weights")[0]["sentence"]
+        assert "WeightAveraging" in events("callback_copies_weights")[0]["message"]
     assert script.holds_final_model(run)
     script.trainer.save_checkpoint("last.ckpt")
     assert torch.equal(torch.load("last.ckpt")["state_dict"]["net.linear.weight"], final_weight(run))
@@ -308,7 +308,7 @@ def test_a_resumed_trainer_follows_the_run_and_says_so(
     (checkpoint,) = [*tmp_path.glob(f"out/checkpoint-{saved_at}"), *tmp_path.glob("checkpoints/*.ckpt")]
     with logged(tmp_path) as events:
         script = Script(library, run.address).train(resume=str(checkpoint), **length, **saves)
-        assert f"its step {saved_at}" in events("resumed_into_run")[0]["sentence"]
+        assert f"its step {saved_at}" in events("resumed_into_run")[0]["message"]
     assert script.rates[0] == 0
     assert len(script.rates) == pytest.approx(20, rel=0.05)
     assert script.holds_final_model(run)

@@ -9,8 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.experiments.catalogue import suite
-from decoupled_diloco.experiments.methods import train
+from diloco_lab.experiments.catalogue import suite
+from diloco_lab.experiments.methods import train
 from run import Process
 
 pytestmark = [pytest.mark.extras, pytest.mark.timeout(1800)]

@@ -26,14 +26,13 @@ from decoupled_diloco.common.net.frames import decode, encode, split
 from decoupled_diloco.common.net.messages import (
     CHECKS,
     MESSAGES,
-    Alive,
-    Beat,
     Call,
     Delta,
     Fetch,
     Goodbye,
     Hello,
     Keyframe,
+    LearnerHeartbeat,
     Message,
     Metrics,
     Ping,
@@ -41,6 +40,7 @@ from decoupled_diloco.common.net.messages import (
     Repair,
     Resend,
     Seed,
+    SyncerHeartbeat,
     Update,
     Welcome,
 )
@@ -156,9 +156,9 @@ PAYLOADS = st.one_of(
 
 def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str, Message]:
     """One message of every kind, as fits the run now as can be."""
-    beats = [m for m in heard if isinstance(m, Beat)]
+    heartbeats = [m for m in heard if isinstance(m, SyncerHeartbeat)]
     calls = [m for m in heard if isinstance(m, Call)]
-    epoch = beats[-1].epoch if beats else 1
+    epoch = heartbeats[-1].epoch if heartbeats else 1
     call = calls[-1] if calls else Call(run=RUN, epoch=epoch, slot=1, t=1, fragment=0, version=1, attempt=1)
     who: dict[str, Any] = {"run": RUN, "name": name, "incarnation": incarnation}
     part = split(b"\0" * 64)[0]
@@ -172,15 +172,17 @@ def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str
         "codec": "int4",
         "digest": "ab" * 32,
     }
-    alive: dict[str, Any] = dict.fromkeys(
+    heartbeat: dict[str, Any] = dict.fromkeys(
         ("step_seconds", "last_step_age_seconds", "inner_seconds", "session_seconds", "since_first_step_seconds"), 0.5
     )
     made = [
-        beats[-1] if beats else Beat(run=RUN, epoch=epoch, state="running", t=1, steps=9, step_seconds=0.1, syncer=1),
+        heartbeats[-1]
+        if heartbeats
+        else SyncerHeartbeat(run=RUN, epoch=epoch, state="running", t=1, steps=9, step_seconds=0.1, syncer=1),
         call,
         Hello(**who, role="learner", fingerprint="cd" * 32, bulk_proven=True, payload=b"\x90"),
         Welcome(**who, epoch=epoch, verdict="reset"),
-        Alive(**who, epoch=epoch, local_steps=10, tokens=1280, **alive),
+        LearnerHeartbeat(**who, epoch=epoch, local_steps=10, tokens=1280, **heartbeat),
         Metrics(**who, values=(("eval_loss", 10, 1.5), ("accuracy", 10, None))),
         Goodbye(**who, reason="left", local_steps=10, tokens=1280),
         Fetch(**who, epoch=epoch, what="keyframe", fragment=call.fragment, version=call.version, chunks=(0,)),
@@ -316,7 +318,7 @@ def test_a_learner_that_sends_anything_does_no_harm(live: Live) -> None:
 
 def test_what_no_decoder_takes_does_no_harm_even_from_the_syncer(live: Live) -> None:
     with Insider(live.run, live.run.files["syncer"]) as twin:
-        kinds = ["beat", "call", "welcome", "fragment", "keyframe"]
+        kinds = ["syncer_heartbeat", "call", "welcome", "fragment", "keyframe"]
 
         def send(example: tuple[str, Any]) -> None:
             twin.listen()
@@ -335,7 +337,15 @@ def test_what_no_decoder_takes_does_no_harm_even_from_the_syncer(live: Live) -> 
 def test_subscriptions_of_any_kind_do_no_harm(live: Live) -> None:
     with Insider(live.run, live.run.files["nosy"]) as nosy:
         sockets = [nosy.socket(zmq.XSUB, nosy.address.control_out), nosy.socket(zmq.XSUB, nosy.address.bulk_out)]
-        whole = [f"{RUN}/call/", "_/beat/", "", f"{RUN}/", f"{RUN}/delta/", "other/beat/", f"{RUN}/welcome/nosy/"]
+        whole = [
+            f"{RUN}/call/",
+            "_/heartbeat/",
+            "",
+            f"{RUN}/",
+            f"{RUN}/delta/",
+            "other/syncer_heartbeat/",
+            f"{RUN}/welcome/nosy/",
+        ]
         prefixes = st.one_of(st.binary(max_size=300), st.sampled_from([text.encode() for text in whole]))
         frames = st.builds(
             lambda code, prefix: code + prefix, st.sampled_from([b"\1", b"\0", b"\2", b"", b"\xff"]), prefixes

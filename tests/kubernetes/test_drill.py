@@ -19,10 +19,10 @@ from pathlib import Path
 import drill_learner
 import pytest
 import zmq
-from decoupled_diloco.benchmarks.chaos.history import History
 from decoupled_diloco.common.net.auth_keys import Key
-from decoupled_diloco.common.net.messages import Delta, Goodbye, Update, beat_topic, prefix
+from decoupled_diloco.common.net.messages import Delta, Goodbye, Update, heartbeat_topic, prefix
 from decoupled_diloco.common.net.sockets import Address, SubscribeSocket
+from diloco_lab.benchmarks.chaos.history import History
 from kubernetes_cluster import PATIENCE_SECONDS, POLL_SECONDS, Namespace, Release, until
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(1200)]
@@ -46,7 +46,7 @@ def in_background(work: Callable[[threading.Event], None]) -> Iterator[None]:
 def observe(address: Address, keys: Path, history: History, done: threading.Event) -> None:
     """Record what crosses the broker. No single role may read all of it."""
     subscriptions = [
-        ("observer", address.control_out, beat_topic(RUN)),
+        ("observer", address.control_out, heartbeat_topic(RUN)),
         ("observer", address.bulk_out, prefix(RUN, Update.KIND)),
         ("syncer", address.control_out, prefix(RUN, Goodbye.KIND)),
         ("syncer", address.bulk_out, prefix(RUN, Delta.KIND)),
@@ -134,7 +134,7 @@ def test_the_run_finishes_with_no_merge_undone_and_an_exact_ledger(namespace: Na
         summary = json.loads(namespace.kubectl("exec", syncer, "--", "cat", "/tmp/run/summary.json"))  # noqa: S108
 
     assert list(history.violations()) == []
-    assert len(history.first_beats) >= 3
+    assert len(history.first_heartbeats) >= 3
     pause = history.longest_pause(0, math.inf)
     assert pause < 120, "no client waits for TCP to give up on the deleted broker"
     trained = {who: goodbye.tokens for who, goodbye in history._goodbyes.items()}

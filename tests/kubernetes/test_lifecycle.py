@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.compose.kubernetes_secret import new_secret
+from decoupled_diloco.cli.kubernetes_secret import new_secret
 from kubernetes_cluster import CHART, ROOT, Namespace, until
 from safetensors.torch import load_file
 

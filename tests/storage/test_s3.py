@@ -195,7 +195,7 @@ def test_a_killed_run_continues_and_exports_from_s3_after_its_disk_is_lost(s3: S
         assert all(now >= before for now, before in zip(second.versions(), published, strict=True))
         second.wait_for_versions(1, "training continues")
         assert run_command(["stop", str(second.folder.path), "--timeout", "120"]) == 0
-        results = second.final_figures()
+        results = second.final_metrics()
     assert results["tokens_merged"] > tokens
     final = second.folder.model.read_bytes()
     local = [path.read_bytes() for path in (tmp_path / "b").rglob("*") if path.is_file()]

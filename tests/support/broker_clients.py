@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from decoupled_diloco.broker.broker import Broker
-from decoupled_diloco.common.net.messages import Beat
+from decoupled_diloco.common.net.messages import SyncerHeartbeat
 from decoupled_diloco.common.net.sockets import Address, Context, PublishSocket, SubscribeSocket
 from transport import (
     downlink,
@@ -13,7 +13,7 @@ from transport import (
 )
 from waiting import wait_for
 
-BEAT = Beat(run="run", epoch=1, state="running", t=1, steps=2, step_seconds=0, syncer=1)
+HEARTBEAT = SyncerHeartbeat(run="run", epoch=1, state="running", t=1, steps=2, step_seconds=0, syncer=1)
 
 
 PLANES = ("control", "bulk")
@@ -28,7 +28,7 @@ class BrokerClients:
         self.up: dict[str, PublishSocket] = {plane: uplink(made, ends[plane][0]) for plane in PLANES}
         self.down: dict[str, SubscribeSocket] = {plane: downlink(made, ends[plane][1], b"") for plane in PLANES}
         for plane in PLANES:
-            meet(self.up[plane], self.down[plane], BEAT)
+            meet(self.up[plane], self.down[plane], HEARTBEAT)
 
     def send_raw(self, plane: str, *frames: bytes) -> None:
         self.up[plane].socket.send_multipart(frames)
@@ -40,6 +40,6 @@ class BrokerClients:
     def works(self) -> None:
         """Nothing but our own message has arrived, on each plane."""
         for plane in PLANES:
-            wait_for(lambda plane=plane: self.up[plane].send(BEAT), "the broker takes a message")  # type: ignore[misc]
-            assert isinstance(next_of(self.down[plane], f"a genuine message passes the {plane} plane"), Beat)
+            wait_for(lambda plane=plane: self.up[plane].send(HEARTBEAT), "the broker takes a message")  # type: ignore[misc]
+            assert isinstance(next_of(self.down[plane], f"a genuine message passes the {plane} plane"), SyncerHeartbeat)
             assert self.down[plane].receive() is None

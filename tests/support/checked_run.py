@@ -17,23 +17,23 @@ import torch
 from decoupled_diloco.common.config import LearnerConfig, SyncerConfig, TaskSettings
 from decoupled_diloco.common.errors import MergeFailed
 from decoupled_diloco.common.net import frames
-from decoupled_diloco.common.net.messages import Beat, Message, Plane, Update, Who
+from decoupled_diloco.common.net.messages import Message, Plane, SyncerHeartbeat, Update, Who
 from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.protocol.core import LearnerCore, Phase
 from decoupled_diloco.learner.protocol.fragment_receiver import UPDATES_KEPT
 from decoupled_diloco.learner.protocol.public_model import MOST_PATIENCE, RETRY_SECONDS
-from decoupled_diloco.learner.task.task import Batch, DataSet, Task
-from decoupled_diloco.simulator.learner_lifetimes import VirtualMember
-from decoupled_diloco.simulator.learners import Population, Trainee, incarnation_of
-from decoupled_diloco.simulator.network import VirtualCore, VirtualLink, VirtualNetwork, VirtualStorage
-from decoupled_diloco.simulator.virtual_run import VirtualRun, counting_run, training_run
+from decoupled_diloco.recipes.task import Batch, DataSet, Task
 from decoupled_diloco.syncer.model.global_model import MergeResult
 from decoupled_diloco.syncer.protocol.end_of_run import LINGER_SECONDS
 from decoupled_diloco.syncer.rounds.journal import ReplayedRounds, open_tape
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.types import ClosedRound
+from diloco_lab.simulator.learner_lifetimes import VirtualMember
+from diloco_lab.simulator.learners import Population, Trainee, incarnation_of
+from diloco_lab.simulator.network import VirtualCore, VirtualLink, VirtualNetwork, VirtualStorage
+from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, training_run
 from fault_schedules import Schedule, TroubledPath
 from torch import Tensor, nn
 
@@ -146,7 +146,7 @@ class CheckedNetwork(VirtualNetwork):
             assert self._published.setdefault(key, content) == content, f"a version has one content: {key}"
             self._published_step = max(self._published_step, message.t)
             self._check_model("syncer", self.store.model.versions, self.store.model.public)
-        elif isinstance(message, Beat):
+        elif isinstance(message, SyncerHeartbeat):
             assert message.t >= self._published_step, "no published step is rolled back"
             if message.model_hash or "final" in self._published:
                 assert self._published.setdefault("final", message.model_hash) == message.model_hash, "the end is final"

@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 from decoupled_diloco.common.config import TaskSettings
-from decoupled_diloco.experiments.methods import NETWORK_REVISION, Cell
-from decoupled_diloco.experiments.suite_types import Contrast, Suite
+from diloco_lab.experiments.methods import NETWORK_REVISION, Cell
+from diloco_lab.experiments.suite_types import Contrast, Suite
 
 TASK = TaskSettings(layers=1, width=32, sequence_length=32, batch_sequences=4)
 

@@ -11,21 +11,21 @@ from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.net.messages import MAX_SECONDS, Delta, Message
-from decoupled_diloco.simulator.failures import Stretch
-from decoupled_diloco.simulator.learner_lifetimes import StepStream
-from decoupled_diloco.simulator.network import NetworkPath
 from decoupled_diloco.syncer.rounds.rounds import RECONNECT_SECONDS
+from diloco_lab.simulator.failures import Stretch
+from diloco_lab.simulator.learner_lifetimes import StepStream
+from diloco_lab.simulator.network import NetworkPath
 
 UP, DOWN = (
-    ("hello", "alive", "goodbye", "delta", "fetch"),
-    ("beat", "welcome", "call", "resend", "fragment", "repair", "keyframe"),
+    ("hello", "learner_heartbeat", "goodbye", "delta", "fetch"),
+    ("syncer_heartbeat", "welcome", "call", "resend", "fragment", "repair", "keyframe"),
 )
 KINDS = [
     UP + DOWN,
     UP,
     DOWN,
     ("delta", "fragment", "repair", "keyframe"),
-    ("alive", "beat"),
+    ("learner_heartbeat", "syncer_heartbeat"),
     *((kind,) for kind in UP + DOWN),
 ]
 DURATIONS = [0.0, 0.2, 1.0, 2.5, 5.0, 12.0, 40.0]

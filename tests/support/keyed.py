@@ -14,11 +14,11 @@ from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.common.net.auth_keys import Key, Role, new_key
 from decoupled_diloco.common.net.channels import Endpoint
 from decoupled_diloco.common.net.frames import encode
-from decoupled_diloco.common.net.messages import Message, Plane, Welcome, beat_topic, prefix
+from decoupled_diloco.common.net.messages import Message, Plane, Welcome, heartbeat_topic, prefix
 from decoupled_diloco.common.net.sockets import SUBSCRIBE, Address, SubscribeSocket
 from decoupled_diloco.learner.model.layout import inventory
 from decoupled_diloco.learner.state.identity import identify, layout_to_send
-from decoupled_diloco.learner.task.transformer import Transformer
+from decoupled_diloco.recipes.transformer import Transformer
 from run import FOR_EVER, Process, resident_mib
 from transport import free_port
 from waiting import wait_for
@@ -119,7 +119,7 @@ class Insider:
             self.context.destroy(linger=0)
             raise
         self.down = SubscribeSocket(self.context, self.address.control_out, hwm_messages=10_000, key=self.key)
-        for topic in (beat_topic(RUN), prefix(RUN, "call"), prefix(RUN, "welcome", self.name)):
+        for topic in (heartbeat_topic(RUN), prefix(RUN, "call"), prefix(RUN, "welcome", self.name)):
             self.down.subscribe(topic)
         self.heard: deque[Message] = deque(maxlen=1000)
 

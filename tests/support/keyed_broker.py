@@ -13,7 +13,7 @@ from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.net.auth_keys import Key, Role, new_key
 from decoupled_diloco.common.net.channels import Channel, Endpoint
 from decoupled_diloco.common.net.frames import encode
-from decoupled_diloco.common.net.messages import Alive, Beat, Call, Hello, Message, Welcome
+from decoupled_diloco.common.net.messages import Call, Hello, LearnerHeartbeat, Message, SyncerHeartbeat, Welcome
 from decoupled_diloco.common.net.sockets import Address, Context, Socket
 from transport import free_port
 from waiting import wait_for
@@ -115,8 +115,8 @@ class KeyedBroker(Peers):
 
     def works(self, plane: int = CONTROL) -> None:
         """Those who have keys are served, new connections too."""
-        up, down = self.sender("syncer", plane), self.receiver("bob", plane, b"_/beat/run/")
-        pass_on(up, down, BEAT)
+        up, down = self.sender("syncer", plane), self.receiver("bob", plane, b"_/heartbeat/run/")
+        pass_on(up, down, HEARTBEAT)
         up.close()
         down.close()
 
@@ -126,7 +126,9 @@ def frames(message: Message) -> list[bytes]:
 
 
 def pass_on(up: Socket, down: Socket, message: Message) -> None:
-    """Return when a message of `up` has come to `down`, and all its repetitions; the broker may repeat a beat, too."""
+    """Return when a message of `up` has come to `down`, and all its repetitions; the broker may repeat a heartbeat,
+    too.
+    """
 
     def arrives() -> bool:
         up.send_multipart(frames(message))
@@ -134,7 +136,7 @@ def pass_on(up: Socket, down: Socket, message: Message) -> None:
 
     def next_frames() -> list[bytes]:
         found: list[bytes] = down.recv_multipart()
-        assert found in (frames(message), frames(BEAT))
+        assert found in (frames(message), frames(HEARTBEAT))
         return found
 
     wait_for(arrives, "what a key holder may say comes to who may hear it")
@@ -150,7 +152,7 @@ def read(socket: Socket) -> list[list[bytes]]:
     return found
 
 
-BEAT = Beat(run="run", epoch=1, state="running", t=1, steps=2, step_seconds=0, syncer=1)
+HEARTBEAT = SyncerHeartbeat(run="run", epoch=1, state="running", t=1, steps=2, step_seconds=0, syncer=1)
 
 
 CALL = Call(run="run", epoch=1, slot=1, t=1, fragment=3, version=1, attempt=1)
@@ -167,8 +169,8 @@ def hello(name: str, role: str = "learner", run: str = "run") -> Hello:
     return Hello(run=run, name=name, incarnation=1, role=role, fingerprint="", bulk_proven=True)
 
 
-def alive(name: str) -> Alive:
-    return Alive(
+def heartbeat(name: str) -> LearnerHeartbeat:
+    return LearnerHeartbeat(
         name=name,
         local_steps=1,
         tokens=1,
@@ -189,9 +191,9 @@ def everything(keyed: KeyedBroker, plane: int) -> list[Socket]:
         heard = (
             ["call", "fragment", f"keyframe/{key.name}"]
             if key.role != "syncer"
-            else ["hello", "alive", "fetch", "delta", "seed"]
+            else ["hello", "learner_heartbeat", "fetch", "delta", "seed"]
         )
-        prefixes = [f"_/beat/{key.run}/", *(f"{key.run}/{kind}/" for kind in heard)]
+        prefixes = [f"_/heartbeat/{key.run}/", *(f"{key.run}/{kind}/" for kind in heard)]
         prefixes += [f"{key.run}/ping/{key.name}/"]
         prefixes += [f"{key.run}/welcome/{key.name}/"] if key.role != "syncer" else []
         found.append(keyed.receiver(key, plane, *(prefix.encode() for prefix in prefixes)))

@@ -17,7 +17,7 @@ from decoupled_diloco.learner.model.optimizer_groups import Optimizers
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
-from decoupled_diloco.simulator.learners import DetachedLink
+from diloco_lab.simulator.learners import DetachedLink
 from torch import Tensor, nn
 
 

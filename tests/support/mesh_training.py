@@ -22,7 +22,7 @@ import torch.distributed as dist
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.net.messages import LAST_DELTA
 from decoupled_diloco.common.run.folder import RunFolder
-from decoupled_diloco.compose.local.rescue import rescue_config, rescue_run
+from decoupled_diloco.launcher.rescue import rescue_config, rescue_run
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
@@ -209,7 +209,7 @@ def train_odd(how: str) -> dict[str, Any]:
 
 # --- what is refused -------------------------------------------------------------------------------------------------
 def error_of(call: Callable[[], Any]) -> str:
-    """The sentence with which it fails."""
+    """The message with which it fails."""
     try:
         call()
     except DilocoError as error:
@@ -383,7 +383,7 @@ def uneven_inputs(short: int) -> dict[str, Any]:
         if syncer and syncer.plan and rounds:
             before, after = (LocalModel(m, syncer.plan).vector(syncer.plan.fragments[0]) for m in (Model(), gathered))
             found["exact"] = torch.equal(rounds.delta, before.double() - after.double())
-    warnings = [line["sentence"] for line in events("uneven_inputs")]
+    warnings = [line["message"] for line in events("uneven_inputs")]
     return found | {"model": state_of(model), "warnings": warnings}
 
 

@@ -12,12 +12,12 @@ from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.mailbox import Joined
-from decoupled_diloco.simulator.learner_lifetimes import VirtualMember, steady
-from decoupled_diloco.simulator.network import EPOCH
-from decoupled_diloco.simulator.virtual_run import VirtualRun
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
+from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
+from diloco_lab.simulator.network import EPOCH
+from diloco_lab.simulator.virtual_run import VirtualRun
 from torch import Tensor, nn
 from torch.optim import Optimizer
 

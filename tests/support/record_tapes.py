@@ -8,9 +8,9 @@ import tarfile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.run.journal import read_journal
-from decoupled_diloco.simulator.replay import replay_decisions
+from diloco_lab.cli.commands import run_command
+from diloco_lab.simulator.replay import replay_decisions
 from run import MODEL, Run
 
 TAPES = Path(__file__).parents[1] / "tapes"

@@ -11,7 +11,7 @@ import redis
 import structlog
 from decoupled_diloco.common.registry.keys import RedisKeys
 from decoupled_diloco.common.registry.registry import Registry
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 
 KEYS = RedisKeys("run")
 

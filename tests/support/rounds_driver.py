@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.net.messages import Alive, Who
+from decoupled_diloco.common.net.messages import LearnerHeartbeat, Who
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.types import Action, ClosedRound, Contribution
 
@@ -35,8 +35,8 @@ class Worker:
     def who(self) -> Who:
         return self.name, self.incarnation
 
-    def alive(self, age: float = 0.0) -> Alive:
-        return Alive(
+    def heartbeat(self, age: float = 0.0) -> LearnerHeartbeat:
+        return LearnerHeartbeat(
             run="run",
             name=self.name,
             incarnation=self.incarnation,
@@ -90,7 +90,7 @@ class RoundsDriver:
         self.hear(worker)
 
     def hear(self, worker: Worker, age: float = 0.0) -> None:
-        self.rounds.alive(worker.alive(age), self.now)
+        self.rounds.heartbeat(worker.heartbeat(age), self.now)
 
     def tick(self, seconds: float = 0.0) -> list[Action]:
         """Let `seconds` pass, carry out what the machine wants, and give it back."""

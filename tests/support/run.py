@@ -81,12 +81,12 @@ class Process:
         return self.out.read_text("utf-8", "replace") + self.err.read_text("utf-8", "replace")
 
     @property
-    def error_sentence(self) -> str:
-        """Stderr, if it is one sentence of `diloco`; AssertionError otherwise."""
-        sentence = self.err.read_text("utf-8")
-        assert sentence.startswith("diloco: "), sentence
-        assert sentence.count("\n") == 1, sentence
-        return sentence
+    def error_message(self) -> str:
+        """Stderr, if it is one message of `diloco`; AssertionError otherwise."""
+        message = self.err.read_text("utf-8")
+        assert message.startswith("diloco: "), message
+        assert message.count("\n") == 1, message
+        return message
 
     def signal(self, number: int) -> None:
         if self.child.poll() is None:
@@ -270,42 +270,42 @@ class Run(Process):
         return [self.pid, *self.run_map.get("processes", {}).values()]
 
     # --- the end -----------------------------------------------------------------------------------------------------
-    def final_figures(self, seconds: float = 120) -> dict[str, Any]:
+    def final_metrics(self, seconds: float = 120) -> dict[str, Any]:
         """Wait until the run finishes; the line of JSON, checked."""
         assert self.wait(seconds) == 0, self.output[-3000:]
-        return self.figures
+        return self.metrics
 
     @cached_property
-    def figures(self) -> dict[str, Any]:
+    def metrics(self) -> dict[str, Any]:
         """The line of JSON of a run that ended, checked when first read; its token ledger must agree."""
-        figures: dict[str, Any] = json.loads(self.out.read_text("utf-8").splitlines()[-1])
+        metrics: dict[str, Any] = json.loads(self.out.read_text("utf-8").splitlines()[-1])
         summary = self.folder.summary()
-        check_token_ledger(figures)
+        check_token_ledger(metrics)
         for row in summary["learners"]:
             check_token_ledger(row)
             assert row["tokens_reported"] == TOKENS_A_STEP * row["local_steps"], row
         for share in ("uptime", "merge_participation", "goodput", "useful_share", "stall_share"):
-            assert 0 <= figures[share] <= 1, (share, figures)
-        assert figures["tokens_reported"] == sum(row["tokens_reported"] for row in figures["learners"]), figures
+            assert 0 <= metrics[share] <= 1, (share, metrics)
+        assert metrics["tokens_reported"] == sum(row["tokens_reported"] for row in metrics["learners"]), metrics
         if summary["state"] == "finished":
-            assert figures["tokens_pending"] == 0, figures
-            assert figures["model_hash"], figures
+            assert metrics["tokens_pending"] == 0, metrics
+            assert metrics["model_hash"], metrics
             for name in self.finishers():
                 finished = self.events(name, "finished")
                 assert finished, f"{name} never adopted the final model"
-                assert finished[-1]["model_hash"] == figures["model_hash"][:16], name
-        return figures
+                assert finished[-1]["model_hash"] == metrics["model_hash"][:16], name
+        return metrics
 
     def finishers(self) -> list[str]:
         """Learners that must hold the final model at the end."""
         return list(self.folder.run_map()["learners_asked"])
 
 
-def check_token_ledger(figures: Mapping[str, Any]) -> None:
+def check_token_ledger(metrics: Mapping[str, Any]) -> None:
     """Every reported token is merged, pending or lost."""
-    merged, pending, lost = (figures[f"tokens_{what}"] for what in ("merged", "pending", "lost"))
-    assert figures["tokens_reported"] == merged + pending + lost, figures
-    assert min(merged, pending, lost) >= 0, figures
+    merged, pending, lost = (metrics[f"tokens_{what}"] for what in ("merged", "pending", "lost"))
+    assert metrics["tokens_reported"] == merged + pending + lost, metrics
+    assert min(merged, pending, lost) >= 0, metrics
 
 
 def is_alive(pid: int) -> bool:

@@ -10,19 +10,19 @@ import torch
 import zmq
 from decoupled_diloco.common.net.frames import pack_layout, split
 from decoupled_diloco.common.net.messages import (
-    Alive,
-    Beat,
     Call,
     Delta,
     Fetch,
     Goodbye,
     Hello,
     Keyframe,
+    LearnerHeartbeat,
     Message,
     Seed,
+    SyncerHeartbeat,
     Update,
     Welcome,
-    beat_topic,
+    heartbeat_topic,
     prefix,
 )
 from decoupled_diloco.common.net.sockets import Address, PublishSocket, SubscribeSocket
@@ -61,10 +61,10 @@ class ScriptedLearner:
             SubscribeSocket(self._context, address.bulk_out, hwm_messages=1000),
         ]
         run_name = run.settings.run
-        for topic in (beat_topic(run_name), prefix(run_name, "call"), prefix(run_name, "welcome", name)):
+        for topic in (heartbeat_topic(run_name), prefix(run_name, "call"), prefix(run_name, "welcome", name)):
             self._downs[0].subscribe(topic)
         for topic in (
-            beat_topic(run_name),
+            heartbeat_topic(run_name),
             prefix(run_name, "fragment"),
             prefix(run_name, "keyframe", name),
             prefix(run_name, "repair", name),
@@ -84,7 +84,7 @@ class ScriptedLearner:
 
     @property
     def epoch(self) -> int:
-        return max((m.epoch for m in self.heard if isinstance(m, Beat)), default=0)
+        return max((m.epoch for m in self.heard if isinstance(m, SyncerHeartbeat)), default=0)
 
     def listen(self) -> None:
         """Take what has arrived; fails at once where the syncer has, since nothing more will come."""
@@ -158,7 +158,7 @@ class ScriptedLearner:
 
     def join(self) -> None:
         """Until welcome, sending version 0 if chosen; then report one timed step."""
-        self.wait(Beat)
+        self.wait(SyncerHeartbeat)
         wait_for(self._welcomed, f"{self.name} is welcomed")
         self.step(2)
 
@@ -168,7 +168,7 @@ class ScriptedLearner:
             self.seed()
         return verdict == "welcome"
 
-    def alive(self, **more: Any) -> None:
+    def heartbeat(self, **more: Any) -> None:
         fields: dict[str, Any] = {
             "run": self.run.settings.run,
             "name": self.name,
@@ -182,21 +182,21 @@ class ScriptedLearner:
             "session_seconds": 0.0,
             "since_first_step_seconds": 0.0,
         }
-        self.control.send(Alive(**(fields | more)))
+        self.control.send(LearnerHeartbeat(**(fields | more)))
 
     def step(self, steps: int = 1) -> None:
         self.steps += steps
-        self.alive()
+        self.heartbeat()
 
     def call(self, fragment: int | None = None, after: int = -1) -> Call:
         """The newest open call (of this fragment) with a slot above `after`; others are answered meanwhile."""
         answered: set[tuple[int, int]] = set()
 
         def found() -> Call | None:
-            self.alive()
+            self.heartbeat()
             self.listen()
             calls = [m for m in self.heard if isinstance(m, Call)]
-            calls += [c for m in self.heard if isinstance(m, Beat) for c in m.calls]
+            calls += [c for m in self.heard if isinstance(m, SyncerHeartbeat) for c in m.calls]
             # An earlier call that is still open would hold up the schedule.
             still_open = {c.slot for c in list(self.run.coordinator.rounds.calls.values())} - {after}
             calls = [c for c in calls if (c.slot > after or c.slot in still_open) and c.epoch == self.epoch]
@@ -257,7 +257,9 @@ class ScriptedLearner:
     def newest(self, call: Call) -> Call:
         """The newest attempt of this call that was heard."""
         self.listen()
-        calls = [c for m in self.heard for c in (m.calls if isinstance(m, Beat) else (m,)) if isinstance(c, Call)]
+        calls = [
+            c for m in self.heard for c in (m.calls if isinstance(m, SyncerHeartbeat) else (m,)) if isinstance(c, Call)
+        ]
         return max(
             (c for c in calls if (c.epoch, c.slot) == (call.epoch, call.slot)), key=lambda c: c.attempt, default=call
         )
@@ -267,7 +269,7 @@ class ScriptedLearner:
         before, polls = self.run.rejected[reason], count()
 
         def rejected() -> bool:
-            self.alive()
+            self.heartbeat()
             if next(polls) % 20 == 0:
                 self.bulk.send(self.delta(self.newest(call), **changes))
             return self.run.rejected[reason] >= before + times

@@ -18,7 +18,6 @@ from decoupled_diloco.common.net.auth_keys import Key
 from decoupled_diloco.common.net.frames import Assembly, split, unpack_layout
 from decoupled_diloco.common.net.messages import (
     LAST_DELTA,
-    Beat,
     Call,
     Delta,
     Fetch,
@@ -28,6 +27,7 @@ from decoupled_diloco.common.net.messages import (
     Plane,
     Repair,
     Seed,
+    SyncerHeartbeat,
     Update,
     Welcome,
     prefix,
@@ -42,8 +42,8 @@ from transport import free_port
 from waiting import wait_for
 
 M = TypeVar("M", bound=Message)
-BEAT_SECONDS = 0.05
-"""Beats come faster than in a real run, so that tests need not wait for them."""
+HEARTBEAT_SECONDS = 0.05
+"""SyncerHeartbeats come faster than in a real run, so that tests need not wait for them."""
 
 
 @contextlib.contextmanager
@@ -59,7 +59,7 @@ def running_broker(port: int = 0, keys: Path | None = None) -> Iterator[str]:
 
 
 class ScriptedSyncer:
-    """Holds a model, beats, welcomes, answers fetches; merges when the test says so. Use as a context manager."""
+    """Holds a model, heartbeats, welcomes, answers fetches; merges when the test says so. Use as a context manager."""
 
     def __init__(
         self, address: str, settings: RunSettings, layout: Layout | None = None, key: Key | None = None
@@ -79,8 +79,8 @@ class ScriptedSyncer:
         self.drops: Callable[[Message], bool] = lambda _: False
         """Messages for which it is true are lost on their way out."""
         self.beating = True
-        self.beat_more: dict[str, Any] = {}
-        """Fields of a Beat that a test adds."""
+        self.heartbeat_more: dict[str, Any] = {}
+        """Fields of a SyncerHeartbeat that a test adds."""
         self.seeds: dict[int, Assembly] = {}
         self.model_hash = ""
         self._address, self._key = Address.parse(address), key
@@ -229,8 +229,8 @@ class ScriptedSyncer:
             run=self.run, name=hello.name, incarnation=hello.incarnation, epoch=self.epoch, **{**plan, **rows}
         )
 
-    def _beat(self) -> Beat:
-        return Beat(
+    def _heartbeat(self) -> SyncerHeartbeat:
+        return SyncerHeartbeat(
             sent_at=time.monotonic(),
             run=self.run,
             epoch=self.epoch,
@@ -242,7 +242,7 @@ class ScriptedSyncer:
             calls=tuple(self.calls.values()),
             settings=self.settings.to_map(),
             model_hash=self.model_hash,
-            **({"syncer": 1} | self.beat_more),
+            **({"syncer": 1} | self.heartbeat_more),
         )
 
     def _run(self) -> None:
@@ -264,14 +264,14 @@ class ScriptedSyncer:
             SubscribeSocket(context, e, hwm_messages=1000, key=self._key)
             for e in (self._address.control_out, self._address.bulk_out)
         ]
-        for kind in ("hello", "alive", "goodbye", "fetch", "stop"):
+        for kind in ("hello", "learner_heartbeat", "goodbye", "fetch", "stop"):
             down[0].subscribe(prefix(self.run, kind))
         for kind in ("delta", "seed", "buffers"):
             down[1].subscribe(prefix(self.run, kind))
         poller = zmq.Poller()
         for link in down:
             poller.register(link.socket, zmq.POLLIN)
-        beat_at = 0.0
+        heartbeat_at = 0.0
         while not self._stopping:
             poller.poll(10)
             with self._lock:
@@ -280,10 +280,10 @@ class ScriptedSyncer:
                         self._take(message)
                 for uplink in up.values():
                     uplink.read_subscriptions()
-                if self.beating and time.monotonic() - beat_at > BEAT_SECONDS:
-                    beat_at = time.monotonic()
+                if self.beating and time.monotonic() - heartbeat_at > HEARTBEAT_SECONDS:
+                    heartbeat_at = time.monotonic()
                     for uplink in up.values():
-                        uplink.send(self._beat())
+                        uplink.send(self._heartbeat())
                 while self._outbox and (self.drops(self._outbox[0]) or up[self._outbox[0].PLANE].send(self._outbox[0])):
                     self._outbox.pop(0)
         for uplink in up.values():

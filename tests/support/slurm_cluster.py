@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from decoupled_diloco.compose.local.ports import free_port
+from decoupled_diloco.launcher.ports import free_port
 from waiting import wait_for
 
 SCRIPTS = Path(__file__).parents[2] / "deploy" / "slurm"

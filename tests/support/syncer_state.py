@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from decoupled_diloco.common.net.messages import Beat
+from decoupled_diloco.common.net.messages import SyncerHeartbeat
 from scripted_learner import ScriptedLearner
 from syncer_run import SyncerRun
 
@@ -30,17 +30,17 @@ def answers_until(run: SyncerRun, a: ScriptedLearner, enough: Callable[[], Any])
                 a.step()
                 a.bulk.send(a.delta(call))
                 a.since[p] = a.steps
-        a.alive()
+        a.heartbeat()
         return None
 
     return predicate
 
 
-def beats(a: ScriptedLearner) -> list[Beat]:
+def heartbeats(a: ScriptedLearner) -> list[SyncerHeartbeat]:
     a.listen()
-    return [m for m in a.heard if isinstance(m, Beat)]
+    return [m for m in a.heard if isinstance(m, SyncerHeartbeat)]
 
 
 def finished(a: ScriptedLearner) -> Any:
-    """The newest beat, if the run is over."""
-    return next((beat for beat in beats(a)[-1:] if beat.state == "finished"), None)
+    """The newest heartbeat, if the run is over."""
+    return next((heartbeat for heartbeat in heartbeats(a)[-1:] if heartbeat.state == "finished"), None)

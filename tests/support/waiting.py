@@ -11,7 +11,7 @@ PAUSE_SECONDS = 0.01
 
 
 def wait_for(predicate: Callable[[], T], what: str, seconds: float = 30, *, pause_seconds: float = PAUSE_SECONDS) -> T:
-    """What `predicate` returns, as soon as that is true; AssertionError with the sentence `what` after so many seconds.
+    """What `predicate` returns, as soon as that is true; AssertionError with the message `what` after so many seconds.
 
     An exception of the predicate is not caught: a state that cannot come should fail at once.
     """

@@ -16,7 +16,7 @@ def test_the_choice_is_shown_everywhere_and_survives_a_killed_syncer(
 ) -> None:
     with Run(tmp_path, "--sync-every", "auto") as run:
         run.wait_for_output("synchronizing every", 2 * START_SECONDS)
-        assert run.events("syncer", "sync_every_chosen")[0]["sentence"] in run.output
+        assert run.events("syncer", "sync_every_chosen")[0]["message"] in run.output
         assert run.folder.setup().settings.adopt == "hybrid"
         assert run_command(["status", str(run.folder.path)]) == 0
         assert "synchronizing every" in capsys.readouterr().out
@@ -26,4 +26,4 @@ def test_the_choice_is_shown_everywhere_and_survives_a_killed_syncer(
         assert run.figure("epoch") == 2
         run.interrupt()
     last, summary = run.events("syncer", "sync_every_chosen")[-1], run.folder.summary()
-    assert (summary["sync_every"], summary["sync_choice"]) == (last["sync_every"], last["sentence"])
+    assert (summary["sync_every"], summary["sync_choice"]) == (last["sync_every"], last["message"])

@@ -1,4 +1,4 @@
-"""`diloco bench`: each benchmark, with a tiny size, gives the figures that it documents, and leaves nothing behind."""
+"""`diloco-lab bench`: each benchmark, with a tiny size, gives its documented metrics, and leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MACHINE = {"cores", "torch", "numba", "version", "load"}
 
 @contextmanager
 def start(*arguments: str) -> Iterator[subprocess.Popen[str]]:
-    command = [sys.executable, "-P", "-m", "decoupled_diloco.cli", "bench", *arguments]
+    command = [sys.executable, "-P", "-m", "diloco_lab.cli", "bench", *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
             yield process
@@ -36,25 +36,25 @@ def measured(*arguments: str) -> dict[str, Any]:
     with start(*arguments, "--json") as process:
         out, errors = process.communicate()
     assert process.returncode == 0, errors
-    figures: dict[str, Any] = json.loads(out)
-    assert figures.pop("bench") == arguments[0]
-    assert set(figures.pop("machine")) == MACHINE
-    return figures
+    metrics: dict[str, Any] = json.loads(out)
+    assert metrics.pop("bench") == arguments[0]
+    assert set(metrics.pop("machine")) == MACHINE
+    return metrics
 
 
 def test_codec() -> None:
-    figures = measured("codec", "--million", "0.01")
-    assert figures["parameters"] == 9984
-    assert {"copy", "digest", "int4 encode", "int4 decode", "int4 apply", "f32 encode"} <= set(figures["work"])
-    assert set(figures["work"]["int4 encode"]) == {"ns_per_parameter", "copies", "floor_copies"}
+    metrics = measured("codec", "--million", "0.01")
+    assert metrics["parameters"] == 9984
+    assert {"copy", "digest", "int4 encode", "int4 decode", "int4 apply", "f32 encode"} <= set(metrics["work"])
+    assert set(metrics["work"]["int4 encode"]) == {"ns_per_parameter", "copies", "floor_copies"}
 
 
 @pytest.mark.bench
 def test_merge() -> None:
-    figures = measured("merge", "--million", "1")
-    assert figures["parameters"] == 1_000_064
-    assert {"2", "4", "8", "16", "2, torch", "4, flattened"} <= set(figures["learners"])
-    assert all(row["copies"] > row["floor_copies"] > 0 for row in figures["learners"].values())
+    metrics = measured("merge", "--million", "1")
+    assert metrics["parameters"] == 1_000_064
+    assert {"2", "4", "8", "16", "2, torch", "4, flattened"} <= set(metrics["learners"])
+    assert all(row["copies"] > row["floor_copies"] > 0 for row in metrics["learners"].values())
 
 
 @pytest.mark.bench
@@ -77,33 +77,33 @@ def test_wan() -> None:
 
 @pytest.mark.slow
 def test_sync() -> None:
-    figures = measured("sync", *SMALL, "--seconds", "0.1")
-    assert figures["seconds_per_sync"] > 0
-    assert figures["floor_seconds"] > 0
-    assert set(figures["ns_per_parameter"]) == {"syncer", "broker", "learner_network_thread", "session_step"}
-    assert figures["loopback_mb_per_sync"] > 0
+    metrics = measured("sync", *SMALL, "--seconds", "0.1")
+    assert metrics["seconds_per_sync"] > 0
+    assert metrics["floor_seconds"] > 0
+    assert set(metrics["ns_per_parameter"]) == {"syncer", "broker", "learner_network_thread", "session_step"}
+    assert metrics["loopback_mb_per_sync"] > 0
 
 
 @pytest.mark.bench
 def test_stall() -> None:
-    figures = measured("stall", *SMALL, "--seconds", "0.1", "--slow-ms", "50")
-    assert {"slower_s_per_cycle", "session_s_per_cycle", "session_copies", "tokens_per_second_share"} <= set(figures)
-    assert figures["session_s_per_cycle"] > 0
+    metrics = measured("stall", *SMALL, "--seconds", "0.1", "--slow-ms", "50")
+    assert {"slower_s_per_cycle", "session_s_per_cycle", "session_copies", "tokens_per_second_share"} <= set(metrics)
+    assert metrics["session_s_per_cycle"] > 0
 
 
 @pytest.mark.bench
 def test_join() -> None:
-    figures = measured("join", *SMALL)
-    assert figures["join_seconds"] > figures["floor_seconds"] > 0
+    metrics = measured("join", *SMALL)
+    assert metrics["join_seconds"] > metrics["floor_seconds"] > 0
 
 
 @pytest.mark.bench
 def test_scale_draws_what_fits_and_names_what_does_not(tmp_path: Path) -> None:
     plot = tmp_path / "scale.png"
-    figures = measured("scale", "--sizes", "0.01,1e9", "--learners", "2,3", "--plot", str(plot))
-    assert figures["left_out_million"] == [1e9]
-    assert [(row["parameters"], row["learners"]) for row in figures["rows"]] == [(10_000, 2), (10_000, 3)]
-    assert all(row["seconds"] > 0 and row["syncer_bytes"] > 0 for row in figures["rows"])
+    metrics = measured("scale", "--sizes", "0.01,1e9", "--learners", "2,3", "--plot", str(plot))
+    assert metrics["left_out_million"] == [1e9]
+    assert [(row["parameters"], row["learners"]) for row in metrics["rows"]] == [(10_000, 2), (10_000, 3)]
+    assert all(row["seconds"] > 0 and row["syncer_bytes"] > 0 for row in metrics["rows"])
     assert plot.read_bytes().startswith(b"\x89PNG")
 
 
@@ -134,7 +134,7 @@ def wait_for_stage(process: subprocess.Popen[str], stage: str) -> tuple[Path, di
 
 @pytest.mark.parametrize("killed", ["syncer", "learner-1"])
 @pytest.mark.bench
-def test_a_dead_process_ends_the_benchmark_with_one_sentence(killed: str) -> None:
+def test_a_dead_process_ends_the_benchmark_with_one_message(killed: str) -> None:
     with start("sync", *SMALL, "--seconds", "1000") as process:
         _, started = wait_for_stage(process, "joined")
         assert len(started) == 4

@@ -1,4 +1,4 @@
-"""`diloco compare` and its processes: interrupts, kills, full disks, cells that fail."""
+"""`diloco-lab compare` and its processes: interrupts, kills, full disks, cells that fail."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from typing import Any
 
 import pytest
 from comparison_cells import OURS, PAIR, TASK, THEIRS, row
-from decoupled_diloco.experiments import runner
-from decoupled_diloco.experiments.runner import ResultsFile, run
+from diloco_lab.experiments import runner
+from diloco_lab.experiments.runner import ResultsFile, run
 
 pytestmark = pytest.mark.slow
 
 SHORT_SUITE = """
 from dataclasses import replace
-from decoupled_diloco.cli.commands import main
-from decoupled_diloco.experiments.catalogue import SUITES, suite
+from diloco_lab.cli.commands import main
+from diloco_lab.experiments.catalogue import SUITES, suite
 quick = suite("quick")
 SUITES["quick"] = lambda _: replace(quick, cells=tuple(replace(cell, steps=24) for cell in quick.cells))
 main()
@@ -40,7 +40,7 @@ def test_a_cell_that_cannot_be_trained_does_not_keep_the_others_from_it(tmp_path
     assert failed == ["impossible, seed 0"]
     assert {r["name"]: r.get("diverged") for r in results.rows} == {"diverges": True, "theirs": None}
     assert len(said) == 3
-    assert any("diverges, seed 0: diverged" in sentence for sentence in said)
+    assert any("diverges, seed 0: diverged" in message for message in said)
 
 
 def test_a_suite_tunes_each_cell_before_it_reports_it(tmp_path: Path) -> None:
@@ -109,7 +109,7 @@ from pathlib import Path
 from dataclasses import replace
 from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.common.errors import DilocoError
-from decoupled_diloco.experiments import methods, runner, suite_types
+from diloco_lab.experiments import methods, runner, suite_types
 task = TaskSettings(layers=1, width=32, sequence_length=32, batch_sequences=4)
 cells = tuple(methods.Cell(name=str(n), method="lone", learners=1, steps=2, task=task) for n in range(4))
 suite = suite_types.Suite(name="pair", asks="?", cells=cells, tunes=False)

@@ -16,7 +16,16 @@ from decoupled_diloco.common.config import CHUNK_BYTES
 from decoupled_diloco.common.net.auth_keys import revoke
 from decoupled_diloco.common.net.channels import Channel, Endpoint
 from decoupled_diloco.common.net.frames import encode, split
-from decoupled_diloco.common.net.messages import Alive, Beat, Call, Delta, Keyframe, Plane, Update, prefix
+from decoupled_diloco.common.net.messages import (
+    Call,
+    Delta,
+    Keyframe,
+    LearnerHeartbeat,
+    Plane,
+    SyncerHeartbeat,
+    Update,
+    prefix,
+)
 from decoupled_diloco.common.net.sockets import SubscribeSocket
 from keyed import RUN, START_SECONDS, Insider, KeyedRun
 from run import resident_mib
@@ -86,17 +95,17 @@ def test_an_insider_that_repeats_what_the_syncer_said_is_not_delivered(run: Keye
         mallory.listen()
         while (message := bulk.receive()) is not None:
             kept.append(message)
-        return {type(m) for m in (*kept, *mallory.heard)} >= {Beat, Call, Update}
+        return {type(m) for m in (*kept, *mallory.heard)} >= {SyncerHeartbeat, Call, Update}
 
-    wait_for(heard_all, "beats, calls and fragments are kept")
+    wait_for(heard_all, "heartbeats, calls and fragments are kept")
     bulk.close()
-    old = [m for m in (*kept, *mallory.heard) if isinstance(m, Beat | Call | Update | Keyframe)]
+    old = [m for m in (*kept, *mallory.heard) if isinstance(m, SyncerHeartbeat | Call | Update | Keyframe)]
     for message in old:
         mallory.send(message)
         mallory.send(replace(message, sequence=message.sequence + 10**6))
     run.wait_for_merges(4, "all go on")
     denied = run.events("rejected", "model_hash_differs", "data_differs")
-    assert not [row for row in denied if row.get("message") in ("beat", "call", "fragment", "keyframe")]
+    assert not [row for row in denied if row.get("message") in ("syncer_heartbeat", "call", "fragment", "keyframe")]
 
 
 def test_an_insider_that_repeats_its_own_answer_is_counted_once(run: KeyedRun, mallory: Insider) -> None:
@@ -110,12 +119,17 @@ def test_an_insider_that_repeats_its_own_answer_is_counted_once(run: KeyedRun, m
     def newest() -> Call | None:
         mallory.down.socket.poll(100)
         mallory.listen()
-        calls = [c for m in mallory.heard for c in (m.calls if isinstance(m, Beat) else (m,)) if isinstance(c, Call)]
+        calls = [
+            c
+            for m in mallory.heard
+            for c in (m.calls if isinstance(m, SyncerHeartbeat) else (m,))
+            if isinstance(c, Call)
+        ]
         return max(calls, key=lambda c: (c.slot, c.attempt), default=None)
 
     def tell() -> None:
-        alive = Alive(**who, epoch=1, local_steps=4, tokens=512, step_seconds=0.05, **spent)
-        mallory.send(alive, Plane.CONTROL)
+        heartbeat = LearnerHeartbeat(**who, epoch=1, local_steps=4, tokens=512, step_seconds=0.05, **spent)
+        mallory.send(heartbeat, Plane.CONTROL)
 
     sent: list[list[bytes]] = []
 
@@ -207,14 +221,14 @@ def test_an_eavesdropper_who_reads_the_network_sees_no_word_and_what_it_plays_ag
         with TappedInsider(run, taps) as mallory:
             mallory.join()
             for _ in range(20):
-                mallory.send(mallory.alive(), Plane.CONTROL)
+                mallory.send(mallory.heartbeat(), Plane.CONTROL)
             wait_for(lambda: len(taps[0].bytes_up) > 3000, "all of it went through the tap")
             kept = [bytes(tap.bytes_up) for tap in taps]
     finally:
         for tap in taps:
             tap.close()
     for octets in kept:
-        assert not any(word in octets for word in (b"it/", b"mallory", b"hello", b"alive", b"incarnation"))
+        assert not any(word in octets for word in (b"it/", b"mallory", b"hello", b"learner_heartbeat", b"incarnation"))
     before = sum(row["learner"] == "mallory" for row in run.events("joined", "returned", "rejected", "left"))
     for octets in kept:
         with (
@@ -238,12 +252,14 @@ class TappedInsider(Insider):
     def socket(self, kind: int, endpoint: Endpoint) -> Any:
         return super().socket(kind, Endpoint(f"tcp://127.0.0.1:{self._taps[endpoint.channel].port}", endpoint.channel))
 
-    def alive(self) -> Alive:
+    def heartbeat(self) -> LearnerHeartbeat:
         spent: dict[str, Any] = dict.fromkeys(
             ("step_seconds", "last_step_age_seconds", "inner_seconds", "session_seconds", "since_first_step_seconds"),
             0.0,
         )
-        return Alive(run=RUN, name="mallory", incarnation=self.incarnation, epoch=1, local_steps=0, tokens=0, **spent)
+        return LearnerHeartbeat(
+            run=RUN, name="mallory", incarnation=self.incarnation, epoch=1, local_steps=0, tokens=0, **spent
+        )
 
 
 # --- too much --------------------------------------------------------------------------------------------------------
@@ -270,7 +286,7 @@ def test_while_one_key_holder_floods_the_others_train_on(run: KeyedRun, mallory:
         "what nobody may send": (encode(Delta(**(who | {"name": "a"}), **order, **big)), Plane.BULK),
         "answers that are none": (encode(Delta(**who, **order, **big)), Plane.BULK),
         "requests": ([f"{RUN}/fetch/mallory/".encode(), b"\x80"], Plane.CONTROL),
-        "signs of life": (encode(Alive(**who, epoch=1, local_steps=1, tokens=1, **spent)), Plane.CONTROL),
+        "signs of life": (encode(LearnerHeartbeat(**who, epoch=1, local_steps=1, tokens=1, **spent)), Plane.CONTROL),
     }
     frames, plane = kinds[what]
     before = run.memory_mib()

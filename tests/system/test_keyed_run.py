@@ -122,7 +122,7 @@ def test_a_key_that_does_not_serve_is_reported_before_anything_starts(
 ) -> None:
     learner = site.learner(name, "--key", site.key("learner", "a"), *more)
     assert learner.wait(SECONDS) == 2
-    assert said in learner.error_sentence
+    assert said in learner.error_message
 
 
 @pytest.mark.slow

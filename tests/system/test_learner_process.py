@@ -13,16 +13,16 @@ import pytest
 import torch
 from decoupled_diloco.common.config import LearnerConfig, RunSettings, TaskSettings
 from decoupled_diloco.common.errors import PeerLost, SettingError
-from decoupled_diloco.common.net.messages import Alive, Beat, Goodbye, Hello
+from decoupled_diloco.common.net.messages import Goodbye, Hello, LearnerHeartbeat, SyncerHeartbeat
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.common.tensors.fragments import Layout
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
-from decoupled_diloco.learner.task.evaluator import main as evaluate_run
-from decoupled_diloco.learner.task.main import main
-from decoupled_diloco.learner.task.state_file import FOLDER, read_state
-from decoupled_diloco.learner.task.text_task import load_corpus
-from decoupled_diloco.learner.task.transformer import Transformer
+from decoupled_diloco.recipes.evaluator import main as evaluate_run
+from decoupled_diloco.recipes.main import main
+from decoupled_diloco.recipes.state_file import FOLDER, read_state
+from decoupled_diloco.recipes.text_task import load_corpus
+from decoupled_diloco.recipes.transformer import Transformer
 from logged import logged
 from scripted_syncer import ScriptedSyncer, running_broker
 from transport import free_port
@@ -44,9 +44,9 @@ class TextRun(ScriptedSyncer):
         super().__init__(address, SETTINGS, layout)
         self.address = address
 
-    def _beat(self) -> Beat:
+    def _heartbeat(self) -> SyncerHeartbeat:
         task = {} if self.task is None else self.task.to_map()
-        return replace(super()._beat(), task=task, data_hash=self.data_hash)
+        return replace(super()._heartbeat(), task=task, data_hash=self.data_hash)
 
 
 @pytest.fixture
@@ -117,7 +117,11 @@ def test_where_no_run_is_heard_the_learner_gives_up_after_its_time_out() -> None
 
 def test_a_learner_trains_from_the_first_seed_to_the_end_of_the_run(run: TextRun, book: Path) -> None:
     process = started("learner", run.address, "--name", "a", "--data", str(book), "--threads", "1")
-    wait_for(lambda: any(alive.local_steps > 3 for alive in run.all_of(Alive, name="a")), "inner steps", 60)
+    wait_for(
+        lambda: any(heartbeat.local_steps > 3 for heartbeat in run.all_of(LearnerHeartbeat, name="a")),
+        "inner steps",
+        60,
+    )
     (hello, *_) = run.all_of(Hello)
     assert hello.data_hash == load_corpus(book, TASK.sequence_length).sha256
     assert run.layout == layout_of(Transformer(TASK, seed=0))
@@ -133,7 +137,7 @@ def test_a_learner_trains_from_the_first_seed_to_the_end_of_the_run(run: TextRun
 
 def test_a_stopped_learner_says_goodbye_and_continues_after_a_restart(run: TextRun, book: Path) -> None:
     process = started("learner", run.address, "--data", str(book), "--threads", "1")
-    wait_for(lambda: any(alive.local_steps > 3 for alive in run.all_of(Alive)), "inner steps", 60)
+    wait_for(lambda: any(heartbeat.local_steps > 3 for heartbeat in run.all_of(LearnerHeartbeat)), "inner steps", 60)
     run.t = SETTINGS.checkpoint_every
     (file,) = wait_for(lambda: list(Path(FOLDER).glob("*/state.safetensors")), "a save at the run's checkpoint")
     process.send_signal(signal.SIGTERM)
@@ -142,7 +146,11 @@ def test_a_stopped_learner_says_goodbye_and_continues_after_a_restart(run: TextR
     assert (goodbye.reason, goodbye.local_steps) == ("left", read_state(file)["batches"]["count"])
 
     def finish() -> None:
-        wait_for(lambda: any(alive.local_steps for alive in run.all_of(Alive, name="a")), "inner steps", 60)
+        wait_for(
+            lambda: any(heartbeat.local_steps for heartbeat in run.all_of(LearnerHeartbeat, name="a")),
+            "inner steps",
+            60,
+        )
         run.finish()
 
     with logged(book.parent) as events, ThreadPoolExecutor() as pool:
@@ -156,7 +164,11 @@ def test_a_stopped_learner_says_goodbye_and_continues_after_a_restart(run: TextR
 def test_a_learner_with_a_text_of_its_own_warns_and_trains(run: TextRun, book: Path) -> None:
     run.data_hash = "ab" * 32
     process = started("learner", run.address, "--name", "a", "--data", str(book), "--threads", "1")
-    wait_for(lambda: any(alive.local_steps > 0 for alive in run.all_of(Alive, name="a")), "inner steps", 60)
+    wait_for(
+        lambda: any(heartbeat.local_steps > 0 for heartbeat in run.all_of(LearnerHeartbeat, name="a")),
+        "inner steps",
+        60,
+    )
     process.send_signal(signal.SIGHUP)
     told = process.communicate(timeout=60)[1]
     assert process.returncode == 129, told

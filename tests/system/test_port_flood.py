@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 from by_hand import learner, syncer
-from decoupled_diloco.common.config import BEAT_SECONDS, SILENT_BEATS
+from decoupled_diloco.common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
 from decoupled_diloco.common.net.channels import Channel
 from decoupled_diloco.common.net.sockets import Address
 from decoupled_diloco.common.process.limits import raise_file_limit
@@ -96,22 +96,22 @@ def test_learners_join_and_the_syncer_reconnects_during_a_flood(tmp_path: Path, 
 
 SATURATED = """
 import json, time
-from keyed_broker import BEAT
+from keyed_broker import HEARTBEAT
 from transport import broker_here, context, downlink, meet, take_all, update, uplink
 with broker_here() as (_, address), context() as made:
     up, down = uplink(made, address.control_in), downlink(made, address.control_out, b"")
     bulk_up, bulk_down = uplink(made, address.bulk_in, hwm_messages=16), downlink(made, address.bulk_out, b"")
-    meet(up, down, BEAT)
+    meet(up, down, HEARTBEAT)
     chunk, delays, full = update(payload=bytes(2**20)), [], 0
-    for beat in range(12):
+    for heartbeat in range(12):
         sent = time.monotonic()
-        up.send(BEAT)
+        up.send(HEARTBEAT)
         while time.monotonic() < sent + 1:
             full += not bulk_up.send(chunk)
             take_all(bulk_down)
             if down.socket.poll(5):
                 delays += [time.monotonic() - sent for _ in take_all(down)]
-        if len(delays) <= beat and down.socket.poll(60_000):
+        if len(delays) <= heartbeat and down.socket.poll(60_000):
             delays += [time.monotonic() - sent for _ in take_all(down)]
     print(json.dumps({"delays": delays, "full": full, "bulk_bytes": bulk_down.bytes_received}))
 """
@@ -130,4 +130,4 @@ def test_heartbeats_pass_a_link_that_bulk_traffic_saturates() -> None:
     assert result["full"], "the publisher offered more than the link carries"
     assert result["bulk_bytes"] > 2**22
     assert len(result["delays"]) == 12
-    assert max(result["delays"]) < (SILENT_BEATS - 1) * BEAT_SECONDS
+    assert max(result["delays"]) < (SILENT_HEARTBEATS - 1) * HEARTBEAT_SECONDS

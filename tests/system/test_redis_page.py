@@ -18,8 +18,8 @@ import redis
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.log import get_logger
 from decoupled_diloco.common.registry.registry import Registry
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
-from decoupled_diloco.syncer.protocol.run_metrics import RunMetrics, run_figures
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
+from decoupled_diloco.syncer.protocol.run_metrics import MetricsTracker, run_metrics
 from decoupled_diloco.syncer.rounds.membership import Member
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.telemetry import Telemetry
@@ -164,7 +164,7 @@ def test_where_nothing_is_merged_the_reason_and_the_fragment_are_named(asked: As
         question = "Why is nothing being merged?"
         wait_for(lambda: asked.answer(question)[1:3] == ["0 of 1", "0"], "nobody is there to answer")
         assert asked.answer(question)[0] == "running"
-        wait_for(lambda: "learner-1 has been silent for" in asked.answer(question)[-1], "the sentence says whom")
+        wait_for(lambda: "learner-1 has been silent for" in asked.answer(question)[-1], "the message says whom")
         merged_at = {p: float(asked.run.redis_hash(f"dd:run:fragment:{p}")["merged_at"]) for p in range(FRAGMENTS)}
         fragment, when = asked.numbers("Which fragment is stuck?")
         assert int(fragment) == min(merged_at, key=lambda p: merged_at[p])
@@ -186,7 +186,7 @@ def shown(tmp_path: Path) -> Iterator[Any]:
         teller.publish_fragments(
             cast("Any", SimpleNamespace(plan=SimpleNamespace(fragments=[fragment]), versions=[1])), t=4
         )
-        registry.publish_run(**vars(run_figures(rounds, RunMetrics(10, 1.0), "running", 0.0)))
+        registry.publish_run(**vars(run_metrics(rounds, MetricsTracker(10, 1.0), "running", 0.0)))
         teller.publish_learner(Member(name="learner-1", incarnation=3, joined_at=0.0, heard_at=0.0), rounds, 1.0)
         teller.event("joined", learner="learner-1")
         registry.append_history("{}", 1.0)

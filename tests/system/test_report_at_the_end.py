@@ -15,8 +15,8 @@ from decoupled_diloco.common.config import LearnerConfig, RunSettings, TaskSetti
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.files import write_json
 from decoupled_diloco.common.run.folder import RunFolder, Setup
-from decoupled_diloco.compose.local import final_report
-from decoupled_diloco.compose.local.final_report import evaluate_and_report
+from decoupled_diloco.launcher import final_report
+from decoupled_diloco.launcher.final_report import evaluate_and_report
 from run import Process
 from scripted_syncer import running_broker
 from waiting import wait_for
@@ -112,7 +112,7 @@ def test_a_folder_that_never_tells_of_the_end_is_named(tmp_path: Path, monkeypat
     monkeypatch.setattr(final_report, "_SUMMARY_SECONDS", 0.3)
     folder = RunFolder.create(tmp_path / "it", Setup(settings=RunSettings(steps=20), task=TaskSettings()))
     write_json(folder.path / "summary.json", {"state": "finished", "t": 10})  # the end that it had before
-    monkeypatch.setattr("decoupled_diloco.learner.task.evaluator.main", lambda *given: [given[-1](), 0][1])
+    monkeypatch.setattr("decoupled_diloco.recipes.evaluator.main", lambda *given: [given[-1](), 0][1])
     with pytest.raises(DilocoError, match=r"it/summary\.json does not say so"):
         evaluate_and_report(LearnerConfig(broker="tcp://h:1", name="e", directory=folder.path), None, 1.0)
     assert json.loads((folder.path / "summary.json").read_text())["t"] == 10

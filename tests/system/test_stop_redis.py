@@ -12,7 +12,7 @@ from urllib.parse import quote
 import pytest
 from by_hand import events, learner, syncer
 from decoupled_diloco.common.registry.client import connect
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from run import Process
 from scripted_syncer import running_broker
 from waiting import wait_for
@@ -107,7 +107,7 @@ def test_a_store_that_does_not_end_costs_one_warning_and_not_the_run(
 
 
 @pytest.mark.parametrize("login", ["", ":geheim@", "nobody@"])
-def test_a_syncer_with_a_wrong_password_reports_it_in_one_sentence_and_makes_no_run(
+def test_a_syncer_with_a_wrong_password_reports_it_in_one_message_and_makes_no_run(
     tmp_path: Path, guarded: Guarded, login: str
 ) -> None:
     url = f"redis://{login}127.0.0.1:{guarded.store.port}/0"
@@ -115,7 +115,7 @@ def test_a_syncer_with_a_wrong_password_reports_it_in_one_sentence_and_makes_no_
         url = guarded.url.replace("//", "//nobody@")
     with syncer(tmp_path, "tcp://127.0.0.1:1", redis=url) as served:
         assert served.wait(60) == 2
-        assert "authentication failed at redis://" in served.error_sentence
+        assert "authentication failed at redis://" in served.error_message
         assert SECRET not in served.output
         assert "geheim" not in served.output
     assert not (tmp_path / "runs").exists()
@@ -124,7 +124,7 @@ def test_a_syncer_with_a_wrong_password_reports_it_in_one_sentence_and_makes_no_
 def test_to_stop_a_store_that_there_is_not_is_refused(tmp_path: Path) -> None:
     with Process(tmp_path, "syncer", "--stop-redis", environment={"DILOCO_REDIS": ""}) as served:
         assert served.wait(60) == 2
-        assert "--stop-redis needs --redis" in served.error_sentence
+        assert "--stop-redis needs --redis" in served.error_message
 
 
 def test_the_password_appears_in_no_command_line_and_no_log(tmp_path: Path, guarded: Guarded) -> None:

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.cli.commands import run_command
-from decoupled_diloco.compose.local.final_report import judge_final
+from decoupled_diloco.launcher.final_report import judge_final
+from diloco_lab.cli import commands as lab
 from run import START_SECONDS, TEXT, TOKENS_A_STEP, Run
 
 KEYS = {
@@ -41,20 +42,20 @@ KEYS = {
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Run:
     with Run(tmp_path_factory.mktemp("finished"), "--tape", steps=60, evaluator=True, display_is_closed=True) as run:
-        run.final_figures()
+        run.final_metrics()
     return run
 
 
 def test_a_run_ends_with_one_line_of_json_and_nothing_else_on_stdout(finished: Run) -> None:
-    figures = finished.figures
-    assert set(figures) == KEYS
+    metrics = finished.metrics
+    assert set(metrics) == KEYS
     assert finished.out.read_text().count("\n") == 1
-    assert figures["run"] == "it"
-    assert figures["steps"] == 60
-    assert figures["cycles"] >= 2
-    assert figures["merges"] > 0
-    assert figures["faults"] == 0
-    assert figures["model_hash"]
+    assert metrics["run"] == "it"
+    assert metrics["steps"] == 60
+    assert metrics["cycles"] >= 2
+    assert metrics["merges"] > 0
+    assert metrics["faults"] == 0
+    assert metrics["model_hash"]
 
 
 def test_a_run_whose_display_is_closed_continues_and_logs_it(finished: Run) -> None:
@@ -63,13 +64,13 @@ def test_a_run_whose_display_is_closed_continues_and_logs_it(finished: Run) -> N
 
 
 def test_the_ledger_of_a_finished_run_agrees_to_the_token(finished: Run) -> None:
-    figures = finished.figures
-    whole = figures["tokens_merged"] + figures["tokens_pending"] + figures["tokens_lost"]
-    assert figures["tokens_reported"] == whole
-    assert figures["tokens_pending"] == 0
-    assert figures["tokens_reported"] == sum(row["tokens_reported"] for row in figures["learners"])
-    assert [row["name"] for row in figures["learners"]] == ["learner-1", "learner-2"]
-    for row in figures["learners"]:
+    metrics = finished.metrics
+    whole = metrics["tokens_merged"] + metrics["tokens_pending"] + metrics["tokens_lost"]
+    assert metrics["tokens_reported"] == whole
+    assert metrics["tokens_pending"] == 0
+    assert metrics["tokens_reported"] == sum(row["tokens_reported"] for row in metrics["learners"])
+    assert [row["name"] for row in metrics["learners"]] == ["learner-1", "learner-2"]
+    for row in metrics["learners"]:
         assert set(row) == {
             "name",
             "local_steps",
@@ -88,10 +89,10 @@ def test_the_ledger_of_a_finished_run_agrees_to_the_token(finished: Run) -> None
 
 
 def test_a_run_learns_and_its_shares_are_shares(finished: Run) -> None:
-    figures = finished.figures
-    assert figures["val_loss_last"] < figures["val_loss_first"]
+    metrics = finished.metrics
+    assert metrics["val_loss_last"] < metrics["val_loss_first"]
     for name in ("uptime", "merge_participation", "goodput", "useful_share", "stall_share"):
-        assert 0 <= figures[name] <= 1, name
+        assert 0 <= metrics[name] <= 1, name
 
 
 def test_a_run_that_was_over_before_its_evaluator_started_is_evaluated_all_the_same(finished: Run) -> None:
@@ -128,7 +129,7 @@ def test_a_finished_run_can_be_inspected(
 
     monkeypatch.chdir(finished.place)
     status = json.loads(output_of("status", "it", "--json"))
-    assert {name: status[name] for name in KEYS} == finished.figures
+    assert {name: status[name] for name in KEYS} == finished.metrics
     assert status["state"] == "finished"
     assert "validation loss" in output_of("status", "it")
     assert "report.html" in output_of("report", "it")
@@ -139,14 +140,14 @@ def test_a_finished_run_can_be_inspected(
 
 
 def test_a_finished_run_is_replayed_to_the_same_bits(finished: Run, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run_command(["replay", str(finished.folder.path), "--data", TEXT, "--json"]) == 0
+    assert lab.run_command(["replay", str(finished.folder.path), "--data", TEXT, "--json"]) == 0
     replayed: dict[str, Any] = json.loads(capsys.readouterr().out)
-    assert (replayed["model_hash"], replayed["merges"]) == (finished.figures["model_hash"], finished.figures["merges"])
+    assert (replayed["model_hash"], replayed["merges"]) == (finished.metrics["model_hash"], finished.metrics["merges"])
     assert replayed["complete"]
 
 
 # --- runs that cannot start ------------------------------------------------------------------------------------------
-def test_a_learner_that_cannot_start_ends_the_run_with_its_own_sentence(tmp_path: Path) -> None:
+def test_a_learner_that_cannot_start_ends_the_run_with_its_own_message(tmp_path: Path) -> None:
     with Run(tmp_path, "--device", "nonsense") as run:
         assert run.wait(START_SECONDS) == 2, run.output
         assert run.output.splitlines()[-1].startswith("diloco: --device nonsense")

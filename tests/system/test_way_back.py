@@ -84,9 +84,9 @@ def test_a_step_that_is_missing_or_damaged_lists_the_others(diverged: Process, t
     shutil.copytree(diverged.place / "runs/old", tmp_path / "runs/old")
     steps = [row["step"] for row in checkpoints(tmp_path, "old") if row["bytes"]]
     assert len(steps) > 4
-    assert str(steps[1]) in diloco(tmp_path, "export", "old", "--step", "999", code=2).error_sentence
-    assert str(steps[1]) in up(tmp_path, "--init", "old@999", code=2).error_sentence
-    assert "--run" in up(tmp_path, "--run", "old", "--init", f"old@{steps[1]}", "--", *SCRIPT, code=2).error_sentence
+    assert str(steps[1]) in diloco(tmp_path, "export", "old", "--step", "999", code=2).error_message
+    assert str(steps[1]) in up(tmp_path, "--init", "old@999", code=2).error_message
+    assert "--run" in up(tmp_path, "--run", "old", "--init", f"old@{steps[1]}", "--", *SCRIPT, code=2).error_message
     min((tmp_path / "runs/old/global").glob("checkpoint-*/tensors.safetensors")).write_bytes(b"damaged")
     before = contents(tmp_path / "runs/old")
     exported = diloco(tmp_path, "export", "old", "--step", str(steps[0]), code=2)
@@ -102,20 +102,20 @@ def test_a_syncer_finds_the_old_run_next_to_its_storage_as_under_helm(diverged: 
     shutil.copytree(diverged.place / "runs/old/global", tmp_path / "volume/old")
     options = ("--run", "new", "--own-model", "--dir", "scratch", "--storage", "volume/new", "--check")
     diloco(tmp_path, "syncer", *options, "--init", "old@best")
-    assert "volume/other" in diloco(tmp_path, "syncer", *options, "--init", "other@best", code=2).error_sentence
+    assert "volume/other" in diloco(tmp_path, "syncer", *options, "--init", "other@best", code=2).error_message
 
 
 @pytest.mark.slow
 def test_the_built_in_task_goes_back_with_a_lower_rate(tmp_path: Path) -> None:
     with Run(tmp_path, "--eval-every", "0.5", "--checkpoint-every", "30", steps=120, evaluator=True) as run:
-        run.final_figures()
+        run.final_metrics()
     rows = checkpoints(tmp_path, "it")
     assert rows[-1]["evaluation_step"] == rows[-1]["step"] == 120
     assert min(row["evaluation_loss"] or 99 for row in rows) == next(
         row["evaluation_loss"] for row in rows if row["best"]
     )
     step = rows[-2]["step"]
-    assert "--width" in up(tmp_path, "--init", f"it@{step}", "--width", "64", code=2).error_sentence
+    assert "--width" in up(tmp_path, "--init", f"it@{step}", "--width", "64", code=2).error_message
     up(tmp_path, "--run", "new", "--init", f"it@{step}", "--inner-lr", "1e-4")
     folder = RunFolder(tmp_path / "runs/new")
     task, first = folder.setup().task, folder.evaluations()[0]

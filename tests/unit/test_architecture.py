@@ -12,7 +12,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 NAME = "decoupled_diloco"
-NOT_PARTS = {"tests", "docs", "examples", "build", "dist"}
+NOT_PARTS = {"tests", "docs", "examples", "build", "dist", "lab"}
 
 
 def parts() -> list[str]:
@@ -31,7 +31,7 @@ def ids(path: Path) -> str:
 
 def test_every_folder_with_code_is_listed_as_a_package_and_no_other() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
-    folders = {path.parent.relative_to(ROOT) for path in sources() if not ids(path).startswith("benchmarks/scripts/")}
+    folders = {path.parent.relative_to(ROOT) for path in sources()}
     expected = {NAME} | {".".join((NAME, *folder.parts)) for folder in folders}
     assert set(settings["packages"]) == expected
     for folder in folders:
@@ -64,27 +64,26 @@ def test_what_needs_no_torch_does_not_load_it(module: str) -> None:
 def test_only_commands_handle_signals_and_what_a_program_of_the_user_s_imports_does_not() -> None:
     texts = {ids(path): path.read_text() for path in sources()}
     commands = {
-        "benchmarks/processes.py",
         "broker/__main__.py",
         "syncer/__main__.py",
-        "learner/task/process_startup.py",
-        "compose/learner_command.py",
-        "compose/local/signals.py",
+        "recipes/process_startup.py",
+        "launcher/learner_command.py",
+        "launcher/signals.py",
     }
     assert {place for place, text in texts.items() if " handle_stop_signals(" in text} == {
         *commands,
         "common/process/signals.py",
     }
     others = {place for place, text in texts.items() if "signal.signal(" in text} - commands
-    # The runner's workers leave Ctrl-C to their parent, and a preempted Lightning learner exits at a second SIGTERM.
+    # A preempted Lightning learner exits at a second SIGTERM.
     # The dashboard command leaves the handling to uvicorn, and only cleans up afterwards.
-    special = {"experiments/runner.py", "adapters/lightning.py", "monitor/dashboard/server.py"}
+    special = {"adapters/lightning.py", "monitor/dashboard/server.py"}
     assert others == {"common/process/signals.py", *special}
     program = (
         "import signal, sys; before = [signal.getsignal(n) for n in signal.valid_signals()]; hooks = sys.excepthook\n"
         f"import {NAME}; from {NAME} import join\n"
         "print(before == [signal.getsignal(n) for n in signal.valid_signals()] and sys.excepthook is hooks)\n"
-        f"print('{NAME}.learner.task.process_startup' in sys.modules)"
+        f"print('{NAME}.recipes.process_startup' in sys.modules)"
     )
     done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["True", "False"]

@@ -1,4 +1,4 @@
-"""The oracle of `diloco bench chaos` detects each kind of violation."""
+"""The oracle of `diloco-lab bench chaos` detects each kind of violation."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from decoupled_diloco.benchmarks.chaos.faults import schedule
-from decoupled_diloco.benchmarks.chaos.history import History
-from decoupled_diloco.benchmarks.settings import ChaosBench
 from decoupled_diloco.common.net.frames import split
-from decoupled_diloco.common.net.messages import Beat, Delta, Goodbye, Message, Update
+from decoupled_diloco.common.net.messages import Delta, Goodbye, Message, SyncerHeartbeat, Update
+from diloco_lab.benchmarks.chaos.faults import schedule
+from diloco_lab.benchmarks.chaos.history import History
+from diloco_lab.benchmarks.settings import ChaosBench
 
 WHO = ("a", 1)
-BEAT = Beat(run="r", epoch=2, state="running", t=2, steps=9, step_seconds=1, versions=(2,), syncer=1)
+HEARTBEAT = SyncerHeartbeat(run="r", epoch=2, state="running", t=2, steps=9, step_seconds=1, versions=(2,), syncer=1)
 GOODBYE = Goodbye(run="r", name="a", incarnation=1, reason="finished", local_steps=3, tokens=30, model_hash="h")
 
 
@@ -41,7 +41,7 @@ def ledger_violations(**changes: object) -> list[str]:
 
 
 def test_a_correct_run_passes() -> None:
-    history = history_with(BEAT, *merge(2, 12, 20))
+    history = history_with(HEARTBEAT, *merge(2, 12, 20))
     assert (list(history.violations()), ledger_violations(), history.missed) == ([], [], 0)
     assert history.lost_tokens({WHO: 5}, {WHO: 25}) == 2 + 5
     assert history_with(merge(4, 20, 25)[1]).missed == 2
@@ -52,10 +52,10 @@ def test_a_correct_run_passes() -> None:
     [
         (merge(2, 12, 20, b"y"), "published twice"),
         (merge(3, 19, 25), "merged twice"),
-        ([replace(BEAT, versions=(1,))], "began with version 1"),
-        ([replace(BEAT, t=1)], "began with version 2 at step 1"),
-        ([BEAT, *merge(3, 20, 25)], "epoch 1 published version 3"),
-        ([BEAT, replace(BEAT, syncer=2)], "two syncers"),
+        ([replace(HEARTBEAT, versions=(1,))], "began with version 1"),
+        ([replace(HEARTBEAT, t=1)], "began with version 2 at step 1"),
+        ([HEARTBEAT, *merge(3, 20, 25)], "epoch 1 published version 3"),
+        ([HEARTBEAT, replace(HEARTBEAT, syncer=2)], "two syncers"),
     ],
 )
 def test_a_changed_or_undone_version_is_found(messages: list[Message], expected: str) -> None:

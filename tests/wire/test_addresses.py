@@ -75,7 +75,7 @@ def test_four_channels_share_one_address(text: str, host: str, port: int) -> Non
         "tcp://broker:5550#x",
     ],
 )
-def test_a_malformed_address_is_refused_in_one_sentence(text: str) -> None:
+def test_a_malformed_address_is_refused_in_one_message(text: str) -> None:
     with pytest.raises(SettingError) as caught:
         Address.parse(text)
     assert str(caught.value).isprintable()

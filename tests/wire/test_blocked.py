@@ -11,10 +11,10 @@ import pytest
 import scripted_learner
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig
-from decoupled_diloco.common.net.messages import Beat, Call, Welcome
+from decoupled_diloco.common.net.messages import Call, SyncerHeartbeat, Welcome
 from decoupled_diloco.common.registry.registry import read_status
 from decoupled_diloco.common.tensors.fragments import Layout
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.syncer.protocol import core, rejections, stall_diagnosis
 from decoupled_diloco.syncer.rounds import membership
 from scripted_learner import LAYOUT, ScriptedLearner
@@ -25,8 +25,8 @@ from waiting import wait_for
 
 @pytest.fixture(autouse=True)
 def quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beats come fast, and patience is short, so that tests need not wait for them."""
-    monkeypatch.setattr(core, "BEAT_SECONDS", 0.05)
+    """SyncerHeartbeats come fast, and patience is short, so that tests need not wait for them."""
+    monkeypatch.setattr(core, "HEARTBEAT_SECONDS", 0.05)
     monkeypatch.setattr(stall_diagnosis, "SURE_SECONDS", 0.3)
     monkeypatch.setattr(stall_diagnosis, "SEED_SECONDS", 0.3)
     monkeypatch.setattr(stall_diagnosis, "PATIENCE_SECONDS", 0.5)
@@ -65,10 +65,10 @@ def trains(learners: list[ScriptedLearner], broken: set[str], enough: Callable[[
     def predicate() -> Any:
         for learner in learners:
             learner.listen()
-            newest = next((m for m in reversed(learner.heard) if isinstance(m, Beat)), None)
+            newest = next((m for m in reversed(learner.heard) if isinstance(m, SyncerHeartbeat)), None)
             for call in newest.calls if newest else ():
                 answer(learner, learner.newest(call))
-            learner.alive()
+            learner.heartbeat()
         return enough()
 
     def answer(learner: ScriptedLearner, call: Call) -> None:
@@ -138,10 +138,10 @@ def test_a_learner_whose_reports_cannot_be_read_hears_it_and_the_run_names_it(
     monkeypatch.setattr(membership, "SILENCE_SECONDS", 0.5)
     with syncer_run(tmp_path) as run:
         [a], block = joined(run, "a"), run.core.stall_monitor
-        what = "field: loss of a alive must be a finite number"
+        what = "field: loss of a learner_heartbeat must be a finite number"
 
         def told() -> bool:
-            a.alive(loss=1e16)
+            a.heartbeat(loss=1e16)
             return what in block.text
 
         wait_for(told, "the run says why it does not move")
@@ -157,7 +157,7 @@ def test_a_flood_is_answered_by_one_notice_and_who_never_said_hello_by_none(run:
         before = run.rejected["field"]
 
         def rejected(sender: ScriptedLearner = sender, before: int = before) -> bool:
-            sender.alive(loss=1e16)
+            sender.heartbeat(loss=1e16)
             sender.listen()
             return run.rejected["field"] >= before + 30
 
@@ -172,7 +172,7 @@ def test_a_newcomer_whose_layout_is_none_hears_of_it(run: SyncerRun) -> None:
     joined(run, "a")
     tensor = replace(LAYOUT.tensors[0], name="a\x1b[31m\n")
     newcomer = run.learner("b", 2)
-    newcomer.wait(Beat)
+    newcomer.wait(SyncerHeartbeat)
     welcome = newcomer.hello(Layout((tensor, *LAYOUT.tensors[1:])))
     assert welcome.verdict == "notice"
     assert "hello layout: a tensor's name" in welcome.reason
@@ -180,7 +180,7 @@ def test_a_newcomer_whose_layout_is_none_hears_of_it(run: SyncerRun) -> None:
 
 def test_a_learner_that_was_chosen_to_begin_the_run_and_sends_nothing_is_named(run: SyncerRun) -> None:
     a, block = run.learner("a"), run.core.stall_monitor
-    a.wait(Beat)
+    a.wait(SyncerHeartbeat)
     what = "a was chosen to send version 0 and has sent nothing for"
     wait_for(lambda: a.hello().verdict == "seed" and what in block.text, "it is named")
     a.join()

@@ -19,7 +19,7 @@ from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.config import BrokerConfig, RunSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.auth_keys import ROLES, Key, Role, new_key
-from decoupled_diloco.common.net.messages import PROTOCOL, Beat
+from decoupled_diloco.common.net.messages import PROTOCOL, SyncerHeartbeat
 from decoupled_diloco.common.net.sockets import Address, PublishSocket
 from decoupled_diloco.monitor.doctor.checks import Check
 from decoupled_diloco.monitor.doctor.diagnose import diagnose, exit_code
@@ -29,7 +29,7 @@ from torch import nn
 from transport import context, free_port
 from waiting import wait_for
 
-BEAT = Beat(
+HEARTBEAT = SyncerHeartbeat(
     run="r",
     epoch=1,
     state="running",
@@ -63,12 +63,12 @@ def key_file(place: Path, role: Role, name: str = "me") -> Path:
 
 @pytest.fixture
 def beating() -> Iterator[Callable[..., None]]:
-    """What sends beats of run r to an address, until the test ends."""
+    """What sends heartbeats of run r to an address, until the test ends."""
     over = threading.Event()
     threads: list[threading.Thread] = []
 
     def begin(address: str, key: Path | None = None) -> None:
-        thread = threading.Thread(target=_beat, args=(address, key, over))
+        thread = threading.Thread(target=_heartbeat, args=(address, key, over))
         threads.append(thread)
         thread.start()
 
@@ -78,12 +78,12 @@ def beating() -> Iterator[Callable[..., None]]:
         thread.join()
 
 
-def _beat(address: str, key: Path | None, over: threading.Event) -> None:
+def _heartbeat(address: str, key: Path | None, over: threading.Event) -> None:
     with context() as made:
         held = None if key is None else Key.load(key)
         up = PublishSocket(made, Address.parse(address).control_in, hwm_messages=10, key=held)
         while not over.wait(0.05):
-            up.send(BEAT)
+            up.send(HEARTBEAT)
 
 
 def doctor(address: str, **options: Any) -> dict[str, Check]:
@@ -180,13 +180,20 @@ def test_a_run_is_judged_by_its_size_and_not_joined(tmp_path: Path, capsys: pyte
     model = nn.Sequential(*(nn.Linear(128, 128, bias=False) for _ in range(3)))
     with syncer_run(tmp_path, codec_up="bf16", sync_every=3000) as run, join(run.address, model, None) as session:
         wait_for(lambda: session.step(1) and run.coordinator.rounds.step_seconds, "a step is timed")
-        beat = wait_for(lambda: (beat := session._mailbox.beat) and beat.step_seconds and beat, "it is announced")
-        assert isinstance(beat, Beat)
+        heartbeat = wait_for(
+            lambda: (heartbeat := session._mailbox.heartbeat) and heartbeat.step_seconds and heartbeat,
+            "it is announced",
+        )
+        assert isinstance(heartbeat, SyncerHeartbeat)
         assert run_command(["doctor", "--broker", run.address, "--timeout", "30", "--json"]) == 0
         assert len(run.coordinator.members.by_name) == 1
         assert not run.rejected
     size = 3 * 128 * 128
-    assert (beat.delta_bytes, beat.update_bytes, beat.model_bytes) == (2 * size, size // 2 + size // 64, 4 * size)
+    assert (heartbeat.delta_bytes, heartbeat.update_bytes, heartbeat.model_bytes) == (
+        2 * size,
+        size // 2 + size // 64,
+        4 * size,
+    )
     report = json.loads(capsys.readouterr().out)
     checks = {check["name"]: check for check in report["checks"]}
     assert report["ok"]
@@ -239,7 +246,7 @@ def test_both_directions_of_an_asymmetric_link_are_measured(rtt_ms: int, up: int
     expected = pytest.approx({"up_mbit": up, "down_mbit": down}, rel=0.2)
     with broker() as address:
         port, machine = free_port(), f"wan.Machine(rtt_ms={rtt_ms}, up_mbit={up}, down_mbit={down})"
-        program = "import asyncio; from decoupled_diloco.benchmarks import wan; "
+        program = "import asyncio; from diloco_lab.benchmarks import wan; "
         program += f"asyncio.run(wan.shaped_link({port}, {Address.parse(address).port}, {machine}))"
         with subprocess.Popen([sys.executable, "-P", "-c", program]) as proxy:
             try:

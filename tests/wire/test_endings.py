@@ -98,7 +98,7 @@ def test_work_that_never_arrives_is_reported_by_the_syncer_and_the_learner(
     report = json.loads((tmp_path / "summary.json").read_text())["missing_work"]
     assert f"{untrained} of 12 fragments" in report
     assert "tokens of a" in report
-    assert sorted((event.get("learner", ""), event["sentence"]) for event in events("work_missing")) == [
+    assert sorted((event.get("learner", ""), event["message"]) for event in events("work_missing")) == [
         ("", report),
         ("a", report),
     ]

@@ -12,12 +12,12 @@ import pytest
 import torch
 from decoupled_diloco.common.config import CHUNK_BYTES, RunSettings
 from decoupled_diloco.common.net.frames import split
-from decoupled_diloco.common.net.messages import Beat, Buffers, Call, Goodbye
+from decoupled_diloco.common.net.messages import Buffers, Call, Goodbye, SyncerHeartbeat
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
 from decoupled_diloco.common.tensors.static_tensor_format import pack
-from decoupled_diloco.compose.local.final_report import export_model
+from decoupled_diloco.launcher.final_report import export_model
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.protocol import heartbeat, syncer_contact
 from decoupled_diloco.learner.session import Session, join
@@ -170,12 +170,12 @@ def ended(run: SyncerRun, *names: str) -> tuple[list[ScriptedLearner], str]:
             learner.listen()
             calls = [m for m in learner.heard if isinstance(m, Call)]
             learner.heard = [m for m in learner.heard if not isinstance(m, Call)]
-            learner.alive()
+            learner.heartbeat()
             for call in calls:
                 learner.step()
                 learner.bulk.send(learner.delta(call))
-        beats = [m for m in learners[0].heard if isinstance(m, Beat) and m.state == "finished"]
-        return beats[-1].model_hash if beats else ""
+        heartbeats = [m for m in learners[0].heard if isinstance(m, SyncerHeartbeat) and m.state == "finished"]
+        return heartbeats[-1].model_hash if heartbeats else ""
 
     return learners, wait_for(finished, "the run is finished")
 
@@ -213,8 +213,8 @@ def test_the_learner_that_is_asked_dies_after_a_part_and_another_one_serves(
         def asked(learner: ScriptedLearner) -> bool:
             learner.goodbye("finished", model_hash, buffers=1)
             learner.listen()
-            beats = [m for m in learner.heard if isinstance(m, Beat)]
-            return beats[-1].buffer_source == (learner.name, 1)
+            heartbeats = [m for m in learner.heard if isinstance(m, SyncerHeartbeat)]
+            return heartbeats[-1].buffer_source == (learner.name, 1)
 
         wait_for(lambda: asked(a), "a is asked")
         a.bulk.send(parts(a, 1.0)[0])
@@ -245,7 +245,7 @@ def syncer(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedSyncer]:
     """Everything happens ten times as often as in a real run."""
     monkeypatch.setattr(heartbeat, "GOODBYE_SECONDS", 0.1)
     monkeypatch.setattr(heartbeat, "RESEND_SECONDS", 0.1)
-    monkeypatch.setattr(syncer_contact, "BEAT_SECONDS", 0.2)
+    monkeypatch.setattr(syncer_contact, "HEARTBEAT_SECONDS", 0.2)
     settings = RunSettings(run="r", fragments=2, overlap=1, codec_up="f32", codec_down="f32")
     with running_broker() as address, ScriptedSyncer(address, settings, layout_of(Normed())) as running:
         running.address = address  # type: ignore[attr-defined]
@@ -276,15 +276,15 @@ def test_a_learner_gives_its_buffers_when_it_is_asked_again_if_need_be_and_leave
     closing = threading.Thread(target=session.close, daemon=True)
     closing.start()
     assert syncer.wait_for(Goodbye, buffers=1)
-    syncer.beat_more = {"buffer_source": ("other", 5)}
+    syncer.heartbeat_more = {"buffer_source": ("other", 5)}
     assert syncer.wait_for(Goodbye, 2, buffers=1), "it waits, and says so each second"
     assert not syncer.all_of(Buffers)
-    syncer.beat_more = {"buffer_source": (session.name, session.incarnation)}
+    syncer.heartbeat_more = {"buffer_source": (session.name, session.incarnation)}
     [sent] = syncer.wait_for(Buffers)
     assert (sent.fragment, sent.epoch) == (2, 1)
     assert len(syncer.wait_for(Buffers, 2)) == 2, "as long as it is asked"
     assert closing.is_alive()
-    syncer.beat_more |= {"buffers_held": True}
+    syncer.heartbeat_more |= {"buffers_held": True}
     closing.join(30)
     assert not closing.is_alive()
 
@@ -295,9 +295,9 @@ def test_a_learner_keeps_its_buffers_for_the_successor_of_a_crashed_syncer(synce
     closing = threading.Thread(target=session.close, daemon=True)
     closing.start()
     assert syncer.wait_for(Goodbye, 10, buffers=1), "the syncer counts as silent after six of them"
-    syncer.beat_more, syncer.beating = {"buffer_source": (session.name, session.incarnation)}, True
+    syncer.heartbeat_more, syncer.beating = {"buffer_source": (session.name, session.incarnation)}, True
     assert syncer.wait_for(Buffers)
-    syncer.beat_more |= {"buffers_held": True}
+    syncer.heartbeat_more |= {"buffers_held": True}
     closing.join(30)
 
 

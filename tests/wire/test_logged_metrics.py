@@ -14,7 +14,7 @@ from decoupled_diloco import join
 from decoupled_diloco.common.net.messages import MAX_METRIC_NAMES, Metrics
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.common.run.metrics import LoggedValue
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.monitor.read_status import RunSource
 from decoupled_diloco.syncer.protocol.end_of_run import LINGER_SECONDS
 from decoupled_diloco.syncer.telemetry import LOGGED_FILE_BYTES
@@ -51,7 +51,7 @@ def test_values_reach_the_folder_and_redis_and_invalid_ones_are_only_warnings(tm
             assert sum(row["name"] == "count" for row in RunFolder(tmp_path).logged()) <= seconds + 1
             (learner,) = source.read().learners
             assert (learner.logged["count"], learner.logged["nan"]) == (LoggedValue(0, 999), LoggedValue(0, None))
-            ignored = [event["sentence"].split("'")[1] for event in events("metric_ignored")]
+            ignored = [event["message"].split("'")[1] for event in events("metric_ignored")]
             assert ignored == ["text", "vector", "nothing", "n" * 64, "float", "late"]
     finally:
         redis.stop()

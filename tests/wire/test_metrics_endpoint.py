@@ -40,7 +40,7 @@ def test_syncer_and_broker_serve_the_documented_metrics_with_the_run_s_values(tm
         learner = run.learner("a")
         learner.join()
         learner.answer(learner.call())
-        learner.alive(loss=2.5)
+        learner.heartbeat(loss=2.5)
         learner.control.send(Metrics(run="run", name="a", incarnation=1, values=(("acc", 1, 0.5), ("odd", 1, None))))
         found = wait_for(lambda: "diloco_run_logged acc" in (now := samples(port)) and now, "the status is published")
         assert found
@@ -84,7 +84,7 @@ def test_idle_clients_garbage_and_a_failing_collector_take_neither_the_server_no
     with logged(tmp_path) as events, closing(MetricsServer(str(port), collect)), ExitStack() as stack:
         with pytest.raises(ConnectionError):
             get(port)
-        assert "broken" in events("metrics_failed")[0]["sentence"]
+        assert "broken" in events("metrics_failed")[0]["message"]
         idle = [stack.enter_context(socket.create_connection(("127.0.0.1", port), 5)) for _ in range(MAX_CONNECTIONS)]
         with socket.create_connection(("127.0.0.1", port)) as garbage, suppress(ConnectionError):
             garbage.sendall(b"\xff" * 100_000)

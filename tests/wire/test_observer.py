@@ -12,7 +12,7 @@ import torch
 import zmq
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import PeerLost, Refused, SettingError
-from decoupled_diloco.common.net.messages import PROTOCOL, Alive, Delta, Goodbye, Hello, beat_topic
+from decoupled_diloco.common.net.messages import PROTOCOL, Delta, Goodbye, Hello, LearnerHeartbeat, heartbeat_topic
 from decoupled_diloco.common.net.sockets import Address, PublishSocket
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
@@ -62,13 +62,13 @@ def test_an_observer_sees_the_public_model_move_and_end_and_says_nothing(address
             seen.load()
             assert torch.equal(model[0].weight.detach().view(-1), new[:200])  # type: ignore[index]
             assert not seen.finished
-            assert seen.beat.state == "running"
+            assert seen.heartbeat.state == "running"
             syncer.finish()
             wait_for(lambda: seen.finished, "the observer holds the final model")
             assert seen.load() == (5, 4)
             assert seen.progress.fraction == 1.0
         assert {hello.role for hello in syncer.all_of(Hello)} == {"observer"}
-        for kind in (Alive, Delta, Goodbye):
+        for kind in (LearnerHeartbeat, Delta, Goodbye):
             assert not syncer.all_of(kind)
 
 
@@ -91,15 +91,15 @@ def test_an_observer_of_a_run_that_is_not_seeded_waits_for_it(address: str) -> N
 # --- discovery -------------------------------------------------------------------------------------------------------
 def test_the_only_run_at_an_address_is_found(address: str) -> None:
     with syncer_at(address):
-        beat = discover(address)
-        assert beat.run == "seen"
-        assert beat.settings["fragments"] == 2
+        heartbeat = discover(address)
+        assert heartbeat.run == "seen"
+        assert heartbeat.settings["fragments"] == 2
 
 
 def test_a_run_whose_syncer_has_ended_is_not_taken_for_the_only_one(address: str) -> None:
     with syncer_at(address, "ended") as ended:
         ended.state = "stopping"
-        ended.say(ended._beat())
+        ended.say(ended._heartbeat())
         with syncer_at(address, "seen"):
             assert discover(address).run == "seen"
 
@@ -129,14 +129,14 @@ def test_a_syncer_of_another_version_is_named_as_the_reason(address: str) -> Non
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     up = PublishSocket(context, Address.parse(address).control_in, hwm_messages=10)
     wait_for(lambda: proven(up), "the path is open")
-    frames = [beat_topic("newer"), msgpack.packb({"protocol": PROTOCOL + 1})]
+    frames = [heartbeat_topic("newer"), msgpack.packb({"protocol": PROTOCOL + 1})]
     stop = threading.Event()
 
-    def beat() -> None:
+    def heartbeat() -> None:
         while not stop.wait(0.02):
             up.socket.send_multipart(frames)
 
-    thread = threading.Thread(target=beat)
+    thread = threading.Thread(target=heartbeat)
     thread.start()
     try:
         with pytest.raises(PeerLost, match="only a syncer of a different version was heard"):

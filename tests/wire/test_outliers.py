@@ -11,7 +11,7 @@ import decoupled_diloco
 import pytest
 import torch
 from decoupled_diloco.common.registry.registry import read_status
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.monitor.read_status import RunSource
 from logged import logged
 from syncer_run import syncer_run

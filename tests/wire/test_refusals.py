@@ -18,7 +18,7 @@ from decoupled_diloco.common.errors import PeerLost, Refused
 from decoupled_diloco.common.net.auth_keys import Key, Role, new_key, revoke
 from decoupled_diloco.common.net.channels import Endpoint
 from decoupled_diloco.common.net.connection_monitor import BROKEN_OFF, Refusal, mechanism_of
-from decoupled_diloco.common.net.messages import Ping, beat_topic, prefix
+from decoupled_diloco.common.net.messages import Ping, heartbeat_topic, prefix
 from decoupled_diloco.common.net.sockets import Address, BrokerConnection, PublishSocket, SubscribeSocket, refusal_of
 from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.session import join
@@ -233,12 +233,14 @@ def test_discovery_and_syncer_say_why_they_wait(place: Place) -> None:
             syncer.close()
 
 
-def test_with_a_key_discovery_asks_for_beats_of_its_run_alone(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_with_a_key_discovery_asks_for_heartbeats_of_its_run_alone(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
     asked: list[bytes] = []
     monkeypatch.setattr(SubscribeSocket, "subscribe", lambda _self, topic: asked.append(topic))
     with pytest.raises(PeerLost, match="no syncer of run r answered"):
         discover(f"tcp://127.0.0.1:{free_port()}", timeout_seconds=0.1, key=place.new())
-    assert asked == [beat_topic("r")]
+    assert asked == [heartbeat_topic("r")]
 
 
 @contextlib.contextmanager

@@ -14,8 +14,8 @@ import torch
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.registry.registry import read_status
 from decoupled_diloco.common.run.folder import RunFolder, Setup
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
-from decoupled_diloco.compose.local.rescue import rescue_config, rescue_run
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.rescue import rescue_config, rescue_run
 from decoupled_diloco.learner.session import Session, join
 from decoupled_diloco.syncer.storage.run_setup import write_setup
 from logged import logged
@@ -146,7 +146,7 @@ def test_a_corrupt_log_is_kept_and_a_corrupt_learner_is_repaired(tmp_path: Path,
         (archive,) = storage.glob("before-rescue-*")
         assert files(archive) == damaged
         assert run.store.model.model_hash() == model.model_hash()
-        assert [row["sentence"][:13] for row in events("rescue_warning")] == ["a was ignored"]
+        assert [row["message"][:13] for row in events("rescue_warning")] == ["a was ignored"]
         wait_for(lambda: torch.equal(mailbox.public[0].vector, model.public[0]), "a has fetched the run's copy")
         learners.train_until(lambda: min(learners.sessions["a"].versions) > max(model.versions))
         learners.stack.close()

@@ -15,13 +15,22 @@ from decoupled_diloco.common.config import MESSAGE_BYTES
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net import sockets
 from decoupled_diloco.common.net.frames import encode
-from decoupled_diloco.common.net.messages import Alive, Beat, Hello, Message, Update, Welcome, beat_topic, prefix
+from decoupled_diloco.common.net.messages import (
+    Hello,
+    LearnerHeartbeat,
+    Message,
+    SyncerHeartbeat,
+    Update,
+    Welcome,
+    heartbeat_topic,
+    prefix,
+)
 from decoupled_diloco.common.net.sockets import Address, Context, PublishSocket, Waker
 from transport import BrokerChild, broker_here, context, downlink, free_port, meet, next_of, take_all, update, uplink
 from waiting import wait_for
 
 
-def alive(name: str = "node1", incarnation: int = 1, **changed: Any) -> Alive:
+def heartbeat(name: str = "node1", incarnation: int = 1, **changed: Any) -> LearnerHeartbeat:
     rows: dict[str, Any] = {
         "run": "run",
         "name": name,
@@ -36,18 +45,18 @@ def alive(name: str = "node1", incarnation: int = 1, **changed: Any) -> Alive:
         "since_first_step_seconds": 0.0,
         **changed,
     }
-    return Alive(**rows)
+    return LearnerHeartbeat(**rows)
 
 
 def test_the_first_message_of_each_of_twenty_fresh_uplinks_arrives_even_if_its_sender_leaves_at_once() -> None:
     with broker_here() as (_, address), context() as made:
-        down = downlink(made, address.control_out, prefix("run", "alive"))
+        down = downlink(made, address.control_out, prefix("run", "learner_heartbeat"))
         trial = uplink(made, address.control_in)
-        meet(trial, down, alive("trial"))
+        meet(trial, down, heartbeat("trial"))
         for i in range(20):
             own: Context = zmq.Context()
             link = uplink(own, address.control_in)
-            assert link.send(alive(f"n{i}"))
+            assert link.send(heartbeat(f"n{i}"))
             link.close()
             own.term()
         arrived: list[Message] = []
@@ -225,26 +234,26 @@ def test_a_message_that_no_socket_would_take_is_refused_by_its_sender() -> None:
 def test_a_run_a_fragment_or_a_learner_never_receives_what_another_with_a_longer_name_is_sent() -> None:
     with broker_here() as (_, address), context() as made:
         bulk = downlink(made, address.bulk_out, prefix("a", "fragment", 1))
-        control = downlink(made, address.control_out, prefix("a", "welcome", "node1"), beat_topic("a"))
+        control = downlink(made, address.control_out, prefix("a", "welcome", "node1"), heartbeat_topic("a"))
         up_bulk, up_control = uplink(made, address.bulk_in), uplink(made, address.control_in)
         answer = Welcome(run="a", name="node1", incarnation=1, epoch=1, verdict="welcome")
         meet(up_bulk, bulk, update(run="a", fragment=1))
         meet(up_control, control, answer)
-        beat = Beat(run="a", epoch=1, state="running", t=1, steps=2, step_seconds=0, syncer=1)
+        heartbeat = SyncerHeartbeat(run="a", epoch=1, state="running", t=1, steps=2, step_seconds=0, syncer=1)
         for strange in (update(run="a2", fragment=1), update(run="a", fragment=10), update(run="a-a", fragment=1)):
             assert up_bulk.send(strange)
         for other in (
             replace(answer, name="node10"),
             replace(answer, run="a2"),
-            replace(beat, run="a2"),
-            replace(beat, run="a1"),
+            replace(heartbeat, run="a2"),
+            replace(heartbeat, run="a1"),
         ):
             assert up_control.send(other)
         assert up_bulk.send(update(run="a", fragment=1, slot=77))
-        assert up_control.send(beat)
+        assert up_control.send(heartbeat)
         assert next_of(bulk).slot == 77, "the first that comes is our own"  # type: ignore[attr-defined]
         heard = next_of(control)
-        assert isinstance(heard, Beat)
+        assert isinstance(heard, SyncerHeartbeat)
         assert heard.run == "a"
         assert not bulk.rejected
         assert not control.rejected
@@ -270,12 +279,19 @@ def test_messages_are_numbered_kind_by_kind_and_answers_to_one_are_not() -> None
         welcome = Welcome(run="run", name="a", incarnation=1, epoch=1, verdict="wait")
         hello = Hello(run="run", name="a", incarnation=1, role="observer", fingerprint="", bulk_proven=True)
         meet(up, down, welcome)
-        for message in (alive(), hello, alive(), welcome, alive(sequence=99), hello):
+        for message in (heartbeat(), hello, heartbeat(), welcome, heartbeat(sequence=99), hello):
             assert up.send(message)
         arrived: list[Message] = []
         wait_for(lambda: len(take_all(down, arrived)) >= 6, "all arrive")
         numbers = [(message.KIND, message.sequence) for message in arrived]
-        assert numbers == [("alive", 1), ("hello", 1), ("alive", 2), ("welcome", 0), ("alive", 3), ("hello", 2)]
+        assert numbers == [
+            ("learner_heartbeat", 1),
+            ("hello", 1),
+            ("learner_heartbeat", 2),
+            ("welcome", 0),
+            ("learner_heartbeat", 3),
+            ("hello", 2),
+        ]
         assert down.gaps == 0
 
 
@@ -283,23 +299,23 @@ def test_gaps_are_counted_for_each_sender_life_and_kind_apart() -> None:
     with context() as made:
         down = downlink(made, Address("127.0.0.1", 1).control_out, b"")
         for message in (
-            alive(sequence=5),
-            alive(sequence=6),
-            alive(sequence=9),  # two are missing
-            alive("b", sequence=1),
-            alive("b", sequence=3),  # one
-            alive(incarnation=2, sequence=1),
-            alive(incarnation=2, sequence=2),  # a new life counts anew
+            heartbeat(sequence=5),
+            heartbeat(sequence=6),
+            heartbeat(sequence=9),  # two are missing
+            heartbeat("b", sequence=1),
+            heartbeat("b", sequence=3),  # one
+            heartbeat(incarnation=2, sequence=1),
+            heartbeat(incarnation=2, sequence=2),  # a new life counts anew
             update(sequence=40),
             update(sequence=41),
             update(epoch=2, sequence=1),
             update(epoch=2, sequence=2),
             update(sequence=42),
-            alive(sequence=9),
-            alive(sequence=7),
-            alive(sequence=10),  # repeated ones: nothing
-            alive(sequence=0),
-            alive(sequence=11),
+            heartbeat(sequence=9),
+            heartbeat(sequence=7),
+            heartbeat(sequence=10),  # repeated ones: nothing
+            heartbeat(sequence=0),
+            heartbeat(sequence=11),
         ):
             down._note_sequence(message)
         assert down.gaps == 3
@@ -312,12 +328,12 @@ def test_senders_with_invented_names_and_numbers_cost_a_receiver_bounded_memory(
     with context() as made:
         down = downlink(made, Address("127.0.0.1", 1).control_out, b"")
         for i in range(500):
-            down._note_sequence(alive(f"n{i}", sequence=1))
-            down._note_sequence(alive("steady", sequence=i + 1))
+            down._note_sequence(heartbeat(f"n{i}", sequence=1))
+            down._note_sequence(heartbeat("steady", sequence=i + 1))
         assert len(down._newest) <= 50
         assert down.gaps == 0, "who is heard all the time is remembered"
-        down._note_sequence(alive("steady", sequence=2**53))
-        down._note_sequence(alive("n499", sequence=2**53))
+        down._note_sequence(heartbeat("steady", sequence=2**53))
+        down._note_sequence(heartbeat("n499", sequence=2**53))
         assert down.gaps <= 2**53, "our own reports of it must stay sendable"
 
 

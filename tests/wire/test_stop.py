@@ -14,7 +14,7 @@ from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.net.auth_keys import Key, KeyRing
 from decoupled_diloco.common.net.messages import Plane
 from decoupled_diloco.common.run.folder import RunFolder
-from decoupled_diloco.compose.local.preflight import syncer_config
+from decoupled_diloco.launcher.preflight import syncer_config
 from decoupled_diloco.learner.length import may_stop
 from decoupled_diloco.monitor.read_status import read_summary
 from decoupled_diloco.monitor.watch import line
@@ -45,7 +45,7 @@ def test_the_length_and_an_early_end_survive_restarts(
         restart(run, folder)
         with join(run.address, model, None, run="run", steps=60, epochs=3) as session:
             assert session.progress.steps == session.settings.steps == 60
-            assert "60 global steps and started with 1 learner: 3 passes" in events("run_length")[-1]["sentence"]
+            assert "60 global steps and started with 1 learner: 3 passes" in events("run_length")[-1]["message"]
             train(session, model, 20)
             assert not session.stop_run()
         wait_for(lambda: run.coordinator.rounds.t == 20, "the last report has arrived")
@@ -53,7 +53,7 @@ def test_the_length_and_an_early_end_survive_restarts(
 
         restart(run, folder)
         with join(run.address, model, None, run="run", steps=999) as session:
-            assert "implies 999 global steps, but the run has 60" in events("length_differs")[0]["sentence"]
+            assert "implies 999 global steps, but the run has 60" in events("length_differs")[0]["message"]
             train(session, model, 10)
         wait_for(lambda: run.coordinator.rounds.t == 30, "the last report has arrived")
         assert run_command(["stop", str(folder), "--broker", run.address]) == 0

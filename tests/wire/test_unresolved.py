@@ -21,16 +21,16 @@ from transport import HWM, BrokerChild, context
 from waiting import wait_for
 
 NOWHERE = "tcp://nowhere.invalid:5550"
-SENTENCE = r"host name nowhere\.invalid cannot be resolved \(.*\); is it spelled right\?"
+MESSAGE = r"host name nowhere\.invalid cannot be resolved \(.*\); is it spelled right\?"
 
 
 def test_a_process_that_looks_for_a_broker_whose_name_leads_nowhere_reports_it(tmp_path: Path) -> None:
     (check,) = diagnose(NOWHERE, timeout_seconds=0.3)
-    assert re.match(SENTENCE, check.message)
-    with pytest.raises(PeerLost, match=SENTENCE):
+    assert re.match(MESSAGE, check.message)
+    with pytest.raises(PeerLost, match=MESSAGE):
         discover(NOWHERE, timeout_seconds=0.3)
     with logged(tmp_path) as events:
-        with pytest.raises(PeerLost, match=SENTENCE):
+        with pytest.raises(PeerLost, match=MESSAGE):
             Observer(NOWHERE, nn.Linear(2, 2), run="r", join_timeout_seconds=1.0)
         assert len(events("host_unresolved")) == 1
     lines = Transport(NOWHERE, "r", lambda *_: None)

@@ -148,7 +148,7 @@
     });
 
   // Messages are written for a terminal. A first word that may be a learner's name keeps its case.
-  function sentence(text) {
+  function message(text) {
     const isName = view.learners.some((row) => text.startsWith(row.name));
     return withCode((isName ? text : text.charAt(0).toUpperCase() + text.slice(1)) + (/[.?]$/.test(text) ? "" : "."));
   }
@@ -319,7 +319,7 @@
     const rest = alerts.length > SHOWN_ALERTS + 1 ? alerts.splice(SHOWN_ALERTS) : [];
     if (rest.length) alerts.push({ level: rest[0].level, title: `${rest.length} more`, message: rest.map((each) => each.title).join("; ") });
     show("alerts", alerts.map(({ level, title, message }) =>
-      el(`.alert.${level}`, null, el("span.icon"), el("p", null, el("strong", null, title), view ? sentence(message) : message))));
+      el(`.alert.${level}`, null, el("span.icon"), el("p", null, el("strong", null, title), view ? message(message) : message))));
   }
 
   // --- charts --------------------------------------------------------------------------------------------------------
@@ -515,7 +515,7 @@
   function describeEvent(event) {
     const name = event.event === "syncer_started" && event.resumed ? "syncer_restarted" : event.event;
     const [label, tone = "neutral"] = own(EVENTS, name) ?? [name];
-    const detail = `${event.sentence ?? event.error ?? event.reason ?? event.detail ?? ""}`;
+    const detail = `${event.message ?? event.error ?? event.reason ?? event.detail ?? ""}`;
     const hasFailed = name === "syncer_stopped" && event.error;
     return { title: event.learner ? `${event.learner} ${label}` : label, tone: hasFailed ? "critical" : tone, detail };
   }
@@ -608,7 +608,7 @@
     const rows = view.history.events.map((event) => {
       const { title, tone, detail } = describeEvent(event);
       return el("li", null, el("time", null, date(event.at)),
-        el("p", null, el(`b.toned.${tone}`, null, title), detail && el("span.note", null, sentence(detail))));
+        el("p", null, el(`b.toned.${tone}`, null, title), detail && el("span.note", null, message(detail))));
     });
     show("event-rows", rows.length ? rows.reverse() : el("li.empty", null, "No events yet."));
   }

@@ -14,7 +14,7 @@ class AfterTorchIsLoaded:
 
     @staticmethod
     def find_spec(name: str, *_: object) -> None:
-        if name == "decoupled_diloco.learner.task.transformer":
+        if name == "decoupled_diloco.recipes.transformer":
             from torch.optim.optimizer import register_optimizer_step_post_hook
 
             register_optimizer_step_post_hook(wait)

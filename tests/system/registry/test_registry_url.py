@@ -18,7 +18,7 @@ from decoupled_diloco.common.registry import client as redis_client
 from decoupled_diloco.common.registry import writer as registry_writer
 from decoupled_diloco.common.registry.client import check_redis, redact_url, redis_advice
 from decoupled_diloco.common.registry.registry import Registry, list_runs, read_status
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from registry_and_redis import RegistryAndRedis, logger_into
 from stores import TlsFront
 from waiting import wait_for
@@ -254,7 +254,7 @@ def test_a_right_that_a_user_lacks_is_named_before_anything_starts(
     admin.close()
 
 
-def test_a_cluster_is_refused_in_one_sentence_whether_or_not_it_serves_its_keys(
+def test_a_cluster_is_refused_in_one_message_whether_or_not_it_serves_its_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with EmbeddedRedis(tmp_path, options=("--cluster-enabled", "yes")) as store:
@@ -313,7 +313,7 @@ def test_an_eviction_policy_that_may_throw_the_run_away_is_said(
     pair.client.config_set("maxmemory-policy", policy)
     said = redis_advice(pair.store.url)
     assert len(said) == warned
-    assert all(f"1,000,000,000 bytes (maxmemory-policy {policy})" in sentence for sentence in said)
+    assert all(f"1,000,000,000 bytes (maxmemory-policy {policy})" in message for message in said)
 
 
 def test_a_store_that_hides_its_settings_or_is_away_gets_no_advice(guarded: EmbeddedRedis) -> None:

@@ -13,7 +13,7 @@ from decoupled_diloco.common.errors import PeerLost, SettingError
 from decoupled_diloco.common.registry.keys import RedisKeys
 from decoupled_diloco.common.registry.registry import KEPT_EVENTS, Registry, list_runs, read_status
 from decoupled_diloco.common.registry.writer import STREAM_EVENTS
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from registry_and_redis import KEYS, RegistryAndRedis, logger_into
 from waiting import wait_for
 

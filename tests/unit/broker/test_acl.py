@@ -10,22 +10,22 @@ from decoupled_diloco.broker.__main__ import IdleTimeout
 from decoupled_diloco.broker.acl import SUBSCRIPTIONS, AccessControl, RateLimit, Rule, Subscriptions
 from decoupled_diloco.common.net.auth_keys import ROLES, Grant, Role
 from decoupled_diloco.common.net.frames import encode
-from decoupled_diloco.common.net.messages import BOTH_PLANES, MESSAGES, Hello, Plane, beat_topic
+from decoupled_diloco.common.net.messages import BOTH_PLANES, MESSAGES, Hello, Plane, heartbeat_topic
 from hypothesis import given
 from hypothesis import strategies as st
 
 GRANTS: dict[str, Grant] = {role: Grant(run="run", role=role, name="bob", public=role) for role in ROLES}
 ADDRESSED = ("welcome", "resend", "repair", "keyframe")
-FROM_LEARNERS = ("hello", "alive", "metrics", "goodbye", "fetch", "delta", "seed", "buffers", "inventory")
+FROM_LEARNERS = ("hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed", "buffers", "inventory")
 SAID: dict[str, set[str]] = {
-    "syncer": {"beat", "call", "fragment", "ping", "probe", "stop", "survey", *ADDRESSED},
+    "syncer": {"syncer_heartbeat", "call", "fragment", "ping", "probe", "stop", "survey", *ADDRESSED},
     "learner": {*FROM_LEARNERS, "ping", "probe"},
     "observer": {"hello", "fetch", "ping", "probe"},
 }
 HEARD: dict[str, set[str]] = {
-    "syncer": {*FROM_LEARNERS, "beat", "stop"},
-    "learner": {"beat", "call", "fragment", "survey"},
-    "observer": {"beat", "call", "fragment"},
+    "syncer": {*FROM_LEARNERS, "syncer_heartbeat", "stop"},
+    "learner": {"syncer_heartbeat", "call", "fragment", "survey"},
+    "observer": {"syncer_heartbeat", "call", "fragment"},
 }
 
 
@@ -42,7 +42,7 @@ def topic(kind: str, name: str, run: str = "run") -> bytes:
     named = (*ADDRESSED, *FROM_LEARNERS, "stop", "ping")
     parts += ["3"] if kind in ("call", "delta", "fragment", "seed", "buffers") else []
     parts += [name] if kind in (*named, "probe") else []
-    return beat_topic(run) if kind == "beat" else ("/".join(parts) + "/").encode()
+    return heartbeat_topic(run) if kind == "syncer_heartbeat" else ("/".join(parts) + "/").encode()
 
 
 def refusal(user: str, plane: Plane, what: bytes, header: bytes = OBSERVER) -> str:
@@ -73,20 +73,20 @@ def test_a_role_says_its_own_kinds_on_their_plane_under_its_own_name_in_its_own_
 
 def test_replicas_share_a_key_up_to_the_longest_name() -> None:
     for name, may in {"bob-1": True, "bob-": True, "bob-" + 36 * "x": True, "bob-" + 37 * "x": False}.items():
-        assert (refusal("learner", Plane.CONTROL, topic("alive", name)) == "") is may
+        assert (refusal("learner", Plane.CONTROL, topic("learner_heartbeat", name)) == "") is may
         assert (refusal("learner", Plane.BULK, topic("delta", name)) == "") is may
     long = Grant(run="run", role="learner", name=40 * "x", public="long")
     rule = Rule.of(long, Plane.CONTROL)
-    assert rule.fits(topic("alive", 40 * "x"))
-    assert not rule.fits(topic("alive", 41 * "x"))
+    assert rule.fits(topic("learner_heartbeat", 40 * "x"))
+    assert not rule.fits(topic("learner_heartbeat", 41 * "x"))
 
 
 def test_what_is_no_topic_at_all_is_distinguished_from_what_is_not_allowed() -> None:
     assert refusal("learner", Plane.CONTROL, b"nonsense") == "topic"
-    assert refusal("learner", Plane.CONTROL, b"run/alive/bob/more/") == "topic"
-    assert refusal("learner", Plane.CONTROL, b"run/alive/bob/\n") == "topic"
+    assert refusal("learner", Plane.CONTROL, b"run/learner_heartbeat/bob/more/") == "topic"
+    assert refusal("learner", Plane.CONTROL, b"run/learner_heartbeat/bob/\n") == "topic"
     assert refusal("learner", Plane.CONTROL, b"run/call/3/") == "denied"
-    assert refusal("learner", Plane.CONTROL, b"_/beat/run/") == "denied"
+    assert refusal("learner", Plane.CONTROL, b"_/heartbeat/run/") == "denied"
     assert refusal("nobody", Plane.CONTROL, b"run/call/3/") == "revoked"
 
 
@@ -121,7 +121,7 @@ def test_a_learner_named_like_a_kind_of_message_is_served_like_any_other(called:
 @given(st.sampled_from(ROLES), st.sampled_from(Plane), st.binary(max_size=40) | st.from_regex(rb"run/[a-z]*/[3/bo-]*/"))
 def test_nothing_passes_that_the_table_does_not_have(role: Role, plane: Plane, what: bytes) -> None:
     if refusal(role, plane, what) == "":
-        assert what == beat_topic("run") or what.split(b"/")[1].decode() in SAID[role]
+        assert what == heartbeat_topic("run") or what.split(b"/")[1].decode() in SAID[role]
 
 
 def test_a_gate_forgets_a_revoked_grant() -> None:
@@ -137,7 +137,7 @@ def test_a_gate_forgets_a_revoked_grant() -> None:
 @pytest.mark.parametrize("kind", sorted(MESSAGES))
 @pytest.mark.parametrize("role", ROLES)
 def test_a_role_hears_its_kinds_of_its_own_run(role: Role, kind: str) -> None:
-    whole = beat_topic("run") if kind == "beat" else f"run/{kind}/".encode()
+    whole = heartbeat_topic("run") if kind == "syncer_heartbeat" else f"run/{kind}/".encode()
     assert admits(role, whole) is (kind in HEARD[role])
     assert admits(role, topic(kind, "bob")) is (
         kind in HEARD[role] or kind in ("ping", "probe") or (kind in ADDRESSED and role != "syncer")
@@ -155,9 +155,9 @@ def test_a_role_hears_its_kinds_of_its_own_run(role: Role, kind: str) -> None:
         b"run/",
         b"_",
         b"_/",
-        b"_/beat/",
-        b"_/beat/run",
-        b"_/beat/run1/",
+        b"_/heartbeat/",
+        b"_/heartbeat/run",
+        b"_/heartbeat/run1/",
         b"run1/",
         b"run/f",
         b"run/call",

@@ -16,8 +16,8 @@ import pytest
 from decoupled_diloco.cli.commands import group, run_command
 from decoupled_diloco.common.config import DERIVED, RunSettings, TaskSettings
 from decoupled_diloco.common.run.folder import RunFolder, Setup
-from decoupled_diloco.compose.local.ports import broker_port
-from decoupled_diloco.compose.local.preflight import new_name, prepare
+from decoupled_diloco.launcher.ports import broker_port
+from decoupled_diloco.launcher.preflight import new_name, prepare
 from transport import free_port
 
 UP_OPTIONS = [
@@ -58,7 +58,7 @@ Refuse = Callable[..., str]
 
 @pytest.fixture
 def refuse(capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Refuse:
-    """Run a command that must be refused with exit code 2 and one sentence; the sentence."""
+    """Run a command that must be refused with exit code 2 and one message; the message."""
     monkeypatch.chdir(tmp_path)
 
     def run(*arguments: str) -> str:
@@ -97,7 +97,7 @@ def test_every_option_explains_itself_and_shows_its_default(name: str) -> None:
         assert option.show_default or not has_default, f"diloco {name} {option.opts[0]} hides its default"
 
 
-def test_the_list_of_commands_tells_whole_sentences(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_list_of_commands_tells_whole_messages(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("COLUMNS", "80")
         assert run_command(["--help"]) == 0
@@ -174,17 +174,17 @@ def test_counts_of_zero_and_below_are_refused(refuse: Refuse, option: str, value
         (["--resume", "nowhere"], ["nowhere"]),
     ],
 )
-def test_settings_that_cannot_work_are_refused_in_one_sentence(
+def test_settings_that_cannot_work_are_refused_in_one_message(
     refuse: Refuse, tmp_path: Path, arguments: list[str], named: list[str]
 ) -> None:
-    sentence = refuse("up", *arguments)
-    assert all(word in sentence for word in named), sentence
+    message = refuse("up", *arguments)
+    assert all(word in message for word in named), message
     assert list(tmp_path.iterdir()) == [], "nothing may be written before everything is checked"
 
 
 def test_more_fragments_than_tensors_are_refused_before_the_start(refuse: Refuse, tmp_path: Path) -> None:
-    sentence = refuse("up", "--layers", "1", "--fragments", "200", "--sync-every", "200")
-    assert "200 fragments" in sentence
+    message = refuse("up", "--layers", "1", "--fragments", "200", "--sync-every", "200")
+    assert "200 fragments" in message
     assert list(tmp_path.iterdir()) == []
 
 
@@ -211,12 +211,12 @@ def test_a_taken_port_is_named_and_by_default_avoided(refuse: Refuse, monkeypatc
         taken.listen()
         assert str(port) in refuse("up", "--broker-port", str(port))
         assert str(port) in refuse("up", "--redis-port", str(port))
-        monkeypatch.setattr("decoupled_diloco.compose.local.ports.DEFAULT_PORT", port)
+        monkeypatch.setattr("decoupled_diloco.launcher.ports.DEFAULT_PORT", port)
         assert broker_port(0) > port
 
 
 def test_two_runs_that_start_in_the_same_moment_do_not_choose_the_same_ports() -> None:
-    ask = "from decoupled_diloco.compose.local.ports import broker_port; print(broker_port(0), flush=True); input()"
+    ask = "from decoupled_diloco.launcher.ports import broker_port; print(broker_port(0), flush=True); input()"
     children = [
         subprocess.Popen([sys.executable, "-P", "-c", ask], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         for _ in range(3)
@@ -230,9 +230,9 @@ def test_two_runs_that_start_in_the_same_moment_do_not_choose_the_same_ports() -
 
 def test_a_folder_that_holds_another_run_is_refused(refuse: Refuse, tmp_path: Path) -> None:
     RunFolder.create(tmp_path / "runs" / "one", Setup(settings=RunSettings(run="one"), task=TaskSettings()))
-    sentence = refuse("up", "--run", "one")
-    assert "runs/one" in sentence
-    assert "--resume" in sentence
+    message = refuse("up", "--run", "one")
+    assert "runs/one" in message
+    assert "--resume" in message
 
 
 def test_a_folder_with_other_things_in_it_is_refused(refuse: Refuse, tmp_path: Path) -> None:

@@ -35,9 +35,9 @@ def said(
 
 def refusal(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     assert run_command(list(arguments)) == 2
-    (sentence,) = [line for line in capsys.readouterr().err.splitlines() if " settings " not in line]
-    assert sentence.startswith("diloco: ")
-    return sentence
+    (message,) = [line for line in capsys.readouterr().err.splitlines() if " settings " not in line]
+    assert message.startswith("diloco: ")
+    return message
 
 
 @pytest.mark.parametrize("name", sorted(ALL))
@@ -111,27 +111,27 @@ def test_a_wrong_value_names_its_variable_and_not_the_option(
 ) -> None:
     said.setenv(f"DILOCO_{name}", text)
     said.setenv("DILOCO_OWN_MODEL", "")
-    sentence = refusal(capsys, *arguments)
-    assert f"DILOCO_{name}" in sentence
-    assert f"--{name.lower().replace('_', '-')}" not in sentence
+    message = refusal(capsys, *arguments)
+    assert f"DILOCO_{name}" in message
+    assert f"--{name.lower().replace('_', '-')}" not in message
 
 
 def test_of_two_settings_that_do_not_fit_only_the_one_from_a_variable_bears_its_name(
     said: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     said.setenv("DILOCO_QUORUM", "3")
-    sentence = refusal(capsys, "up", "--learners", "2")
-    assert "DILOCO_QUORUM 3" in sentence
-    assert "--learners 2" in sentence
+    message = refusal(capsys, "up", "--learners", "2")
+    assert "DILOCO_QUORUM 3" in message
+    assert "--learners 2" in message
 
 
 def test_a_password_in_a_variable_is_told_by_nobody(
     said: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     said.setenv("DILOCO_REDIS", "http://me:hidden@there")
-    sentence = refusal(capsys, "up")
-    assert "DILOCO_REDIS" in sentence
-    assert "hidden" not in sentence
+    message = refusal(capsys, "up")
+    assert "DILOCO_REDIS" in message
+    assert "hidden" not in message
 
 
 def test_unknown_variables_get_one_warning_that_names_what_was_meant(

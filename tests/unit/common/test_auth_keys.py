@@ -146,7 +146,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize("text", WRONG.values(), ids=WRONG)
-def test_what_is_no_key_file_is_refused_in_one_sentence_that_does_not_quote_it(tmp_path: Path, text: str) -> None:
+def test_what_is_no_key_file_is_refused_in_one_message_that_does_not_quote_it(tmp_path: Path, text: str) -> None:
     path = tmp_path / "it.key"
     path.write_bytes(text.encode(errors="surrogateescape"))
     with pytest.raises(SettingError) as caught:

@@ -39,7 +39,7 @@ from decoupled_diloco.common.errors import Malformed, SettingError
         ({"outer_lr": float("inf")}, "--outer-lr"),
     ],
 )
-def test_a_setting_out_of_its_range_is_one_sentence_that_names_its_option(changes: dict[str, Any], said: str) -> None:
+def test_a_setting_out_of_its_range_is_one_message_that_names_its_option(changes: dict[str, Any], said: str) -> None:
     with pytest.raises(SettingError, match=said.replace("(", r"\(")):
         RunSettings(**changes)
 
@@ -76,9 +76,9 @@ def test_a_schedule_in_which_some_fragment_would_never_be_synchronised_is_refuse
 @pytest.mark.parametrize("rounds", [10, 100, MOMENTUM_ROUNDS])
 def test_momentum_in_a_run_that_is_no_longer_than_those_compared_is_allowed_and_advised_against(rounds: int) -> None:
     assert not RunSettings(steps=24 * rounds, sync_every=24).advice()
-    (sentence,) = RunSettings(steps=24 * rounds, sync_every=24, outer_momentum=0.9).advice()
-    assert f"--outer-momentum 0.9 with {rounds} rounds" in sentence
-    assert f"up to {MOMENTUM_ROUNDS} rounds" in sentence
+    (message,) = RunSettings(steps=24 * rounds, sync_every=24, outer_momentum=0.9).advice()
+    assert f"--outer-momentum 0.9 with {rounds} rounds" in message
+    assert f"up to {MOMENTUM_ROUNDS} rounds" in message
 
 
 def test_of_momentum_in_longer_runs_nothing_is_known_or_said() -> None:

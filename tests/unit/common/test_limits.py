@@ -16,7 +16,7 @@ from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import LimitReached
 from decoupled_diloco.common.process import limits
 from decoupled_diloco.common.process.limits import check_room
-from decoupled_diloco.compose.local.child_processes import spawn
+from decoupled_diloco.launcher.child_processes import spawn
 from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.observer import Observer
 from decoupled_diloco.learner.session import join
@@ -83,7 +83,7 @@ def test_a_want_of_threads_or_processes_is_named() -> None:
         "from pathlib import Path",
         "from decoupled_diloco.common.errors import LimitReached",
         "from decoupled_diloco.common.process.limits import check_room",
-        "from decoupled_diloco.compose.local.child_processes import spawn",
+        "from decoupled_diloco.launcher.child_processes import spawn",
         *FEW_THREADS,
         "for work in (lambda: check_room('me', files=0, threads=2),",
         "             lambda: spawn([sys.executable], Path(os.devnull), threads=1)):",
@@ -97,7 +97,7 @@ def test_a_want_of_threads_or_processes_is_named() -> None:
 
 
 @pytest.mark.parametrize("command", ["broker", "doctor"])
-def test_a_command_under_a_limit_ends_with_one_sentence(command: str) -> None:
+def test_a_command_under_a_limit_ends_with_one_message(command: str) -> None:
     said = output_of(
         "from decoupled_diloco.cli.commands import run_command",
         "import contextlib, io, resource",

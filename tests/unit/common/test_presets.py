@@ -11,7 +11,7 @@ from decoupled_diloco.cli.options_from_settings import _help, explicit_options
 from decoupled_diloco.common.config import PRESETS, RunSettings, SyncerConfig, TaskSettings, preset
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.run.folder import RunFolder, Setup
-from decoupled_diloco.compose.local.preflight import syncer_config
+from decoupled_diloco.launcher.preflight import syncer_config
 
 
 @pytest.mark.parametrize("name", PRESETS)

@@ -1,4 +1,4 @@
-"""Text from outside on terminals and in sentences: as it is, and nothing more."""
+"""Text from outside on terminals and in messages: as it is, and nothing more."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from decoupled_diloco.common.printable import json_line, printable, printable_li
 from decoupled_diloco.common.process.stdio import echo
 from decoupled_diloco.common.registry.registry import Registry
 from decoupled_diloco.common.run.folder import RunFolder, Setup
-from decoupled_diloco.common.run.metrics import LearnerFigures, RunFigures
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
-from decoupled_diloco.compose.local.final_report import show_summary, show_unconfirmed
+from decoupled_diloco.common.run.metrics import LearnerMetrics, RunMetrics
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.final_report import show_summary, show_unconfirmed
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.read_status import RunSource, RunStatus, find_source, read_summary
 from decoupled_diloco.monitor.watch import dashboard, line, open_display, table
@@ -61,7 +61,7 @@ def test_characters_are_spelled_as_in_python_and_bytes_of_a_file_name_as_bytes()
 
 
 @pytest.mark.parametrize("hostile", HOSTILE)
-def test_the_sentence_of_every_error_is_one_printable_line(hostile: str) -> None:
+def test_the_message_of_every_error_is_one_printable_line(hostile: str) -> None:
     kinds = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, DilocoError)]
     assert len(kinds) > 8
     for kind in kinds:
@@ -274,16 +274,16 @@ def test_a_model_that_writes_control_characters_cannot_control_the_terminal(
     odd_folder: RunFolder, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written = "def f():\n\treturn '\x1b[2J'\r"
-    monkeypatch.setattr("decoupled_diloco.compose.local.final_report.sample_text", lambda *_: written)
+    monkeypatch.setattr("decoupled_diloco.launcher.final_report.sample_text", lambda *_: written)
     assert commands.run_command(["sample", str(odd_folder.path)]) == 0
     assert capsys.readouterr().out == "def f():\n\treturn '\\x1b[2J'\\r\n"
 
 
 # --- pictures --------------------------------------------------------------------------------------------------------
 def hostile_run(text: str) -> RunStatus:
-    figures = RunFigures(run=text, state=text, step=5, steps_total=10, quorum_state=text, model_hash=text)
-    learner = LearnerFigures(name=text, state=text, local_steps=1, tokens_merged=1)
-    return RunStatus(figures=figures, trouble=text, processes={text: 1}, learners=[learner, learner])
+    metrics = RunMetrics(run=text, state=text, step=5, steps_total=10, quorum_state=text, model_hash=text)
+    learner = LearnerMetrics(name=text, state=text, local_steps=1, tokens_merged=1)
+    return RunStatus(metrics=metrics, trouble=text, processes={text: 1}, learners=[learner, learner])
 
 
 def console(**more: Any) -> PlainConsole:
@@ -383,7 +383,7 @@ def test_what_the_registry_writes_is_printable(tmp_path: Path) -> None:
 
 # --- nothing beside it -----------------------------------------------------------------------------------------------
 OUTPUTS = {"common/process/stdio.py", "common/log.py", "monitor/console_without_markup.py"}
-EXCEPT = {"cli/keys_command.py:_print", "compose/local/signals.py:_on_signal"}
+EXCEPT = {"cli/keys_command.py:_print", "launcher/signals.py:_on_signal"}
 """Key files, which are ASCII and must be written whole; a handler of signals."""
 FORBIDDEN = {"print", "click.echo", "click.secho", "Console", "os.write", "Text", "unescaped"}
 
@@ -401,7 +401,7 @@ def writes(path: Path) -> Iterator[str]:
 
 
 def test_nothing_writes_to_a_terminal_by_another_way() -> None:
-    parts = ("common", "broker", "learner", "syncer", "simulator", "monitor", "compose")
+    parts = ("common", "broker", "learner", "syncer", "lab/simulator", "monitor", "launcher", "recipes")
     paths = [path for part in parts for path in (ROOT / part).rglob("*.py")]
     found = {place for path in paths if str(path.relative_to(ROOT)) not in OUTPUTS for place in writes(path)}
     assert found <= EXCEPT

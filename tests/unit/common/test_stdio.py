@@ -153,10 +153,10 @@ def test_an_error_that_cannot_be_said_keeps_its_exit_code(tmp_path: Path) -> Non
     assert run(tmp_path, ["-m", "decoupled_diloco.cli", "status", "nothing"], around="2>&-").returncode == 2
 
 
-def test_the_figures_of_a_run_that_do_not_arrive_are_an_error_once_all_is_saved(tmp_path: Path) -> None:
+def test_the_metrics_of_a_run_that_do_not_arrive_are_an_error_once_all_is_saved(tmp_path: Path) -> None:
     code = (
         "import sys; from decoupled_diloco.common.process.stdio import protect; protect()\n"
-        "from decoupled_diloco.cli.commands import run_command; import decoupled_diloco.compose.local.up as module\n"
+        "from decoupled_diloco.cli.commands import run_command; import decoupled_diloco.launcher.up as module\n"
         "module.up = lambda *_: module._deliver('{}', 'runs/it') or 0\n"
         "sys.exit(run_command(['up', '--json']))\n"
     )
@@ -173,12 +173,12 @@ def test_the_figures_of_a_run_that_do_not_arrive_are_an_error_once_all_is_saved(
 def test_a_watch_that_nobody_sees_ends(tmp_path: Path) -> None:
     code = (
         "import sys; from decoupled_diloco.common.process.stdio import protect; protect()\n"
-        "from decoupled_diloco.common.run.metrics import RunFigures\n"
+        "from decoupled_diloco.common.run.metrics import RunMetrics\n"
         "from decoupled_diloco.monitor.read_status import RunStatus\n"
         "from decoupled_diloco.monitor.watch import follow\n"
         "class Source:\n"
         "    def read(self):\n"
-        "        return RunStatus(figures=RunFigures(run='it', state='running', step=1, steps_total=9))\n"
+        "        return RunStatus(metrics=RunMetrics(run='it', state='running', step=1, steps_total=9))\n"
         "sys.exit(follow(Source()))\n"
     )
     with descriptor("pipe") as nowhere:
@@ -195,7 +195,7 @@ def test_a_program_that_joins_a_run_keeps_its_exit_code_when_its_log_lines_have_
 
 def test_under_nohup_a_closed_terminal_is_no_stop_request(tmp_path: Path) -> None:
     code = (
-        "import os, signal; from decoupled_diloco.compose.local.signals import StopRequest\n"
+        "import os, signal; from decoupled_diloco.launcher.signals import StopRequest\n"
         "signal.signal(signal.SIGHUP, signal.{before})\n"
         "with StopRequest() as request:\n"
         "    os.kill(os.getpid(), signal.SIGHUP); print(request.requested)\n"
@@ -207,7 +207,7 @@ def test_under_nohup_a_closed_terminal_is_no_stop_request(tmp_path: Path) -> Non
 @pytest.mark.usefixtures("default_sighup")
 def test_a_closing_terminal_is_one_stop_request_even_if_it_signals_twice(tmp_path: Path) -> None:
     up = (
-        "import os, signal; from decoupled_diloco.compose.local.signals import StopRequest\n"
+        "import os, signal; from decoupled_diloco.launcher.signals import StopRequest\n"
         "with StopRequest() as request:\n"
         "    for number in ({first}, signal.SIGHUP, signal.SIGHUP): os.kill(os.getpid(), number)\n"
         "    print(request.requested)\n"
@@ -215,7 +215,7 @@ def test_a_closing_terminal_is_one_stop_request_even_if_it_signals_twice(tmp_pat
     for first in ("signal.SIGHUP", "signal.SIGINT"):
         assert run(tmp_path, ["-c", up.replace("{first}", first)]).stdout == b"True\n"
     learner = (
-        "import os, signal; from decoupled_diloco.learner.task.process_startup import StopFlag\n"
+        "import os, signal; from decoupled_diloco.recipes.process_startup import StopFlag\n"
         "stop = StopFlag(); stop.interrupts = False\n"
         "for _ in range(2): os.kill(os.getpid(), signal.SIGHUP)\n"
         "print(stop.requested.is_set())\n"

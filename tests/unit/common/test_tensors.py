@@ -10,7 +10,7 @@ import pytest
 from torch.utils._device import _device_constructors
 
 ROOT = Path(__file__).parents[3]
-PARTS = ("common", "learner", "syncer", "simulator", "monitor", "compose")
+PARTS = ("common", "learner", "syncer", "lab/simulator", "monitor", "launcher", "recipes")
 MAKERS = {maker.__name__ for maker in _device_constructors()}
 """torch's functions that ask for the default device where none is named."""
 

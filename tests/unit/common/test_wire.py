@@ -31,16 +31,16 @@ from decoupled_diloco.common.net.messages import (
     NAMED_KINDS,
     PROBE_BYTES,
     PROTOCOL,
-    Alive,
-    Beat,
     Call,
     Chunked,
     Delta,
     Fetch,
     Hello,
+    LearnerHeartbeat,
     Message,
+    SyncerHeartbeat,
     Update,
-    beat_topic,
+    heartbeat_topic,
     prefix,
 )
 from decoupled_diloco.common.tensors.memory_pool import POOLED_BYTES
@@ -208,9 +208,11 @@ def test_every_message_comes_back_as_it_was_sent_under_a_topic_that_ends_in_a_de
         assert decode(frames) == message
         assert decode([memoryview(frame) for frame in frames]) == message, "views of received frames do as well"
         topic = message.topic()
-        assert topic.startswith(beat_topic(message.run) if kind == "beat" else prefix(message.run, kind))
+        assert topic.startswith(
+            heartbeat_topic(message.run) if kind == "syncer_heartbeat" else prefix(message.run, kind)
+        )
         assert topic.endswith(b"/")
-        assert topic.count(b"/") == 2 + (kind in FRAGMENT_KINDS) + (kind in NAMED_KINDS) + (kind == "beat")
+        assert topic.count(b"/") == 2 + (kind in FRAGMENT_KINDS) + (kind in NAMED_KINDS) + (kind == "syncer_heartbeat")
 
     comes_back()
 
@@ -364,7 +366,7 @@ def test_a_pickle_inside_a_message_is_never_opened(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -1.0, 1e16, "1", None, True])
 def test_seconds_that_are_no_finite_number_are_malformed(value: Any) -> None:
-    alive = Alive(
+    heartbeat = LearnerHeartbeat(
         run="run",
         name="a",
         incarnation=1,
@@ -378,20 +380,22 @@ def test_seconds_that_are_no_finite_number_are_malformed(value: Any) -> None:
         since_first_step_seconds=0,
     )
     with pytest.raises(Malformed, match="step_seconds"):
-        decode([alive.topic(), msgpack.packb(header_of(alive) | {"step_seconds": value})])
+        decode([heartbeat.topic(), msgpack.packb(header_of(heartbeat) | {"step_seconds": value})])
 
 
-def test_a_call_inside_a_beat_is_checked_like_any_other() -> None:
+def test_a_call_inside_a_heartbeat_is_checked_like_any_other() -> None:
     call = Call(run="run", epoch=1, slot=1, t=1, fragment=1, version=1, attempt=1)
-    beat = Beat(run="run", epoch=1, state="running", t=1, steps=9, step_seconds=0.1, syncer=1, calls=(call,))
-    rows = header_of(beat)
+    heartbeat = SyncerHeartbeat(
+        run="run", epoch=1, state="running", t=1, steps=9, step_seconds=0.1, syncer=1, calls=(call,)
+    )
+    rows = header_of(heartbeat)
     for changed in ({"attempt": 0}, {"received": ["A:*"]}, {"more": 1}):
         with pytest.raises(Malformed):
-            decode([beat.topic(), msgpack.packb(rows | {"calls": [rows["calls"][0] | changed]})])
+            decode([heartbeat.topic(), msgpack.packb(rows | {"calls": [rows["calls"][0] | changed]})])
     not_calls: list[Any] = [[1], [None], [[]], {}, "calls"]
     for calls in not_calls:
         with pytest.raises(Malformed):
-            decode([beat.topic(), msgpack.packb(rows | {"calls": calls})])
+            decode([heartbeat.topic(), msgpack.packb(rows | {"calls": calls})])
 
 
 def test_a_fetch_asks_for_no_more_chunks_than_may_be_in_flight() -> None:
@@ -413,7 +417,7 @@ def test_no_run_fragment_or_learner_is_a_prefix_of_another() -> None:
         .topic()
         .startswith(prefix("run", "hello", "node1"))
     )
-    assert not beat_topic("a2").startswith(beat_topic("a"))
+    assert not heartbeat_topic("a2").startswith(heartbeat_topic("a"))
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, POOLED_BYTES + 1])
@@ -437,7 +441,9 @@ def test_a_chunk_of_another_size_does_not_enter_an_assembly() -> None:
 
 
 @pytest.mark.parametrize(("fragments", "calls"), [(24, 2), (24, 24), (2000, 1000), (MAX_FRAGMENTS, 2)])
-def test_the_largest_beat_and_update_of_the_most_learners_and_calls_can_be_sent(fragments: int, calls: int) -> None:
+def test_the_largest_heartbeat_and_update_of_the_most_learners_and_calls_can_be_sent(
+    fragments: int, calls: int
+) -> None:
     def named(learners: int) -> list[tuple[str, int]]:
         return [(f"{number:040}", MAX_COUNT) for number in range(learners)]
 
@@ -456,7 +462,7 @@ def test_the_largest_beat_and_update_of_the_most_learners_and_calls_can_be_sent(
         contributors=tuple(names),
         received=tuple(name for name, _ in names),
     )
-    beat = Beat(
+    heartbeat = SyncerHeartbeat(
         run="r" * 40,
         epoch=MAX_COUNT,
         state="running",
@@ -470,7 +476,7 @@ def test_the_largest_beat_and_update_of_the_most_learners_and_calls_can_be_sent(
         fingerprint="f" * 64,
         syncer=MAX_COUNT,
     )
-    assert size(beat) <= MESSAGE_BYTES
+    assert size(heartbeat) <= MESSAGE_BYTES
     merged = tuple((*pair, MAX_COUNT, MAX_COUNT) for pair in names)
     update = Update(
         **far,

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.config import MOMENTUM_ROUNDS
-from decoupled_diloco.experiments.analysis import differences, markdown, speedups
-from decoupled_diloco.experiments.catalogue import SUITES, suite
-from decoupled_diloco.experiments.runner import ResultsFile
+from diloco_lab.experiments.analysis import differences, markdown, speedups
+from diloco_lab.experiments.catalogue import SUITES, suite
+from diloco_lab.experiments.runner import ResultsFile
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
 PAGE = (DOCS / "results.md").read_text(encoding="utf-8")
 PUBLISHED = [name for name in SUITES if name != "quick"]
-SECTIONS = [section for section in PAGE.split("\n## ") if "diloco compare --suite " in section]
+SECTIONS = [section for section in PAGE.split("\n## ") if "diloco-lab compare --suite " in section]
 DIFFERENCE = r"[+-]\d+\.\d%(?: \([+-][\d.]+ to [+-][\d.]+\))?"
 SPEEDUP = r"\d\.\dx(?: \([\d.]+ to [\d.]+\))?"
 

@@ -8,8 +8,8 @@ from statistics import mean
 
 import pytest
 from comparison_cells import OURS, PAIR, THEIRS, row
-from decoupled_diloco.experiments.analysis import differences, interval, markdown, speedups, time_to_loss
-from decoupled_diloco.experiments.suite_types import Contrast
+from diloco_lab.experiments.analysis import differences, interval, markdown, speedups, time_to_loss
+from diloco_lab.experiments.suite_types import Contrast
 
 
 def test_the_interval_is_student_s() -> None:

@@ -12,11 +12,11 @@ from typing import get_args
 import pytest
 from comparison_cells import OURS, PAIR, THEIRS, row
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.experiments.analysis import differences, markdown
-from decoupled_diloco.experiments.plots import figure_of
-from decoupled_diloco.experiments.runner import ResultsFile, run, write
-from decoupled_diloco.experiments.suite_types import Equal
-from decoupled_diloco.experiments.tuning import reported
+from diloco_lab.experiments.analysis import differences, markdown
+from diloco_lab.experiments.plots import figure_of
+from diloco_lab.experiments.runner import ResultsFile, run, write
+from diloco_lab.experiments.suite_types import Equal
+from diloco_lab.experiments.tuning import reported
 from torch._inductor import config as inductor_config
 
 
@@ -121,7 +121,7 @@ def test_a_foreign_file_is_not_touched(tmp_path: Path) -> None:
         assert (tmp_path / "pair.jsonl").read_bytes() == content
 
 
-def test_a_file_that_is_no_text_is_one_sentence(tmp_path: Path) -> None:
+def test_a_file_that_is_no_text_is_one_message(tmp_path: Path) -> None:
     (tmp_path / "pair.jsonl").write_bytes(b"\xff\xfe\n")
     with pytest.raises(SettingError, match=r"pair\.jsonl cannot be used: it is not text; choose another --out"):
         ResultsFile(tmp_path, PAIR, "text")
@@ -176,7 +176,7 @@ def test_a_result_that_is_there_twice_counts_once(tmp_path: Path) -> None:
     assert [(r["seed"], r["val_b"]) for r in ResultsFile(tmp_path, PAIR, "text").rows] == [(0, 2.0), (1, 2.1)]
 
 
-def test_what_is_no_file_is_one_sentence(tmp_path: Path) -> None:
+def test_what_is_no_file_is_one_message(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pair.jsonl")
     with pytest.raises(SettingError, match=r"pair\.jsonl is not a file; choose another --out"):
         ResultsFile(tmp_path, PAIR, "text")

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.cli.commands import run_command
-from decoupled_diloco.experiments.catalogue import SUITES, suite
-from decoupled_diloco.simulator.learner_lifetimes import members_of
-from decoupled_diloco.simulator.settings import FailureModel
-from decoupled_diloco.simulator.virtual_run import version_zero
+from diloco_lab.cli.commands import run_command
+from diloco_lab.experiments.catalogue import SUITES, suite
+from diloco_lab.simulator.learner_lifetimes import members_of
+from diloco_lab.simulator.settings import FailureModel
+from diloco_lab.simulator.virtual_run import version_zero
 
 
 @pytest.mark.parametrize("name", sorted(SUITES.keys() - {"pretrained", "full-fine-tuning"}))  # need transformers
@@ -30,10 +30,10 @@ def test_every_cell_of_a_suite_can_be_planned(name: str) -> None:
         (["--data", "nowhere.txt"], "cannot read nowhere.txt"),
     ],
 )
-def test_what_cannot_be_compared_is_one_sentence(
+def test_what_cannot_be_compared_is_one_message(
     arguments: list[str], said: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     assert run_command(["compare", "--out", str(tmp_path / "out"), *arguments]) == 2
-    sentence = capsys.readouterr().err
-    assert said in sentence
-    assert sentence.count("\n") == 1
+    message = capsys.readouterr().err
+    assert said in message
+    assert message.count("\n") == 1

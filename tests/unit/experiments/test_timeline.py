@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.experiments.timeline import Timeline
-from decoupled_diloco.simulator.goodput import simulate
-from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.experiments.timeline import Timeline
+from diloco_lab.simulator.goodput import simulate
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel
 
 
 def timeline(steps: int = 10, **cluster: Any) -> Timeline:

@@ -13,15 +13,15 @@ from comparison_cells import OURS, PAIR, TASK, THEIRS
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.digests import digest
-from decoupled_diloco.experiments.ablations import Ablation
-from decoupled_diloco.experiments.methods import METHODS, Cell, Method, streams, train
-from decoupled_diloco.experiments.runner import run
 from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Joined, PublicFragment
-from decoupled_diloco.learner.task.catalogue import make_task
-from decoupled_diloco.simulator.learners import DetachedLink, TaskTrainee
-from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
-from decoupled_diloco.simulator.virtual_run import in_cluster, training_run, version_zero
+from decoupled_diloco.recipes.catalogue import make_task
+from diloco_lab.experiments.ablations import Ablation
+from diloco_lab.experiments.methods import METHODS, Cell, Method, streams, train
+from diloco_lab.experiments.runner import run
+from diloco_lab.simulator.learners import DetachedLink, TaskTrainee
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.virtual_run import in_cluster, training_run, version_zero
 
 
 def detached(kind: type[TaskTrainee], settings: RunSettings) -> TaskTrainee:

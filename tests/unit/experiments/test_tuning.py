@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from comparison_cells import OURS, PAIR, THEIRS, row
-from decoupled_diloco.experiments.analysis import markdown
-from decoupled_diloco.experiments.tuning import MAX_FACTOR, Row, next_trainings, reported
+from diloco_lab.experiments.analysis import markdown
+from diloco_lab.experiments.tuning import MAX_FACTOR, Row, next_trainings, reported
 
 START = OURS.task.inner_lr
 SUITE = replace(PAIR, cells=(OURS, replace(THEIRS, rate_from="ours")), tunes=True, first_seed=1)

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.experiments import workloads
-from decoupled_diloco.experiments.catalogue import suite
-from decoupled_diloco.experiments.runner import _train_one
-from decoupled_diloco.experiments.tuning import TUNING_SEED
-from decoupled_diloco.experiments.workloads import EXPERTS, TEXT, Experts, MixtureOfExperts, PostTraining
-from decoupled_diloco.learner.task.text_task import TextTask
+from decoupled_diloco.recipes.text_task import TextTask
+from diloco_lab.experiments import workloads
+from diloco_lab.experiments.catalogue import suite
+from diloco_lab.experiments.runner import _train_one
+from diloco_lab.experiments.tuning import TUNING_SEED
+from diloco_lab.experiments.workloads import EXPERTS, TEXT, Experts, MixtureOfExperts, PostTraining
 from torch.nn.functional import silu
 
 TINY = replace(TEXT, layers=1, sequence_length=32)

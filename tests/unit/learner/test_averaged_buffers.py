@@ -82,7 +82,7 @@ def test_the_global_model_has_the_weighted_mean_of_the_learners_statistics(setti
         check_evaluation(learner.model)
 
 
-def test_a_learner_with_another_choice_is_told_so_in_one_sentence() -> None:
+def test_a_learner_with_another_choice_is_told_so_in_one_message() -> None:
     local, averaged = layout_of(normalized()), layout_of(normalized(), buffers="mean")
     assert local.difference(averaged) == (
         "the run has 0.running_mean [4] float32 buffer, yours has 0.running_mean [4] float32 averaged "

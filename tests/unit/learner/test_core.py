@@ -13,15 +13,15 @@ from decoupled_diloco.common.config import LearnerConfig, RunSettings
 from decoupled_diloco.common.errors import Orphaned, PeerLost, Refused
 from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import (
-    Alive,
-    Beat,
     Fetch,
     Goodbye,
     Hello,
     Keyframe,
+    LearnerHeartbeat,
     Message,
     Plane,
     Survey,
+    SyncerHeartbeat,
     Welcome,
 )
 from decoupled_diloco.common.tensors.digests import digest, model_hash
@@ -40,7 +40,7 @@ SETTINGS = RunSettings(run="r", fragments=1, overlap=1)
 VECTOR = torch.zeros(PLAN.fragments[0].length)
 
 
-def beat(**more: Any) -> Beat:
+def heartbeat(**more: Any) -> SyncerHeartbeat:
     rows: dict[str, Any] = {
         "run": "r",
         "epoch": 1,
@@ -52,7 +52,7 @@ def beat(**more: Any) -> Beat:
         "settings": SETTINGS.to_map(),
         "syncer": 1,
     }
-    return Beat(**(rows | more))
+    return SyncerHeartbeat(**(rows | more))
 
 
 class Talk:
@@ -109,9 +109,9 @@ class Talk:
         )
 
     def join(self) -> None:
-        self.hear(beat(), 100.0)
-        assert self.kinds(100.0) == [], "nothing is said before a beat came on the bulk plane too"
-        self.core.receive(beat(), Plane.BULK, 100.0)
+        self.hear(heartbeat(), 100.0)
+        assert self.kinds(100.0) == [], "nothing is said before a heartbeat came on the bulk plane too"
+        self.core.receive(heartbeat(), Plane.BULK, 100.0)
         assert self.kinds(100.0) == [Hello]
         self.welcome(100.1)
         assert Fetch in self.kinds(100.2)
@@ -129,23 +129,23 @@ def joined() -> Talk:
 def test_a_pause_during_the_download_does_not_fail_the_join() -> None:
     talk = Talk()
     for plane in Plane:
-        talk.core.receive(beat(), plane, 100.0)
+        talk.core.receive(heartbeat(), plane, 100.0)
     talk.welcome(100.1)
     for second in range(10):
-        talk.hear(beat(sent_at=second, step_seconds=0.001), 110.0)
+        talk.hear(heartbeat(sent_at=second, step_seconds=0.001), 110.0)
     talk.keyframe(4, 110.0)
     assert talk.mailbox.wait_joined(0) is not None
     assert talk.mailbox.slow_downlink == ""
 
 
 def test_a_learner_joins_the_syncer_that_wins_a_tie_of_epochs(joined: Talk) -> None:
-    joined.hear(beat(syncer=0), 101.0)
+    joined.hear(heartbeat(syncer=0), 101.0)
     assert Hello not in joined.kinds(101.0)
-    joined.hear(beat(syncer=2), 102.0)
+    joined.hear(heartbeat(syncer=2), 102.0)
     assert Hello in joined.kinds(102.0)
 
 
-def test_a_learner_without_beats_is_orphaned_when_the_time_is_up(joined: Talk) -> None:
+def test_a_learner_without_heartbeats_is_orphaned_when_the_time_is_up(joined: Talk) -> None:
     for second in range(101, 160):
         joined.tick(float(second))
         assert joined.mailbox.failure is None
@@ -161,11 +161,11 @@ def test_a_learner_that_stood_still_itself_is_no_orphan(joined: Talk) -> None:
 
 
 def test_the_end_is_acknowledged_each_second_whatever_comes_later(joined: Talk) -> None:
-    joined.hear(beat(state="finished", model_hash=model_hash([VECTOR])), 101.0)
+    joined.hear(heartbeat(state="finished", model_hash=model_hash([VECTOR])), 101.0)
     assert joined.core.phase is Phase.FINISHED
     assert Goodbye in joined.kinds(101.2)
     assert Goodbye not in joined.kinds(101.5)
-    joined.hear(beat(epoch=2), 102.0)
+    joined.hear(heartbeat(epoch=2), 102.0)
     [goodbye] = [m for m in joined.tick(102.5) if isinstance(m, Goodbye)]
     assert (goodbye.reason, goodbye.model_hash) == ("finished", model_hash([VECTOR]))
     joined.mailbox.leave("left")
@@ -177,17 +177,17 @@ def test_the_end_is_acknowledged_each_second_whatever_comes_later(joined: Talk) 
 
 def test_while_it_asks_under_a_new_epoch_a_learner_says_nothing_else(joined: Talk) -> None:
     for plane in Plane:
-        joined.core.receive(beat(epoch=2), plane, 101.0)
+        joined.core.receive(heartbeat(epoch=2), plane, 101.0)
     assert joined.kinds(101.1) == [Hello]
     assert joined.kinds(101.2) == []
     joined.welcome(101.3, epoch=1)
     assert joined.kinds(101.4) == []
     joined.welcome(101.5, epoch=2)
-    assert joined.kinds(101.6) == [Alive]
+    assert joined.kinds(101.6) == [LearnerHeartbeat]
 
 
 def test_a_reset_that_is_requested_between_two_syncers_is_carried_out(joined: Talk) -> None:
-    joined.hear(beat(epoch=2), 101.0)
+    joined.hear(heartbeat(epoch=2), 101.0)
     joined.mailbox.request_reset()
     joined.tick(101.1)
     joined.welcome(101.2, epoch=2)
@@ -197,20 +197,20 @@ def test_a_reset_that_is_requested_between_two_syncers_is_carried_out(joined: Ta
 
 
 def test_a_learner_that_holds_the_final_model_finishes_under_a_new_syncer_without_fetching(joined: Talk) -> None:
-    joined.hear(beat(epoch=2, state="finished", model_hash=model_hash([VECTOR])), 101.0)
+    joined.hear(heartbeat(epoch=2, state="finished", model_hash=model_hash([VECTOR])), 101.0)
     joined.welcome(101.1, epoch=2, verdict="finished")
     assert joined.kinds(101.2) == [Goodbye]
 
 
-def test_a_learner_that_knows_the_end_tells_its_last_figures_says_goodbye_and_is_alive_no_more(joined: Talk) -> None:
-    assert Alive in joined.kinds(101.3)
-    joined.hear(beat(state="finished", model_hash=model_hash([VECTOR])), 101.4)
-    assert [joined.kinds(103.0 + second) for second in range(3)] == [[Alive, Goodbye], [Goodbye], [Goodbye]]
+def test_a_learner_that_knows_the_end_tells_its_last_metrics_says_goodbye_and_is_alive_no_more(joined: Talk) -> None:
+    assert LearnerHeartbeat in joined.kinds(101.3)
+    joined.hear(heartbeat(state="finished", model_hash=model_hash([VECTOR])), 101.4)
+    assert [joined.kinds(103.0 + second) for second in range(3)] == [[LearnerHeartbeat, Goodbye], [Goodbye], [Goodbye]]
 
 
 def test_a_learner_that_comes_after_the_end_has_nothing_to_report() -> None:
     late = Talk()
-    over = beat(state="finished", versions=(5,), model_hash=model_hash([VECTOR]))
+    over = heartbeat(state="finished", versions=(5,), model_hash=model_hash([VECTOR]))
     for plane in Plane:
         late.core.receive(over, plane, 100.0)
     assert late.kinds(100.1) == [Hello]
@@ -221,10 +221,10 @@ def test_a_learner_that_comes_after_the_end_has_nothing_to_report() -> None:
     assert [late.kinds(101.0 + second) for second in range(3)] == [[Goodbye]] * 3
 
 
-def test_a_learner_that_missed_the_last_beats_of_a_run_has_nothing_to_report_either() -> None:
+def test_a_learner_that_missed_the_last_heartbeats_of_a_run_has_nothing_to_report_either() -> None:
     late = Talk()
     for plane in Plane:
-        late.core.receive(beat(), plane, 100.0)
+        late.core.receive(heartbeat(), plane, 100.0)
     late.welcome(100.2, verdict="finished")
     assert late.kinds(100.3) == [Fetch], "or it would join again and again, as fast as the network allows"
 
@@ -242,7 +242,7 @@ def test_a_learner_that_was_forgotten_asks_to_be_let_in_again_and_takes_the_whol
 
 
 def test_a_learner_in_training_never_gives_version_0_of_a_run_that_starts_again(joined: Talk) -> None:
-    joined.hear(beat(epoch=2, versions=()), 101.0)
+    joined.hear(heartbeat(epoch=2, versions=()), 101.0)
     joined.welcome(101.1, epoch=2, verdict="seed")
     assert isinstance(joined.mailbox.failure, PeerLost)
     assert "was restarted from version 0" in str(joined.mailbox.failure)
@@ -255,12 +255,12 @@ def test_a_learner_keeps_its_copy_if_a_syncer_starts_on_empty_or_outdated_storag
 ) -> None:
     with logged(tmp_path) as events:
         for now in (100.5, 101.0):
-            joined.hear(beat(epoch=epoch, versions=versions, syncer=2), now)
+            joined.hear(heartbeat(epoch=epoch, versions=versions, syncer=2), now)
     [warning] = events("syncer_outdated")
-    assert "diloco rescue" in warning["sentence"]
+    assert "diloco rescue" in warning["message"]
     joined.welcome(101.2, epoch=epoch, verdict=verdict)
     assert (joined.mailbox.failure, joined.core.phase) == (None, Phase.FOLLOWING)
-    joined.hear(beat(epoch=2, versions=(3,), syncer=3), 102.0)
+    joined.hear(heartbeat(epoch=2, versions=(3,), syncer=3), 102.0)
     assert (joined.core.epoch, joined.core.phase) == (2, Phase.JOINING), "a rescue may drop one version"
 
 
@@ -287,7 +287,7 @@ def test_a_learner_that_leaves_where_no_broker_listens_ends_soon(joined: Talk) -
     assert joined.core.over
 
 
-def test_a_learner_whose_messages_are_rejected_reports_it_in_one_sentence_and_continues(
+def test_a_learner_whose_messages_are_rejected_reports_it_in_one_message_and_continues(
     joined: Talk, capsys: pytest.CaptureFixture[str]
 ) -> None:
     welcome = Welcome(run="r", name="me", incarnation=7, epoch=1, verdict="notice", reason="delta norm: 3 (5 in a row)")
@@ -312,7 +312,7 @@ def test_a_learner_whose_messages_are_rejected_reports_it_in_one_sentence_and_co
 def test_an_orphan_of_a_run_that_has_probably_finished_is_informed_how_to_get_its_model(
     joined: Talk, last: dict[str, Any], ended: bool
 ) -> None:
-    joined.hear(beat(**last), 101.0)
+    joined.hear(heartbeat(**last), 101.0)
     for second in range(101, 163):
         joined.tick(float(second))
     assert isinstance(joined.mailbox.failure, Orphaned)
@@ -323,18 +323,18 @@ def test_an_orphan_of_a_run_that_has_probably_finished_is_informed_how_to_get_it
 
 def test_a_join_whose_hello_is_rejected_waits_for_that_in_words() -> None:
     talk = Talk()
-    talk.hear(beat(), 100.0)
+    talk.hear(heartbeat(), 100.0)
     reason = "hello layout: a tensor's name (3 in a row)"
     talk.hear(Welcome(run="r", name="me", incarnation=7, epoch=1, verdict="notice", reason=reason), 100.1)
     assert talk.mailbox.waits_for == f"its Hello to be accepted ({reason})"
 
 
 # --- silence ---------------------------------------------------------------------------------------------------------
-def train_on(talk: Talk, since: float, until: float, *, proven: bool = True, beats: bool = False) -> None:
+def train_on(talk: Talk, since: float, until: float, *, proven: bool = True, heartbeats: bool = False) -> None:
     """Ticks as the link makes them, four a second."""
     for quarter in range(int(4 * since), int(4 * until)):
-        if beats and quarter % 4 == 0:
-            talk.hear(beat(), quarter / 4)
+        if heartbeats and quarter % 4 == 0:
+            talk.hear(heartbeat(), quarter / 4)
         talk.tick(quarter / 4, proven=proven)
 
 
@@ -342,12 +342,12 @@ def test_the_silence_of_the_syncer_is_logged_soon_and_seldom_with_what_the_learn
     joined: Talk, tmp_path: Path
 ) -> None:
     with logged(tmp_path) as events:
-        joined.hear(beat(), 101.0)
+        joined.hear(heartbeat(), 101.0)
         train_on(joined, 101.0, 150.0)
         said = events("syncer_silent")
         assert [row["seconds"] for row in said] == [8, 16, 32]
         assert said[0]["level"] == "warning"
-        assert said[0]["sentence"] == (
+        assert said[0]["message"] == (
             "no heartbeat of run r has arrived from tcp://127.0.0.1:5550 for 8 s; me continues training and sends its "
             "work once heartbeats resume, or saves its parameters and exits after 60 s; before then, restore the "
             "network, the broker or the syncer, or run `diloco rescue` if the storage is lost"
@@ -355,18 +355,18 @@ def test_the_silence_of_the_syncer_is_logged_soon_and_seldom_with_what_the_learn
         joined.mailbox.note_refusal(
             "host name broker cannot be resolved (Name or service not known); is it spelled right?"
         )
-        joined.hear(beat(), 150.0)
+        joined.hear(heartbeat(), 150.0)
         joined.tick(150.0)
         assert [row["seconds"] for row in events("syncer_heard_again")] == [49]
         train_on(joined, 150.0, 159.0)
         (*_, last) = events("syncer_silent")
-        assert "for 8 s (host name broker cannot be resolved" in last["sentence"]
+        assert "for 8 s (host name broker cannot be resolved" in last["message"]
         assert len(events("syncer_silent")) == 4
 
 
 def test_what_a_learner_slept_through_itself_is_no_silence_of_the_syncer(joined: Talk, tmp_path: Path) -> None:
     with logged(tmp_path) as events:
-        joined.hear(beat(), 101.0)
+        joined.hear(heartbeat(), 101.0)
         train_on(joined, 101.0, 104.0)
         train_on(joined, 200.0, 203.0)
         assert events("syncer_silent") == []
@@ -374,16 +374,16 @@ def test_what_a_learner_slept_through_itself_is_no_silence_of_the_syncer(joined:
         assert len(events("syncer_silent")) == 1
 
 
-def test_a_learner_whose_messages_the_broker_does_not_take_reports_it_although_beats_arrive(
+def test_a_learner_whose_messages_the_broker_does_not_take_reports_it_although_heartbeats_arrive(
     joined: Talk, tmp_path: Path
 ) -> None:
     with logged(tmp_path) as events:
-        train_on(joined, 101.0, 105.0, beats=True)
-        train_on(joined, 105.0, 130.0, beats=True, proven=False)
+        train_on(joined, 101.0, 105.0, heartbeats=True)
+        train_on(joined, 105.0, 130.0, heartbeats=True, proven=False)
         said = events("broker_accepts_nothing")
         assert [round(row["seconds"]) for row in said] == [8, 16]
-        assert "the broker at tcp://127.0.0.1:5550 has accepted no message from me for 8 s" in said[0]["sentence"]
-        train_on(joined, 130.0, 131.0, beats=True)
+        assert "the broker at tcp://127.0.0.1:5550 has accepted no message from me for 8 s" in said[0]["message"]
+        train_on(joined, 130.0, 131.0, heartbeats=True)
         assert [round(row["seconds"]) for row in events("broker_accepts_again")] == [25]
         assert events("syncer_silent") == []
 
@@ -394,8 +394,8 @@ def test_an_observer_says_what_its_model_is_meanwhile_and_a_finished_run_has_no_
         watching.join()
         train_on(watching, 101.0, 112.0)
         (said,) = events("syncer_silent")
-        assert said["sentence"].endswith("stays at its latest version until heartbeats resume")
-        watching.hear(beat(state="finished", versions=(4,), model_hash=model_hash([VECTOR])), 112.0)
+        assert said["message"].endswith("stays at its latest version until heartbeats resume")
+        watching.hear(heartbeat(state="finished", versions=(4,), model_hash=model_hash([VECTOR])), 112.0)
         assert watching.mailbox.final
         train_on(watching, 112.0, 200.0)
         assert len(events("syncer_silent")) == 1

@@ -14,7 +14,7 @@ import torch
 from decoupled_diloco.common.config import LearnerConfig
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.frames import decode, encode
-from decoupled_diloco.common.net.messages import MAX_COUNT, MAX_LOSS, Alive, Goodbye, Hello
+from decoupled_diloco.common.net.messages import MAX_COUNT, MAX_LOSS, Goodbye, Hello, LearnerHeartbeat
 from decoupled_diloco.common.tensors.fragments import Layout
 from decoupled_diloco.learner.checks.training_checks import LossWatch
 from decoupled_diloco.learner.model.layout import inventory
@@ -53,11 +53,11 @@ LOSSES: list[Any] = [
 ]
 
 
-def figures(counts: Counts = Counts(3, 30), loss: float | None = None, **times: float) -> TrainingStatus:  # noqa: B008 it is frozen
+def metrics(counts: Counts = Counts(3, 30), loss: float | None = None, **times: float) -> TrainingStatus:  # noqa: B008 it is frozen
     return TrainingStatus(counts, StepTimes(0.0, 0.0)._replace(**times), loss, (4,))
 
 
-def told(counters: TrainingStatus | None, traffic: ByteCounts = ByteCounts(), now: float = 10.0) -> Alive:  # noqa: B008 it is frozen
+def told(counters: TrainingStatus | None, traffic: ByteCounts = ByteCounts(), now: float = 10.0) -> LearnerHeartbeat:  # noqa: B008 it is frozen
     """An alive as the syncer reads it: it decodes, or the test fails."""
     mailbox, held = Mailbox(), [PublicFragment(4, torch.zeros(128), "ab" * 32, ())]
     mailbox.status = counters
@@ -66,7 +66,7 @@ def told(counters: TrainingStatus | None, traffic: ByteCounts = ByteCounts(), no
     model = SimpleNamespace(epoch=1, plan=SimpleNamespace(P=1), fragments=lambda: held)
     [said] = reports.last(cast("PublicModel", model), traffic, now)
     message = decode(encode(said))
-    assert isinstance(message, Alive)
+    assert isinstance(message, LearnerHeartbeat)
     return message
 
 
@@ -77,10 +77,10 @@ def told(counters: TrainingStatus | None, traffic: ByteCounts = ByteCounts(), no
     loss=ANY_FLOAT | st.none(),
 )
 @example(counts=[0] * 6, seconds=[math.nan] * 6, loss=1e16)
-def test_an_alive_and_a_goodbye_of_any_figures_decode(
+def test_an_alive_and_a_goodbye_of_any_metrics_decode(
     counts: list[int], seconds: list[float], loss: float | None
 ) -> None:
-    counters = figures(
+    counters = metrics(
         counts=Counts(counts[0], counts[1]),
         step_seconds=seconds[0],
         last_step_at=seconds[1],
@@ -97,22 +97,22 @@ def test_an_alive_and_a_goodbye_of_any_figures_decode(
 def test_a_loss_of_any_type_and_size_leaves_the_learner_visible(loss: Any) -> None:
     watch = LossWatch()
     assert watch.take(loss), "it is finite"
-    assert told(figures(loss=watch.value)).loss == pytest.approx(max(-MAX_LOSS, min(MAX_LOSS, float(loss))))
+    assert told(metrics(loss=watch.value)).loss == pytest.approx(max(-MAX_LOSS, min(MAX_LOSS, float(loss))))
 
 
 @pytest.mark.parametrize("loss", [10**400, np.float16("inf"), torch.tensor(math.inf, dtype=torch.float16)], ids=ascii)
 def test_a_loss_beyond_all_floats_is_not_finite_and_is_left_out(loss: Any) -> None:
     watch = LossWatch()
     assert not watch.take(loss)
-    assert told(figures(loss=watch.value)).loss is None
+    assert told(metrics(loss=watch.value)).loss is None
 
 
-def test_figures_within_range_arrive_as_they_are_and_others_as_the_nearest() -> None:
-    said = told(figures(loss=1e16, step_seconds=0.25, session_seconds=-1.0), ByteCounts(bytes_up=2**60))
+def test_metrics_within_range_arrive_as_they_are_and_others_as_the_nearest() -> None:
+    said = told(metrics(loss=1e16, step_seconds=0.25, session_seconds=-1.0), ByteCounts(bytes_up=2**60))
     assert (said.loss, said.step_seconds, said.session_seconds, said.bytes_up) == (MAX_LOSS, 0.25, 0.0, MAX_COUNT)
     assert (said.local_steps, said.tokens) == (3, 30)
-    assert told(figures(loss=-2.5)).loss == -2.5
-    assert told(figures(last_step_at=12.0), now=10.0).last_step_age_seconds == 0.0, "a clock that went back"
+    assert told(metrics(loss=-2.5)).loss == -2.5
+    assert told(metrics(last_step_at=12.0), now=10.0).last_step_age_seconds == 0.0, "a clock that went back"
 
 
 @pytest.mark.parametrize("reason", ["", "done", "interrupted\n", "failed"])

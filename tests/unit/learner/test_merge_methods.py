@@ -9,8 +9,8 @@ import torch
 from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.common.errors import Malformed, SettingError
 from decoupled_diloco.common.tensors.fragments import tensor_from_wire
-from decoupled_diloco.experiments.workloads import Captioner, ImageClassification, MixtureOfExperts
 from decoupled_diloco.learner.model.layout import layout_of
+from diloco_lab.experiments.workloads import Captioner, ImageClassification, MixtureOfExperts
 from torch import nn
 
 TASK = TaskSettings(layers=1, width=32)

@@ -87,7 +87,7 @@ def test_an_answer_that_was_received_is_kept_but_not_sent_again() -> None:
     assert resent(answers, 19.0, call(received=("you",))) == [1]
 
 
-def test_a_call_that_no_beat_lists_has_closed_and_its_answer_is_forgotten() -> None:
+def test_a_call_that_no_heartbeat_lists_has_closed_and_its_answer_is_forgotten() -> None:
     answers = answered(call(1), call(2, fragment=1))
     assert answers.unconfirmed == 2
     assert resent(answers, 9.0, call(2, fragment=1)) == [2]
@@ -108,7 +108,7 @@ def test_a_new_attempt_replaces_the_older_answer() -> None:
 def test_a_fragment_has_one_call_at_a_time_so_the_next_one_closes_the_last() -> None:
     answers = answered(call(1), call(2, fragment=1), call(3))
     assert set(answers.calls) == {2, 3}
-    assert not answers.keeps(1, 1), "or each fast step would add a delta until the next beat"
+    assert not answers.keeps(1, 1), "or each fast step would add a delta until the next heartbeat"
     answers.add_call(call(1, attempt=2), 0.0)
     assert set(answers.calls) == {2, 3}, "an older one was overtaken"
 

@@ -104,7 +104,7 @@ def test_a_lost_chunk_of_an_update_is_asked_for_alone() -> None:
     assert asked(follower, 99.0) == []
 
 
-def test_an_update_of_which_nothing_came_is_noticed_by_the_beat_and_fetched() -> None:
+def test_an_update_of_which_nothing_came_is_noticed_by_the_heartbeat_and_fetched() -> None:
     plan = plan_of(300)
     source = Source(plan)
     follower = joined(source, plan)

@@ -1,15 +1,15 @@
-"""Global steps between beats."""
+"""Global steps between heartbeats."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
 
-from decoupled_diloco.common.net.messages import Beat
+from decoupled_diloco.common.net.messages import SyncerHeartbeat
 from decoupled_diloco.learner.state.timing import Progress, RunClock
 
 
-def beat(**more: Any) -> Beat:
+def heartbeat(**more: Any) -> SyncerHeartbeat:
     rows: dict[str, Any] = {
         "run": "r",
         "epoch": 1,
@@ -19,54 +19,54 @@ def beat(**more: Any) -> Beat:
         "step_seconds": 0.5,
         "syncer": 1,
     }
-    return Beat(**(rows | more))
+    return SyncerHeartbeat(**(rows | more))
 
 
-def test_progress_moves_between_beats_by_the_typical_step_time() -> None:
+def test_progress_moves_between_heartbeats_by_the_typical_step_time() -> None:
     clock = RunClock()
-    clock.receive(beat(), 50.0)
+    clock.receive(heartbeat(), 50.0)
     assert clock.progress(50.0) == Progress(10.0, 100)
     assert clock.progress(51.0).exact == 12.0
     assert clock.progress(51.0).step == 12
     assert clock.progress(51.0).fraction == 0.12
 
 
-def test_progress_waits_when_no_beat_comes_and_never_goes_back() -> None:
+def test_progress_waits_when_no_heartbeat_comes_and_never_goes_back() -> None:
     clock = RunClock()
-    clock.receive(beat(), 50.0)
+    clock.receive(heartbeat(), 50.0)
     assert clock.progress(1000.0).exact == 14.0
-    clock.receive(beat(t=11), 1000.0)
+    clock.receive(heartbeat(t=11), 1000.0)
     assert clock.progress(1000.0).exact == 14.0
 
 
 def test_progress_goes_back_only_with_the_model() -> None:
     clock = RunClock()
-    clock.receive(beat(t=50, versions=(5,)), 0.0)
+    clock.receive(heartbeat(t=50, versions=(5,)), 0.0)
     assert clock.progress(0.0).step == 50
-    clock.receive(beat(t=48, epoch=2, versions=(5,)), 1.0)
+    clock.receive(heartbeat(t=48, epoch=2, versions=(5,)), 1.0)
     assert clock.progress(1.0).step == 50
-    clock.receive(beat(t=30, epoch=3, versions=(3,)), 2.0)
+    clock.receive(heartbeat(t=30, epoch=3, versions=(3,)), 2.0)
     assert clock.progress(2.0).step == 30
 
 
 def test_progress_never_passes_the_end_and_does_not_move_while_the_run_drains() -> None:
     clock = RunClock()
-    clock.receive(beat(t=99), 0.0)
+    clock.receive(heartbeat(t=99), 0.0)
     assert clock.progress(2.0).exact == 100.0
     clock = RunClock()
-    clock.receive(beat(t=90, state="draining"), 0.0)
+    clock.receive(heartbeat(t=90, state="draining"), 0.0)
     assert clock.progress(2.0).exact == 90.0
-    clock.receive(beat(t=90, state="finished"), 3.0)
+    clock.receive(heartbeat(t=90, state="finished"), 3.0)
     assert clock.progress(3.0).fraction == 1.0
 
 
-def test_progress_is_zero_before_the_first_beat() -> None:
+def test_progress_is_zero_before_the_first_heartbeat() -> None:
     assert RunClock().progress(5.0).fraction == 0.0
 
 
 def test_the_pacer_does_not_train_on_while_the_end_is_being_logged() -> None:
     clock = RunClock()
-    last = Beat(run="run", epoch=1, state="running", t=9, steps=10, step_seconds=0.1, syncer=1, starters=1)
+    last = SyncerHeartbeat(run="run", epoch=1, state="running", t=9, steps=10, step_seconds=0.1, syncer=1, starters=1)
     clock.receive(replace(last, pacer=("a", 1)), 0.0, is_pacer=True)
     clock.count_step(0.1)
     clock.receive(replace(last, t=10), 0.1)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from broker_clients import BEAT
+from broker_clients import HEARTBEAT
 from decoupled_diloco.learner.session import RAMP_STEPS
 from lone_session import Lone, train
 from torch import nn
@@ -24,7 +24,7 @@ def rates_from(t: int, state: Path) -> list[float]:
     session = lone.session
     schedule = LambdaLR(optimizer, lambda _: session.ramp * (1 - session.progress.fraction))
     for now in range(t, t + 4):
-        lone.mailbox.post_beat(replace(BEAT, t=now, steps=100), 0.0)
+        lone.mailbox.post_heartbeat(replace(HEARTBEAT, t=now, steps=100), 0.0)
         train(model, optimizer)
         schedule.step()
         session.step(tokens=1)

@@ -15,7 +15,7 @@ from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.files import write_json
 from decoupled_diloco.common.run.folder import RunFolder, Setup
-from decoupled_diloco.compose.local.dashboard import Dashboard
+from decoupled_diloco.launcher.dashboard import Dashboard
 from http_client import get
 from run import Process
 from transport import free_port

@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.config import ADAPTIVE, RunSettings
-from decoupled_diloco.common.net.messages import Beat
+from decoupled_diloco.common.net.messages import SyncerHeartbeat
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.protocol import outbox
 from decoupled_diloco.monitor.doctor.bandwidth import MAX_BYTES, MAX_SECONDS, Rate, RateMeter
 from decoupled_diloco.monitor.doctor.checks import Link, check_capacity
 from decoupled_diloco.monitor.doctor.device import check_data_path
-from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
-from decoupled_diloco.simulator.virtual_run import counting_run, in_cluster
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.virtual_run import counting_run, in_cluster
 
 MBIT = 1e6 / 8
 PARAMETERS, STEP_SECONDS = 10**7, 0.2
@@ -48,9 +48,9 @@ def test_a_measurement_is_bounded_keeps_queues_short_and_is_accurate_or_says_so(
     assert not rate.is_lower_bound or mbit >= 300
 
 
-def beat(**settings: Any) -> Beat:
+def heartbeat(**settings: Any) -> SyncerHeartbeat:
     int4_bytes = PARAMETERS * 33 // 64
-    return Beat(
+    return SyncerHeartbeat(
         run="run",
         epoch=1,
         state="running",
@@ -82,14 +82,14 @@ def link(rtt_ms: float, up: float, down: float) -> Link:
     ],
 )
 def test_a_link_is_judged_and_the_suggested_interval_works(measured: Link, status: str, words: str) -> None:
-    check = check_capacity(measured, beat())
+    check = check_capacity(measured, heartbeat())
     assert check.status == status
     assert words in check.message
-    assert check_capacity(measured, beat(sync_every=check.metrics["suggested_sync_every"])).status == "ok"
+    assert check_capacity(measured, heartbeat(sync_every=check.metrics["suggested_sync_every"])).status == "ok"
 
 
 def test_a_thin_link_can_join_a_run_that_adapts_its_interval_unless_the_run_is_too_short() -> None:
-    adaptive = replace(beat(sync_every=ADAPTIVE), chosen_sync_every=24)
+    adaptive = replace(heartbeat(sync_every=ADAPTIVE), chosen_sync_every=24)
     check = check_capacity(link(20, 100, 5), replace(adaptive, steps=10_000))
     assert (check.status, check.metrics["sync_every"]) == ("warn", 83)
     assert check.metrics["merged_share"] > 0.9
@@ -97,20 +97,20 @@ def test_a_thin_link_can_join_a_run_that_adapts_its_interval_unless_the_run_is_t
 
 
 def test_a_machine_that_no_lead_time_reaches_fails_although_the_interval_suits_it() -> None:
-    check = check_capacity(link(600, 100, 100), beat(sync_every=100, max_lead=0.01))
+    check = check_capacity(link(600, 100, 100), heartbeat(sync_every=100, max_lead=0.01))
     assert (check.status, check.metrics["merged_share"]) == ("fail", 0)
     assert "--max-lead 0.01 is too short" in check.message
-    assert check_capacity(link(600, 100, 100), beat(sync_every=100)).status == "ok"
+    assert check_capacity(link(600, 100, 100), heartbeat(sync_every=100)).status == "ok"
 
 
 def test_a_lower_bound_of_the_rate_fails_no_machine_by_itself() -> None:
-    assert check_capacity(replace(link(20, 100, 5), down=Rate(5 * MBIT, True)), beat()).status == "warn"
-    assert check_capacity(replace(link(20, 1, 5), down=Rate(500 * MBIT, True)), beat()).status == "fail"
+    assert check_capacity(replace(link(20, 100, 5), down=Rate(5 * MBIT, True)), heartbeat()).status == "warn"
+    assert check_capacity(replace(link(20, 1, 5), down=Rate(500 * MBIT, True)), heartbeat()).status == "fail"
 
 
 @pytest.mark.parametrize("change", [{"state": "finished"}, {"step_seconds": 0.0}, {"versions": ()}])
 def test_nothing_is_estimated_for_a_run_that_does_not_train(change: dict[str, Any]) -> None:
-    assert check_capacity(link(1, 1, 1), replace(beat(), **change)).status == "skip"
+    assert check_capacity(link(1, 1, 1), replace(heartbeat(), **change)).status == "skip"
 
 
 @pytest.mark.slow
@@ -122,7 +122,9 @@ def test_the_estimated_merged_share_is_close_to_the_simulated_one(rtt_ms: float,
         counting_run(RunSettings(steps=720, sync_every=24), PARAMETERS, 1000), plan, FailureModel()
     ).run()
     simulated = next(row.merged_share for row in outcome.learners if row.name == "learner-4")
-    assert check_capacity(link(rtt_ms, up, down), beat()).metrics["merged_share"] == pytest.approx(simulated, abs=0.1)
+    assert check_capacity(link(rtt_ms, up, down), heartbeat()).metrics["merged_share"] == pytest.approx(
+        simulated, abs=0.1
+    )
 
 
 def test_the_data_path_on_the_cpu_matches_the_reference() -> None:

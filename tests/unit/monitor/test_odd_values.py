@@ -17,7 +17,7 @@ from decoupled_diloco.common.log import get_logger
 from decoupled_diloco.common.registry.keys import RedisKeys
 from decoupled_diloco.common.registry.registry import Registry, read_status
 from decoupled_diloco.common.run.folder import RunFolder, Setup
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.dashboard.report import render_report
 from decoupled_diloco.monitor.read_status import find_source
@@ -245,7 +245,7 @@ WHERE = [(name, field) for name, row in FILES.items() for field in row] + [(name
 @example(place=("summary.json", "learners"), value=[{"name": "a", "tokens_reported": 10**400, "inner_seconds": 1.0}])
 @given(place=st.sampled_from(WHERE), value=JSON | st.just([[[]]]))
 @settings(max_examples=examples(40))
-def test_whatever_is_in_a_run_s_files_is_shown_or_named_in_one_sentence(
+def test_whatever_is_in_a_run_s_files_is_shown_or_named_in_one_message(
     tmp_path_factory: pytest.TempPathFactory, place: tuple[str, str], value: Any
 ) -> None:
     folder = RunFolder.create(

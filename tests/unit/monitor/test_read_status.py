@@ -1,4 +1,4 @@
-"""Run figures, and how they are displayed."""
+"""Run metrics, and how they are displayed."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ import redis
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.run.folder import RunFolder, Setup, find_run
-from decoupled_diloco.common.run.metrics import LearnerFigures, RunFigures
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
-from decoupled_diloco.compose.local.final_report import show_summary, show_unconfirmed
+from decoupled_diloco.common.run.metrics import LearnerMetrics, RunMetrics
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.final_report import show_summary, show_unconfirmed
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.read_status import HUNG, STALE, RunSource, RunStatus, find_source, validation
 from decoupled_diloco.monitor.stop_run import locate
@@ -26,7 +26,7 @@ from decoupled_diloco.monitor.watch import dashboard, duration, line, open_displ
 from rich.console import RenderableType
 
 
-def learner(name: str, **more: Any) -> LearnerFigures:
+def learner(name: str, **more: Any) -> LearnerMetrics:
     row = {
         "name": name,
         "local_steps": 50,
@@ -39,13 +39,13 @@ def learner(name: str, **more: Any) -> LearnerFigures:
         "bytes_down": 20,
         **more,
     }
-    return LearnerFigures.read(row)
+    return LearnerMetrics.read(row)
 
 
-def status(figures: dict[str, Any] | None = None, **more: Any) -> RunStatus:
+def status(metrics: dict[str, Any] | None = None, **more: Any) -> RunStatus:
     """A run at step 5 of 10."""
-    row = {"run": "it", "state": "running", "step": 5, "steps_total": 10, **(figures or {})}
-    return RunStatus(figures=RunFigures.read(row), **more)
+    row = {"run": "it", "state": "running", "step": 5, "steps_total": 10, **(metrics or {})}
+    return RunStatus(metrics=RunMetrics.read(row), **more)
 
 
 def test_goodput_counts_only_the_learners_that_were_asked_for() -> None:
@@ -94,7 +94,7 @@ def test_the_stall_share_is_of_each_learner_and_of_all() -> None:
 
 
 def test_what_is_not_known_is_none_and_never_a_division_by_zero() -> None:
-    told = RunStatus(figures=RunFigures(run="it", state="starting")).results()
+    told = RunStatus(metrics=RunMetrics(run="it", state="starting")).results()
     assert told["goodput"] is None
     assert told["stall_share"] is None
     assert told["bytes_up"] is None
@@ -123,7 +123,7 @@ def test_validation_loss_is_the_full_one_on_the_reported_part_as_soon_as_there_i
 
 
 def test_a_run_that_starts_and_one_that_trains_fit_on_a_line() -> None:
-    assert line(RunStatus(figures=RunFigures(run="it", state="starting"))) == "it is starting"
+    assert line(RunStatus(metrics=RunMetrics(run="it", state="starting"))) == "it is starting"
     now = status(
         {"bytes_up": 1_500_000, "bytes_down": 0},
         tokens_per_second=1234.5,
@@ -165,7 +165,7 @@ def drawn(what: RenderableType) -> list[str]:
 
 def test_the_picture_fits_into_eighty_columns() -> None:
     rows = [learner(f"learner-{n}", state="live", loss=2.5, step_seconds=0.5, tokens_merged=10**8) for n in range(3)]
-    figures = {
+    metrics = {
         "run": "run-20260131-120000",
         "step": 50_000,
         "steps_total": 100_000,
@@ -173,7 +173,7 @@ def test_the_picture_fits_into_eighty_columns() -> None:
         "bytes_up": 10**9,
     }
     now = status(
-        figures,
+        metrics,
         learners=rows,
         faults=12,
         tokens_per_second=123_456.0,
@@ -181,7 +181,7 @@ def test_the_picture_fits_into_eighty_columns() -> None:
         evaluations=[evaluation(3, "small", 2.5)],
     )
     shown = drawn(dashboard(now))
-    assert len(shown) == 7, "bar, figures, heading, three learners and their sum"
+    assert len(shown) == 7, "bar, metrics, heading, three learners and their sum"
     row = ["validation loss 2.500 at step 3", "tokens/s 123,456", "merges 123,456", "faults 12"]
     assert shown[1].rstrip() == "   ".join(row)
     assert shown[-1].split() == ["all", "1.0", "GB", "-"]
@@ -215,9 +215,9 @@ def test_checkpoints_that_succeed_are_a_row_of_the_status_and_no_trouble() -> No
     ]
 
 
-def test_figures_that_are_not_known_are_left_out() -> None:
+def test_metrics_that_are_not_known_are_left_out() -> None:
     console = PlainConsole(file=io.StringIO(), width=80)
-    show_summary(RunStatus(figures=RunFigures(run="it", state="stopped", step=3)), console)
+    show_summary(RunStatus(metrics=RunMetrics(run="it", state="stopped", step=3)), console)
     assert isinstance(console.file, io.StringIO)
     assert [line.split() for line in console.file.getvalue().splitlines()] == [["run", "it"], ["steps", "3"]]
 
@@ -271,7 +271,7 @@ def test_a_run_that_is_over_is_read_from_its_folder(folder: RunFolder) -> None:
         json.dumps({"state": "finished", "step": 10, "steps_total": 10, "learners": [learner("a").lasting()]})
     )
     now = RunSource("it", "redis://127.0.0.1:1/0", folder).read()
-    assert (now.figures.state, now.figures.step, now.figures.steps_total) == ("finished", 10, 10)
+    assert (now.metrics.state, now.metrics.step, now.metrics.steps_total) == ("finished", 10, 10)
     assert now.to_json()["learners"][0]["name"] == "a"
 
 
@@ -285,7 +285,7 @@ def test_up_reports_a_finished_run_as_finished_while_its_syncer_still_runs(folde
         for t, state in ((steps, "finished"), (steps - 1, "running")):  # the second run is being extended
             (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "step": t, "steps_total": t}))
             now = RunSource.of_summary(folder).read()
-            assert (now.figures.state, bool(now.trouble)) == (state, state == "running")
+            assert (now.metrics.state, bool(now.trouble)) == (state, state == "running")
 
 
 def save_at_step(folder: RunFolder, t: int) -> None:
@@ -297,12 +297,12 @@ def save_at_step(folder: RunFolder, t: int) -> None:
 
 def test_a_run_that_ended_without_a_last_word_is_where_its_checkpoint_is(folder: RunFolder) -> None:
     before = RunSource("it", "", folder).read()
-    assert before.figures.step == 0
+    assert before.metrics.step == 0
     assert "no learner has joined yet" in before.trouble
     save_at_step(folder, 70)
     (folder.path / "global" / "checkpoint-000000000004").mkdir()
     now = RunSource("it", "", folder).read()
-    assert (now.figures.state, now.figures.step) == ("stopped", 70)
+    assert (now.metrics.state, now.metrics.step) == ("stopped", 70)
     assert "diloco up --resume runs/it" in now.trouble
     assert "merges -" in " ".join(" ".join(drawn(dashboard(now))).split())
 
@@ -314,7 +314,7 @@ def test_a_summary_counts_only_until_the_run_has_a_later_checkpoint(folder: RunF
     assert (now.trouble, now.saving[:15]) == ("", "last checkpoint")
     (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "step": 50}))  # extended, then killed
     now = RunSource("it", "", folder).read()
-    assert (now.figures.state, now.figures.step) == ("stopped", 70)
+    assert (now.metrics.state, now.metrics.step) == ("stopped", 70)
     assert "--resume" in now.trouble
 
 
@@ -339,7 +339,7 @@ def test_an_extended_run_that_crashed_before_a_checkpoint_is_not_finished(folder
     (folder.path / "summary.json").write_text(json.dumps({"state": "finished", "step": 50, "steps_total": 50}))
     for steps, state in ((50, "finished"), (5000, "stopped")):
         folder.write_setup(Setup(settings=RunSettings(run="it", steps=steps), task=None))
-        assert RunSource("it", "", folder).read().figures.state == state
+        assert RunSource("it", "", folder).read().metrics.state == state
 
 
 def test_a_run_whose_syncer_was_started_by_itself_is_not_called_stopped(folder: RunFolder) -> None:
@@ -348,10 +348,10 @@ def test_a_run_whose_syncer_was_started_by_itself_is_not_called_stopped(folder: 
     with (folder.path / "global" / "lock").open("w") as lock:
         lock.write(f"{os.getpid()}\n")
         lock.flush()
-        assert RunSource("it", "", folder).read().figures.state == "stopped", "the process is one, but it holds nothing"
+        assert RunSource("it", "", folder).read().metrics.state == "stopped", "the process is one, but it holds nothing"
         fcntl.flock(lock, fcntl.LOCK_EX)
         now = RunSource("it", "", folder).read()
-    assert (now.figures.state, now.figures.step) == ("running", 70)
+    assert (now.metrics.state, now.metrics.step) == ("running", 70)
     assert "--redis" in now.trouble
 
 
@@ -374,7 +374,7 @@ def test_a_run_whose_store_is_away_is_shown_as_it_was(folder: RunFolder) -> None
     assert lock is not None
     with lock:
         now = RunSource("it", "redis://127.0.0.1:1/0", folder).read()
-    assert now.figures.state == "starting"
+    assert now.metrics.state == "starting"
     assert "127.0.0.1:1" in now.trouble
     assert now.to_json()["trouble"] == now.trouble
     assert "127.0.0.1:1" in line(now)
@@ -387,15 +387,15 @@ def test_status_and_stop_find_a_hub_on_another_machine_through_the_shared_folder
     with folder.lock() or pytest.fail("nobody holds it"):
         now = find_source(str(folder.path), None).read()
         broker, *_ = locate(str(folder.path), None, None)
-    assert (now.figures.state, now.figures.step) == ("running", 0)
+    assert (now.metrics.state, now.metrics.step) == ("running", 0)
     assert "the hub runs on node7" in now.trouble
     assert broker == "tcp://node7:5550"
 
 
 def test_without_evaluations_the_live_learners_training_loss_is_shown() -> None:
     reports = {"a": ("live", 1.0), "b": ("live", 2.0), "c": ("left", 9.0)}
-    learners = [LearnerFigures(name=name, state=state, loss=loss) for name, (state, loss) in reports.items()]
-    now = RunStatus(figures=RunFigures(run="it", state="running", step=1, steps_total=2), learners=learners)
+    learners = [LearnerMetrics(name=name, state=state, loss=loss) for name, (state, loss) in reports.items()]
+    now = RunStatus(metrics=RunMetrics(run="it", state="running", step=1, steps_total=2), learners=learners)
     assert "training loss 1.5," in line(now)
     assert "training loss 1.5 " in " ".join(drawn(dashboard(now)))
 
@@ -428,16 +428,16 @@ def test_values_that_no_syncer_refreshes_are_marked_as_outdated(tmp_path: Path) 
             client.hset("dd:it:run", mapping={name: str(value) for name, value in row.items()})
             source = find_source("it", store.url)
             for now in (source.read(), source.read()):
-                assert (now.figures.state, now.figures.step, now.seconds_left, now.faults) == ("unknown", 5, None, None)
+                assert (now.metrics.state, now.metrics.step, now.seconds_left, now.faults) == ("unknown", 5, None, None)
                 assert "s old: the syncer is down" in line(now)
 
             client.hset("dd:it:run", "updated_at", str(time.time() - 3599))  # alive, but its clock is an hour slow
             now = source.read()
-            assert (now.figures.state, now.trouble) == ("running", "")
+            assert (now.metrics.state, now.trouble) == ("running", "")
 
             client.hset("dd:it:run", "state", "finished")
             now = find_source("it", store.url).read()
-            assert (now.figures.state, now.trouble) == ("finished", "")
+            assert (now.metrics.state, now.trouble) == ("finished", "")
     finally:
         store.stop()
 
@@ -457,7 +457,7 @@ def test_a_dead_or_hung_syncer_is_never_shown_as_running(folder: RunFolder, monk
                     SimpleNamespace(time=lambda: at, monotonic=time.monotonic),
                 )
                 now = source.read()
-            return now.figures.state, now.trouble
+            return now.metrics.state, now.trouble
 
         source = find_source(str(folder.path), store.url)
         assert "has no run 'it' yet" in read(source, 900)[1]

@@ -19,8 +19,8 @@ from decoupled_diloco.common.log import get_logger
 from decoupled_diloco.common.registry.registry import Registry
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.run.history import MAX_BETWEEN_SAMPLES, HistoryRecorder, Record
-from decoupled_diloco.common.run.metrics import LearnerFigures, LoggedValue, RunFigures
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.monitor.dashboard.report import write_report
 from decoupled_diloco.monitor.dashboard.view import MAX_POINTS, RunView, history_view
 from decoupled_diloco.monitor.read_status import find_source, validation
@@ -37,8 +37,8 @@ ROWS: list[dict[str, Any]] = [
 
 def recorded(recorder: HistoryRecorder, seconds: float, run_state: str = "running", **learner: Any) -> list[Record]:
     """The records of a run that takes one step per second."""
-    run = RunFigures(run="it", state=run_state, step=int(seconds), seconds=seconds)
-    row = LearnerFigures(**{"name": "a", "state": "live", "step_seconds": 1.0, "loss": 3.0, **learner})
+    run = RunMetrics(run="it", state=run_state, step=int(seconds), seconds=seconds)
+    row = LearnerMetrics(**{"name": "a", "state": "live", "step_seconds": 1.0, "loss": 3.0, **learner})
     return recorder.update(1000 + seconds, run, [row])
 
 

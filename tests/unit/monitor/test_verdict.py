@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.run.metrics import LearnerFigures, RunFigures
+from decoupled_diloco.common.run.metrics import LearnerMetrics, RunMetrics
 from decoupled_diloco.monitor.read_status import RunStatus
 from decoupled_diloco.monitor.verdict import Verdict, judge
 
@@ -19,7 +19,7 @@ SOURCES = ("evaluator", "script", "training")
 def verdict(source: str, losses: Sequence[float], *, steps_total: int = 400, start: int = 0) -> Verdict:
     """Judge a run at step 400 whose losses are evenly spaced from step `start`."""
     points = [(start + round((400 - start) * i / (len(losses) - 1)), loss) for i, loss in enumerate(losses)]
-    figures = RunFigures(
+    metrics = RunMetrics(
         run="r", state="finished" if steps_total == 400 else "running", step=400, steps_total=steps_total
     )
     rows = [{"t": t, "part": "B", "size": "small", "val_loss": loss} for t, loss in points if source == "evaluator"]
@@ -32,7 +32,7 @@ def verdict(source: str, losses: Sequence[float], *, steps_total: int = 400, sta
         }
         for t, loss in points
     ]
-    return judge(RunStatus(figures=figures, evaluations=rows), samples, "my-run")
+    return judge(RunStatus(metrics=metrics, evaluations=rows), samples, "my-run")
 
 
 def line(*corners: float) -> list[float]:
@@ -80,7 +80,7 @@ def test_a_run_from_a_converged_checkpoint_need_not_improve() -> None:
 def test_a_good_last_evaluation_does_not_vouch_for_a_model_on_which_all_learners_diverged(
     diverged: tuple[bool, bool], tone: str
 ) -> None:
-    learners = [LearnerFigures(name=str(index), diverged=each) for index, each in enumerate(diverged)]
+    learners = [LearnerMetrics(name=str(index), diverged=each) for index, each in enumerate(diverged)]
     rows = [{"t": t, "part": "B", "size": "small", "val_loss": loss} for t, loss in ((0, 5.5), (320, 2.0))]
-    figures = RunFigures(run="r", state="stopped", step=356, steps_total=600)
-    assert judge(RunStatus(figures=figures, learners=learners, evaluations=rows), [], "r").tone == tone
+    metrics = RunMetrics(run="r", state="stopped", step=356, steps_total=600)
+    assert judge(RunStatus(metrics=metrics, learners=learners, evaluations=rows), [], "r").tone == tone

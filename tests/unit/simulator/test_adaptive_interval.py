@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.config import ADAPTIVE, AUTO, RunSettings
-from decoupled_diloco.common.net.messages import Beat, Message
+from decoupled_diloco.common.net.messages import Message, SyncerHeartbeat
 from decoupled_diloco.common.run.journal import read_journal
-from decoupled_diloco.simulator.learner_lifetimes import VirtualMember, steady
-from decoupled_diloco.simulator.plan import forecast
-from decoupled_diloco.simulator.replay import replay_decisions
-from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel, PlanRequest
-from decoupled_diloco.simulator.virtual_run import VirtualRun, counting_run, in_cluster
+from diloco_lab.cli.commands import run_command
+from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
+from diloco_lab.simulator.plan import forecast
+from diloco_lab.simulator.replay import replay_decisions
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel, PlanRequest
+from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, in_cluster
 
 PARAMETERS, STEP_SECONDS = 10**7, 0.25
 
@@ -33,7 +33,7 @@ def intervals_of(run: VirtualRun) -> list[int]:
     size_of, intervals = run.size_of, list[int]()
 
     def checked_size(message: Message) -> int:
-        if isinstance(message, Beat) and (H := message.chosen_sync_every) and intervals[-1:] != [H]:
+        if isinstance(message, SyncerHeartbeat) and (H := message.chosen_sync_every) and intervals[-1:] != [H]:
             intervals.append(H)
             schedule = run.coordinator.rounds.schedule
             assert schedule.first_slot % schedule.P == schedule.P - 1, "H changes at a cycle boundary"
@@ -49,20 +49,20 @@ def intervals_of(run: VirtualRun) -> list[int]:
 @pytest.mark.parametrize(("steps", "learners", "expected"), [(100, 2, 12), (720, 2, 18), (1000, 2, 24), (200, 1, 24)])
 def test_fast_links_get_24_steps_or_fewer_in_a_short_run_of_several(steps: int, learners: int, expected: int) -> None:
     outcome = cluster(steps, learners=learners).run()
-    assert outcome.figures.sync_every == expected
+    assert outcome.metrics.sync_every == expected
     assert outcome.virtual_seconds < 1.1 * steps * STEP_SECONDS
 
 
 def test_auto_merges_every_third_step_at_full_pace_and_the_tape_replays(tmp_path: Path) -> None:
     outcome = cluster(120, AUTO, tmp_path).run()
-    assert outcome.figures.sync_choice == (
+    assert outcome.metrics.sync_choice == (
         "synchronizing every 3 steps (the links are fast); "
         "each learner sends 24.7 GB and receives 24.7 GB of payload per hour"
     )
-    assert (outcome.figures.cycles or 0) >= (120 - 3 * 24) // 3
+    assert (outcome.metrics.cycles or 0) >= (120 - 3 * 24) // 3
     assert outcome.virtual_seconds < 1.1 * 120 * STEP_SECONDS
-    assert (outcome.figures.useful_share or 0) > 0.95
-    assert replay_decisions(read_journal(tmp_path)).merges == outcome.figures.merges
+    assert (outcome.metrics.useful_share or 0) > 0.95
+    assert replay_decisions(read_journal(tmp_path)).merges == outcome.metrics.merges
 
 
 def test_home_links_keep_up_with_fast_steps() -> None:
@@ -71,7 +71,7 @@ def test_home_links_keep_up_with_fast_steps() -> None:
     assert intervals[-1] == pytest.approx(83, abs=8)
     assert len(intervals) <= 2
     assert all((learner.merged_share or 0) > 0.85 for learner in outcome.learners)
-    assert (outcome.figures.seconds or 0) < 1.1 * 2000 * 0.05
+    assert (outcome.metrics.seconds or 0) < 1.1 * 2000 * 0.05
 
 
 @pytest.mark.parametrize("machines", ["2:up_mbit=5", "2:down_mbit=10", "2:rtt_ms=3000"])
@@ -79,7 +79,7 @@ def test_a_thin_or_far_link_gets_the_planned_interval_and_merged_share(machines:
     outcome = cluster(1000, machines=machines).run()
     plan = forecast(PlanRequest(step_seconds=STEP_SECONDS, steps=1000, machines=machines), PARAMETERS)
     assert plan.sync_every > 30
-    assert outcome.figures.sync_every == pytest.approx(plan.sync_every, rel=0.1)
+    assert outcome.metrics.sync_every == pytest.approx(plan.sync_every, rel=0.1)
     for learner, machine in zip(outcome.learners, plan.machines, strict=True):
         assert learner.merged_share == pytest.approx(machine.merged_share, abs=0.07)
 
@@ -90,7 +90,7 @@ def test_the_interval_rises_for_a_late_learner_that_could_not_join_otherwise(kil
     run = cluster(1500, learners=1, late=1, late_seconds=30, machines="2:down_mbit=7", storage_seconds=0.01, **faults)
     intervals, outcome = intervals_of(run), run.run()
     assert intervals == [24, 48]
-    assert "(to suit learner-2)" in (outcome.figures.sync_choice or "")
+    assert "(to suit learner-2)" in (outcome.metrics.sync_choice or "")
     assert (outcome.learners[1].merged_share or 0) > 0.7
     assert outcome.virtual_seconds < 1.1 * 1500 * STEP_SECONDS
 
@@ -116,14 +116,14 @@ def test_a_change_is_cancelled_if_its_cause_is_gone_before_the_cycle_ends() -> N
 
 def test_slow_storage_raises_the_interval_instead_of_slowing_the_run() -> None:
     outcome = cluster(1000, storage_seconds=2).run()
-    assert (outcome.figures.sync_every or 0) >= 64
+    assert (outcome.metrics.sync_every or 0) >= 64
     assert outcome.virtual_seconds < 1.8 * 1000 * STEP_SECONDS  # four times as long at H = 24
 
 
 def test_a_learner_with_little_compute_does_not_lengthen_the_interval() -> None:
     outcome = cluster(1000, machines="2:up_mbit=2,slowdown=8").run()
-    assert outcome.figures.sync_every == 24
-    assert "too short for learner-2" in (outcome.figures.sync_choice or "")
+    assert outcome.metrics.sync_every == 24
+    assert "too short for learner-2" in (outcome.metrics.sync_choice or "")
 
 
 @pytest.mark.parametrize(("adopt", "expected"), [((), 3), (("--adopt", "overwrite"), 6)])

@@ -6,8 +6,8 @@ import pytest
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.codec import CODECS
-from decoupled_diloco.simulator.bandwidth import METHODS, published, table_13, this_system, traffic
-from decoupled_diloco.simulator.settings import LinkModel
+from diloco_lab.simulator.bandwidth import METHODS, published, table_13, this_system, traffic
+from diloco_lab.simulator.settings import LinkModel
 
 
 def agrees(ours: float, paper: float) -> bool:

@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.simulator.failures import Absence, ChipGroup
-from decoupled_diloco.simulator.goodput import (
+from diloco_lab.cli.commands import run_command
+from diloco_lab.simulator.failures import Absence, ChipGroup
+from diloco_lab.simulator.goodput import (
     GoodputOutcome,
     System,
     compare_systems,
@@ -20,7 +20,7 @@ from decoupled_diloco.simulator.goodput import (
     simulate,
     table_1,
 )
-from decoupled_diloco.simulator.settings import FailureModel, GoodputPlan
+from diloco_lab.simulator.settings import FailureModel, GoodputPlan
 
 NEVER = 1e12
 CALM = FailureModel(mtbi_years=NEVER)

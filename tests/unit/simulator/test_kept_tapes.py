@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.run.journal import read_journal
-from decoupled_diloco.simulator.replay import replay_decisions
+from diloco_lab.simulator.replay import replay_decisions
 
 TAPES = Path(__file__).parents[2] / "tapes"
 EXPECTED = json.loads((TAPES / "expected.json").read_text())

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.config import RunSettings, preset
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.net.messages import Alive, Delta, Message
+from decoupled_diloco.common.net.messages import Delta, LearnerHeartbeat, Message
 from decoupled_diloco.common.run.journal import read_journal
-from decoupled_diloco.simulator.network import NetworkPath, VirtualNetwork
-from decoupled_diloco.simulator.replay import replay_decisions
-from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
-from decoupled_diloco.simulator.virtual_run import VirtualRun, counting_run, in_cluster
 from decoupled_diloco.syncer.protocol.weighting import Weighting
 from decoupled_diloco.syncer.rounds.types import ClosedRound
+from diloco_lab.simulator.network import NetworkPath, VirtualNetwork
+from diloco_lab.simulator.replay import replay_decisions
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, in_cluster
 from logged import logged
 
 H, CYCLES = 24, 7
@@ -120,8 +120,8 @@ def test_a_thin_uplink_sends_a_rotating_subset_and_is_advised(tmp_path: Path) ->
     member = run.coordinator.members.by_name["learner-3"]
     assert member.rejected <= 5
     assert member.link.rtt_seconds == pytest.approx(0.05)
-    assert "its uplink needs 69 steps" in warning["sentence"]
-    assert "--sync-every 86" in warning["sentence"]
+    assert "its uplink needs 69 steps" in warning["message"]
+    assert "--sync-every 86" in warning["message"]
 
 
 def test_rounds_go_on_if_every_uplink_is_thin() -> None:
@@ -159,11 +159,11 @@ def test_lead_times_follow_a_link_that_changes(extra_seconds: Callable[..., floa
 @pytest.mark.parametrize(
     ("kind", "lie"),
     [
-        (Alive, {"step_seconds": 1e-300}),
-        (Alive, {"step_seconds": 1e12}),
-        (Alive, {"step_seconds": 0.09}),
-        (Alive, {"echo": 0.0}),
-        (Alive, {"echo": 1e12}),
+        (LearnerHeartbeat, {"step_seconds": 1e-300}),
+        (LearnerHeartbeat, {"step_seconds": 1e12}),
+        (LearnerHeartbeat, {"step_seconds": 0.09}),
+        (LearnerHeartbeat, {"echo": 0.0}),
+        (LearnerHeartbeat, {"echo": 1e12}),
         (Delta, {"waited_seconds": 1e12}),
     ],
     ids=str,

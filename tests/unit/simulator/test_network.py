@@ -11,20 +11,20 @@ from typing import Any
 import numpy as np
 import pytest
 from decoupled_diloco.common.config import RunSettings, TaskSettings
-from decoupled_diloco.common.net.messages import Alive, Call, Delta, Fetch, Keyframe, Message, Update
+from decoupled_diloco.common.net.messages import Call, Delta, Fetch, Keyframe, LearnerHeartbeat, Message, Update
 from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.digests import model_hash
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.protocol.core import LearnerCore
 from decoupled_diloco.learner.state.mailbox import Joined
-from decoupled_diloco.learner.task.catalogue import make_task
-from decoupled_diloco.simulator.learner_lifetimes import VirtualMember, steady
-from decoupled_diloco.simulator.learners import Trainee
-from decoupled_diloco.simulator.network import NetworkPath
-from decoupled_diloco.simulator.replay import replay
-from decoupled_diloco.simulator.virtual_run import VirtualRun, counting_run, training_run
+from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.syncer.protocol.core import SyncerCore
+from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
+from diloco_lab.simulator.learners import Trainee
+from diloco_lab.simulator.network import NetworkPath
+from diloco_lab.simulator.replay import replay
+from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, training_run
 
 SETTINGS = RunSettings(steps=40, sync_every=6, fragments=3)
 FRAGMENT = 4096
@@ -104,7 +104,7 @@ def test_payloads_take_their_length_on_the_line_one_after_the_other_and_then_the
 
 def test_control_messages_take_only_the_latency_while_payloads_wait(traffic: Traffic) -> None:
     counted(learner(), latency_seconds=0.3, answer_seconds=2.5)
-    for kind in (Alive, Call):
+    for kind in (LearnerHeartbeat, Call):
         found = times(traffic.arrived, kind)
         assert len(found) >= 12
         assert found == pytest.approx([at + 0.3 for at in times(traffic.sent, kind)][: len(found)])

@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.simulator.plan import Forecast, forecast
-from decoupled_diloco.simulator.settings import FailureModel, PlanRequest
-from decoupled_diloco.simulator.virtual_run import counting_run, in_cluster
+from diloco_lab.cli import commands as lab
+from diloco_lab.simulator.plan import Forecast, forecast
+from diloco_lab.simulator.settings import FailureModel, PlanRequest
+from diloco_lab.simulator.virtual_run import counting_run, in_cluster
 
 PARAMETERS = 10**7
 
@@ -32,7 +33,7 @@ def test_the_example_of_the_page_is_what_the_command_prints(capsys: pytest.Captu
 
 def test_link_rates_agree_with_simulate_bandwidth(capsys: pytest.CaptureFixture[str]) -> None:
     options = "--params 1e9 --step-seconds 2 --sync-every 12 --codec-down bf16 --json"
-    assert run_command(f"simulate bandwidth {options} --utilization 0.99999".split()) == 0
+    assert lab.run_command(f"simulate bandwidth {options} --utilization 0.99999".split()) == 0
     assert run_command(f"plan {options} --steps 12".split()) == 0
     bandwidth, plan = map(json.loads, capsys.readouterr().out.splitlines())
     for direction in ("up", "down"):

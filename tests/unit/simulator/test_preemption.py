@@ -10,11 +10,11 @@ import pytest
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye, Message
 from decoupled_diloco.common.run.journal import read_journal
-from decoupled_diloco.simulator.learner_lifetimes import steady
-from decoupled_diloco.simulator.network import NetworkPath
-from decoupled_diloco.simulator.replay import replay
-from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
-from decoupled_diloco.simulator.virtual_run import VirtualRun, counting_run, in_cluster, run
+from diloco_lab.simulator.learner_lifetimes import steady
+from diloco_lab.simulator.network import NetworkPath
+from diloco_lab.simulator.replay import replay
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, in_cluster, run
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""Tapes: done again they give the same decisions and bits; broken, foreign or changed ones give a sentence."""
+"""Tapes: done again they give the same decisions and bits; broken, foreign or changed ones give a message."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import SettingError, TapeError
 from decoupled_diloco.common.run.journal import JournalWriter, read_journal
-from decoupled_diloco.simulator.replay import Verdict, replay, replay_decisions
-from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
-from decoupled_diloco.simulator.virtual_run import run
 from decoupled_diloco.syncer.protocol import weighting
+from diloco_lab.cli.commands import run_command
+from diloco_lab.simulator.replay import Verdict, replay, replay_decisions
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.virtual_run import run
 from hostile import ALL_AT_ONCE, check_shown
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -185,7 +185,7 @@ def test_a_tape_whose_writer_was_killed_is_read_up_to_its_last_whole_line(change
         ('["what"]\n', "line 1: not an event"),
     ],
 )
-def test_what_is_no_tape_is_one_sentence(tmp_path: Path, content: str, said: str) -> None:
+def test_what_is_no_tape_is_one_message(tmp_path: Path, content: str, said: str) -> None:
     (tmp_path / "syncer-1.jsonl").write_text(content)
     with pytest.raises(TapeError, match=said):
         replay_decisions(read_journal(tmp_path))
@@ -231,7 +231,7 @@ VALUES: list[Any] = [None, -1, 10**30, "x", "\ud800", ALL_AT_ONCE, [], {}, [[1]]
 
 @settings(max_examples=examples(40), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
-def test_a_tape_with_any_field_changed_is_the_same_or_one_sentence(
+def test_a_tape_with_any_field_changed_is_the_same_or_one_message(
     taped: tuple[Path, dict[str, Any]], tmp_path: Path, data: st.DataObject
 ) -> None:
     paths = sorted(taped[0].iterdir())
@@ -255,7 +255,7 @@ def test_a_tape_with_any_field_changed_is_the_same_or_one_sentence(
         assert said.isprintable()
 
 
-def test_hostile_text_in_any_field_of_a_tape_gives_a_sentence_that_can_be_printed(
+def test_hostile_text_in_any_field_of_a_tape_gives_a_message_that_can_be_printed(
     taped: tuple[Path, dict[str, Any]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     texts = {path.name: path.read_text() for path in sorted(taped[0].iterdir())}

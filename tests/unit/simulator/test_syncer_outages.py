@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.net.messages import Beat, Keyframe, Message, Update
+from decoupled_diloco.common.net.messages import Keyframe, Message, SyncerHeartbeat, Update
 from decoupled_diloco.common.run.metrics import LOST_CAUSES
-from decoupled_diloco.simulator.settings import ClusterPlan, FailureModel
-from decoupled_diloco.simulator.virtual_run import RunOutcome, VirtualRun, counting_run, in_cluster
 from decoupled_diloco.syncer.protocol import write_ahead
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from diloco_lab.simulator.virtual_run import RunOutcome, VirtualRun, counting_run, in_cluster
 
 H, STEP_SECONDS = 24, 0.2
 
@@ -32,14 +32,14 @@ def test_the_work_of_an_outage_is_merged_without_keyframes(machines: str) -> Non
 
     def checked_size(message: Message) -> int:
         assert not (isinstance(message, Keyframe) and message.epoch > 1)
-        if isinstance(message, Update | Beat):
+        if isinstance(message, Update | SyncerHeartbeat):
             assert message.t >= steps[-1]
             steps.extend([message.t] if isinstance(message, Update) else [])
         return size_of(message)
 
     run.size_of = checked_size
     outcome = run.run()
-    assert outcome.figures.epoch == 2
+    assert outcome.metrics.epoch == 2
     # Missing the first round of a single fragment would cost 10 steps.
     assert lost_steps(outcome) == pytest.approx(lost_steps(undisturbed), abs=4)
 
@@ -48,7 +48,7 @@ def test_the_work_of_an_outage_is_merged_without_keyframes(machines: str) -> Non
 def test_storage_latency_does_not_slow_the_rounds(latency: float, useful: float) -> None:
     outcome = cluster(storage_seconds=latency).run()
     assert outcome.virtual_seconds < 1.1 * 6 * H * STEP_SECONDS
-    assert (outcome.figures.useful_share or 0) >= useful
+    assert (outcome.metrics.useful_share or 0) >= useful
 
 
 @pytest.mark.parametrize("at_step", [2 * H, 6 * H - 5], ids=["mid-run", "before the last rounds"])
@@ -63,8 +63,8 @@ def test_merging_resumes_after_a_minute_without_storage(at_step: int) -> None:
     run.on_progress = fail_once
     outcome = run.run()
     assert outcome.virtual_seconds > 85
-    assert outcome.figures.merges == 7 * H
-    assert (outcome.figures.useful_share or 0) >= 0.9
+    assert outcome.metrics.merges == 7 * H
+    assert (outcome.metrics.useful_share or 0) >= 0.9
 
 
 def test_the_log_is_bounded_without_periodic_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -76,8 +76,8 @@ def test_the_log_is_bounded_without_periodic_checkpoints(monkeypatch: pytest.Mon
 
 
 def lost_by_cause(outcome: RunOutcome) -> dict[str, int]:
-    lost = {cause: getattr(outcome.figures, f"tokens_lost_{cause}") for cause in LOST_CAUSES}
-    assert sum(lost.values()) == outcome.figures.tokens_lost
+    lost = {cause: getattr(outcome.metrics, f"tokens_lost_{cause}") for cause in LOST_CAUSES}
+    assert sum(lost.values()) == outcome.metrics.tokens_lost
     return lost
 
 

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.net.messages import Delta, Message, Update
-from decoupled_diloco.simulator.learner_lifetimes import VirtualMember, steady
-from decoupled_diloco.simulator.network import NetworkPath, VirtualLink
-from decoupled_diloco.simulator.settings import Machine
-from decoupled_diloco.simulator.virtual_run import VirtualRun, counting_run
+from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
+from diloco_lab.simulator.network import NetworkPath, VirtualLink
+from diloco_lab.simulator.settings import Machine
+from diloco_lab.simulator.virtual_run import VirtualRun, counting_run
 from logged import logged
 
 P = 8
@@ -98,7 +98,7 @@ def test_a_downlink_that_becomes_too_thin_is_named_and_gets_no_fetches(
     run, kinds = cluster(Machine(), steps=170)
     with logged(tmp_path) as events:
         run.run()
-    assert re.search(r"its downlink delivers 0.1 Mbit/s.* --sync-every 13\d ", events("work_lost")[0]["sentence"])
+    assert re.search(r"its downlink delivers 0.1 Mbit/s.* --sync-every 13\d ", events("work_lost")[0]["message"])
     assert kinds["fetch"] == P
 
 
@@ -122,14 +122,14 @@ def test_a_lost_update_is_repaired_even_if_cycles_are_short(rtt_ms: int) -> None
 def test_a_thin_uplink_is_named(far: Machine, settings: dict[str, Any], tmp_path: Path) -> None:
     with logged(tmp_path) as events:
         cluster(far, **settings)[0].run()
-    assert "its uplink needs" in events("work_lost")[0]["sentence"]
+    assert "its uplink needs" in events("work_lost")[0]["message"]
 
 
 def test_an_uplink_that_stalls_is_not_mistaken_for_slow_steps(tmp_path: Path) -> None:
     run, _ = cluster(Machine(), steps=170, delay=lambda message, now: -now % 5 * isinstance(message, Delta))
     with logged(tmp_path) as events:
         run.run()
-    assert "its uplink" in events("work_lost")[0]["sentence"]
+    assert "its uplink" in events("work_lost")[0]["message"]
 
 
 def test_a_healthy_far_learner_gets_no_warning(tmp_path: Path) -> None:

@@ -15,11 +15,11 @@ from decoupled_diloco.common.net import frames
 from decoupled_diloco.common.net.messages import Chunked, Delta, Fetch, Keyframe, Message, Repair, Update
 from decoupled_diloco.learner.net.connect import _lost
 from decoupled_diloco.learner.protocol import fragment_receiver, public_model
-from decoupled_diloco.simulator.learner_lifetimes import VirtualMember, steady
-from decoupled_diloco.simulator.network import NetworkPath, VirtualLink
-from decoupled_diloco.simulator.settings import Machine
-from decoupled_diloco.simulator.virtual_run import VirtualRun
 from decoupled_diloco.syncer.protocol import coordinator
+from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
+from diloco_lab.simulator.network import NetworkPath, VirtualLink
+from diloco_lab.simulator.settings import Machine
+from diloco_lab.simulator.virtual_run import VirtualRun
 from logged import logged
 from own_learners import OwnLearner, run_of
 from torch import nn
@@ -83,7 +83,7 @@ def run_on(path: NetworkPath, chunks: int, names: str = "ab", **settings: Any) -
 
 def test_each_learner_downloads_the_model_once_and_a_lost_chunk_costs_one_chunk() -> None:
     path = Recorded(loses=lambda m: isinstance(m, Update) and m.chunk == 3, machines={"b": Machine(rtt_ms=200)})
-    merges = run_on(path, 8).run().figures.merges or 0
+    merges = run_on(path, 8).run().metrics.merges or 0
     counts = [(len(path.times(name, Keyframe)), len(path.times(name, Update)) - 8 * merges) for name in "ab"]
     assert counts == [(8, 1), (8, 0)]
 
@@ -91,7 +91,7 @@ def test_each_learner_downloads_the_model_once_and_a_lost_chunk_costs_one_chunk(
 @pytest.mark.parametrize("lost", [3, 7])
 def test_a_lost_chunk_of_a_delta_costs_one_chunk(lost: int) -> None:
     path = Recorded(loses=lambda m: isinstance(m, Delta) and m.chunk == lost)
-    merges = run_on(path, 8, "a", codec_up="f32").run().figures.merges or 0
+    merges = run_on(path, 8, "a", codec_up="f32").run().metrics.merges or 0
     assert len(path.times("a", Delta)) - 8 * merges == 1
 
 
@@ -114,7 +114,7 @@ def test_a_large_update_is_broadcast_once_and_only_what_the_broker_drops_is_fetc
             return () if learner == "b" and type(message) is Update and message.chunk >= 256 else delays
 
     path = ShortQueue(machines={name: Machine(down_mbit=1000 / SCALE) for name in "ab"})
-    merges = run_on(path, 400, steps=60, sync_every=20).run().figures.merges or 0
+    merges = run_on(path, 400, steps=60, sync_every=20).run().metrics.merges or 0
     assert merges >= 3
     assert (len(path.times("a", Update)), len(path.times("a", Repair))) == (400 * merges, 0)
     assert len(path.times("b", Repair)) == (400 - 256) * merges

@@ -16,14 +16,14 @@ from decoupled_diloco.common.errors import Diverged, Malformed, SettingError
 from decoupled_diloco.common.net.messages import Delta, Message, Plane
 from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.learner.state.mailbox import Arrival, Mailbox
-from decoupled_diloco.learner.task.catalogue import make_task
-from decoupled_diloco.simulator.failures import Stretch
-from decoupled_diloco.simulator.learner_lifetimes import VirtualMember, members_of, steady, step_seconds_of
-from decoupled_diloco.simulator.network import NetworkPath, VirtualLink
-from decoupled_diloco.simulator.replay import replay_decisions
-from decoupled_diloco.simulator.settings import MERGE_NS, ClusterPlan, FailureModel
-from decoupled_diloco.simulator.virtual_run import RunOutcome, VirtualRun, counting_run, in_cluster, run, training_run
+from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.syncer.rounds.types import Contribution
+from diloco_lab.simulator.failures import Stretch
+from diloco_lab.simulator.learner_lifetimes import VirtualMember, members_of, steady, step_seconds_of
+from diloco_lab.simulator.network import NetworkPath, VirtualLink
+from diloco_lab.simulator.replay import replay_decisions
+from diloco_lab.simulator.settings import MERGE_NS, ClusterPlan, FailureModel
+from diloco_lab.simulator.virtual_run import RunOutcome, VirtualRun, counting_run, in_cluster, run, training_run
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from searching import examples
@@ -94,16 +94,16 @@ def test_a_trained_run_has_the_bits_of_its_seed_and_another_seed_others(tmp_path
 # --- what happens in it ----------------------------------------------------------------------------------------------
 def test_equal_learners_are_in_every_round_and_the_run_lasts_as_long_as_its_steps() -> None:
     outcome = counted(alone(1.0, 1.0, 1.0))
-    assert outcome.figures.merge_participation == 1.0
-    assert outcome.figures.uptime == 1.0
+    assert outcome.metrics.merge_participation == 1.0
+    assert outcome.metrics.uptime == 1.0
     assert 60 <= outcome.virtual_seconds < 66
-    total = vars(outcome.figures)
+    total = vars(outcome.metrics)
     assert total["tokens_reported"] == total["tokens_merged"] + total["tokens_lost"]
 
 
 def test_equal_learners_that_answer_at_one_moment_are_all_merged_without_any_grace() -> None:
     outcome = counted(alone(1.0, 1.0, 1.0, 1.0), grace_seconds=0.0)
-    assert outcome.figures.merge_participation == 1.0
+    assert outcome.metrics.merge_participation == 1.0
     assert len({row.tokens_merged for row in outcome.learners}) == 1
 
 
@@ -160,7 +160,7 @@ def test_a_learner_at_half_speed_takes_part_and_delays_no_other() -> None:
 
 def test_answers_that_are_long_under_way_are_merged() -> None:
     outcome = counted(alone(1.0, 1.0), latency_seconds=10.0, quorum=2)
-    assert (outcome.figures.merges or 0) >= 30
+    assert (outcome.metrics.merges or 0) >= 30
 
 
 def test_a_pause_between_two_steps_passes_for_a_long_step_as_in_a_real_loop(tmp_path: Path) -> None:
@@ -218,7 +218,7 @@ def test_a_run_that_only_counts_merges_what_a_trained_one_does(adopt: str, apart
     both = real, counting_run(chosen, real.store.model.plan.parameters, TASK.tokens_per_step)
     outcomes = [in_cluster(made, plan, FailureModel()).run() for made in both]
     names = ("merges", "tokens_reported", "tokens_merged", "merge_participation", "useful_share")
-    first, second = ({name: getattr(outcome.figures, name) for name in names} for outcome in outcomes)
+    first, second = ({name: getattr(outcome.metrics, name) for name in names} for outcome in outcomes)
     # fragments of unequal size weigh unequally in what is merged
     assert {**first, "tokens_merged": 0, "useful_share": 0} == {**second, "tokens_merged": 0, "useful_share": 0}
     assert first["useful_share"] == pytest.approx(second["useful_share"], abs=0.01)
@@ -241,12 +241,12 @@ def test_below_the_quorum_the_run_waits_for_who_comes_back() -> None:
     members = [*alone(1.0), VirtualMember("l9", [(steady(1.0), 10.0), (steady(1.0, begins=40.0), math.inf)])]
     outcome = counted(members, quorum=2)
     assert outcome.virtual_seconds > 80
-    assert outcome.figures.merge_participation == 1.0
+    assert outcome.metrics.merge_participation == 1.0
 
 
 def test_a_learner_that_is_absent_comes_back_as_another_and_less_is_merged() -> None:
     whole, holed = ClusterPlan(learners=3), ClusterPlan(learners=3, absent=0.4, absence_seconds=7)
-    everything, rest = (vars(counted(members_of(p, FailureModel(), 1, 5000)).figures) for p in (whole, holed))
+    everything, rest = (vars(counted(members_of(p, FailureModel(), 1, 5000)).metrics) for p in (whole, holed))
     assert rest["tokens_merged"] < 0.9 * everything["tokens_merged"]
 
 
@@ -270,7 +270,7 @@ def test_a_quorum_above_the_learners_is_an_error_before_anything_runs() -> None:
         counted(alone(1.0, 1.0), quorum=3)
 
 
-def test_a_cluster_whose_learners_are_all_gone_ends_with_a_sentence() -> None:
+def test_a_cluster_whose_learners_are_all_gone_ends_with_a_message() -> None:
     with pytest.raises(SettingError, match=r"all learners have left at step \d+ of 60, and none returns$"):
         counted([VirtualMember("l0", [(steady(1.0), 10.0)])])
 
@@ -287,7 +287,7 @@ def test_a_cluster_whose_learners_are_all_gone_ends_with_a_sentence() -> None:
         ({"params": math.inf}, "--params"),
     ],
 )
-def test_an_impossible_plan_is_one_sentence(changes: dict[str, Any], said: str) -> None:
+def test_an_impossible_plan_is_one_message(changes: dict[str, Any], said: str) -> None:
     with pytest.raises(SettingError, match=said):
         ClusterPlan(**changes)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from child import output_of
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.compose.local.preflight import syncer_config
+from decoupled_diloco.launcher.preflight import syncer_config
 
 
 def test_a_file_in_the_place_of_the_storage_is_found_at_start(tmp_path: Path) -> None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from decoupled_diloco.common.net.messages import Alive, Beat
+from decoupled_diloco.common.net.messages import LearnerHeartbeat, SyncerHeartbeat
 from decoupled_diloco.syncer.epoch_discovery import SENDERS, KnownEpochs
 
-ALIVE = Alive(
+LEARNER_HEARTBEAT = LearnerHeartbeat(
     run="it",
     name="a",
     incarnation=1,
@@ -21,7 +21,9 @@ ALIVE = Alive(
     since_first_step_seconds=1.0,
     versions=(7, 2),
 )
-BEAT = Beat(run="it", epoch=5, state="running", t=1, steps=10, step_seconds=1.0, versions=(6, 9), syncer=1)
+SYNCER_HEARTBEAT = SyncerHeartbeat(
+    run="it", epoch=5, state="running", t=1, steps=10, step_seconds=1.0, versions=(6, 9), syncer=1
+)
 
 
 def heard(*messages: object) -> KnownEpochs:
@@ -32,49 +34,49 @@ def heard(*messages: object) -> KnownEpochs:
 
 
 def test_the_highest_epoch_of_all_senders_counts() -> None:
-    survey = heard(ALIVE, replace(ALIVE, name="b", epoch=4, versions=(1, 8)), BEAT)
+    survey = heard(LEARNER_HEARTBEAT, replace(LEARNER_HEARTBEAT, name="b", epoch=4, versions=(1, 8)), SYNCER_HEARTBEAT)
     assert survey.epoch(0) == 5
     assert survey.epoch(11) == 11
 
 
-def test_one_beat_may_be_the_last_of_a_dead_syncer_but_two_are_of_a_live_one() -> None:
-    assert not heard(ALIVE, BEAT).is_served
-    assert heard(ALIVE, BEAT, BEAT).is_served
+def test_one_heartbeat_may_be_the_last_of_a_dead_syncer_but_two_are_of_a_live_one() -> None:
+    assert not heard(LEARNER_HEARTBEAT, SYNCER_HEARTBEAT).is_served
+    assert heard(LEARNER_HEARTBEAT, SYNCER_HEARTBEAT, SYNCER_HEARTBEAT).is_served
 
 
 def test_one_who_states_the_absurd_is_not_believed_and_does_not_hide_the_others() -> None:
-    liar = replace(ALIVE, name="liar", epoch=2**53, versions=(2**53, 2**53))
-    survey = heard(ALIVE, liar)
+    liar = replace(LEARNER_HEARTBEAT, name="liar", epoch=2**53, versions=(2**53, 2**53))
+    survey = heard(LEARNER_HEARTBEAT, liar)
     assert survey.epoch(2) == 3
     assert not heard(liar).learners_ahead((7, 2))
 
 
 def test_storage_is_outdated_only_if_most_learners_ahead() -> None:
-    ahead = replace(ALIVE, name="b", versions=(7, 3))
-    assert heard(ahead, replace(ALIVE, versions=())).learners_ahead((7, 2))
+    ahead = replace(LEARNER_HEARTBEAT, name="b", versions=(7, 3))
+    assert heard(ahead, replace(LEARNER_HEARTBEAT, versions=())).learners_ahead((7, 2))
     assert not heard(ahead).learners_ahead((7, 3))
     assert heard(ahead).learners_ahead((7, 2), ahead.epoch)
     assert not heard(ahead).learners_ahead((7, 2), ahead.epoch + 1), "a rescue has dropped that update"
-    assert not heard(ALIVE, ahead).learners_ahead((7, 2))
-    assert heard(ALIVE, ahead, replace(ahead, name="c")).learners_ahead((7, 2))
+    assert not heard(LEARNER_HEARTBEAT, ahead).learners_ahead((7, 2))
+    assert heard(LEARNER_HEARTBEAT, ahead, replace(ahead, name="c")).learners_ahead((7, 2))
 
 
 def test_a_holder_of_version_0_alone_knows_of_no_merges() -> None:
-    assert not heard(replace(ALIVE, versions=(0, 0))).knows_merges
-    assert heard(replace(ALIVE, versions=(0, 1))).knows_merges
-    assert not heard(BEAT).knows_merges, "a beat of a dead syncer does not show that learners are here"
+    assert not heard(replace(LEARNER_HEARTBEAT, versions=(0, 0))).knows_merges
+    assert heard(replace(LEARNER_HEARTBEAT, versions=(0, 1))).knows_merges
+    assert not heard(SYNCER_HEARTBEAT).knows_merges, "a heartbeat of a dead syncer does not show that learners are here"
 
 
 def test_a_crowd_of_names_takes_bounded_memory() -> None:
     survey = KnownEpochs()
     for n in range(SENDERS + 100):
-        survey.take(replace(ALIVE, name=f"n-{n}"))
+        survey.take(replace(LEARNER_HEARTBEAT, name=f"n-{n}"))
     assert len(survey._reports) == SENDERS
 
 
 def test_many_names_cannot_outvote_a_member_that_agrees_with_the_storage() -> None:
     names = ["x-1", "x-2", "x-3"]
-    survey = heard(ALIVE, *(replace(ALIVE, name=name, versions=(9, 9)) for name in names))
+    survey = heard(LEARNER_HEARTBEAT, *(replace(LEARNER_HEARTBEAT, name=name, versions=(9, 9)) for name in names))
     for stored in ((7, 2), (7, 3)):  # the last durable update may be unpublished
         assert not survey.learners_ahead(stored, members=["a", *names])
     assert survey.learners_ahead((7, 2), members=["silent"]) == names
@@ -82,8 +84,8 @@ def test_many_names_cannot_outvote_a_member_that_agrees_with_the_storage() -> No
 
 
 def test_learners_of_a_different_run_with_the_same_name_are_recognized() -> None:
-    alive = replace(ALIVE, digests=("a" * 16, "0" * 16), digest_versions=(7, 0))
-    assert heard(alive).strangers({("a", 2)}, {"b" * 16, "0" * 16}, 1.0) == ["a"]
-    assert not heard(alive).strangers((), {"a" * 16}, 1.0), "it joined after the last log entry"
-    assert not heard(alive).strangers((), (), 60.0), "it has exited"
-    assert not heard(alive, replace(alive, name="b")).strangers({("b", 1)}, (), 1.0), "one member outweighs it"
+    heartbeat = replace(LEARNER_HEARTBEAT, digests=("a" * 16, "0" * 16), digest_versions=(7, 0))
+    assert heard(heartbeat).strangers({("a", 2)}, {"b" * 16, "0" * 16}, 1.0) == ["a"]
+    assert not heard(heartbeat).strangers((), {"a" * 16}, 1.0), "it joined after the last log entry"
+    assert not heard(heartbeat).strangers((), (), 60.0), "it has exited"
+    assert not heard(heartbeat, replace(heartbeat, name="b")).strangers({("b", 1)}, (), 1.0), "one member outweighs it"

@@ -106,6 +106,6 @@ def test_names_that_are_made_up_without_end_take_no_memory_without_end() -> None
 
 def test_only_the_first_few_are_named() -> None:
     assert describe_missing({"a": "failed", "b": SILENT}) == "a (failed), b (no goodbye)"
-    sentence = describe_missing({f"n{number:03}": SILENT for number in range(MAX_EXPECTED)})
-    assert sentence.count("(") == NAMES
-    assert sentence.endswith(f"n007 (no goodbye) and {MAX_EXPECTED - NAMES} more")
+    message = describe_missing({f"n{number:03}": SILENT for number in range(MAX_EXPECTED)})
+    assert message.count("(") == NAMES
+    assert message.endswith(f"n007 (no goodbye) and {MAX_EXPECTED - NAMES} more")

@@ -67,7 +67,7 @@ def test_the_syncer_limits_the_interval() -> None:
 
 
 def test_the_message_gives_the_traffic_per_hour() -> None:
-    sentence = Choice(10, "why").describe(0.36, delta_bytes=5_000_000, update_bytes=2_345_678_901)
-    assert sentence == (
+    message = Choice(10, "why").describe(0.36, delta_bytes=5_000_000, update_bytes=2_345_678_901)
+    assert message == (
         "synchronizing every 10 steps (why); each learner sends 5 GB and receives 2,350 GB of payload per hour"
     )

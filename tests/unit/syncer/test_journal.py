@@ -9,11 +9,11 @@ import pytest
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import TapeError
 from decoupled_diloco.common.run.journal import read_journal
-from decoupled_diloco.simulator.replay import replay_decisions
 from decoupled_diloco.syncer.protocol.coordinator import Coordinator
 from decoupled_diloco.syncer.rounds import journal
 from decoupled_diloco.syncer.rounds.journal import Join, RoundEvent, Tick, open_tape
 from decoupled_diloco.syncer.rounds.rounds import Rounds
+from diloco_lab.simulator.replay import replay_decisions
 
 
 @dataclass(frozen=True)

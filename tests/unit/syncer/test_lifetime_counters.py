@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from decoupled_diloco.common.net.messages import Alive
+from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.syncer.rounds.membership import SUMMED, LifetimeCounters
 
 
-def alive(incarnation: int, steps: int, name: str = "a") -> Alive:
+def heartbeat(incarnation: int, steps: int, name: str = "a") -> LearnerHeartbeat:
     counters: dict[str, Any] = dict.fromkeys(SUMMED, steps)
-    return Alive(
+    return LearnerHeartbeat(
         run="run",
         name=name,
         incarnation=incarnation,
@@ -26,9 +26,9 @@ def alive(incarnation: int, steps: int, name: str = "a") -> Alive:
 def test_a_second_report_of_one_life_replaces_the_first_and_another_life_is_added() -> None:
     lives = LifetimeCounters()
     for incarnation, steps in ((1, 5), (1, 7), (2, 1), (2, 4), (3, 0)):
-        lives.report(alive(incarnation, steps))
+        lives.report(heartbeat(incarnation, steps))
     assert lives.of("a") == dict.fromkeys(SUMMED, 11)
-    lives.report(alive(1, 100, name="b"))
+    lives.report(heartbeat(1, 100, name="b"))
     assert lives.total() == dict.fromkeys(SUMMED, 111)
     assert lives.of("nobody") == dict.fromkeys(SUMMED, 0)
 
@@ -37,31 +37,31 @@ def test_an_answer_tells_of_steps_before_the_next_report_does_and_an_older_repor
     lives = LifetimeCounters()
     lives.reached(("a", 1), 9)
     assert lives.of("a")["local_steps"] == 0, "nobody of that name has reported"
-    lives.report(alive(1, 5))
+    lives.report(heartbeat(1, 5))
     lives.reached(("a", 1), 9)
     lives.reached(("a", 2), 100)
     assert lives.of("a") == dict.fromkeys(SUMMED, 5) | {"local_steps": 9}
-    lives.report(alive(1, 6))
+    lives.report(heartbeat(1, 6))
     assert lives.of("a") == dict.fromkeys(SUMMED, 6) | {"local_steps": 9}
-    lives.report(alive(2, 1))
+    lives.report(heartbeat(2, 1))
     assert lives.of("a") == dict.fromkeys(SUMMED, 7) | {"local_steps": 10}
 
 
 def test_lives_survive_a_checkpoint_and_continue_after_it() -> None:
     lives = LifetimeCounters()
     for incarnation, steps in ((1, 5), (2, 3)):
-        lives.report(alive(incarnation, steps))
+        lives.report(heartbeat(incarnation, steps))
     again = LifetimeCounters()
     again.load_json(json.loads(json.dumps(lives.to_json())))
-    again.report(alive(2, 4))  # the same life goes on
+    again.report(heartbeat(2, 4))  # the same life goes on
     assert again.of("a") == dict.fromkeys(SUMMED, 9)
-    again.report(alive(3, 1))
+    again.report(heartbeat(3, 1))
     assert again.of("a") == dict.fromkeys(SUMMED, 10)
 
 
 def test_memory_does_not_grow_with_the_number_of_lives() -> None:
     lives = LifetimeCounters()
     for incarnation in range(1, 1001):
-        lives.report(alive(incarnation, 1))
+        lives.report(heartbeat(incarnation, 1))
     assert len(json.dumps(lives.to_json())) < 1000
     assert lives.of("a") == dict.fromkeys(SUMMED, 1000)

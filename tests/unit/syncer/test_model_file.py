@@ -96,7 +96,7 @@ def test_a_model_whose_own_modules_are_called_like_wrappers_is_read_from_any_fil
 
 
 @pytest.mark.parametrize(
-    ("fault", "sentence"),
+    ("fault", "message"),
     [
         ("missing", "has no prime"),
         ("shape", r"prime \[130\]"),
@@ -106,7 +106,7 @@ def test_a_model_whose_own_modules_are_called_like_wrappers_is_read_from_any_fil
         ("garbage", "cannot read"),
     ],
 )
-def test_a_model_file_that_does_not_fit_is_refused_by_name(tmp_path: Path, fault: str, sentence: str) -> None:
+def test_a_model_file_that_does_not_fit_is_refused_by_name(tmp_path: Path, fault: str, message: str) -> None:
     tensors, path = exported(fresh()), tmp_path / "model.safetensors"
     if fault == "missing":
         del tensors["prime"]
@@ -120,7 +120,7 @@ def test_a_model_file_that_does_not_fit_is_refused_by_name(tmp_path: Path, fault
         path.write_bytes(b"x" * 100)
     elif fault != "absent":
         save_file(tensors, path)
-    with pytest.raises(SettingError, match=sentence):
+    with pytest.raises(SettingError, match=message):
         read_model(PLAN, path)
 
 
@@ -160,7 +160,7 @@ def test_a_folder_with_pickled_weights_only_is_refused_with_the_way_to_convert_i
 
 
 @pytest.mark.parametrize(
-    ("fault", "sentence"),
+    ("fault", "message"),
     [
         (
             "missing",
@@ -170,7 +170,7 @@ def test_a_folder_with_pickled_weights_only_is_refused_with_the_way_to_convert_i
         ("no index", r"cannot read [^ ]*/model\.safetensors\.index\.json: "),
     ],
 )
-def test_a_folder_that_is_incomplete_is_refused_by_the_file_at_fault(tmp_path: Path, fault: str, sentence: str) -> None:
+def test_a_folder_that_is_incomplete_is_refused_by_the_file_at_fault(tmp_path: Path, fault: str, message: str) -> None:
     in_shards(tmp_path)
     shard = tmp_path / "model-2.safetensors"
     if fault == "missing":
@@ -179,5 +179,5 @@ def test_a_folder_that_is_incomplete_is_refused_by_the_file_at_fault(tmp_path: P
         shard.write_bytes(shard.read_bytes()[:-100])
     else:
         (tmp_path / "model.safetensors.index.json").write_text("{}")
-    with pytest.raises(SettingError, match=sentence):
+    with pytest.raises(SettingError, match=message):
         read_model(PLAN, tmp_path)

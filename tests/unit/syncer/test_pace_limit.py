@@ -22,11 +22,11 @@ def run_beside_four(step_seconds: float, steps_per_second: int, lead: int) -> Ro
     for _ in range(SECONDS):
         honest.steps += 1
         is_pacer = h.rounds.pacer is not None and h.rounds.pacer.name == honest.name
-        h.rounds.alive(replace(honest.alive(), t=h.rounds.t + is_pacer), h.now)
+        h.rounds.heartbeat(replace(honest.heartbeat(), t=h.rounds.t + is_pacer), h.now)
         claimed = h.rounds.t + lead
         for other in others:
             other.steps += steps_per_second
-            h.rounds.alive(replace(other.alive(), t=claimed), h.now)
+            h.rounds.heartbeat(replace(other.heartbeat(), t=claimed), h.now)
         h.tick(1.0)
     return h
 
@@ -57,9 +57,9 @@ def test_a_learner_that_is_still_compiling_is_the_senior(*, has_reported: bool) 
     h.rounds.join("honest", 1, h.now)
     others = [h.join(f"key-{number}", 1, 0.01) for number in range(4)]
     if has_reported:
-        h.rounds.alive(replace(others[0].alive(), name="honest", incarnation=1, step_seconds=0.0), h.now)
+        h.rounds.heartbeat(replace(others[0].heartbeat(), name="honest", incarnation=1, step_seconds=0.0), h.now)
     for other in others:
-        h.rounds.alive(replace(other.alive(), t=STEPS), h.now)
+        h.rounds.heartbeat(replace(other.heartbeat(), t=STEPS), h.now)
     assert h.rounds.t < 100
 
 
@@ -71,5 +71,5 @@ def test_the_first_to_report_after_a_restart_is_not_the_senior() -> None:
     h.rounds.load_json(state, h.now)
     for worker, t in ((pacer, STEPS), (h.workers["honest"], before), (pacer, STEPS)):
         h.rounds.join(*worker.who, h.now)
-        h.rounds.alive(replace(worker.alive(), t=t), h.now)
+        h.rounds.heartbeat(replace(worker.heartbeat(), t=t), h.now)
     assert (pacer.name, h.rounds.t) == ("key-0", before)

@@ -25,7 +25,7 @@ WHO = ("a", 1)
 
 def test_the_third_in_a_row_is_reported_to_its_sender_and_then_at_growing_intervals() -> None:
     rejections = Rejections()
-    told = [t for t in range(4000) if rejections.rejected(WHO, "alive", "field: loss", float(t))]
+    told = [t for t in range(4000) if rejections.rejected(WHO, "learner_heartbeat", "field: loss", float(t))]
     pauses = [later - sooner for sooner, later in pairwise(told)]
     assert told[0] == REPEATED - 1
     assert pauses[0] == NOTICE_SECONDS
@@ -96,11 +96,11 @@ def test_a_reason_is_reported_with_what_is_known_beside_it(reason: str, detail: 
 @pytest.mark.parametrize(
     ("topic", "sender"),
     [
-        (b"run/alive/a/", ("a", "alive")),
+        (b"run/learner_heartbeat/a/", ("a", "learner_heartbeat")),
         (b"run/delta/3/a-b/", ("a-b", "delta")),
         (b"run/other/a/", ("a", "?")),
-        (b"run/alive/", ("?", "alive")),
-        (b"run/alive/\x1b[31m/", ("?", "alive")),
+        (b"run/learner_heartbeat/", ("?", "learner_heartbeat")),
+        (b"run/learner_heartbeat/\x1b[31m/", ("?", "learner_heartbeat")),
         (b"\xff", ("?", "?")),
         (b"", ("?", "?")),
     ],

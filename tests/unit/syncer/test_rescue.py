@@ -13,7 +13,7 @@ import torch
 from decoupled_diloco.common.config import AUTO, RunSettings
 from decoupled_diloco.common.errors import PeerLost, SettingError, Superseded
 from decoupled_diloco.common.net.frames import decode, encode, split
-from decoupled_diloco.common.net.messages import Beat, Inventory, Message, Seed, Survey
+from decoupled_diloco.common.net.messages import Inventory, Message, Seed, Survey, SyncerHeartbeat
 from decoupled_diloco.common.tensors.digests import digest
 from decoupled_diloco.common.tensors.flat_vectors import bytes_of
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
@@ -33,7 +33,7 @@ SETTINGS = RunSettings(steps=100, sync_every=4, fragments=2, overlap=1)
 LENGTH = 2**19 + 128  # three chunks
 LAYOUT = Layout(tuple(TensorSpec(name=name, shape=(LENGTH,), dtype="float32", merge="mean") for name in "xy"))
 PLAN = balanced_plan(LAYOUT, 2)
-BEAT = Beat(
+HEARTBEAT = SyncerHeartbeat(
     run="run",
     epoch=3,
     state="running",
@@ -58,7 +58,7 @@ class Learner:
         error: float = 0,
         fault: Fault = lambda m: m,
         alpha: int = 8,
-        **beat: Any,
+        **heartbeat: Any,
     ) -> None:
         layout = replace(LAYOUT, provenance=Provenance(adapter_config=f'{{"lora_alpha": {alpha}}}'))
         self.donor = Donor(Identity(run="run", name=name, incarnation=1, layout=layout))
@@ -68,7 +68,7 @@ class Learner:
             identity = digest(true) if version % 16 == 0 else f"{p}-{version}"
             self.model.take_content(p, version, memoryview(bytearray(bytes_of(true + error))), identity, 0.0)
         self.donor.note_join(Joined(PLAN, SETTINGS, None, 3, 0, (), b""))
-        self.donor.note_beat(replace(BEAT, **beat), 0.0)
+        self.donor.note_heartbeat(replace(HEARTBEAT, **heartbeat), 0.0)
 
     def answer(self, survey: Survey, now: float) -> list[Message]:
         self.donor.answer(survey, self.model, 3, 1000, now)
@@ -159,7 +159,7 @@ def test_a_published_content_digest_breaks_a_tie() -> None:
 def test_a_learner_whose_last_heartbeat_predates_the_seeding_offers_its_copy() -> None:
     learner = Learner("a", (0, 0))
     learner.donor = Donor(Identity(run="run", name="a", incarnation=1, layout=LAYOUT))
-    learner.donor.note_beat(replace(BEAT, versions=(), t=0), 0.0)
+    learner.donor.note_heartbeat(replace(HEARTBEAT, versions=(), t=0), 0.0)
     learner.donor.note_join(Joined(PLAN, SETTINGS, None, 3, 0, (), b""))
     assert rescue(learner)[0] == [0.0, 0.0]
 
@@ -185,19 +185,19 @@ def test_a_rescue_is_refused_if_the_storage_is_current_or_a_syncer_is_alive() ->
     with pytest.raises(SettingError, match=r"live syncer \(b receives"):
         rescue(Learner("a"), Learner("b", fault=claims(has_syncer=True)))
     core = RescueCore("run", (), 60.0, 0.0)
-    core.receive(BEAT, 0.0)
-    core.receive(BEAT, 0.5)
+    core.receive(HEARTBEAT, 0.0)
+    core.receive(HEARTBEAT, 0.5)
     with pytest.raises(SettingError, match="live syncer"):
-        core.receive(replace(BEAT, sent_at=1.0), 1.0)
+        core.receive(replace(HEARTBEAT, sent_at=1.0), 1.0)
 
 
 @pytest.mark.parametrize(
-    ("beat", "state"), [({}, "running"), ({"t": 100}, "draining"), ({"ended_early": "x"}, "draining")]
+    ("syncer_heartbeat", "state"), [({}, "running"), ({"t": 100}, "draining"), ({"ended_early": "x"}, "draining")]
 )
-def test_the_length_the_pacer_and_the_end_of_a_counted_run_survive(beat: dict[str, Any], state: str) -> None:
-    decision = rescue(*(Learner(name, starters=2, pacer=("b", 1), **beat) for name in "ab"))[2]
+def test_the_length_the_pacer_and_the_end_of_a_counted_run_survive(heartbeat: dict[str, Any], state: str) -> None:
+    decision = rescue(*(Learner(name, starters=2, pacer=("b", 1), **heartbeat) for name in "ab"))[2]
     rounds = Coordinator(SETTINGS, [LENGTH] * 2, 5, resumed=bookkeeping(decision, {}, 4)).rounds
-    assert (rounds.state, rounds.t, rounds.starters, rounds.slot) == (state, beat.get("t", 20), 2, 10)
+    assert (rounds.state, rounds.t, rounds.starters, rounds.slot) == (state, heartbeat.get("t", 20), 2, 10)
     assert rounds.pacer is rounds.members.by_name["b"]
 
 

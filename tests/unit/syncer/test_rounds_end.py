@@ -66,7 +66,7 @@ def test_the_end_also_gives_up_a_call_that_was_open_before_it_and_finds_no_quoru
 
 
 @pytest.mark.parametrize("answering", [True, False])
-def test_the_end_asks_for_no_more_fragments_at_once_than_a_beat_can_name(
+def test_the_end_asks_for_no_more_fragments_at_once_than_a_heartbeat_can_name(
     answering: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rounds, "most_calls", lambda _fragments, _learners: 1)

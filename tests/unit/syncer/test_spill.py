@@ -114,7 +114,7 @@ def test_a_syncer_seeds_waits_for_a_full_disk_and_recovers_with_its_state_in_fil
         call = learner.call(0)
 
         def is_stuck() -> bool:
-            learner.alive()
+            learner.heartbeat()
             learner.bulk.send(learner.delta(learner.newest(call)))
             return "free up space" in run.core.spill_problem
 

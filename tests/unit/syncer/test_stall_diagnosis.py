@@ -1,4 +1,4 @@
-"""Stall diagnosis: the sentences, and when they are reported."""
+"""Stall diagnosis: the messages, and when they are reported."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.common.net.messages import Alive
+from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.common.printable import NAMES
-from decoupled_diloco.common.run.metrics import LearnerFigures, RunFigures
+from decoupled_diloco.common.run.metrics import LearnerMetrics, RunMetrics
 from decoupled_diloco.monitor.read_status import RunStatus
 from decoupled_diloco.monitor.watch import PlainDisplay, line, table
 from decoupled_diloco.syncer.protocol.actions import Event
@@ -53,7 +53,7 @@ class StallScenario:
             "session_seconds": 0.0,
             "since_first_step_seconds": 0.0,
         }
-        self.rounds.alive(Alive(run="run", name=name, incarnation=1, epoch=1, **(rows | more)), self.now)
+        self.rounds.heartbeat(LearnerHeartbeat(run="run", name=name, incarnation=1, epoch=1, **(rows | more)), self.now)
 
     def answer(self, name: str, **more: Any) -> str:
         [call] = self.rounds.calls.values()
@@ -69,9 +69,9 @@ class StallScenario:
         }
         return self.rounds.answer(Contribution(who=(name, 1), **(rows | more)))
 
-    def reject(self, name: str, kind: str, sentence: str, times: int = 1) -> None:
+    def reject(self, name: str, kind: str, message: str, times: int = 1) -> None:
         for _ in range(times):
-            self.rejections.rejected((name, 1), kind, sentence, self.now)
+            self.rejections.rejected((name, 1), kind, message, self.now)
 
     def tick(self, seconds: float = 0.0) -> list[Any]:
         self.now += seconds
@@ -114,11 +114,11 @@ def test_a_pause_of_learners_that_are_heard_is_no_block_for_a_while(silent: str,
 
 def test_a_learner_that_vanished_since_its_reports_are_rejected_is_named_with_the_reason() -> None:
     scenario = StallScenario("a", quorum=1)
-    scenario.reject("a", "alive", "field: loss of a alive must be a finite number", times=4)
+    scenario.reject("a", "learner_heartbeat", "field: loss of a learner_heartbeat must be a finite number", times=4)
     scenario.tick(30.0)
     assert scenario.text() == (
         "0 of the 1 learners that --quorum requires can answer; a has been silent for 30 s, and its reports are "
-        "rejected, field: loss of a alive must be a finite number"
+        "rejected, field: loss of a learner_heartbeat must be a finite number"
     )
 
 
@@ -207,7 +207,7 @@ def test_the_patience_follows_the_pace_so_that_a_slow_run_is_not_called_blocked(
     assert slow.patience_seconds >= 4 * 3 * 600, "the way to the next step boundary is twice a step, and a slot one"
 
 
-def test_a_sentence_names_so_many_and_no_more() -> None:
+def test_a_message_names_so_many_and_no_more() -> None:
     names = [f"n{k:03}" for k in range(300)]
     scenario = StallScenario("", quorum=300)
     for name in names[:299]:
@@ -286,7 +286,7 @@ def test_nothing_is_reported_of_a_run_where_nothing_is_amiss(seconds: int) -> No
 
 # --- how it is shown -------------------------------------------------------------------------------------------------
 def shown(blocked: str = "", rejected: str = "") -> RunStatus:
-    figures = RunFigures(
+    metrics = RunMetrics(
         run="run",
         state="running",
         step=3,
@@ -295,8 +295,8 @@ def shown(blocked: str = "", rejected: str = "") -> RunStatus:
         blocked=blocked,
         blocked_seconds=12 if blocked else None,
     )
-    learners = [LearnerFigures(name="c", state="live", rejected_reason=rejected, rejected=7)]
-    return RunStatus(figures=figures, learners=learners)
+    learners = [LearnerMetrics(name="c", state="live", rejected_reason=rejected, rejected=7)]
+    return RunStatus(metrics=metrics, learners=learners)
 
 
 def printed(what: Any) -> str:
@@ -310,9 +310,9 @@ def test_status_says_why_a_run_does_not_move_and_who_is_rejected_and_why() -> No
     assert "blocked for 12 s: c's are rejected" in printed(table(now))
     assert "repeatedly rejected: c's delta norm (7 in a row)" in printed(table(now))
     assert line(now).endswith("(blocked for 12 s: c's are rejected)")
-    figures = now.to_json()
-    assert figures["blocked"] == "blocked for 12 s: c's are rejected"
-    assert figures["rejected"] == {"c": "delta norm (7 in a row)"}
+    metrics = now.to_json()
+    assert metrics["blocked"] == "blocked for 12 s: c's are rejected"
+    assert metrics["rejected"] == {"c": "delta norm (7 in a row)"}
 
 
 def test_nothing_is_shown_of_a_run_that_moves() -> None:

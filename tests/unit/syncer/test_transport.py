@@ -14,7 +14,7 @@ FLOOD = Fetch(run="run", name="a", incarnation=1, epoch=1, what="update", fragme
 OTHER = Goodbye(run="run", name="b", incarnation=1, reason="left", local_steps=0, tokens=0)
 
 
-def test_a_flood_of_control_messages_ends_a_turn_so_that_bulk_rounds_and_beats_have_theirs(
+def test_a_flood_of_control_messages_ends_a_turn_so_that_bulk_rounds_and_heartbeats_have_theirs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lines, most = Transport("tcp://127.0.0.1:1", "run", lambda *_: None), 10_000_000

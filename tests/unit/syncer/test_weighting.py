@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.config import RunSettings, preset
-from decoupled_diloco.common.net.messages import Alive
+from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
 from decoupled_diloco.syncer.protocol.outliers import OutlierMonitor
@@ -61,7 +61,9 @@ class Run:
         times = dict.fromkeys(("last_step_age_seconds", "inner_seconds", "session_seconds"), 0.0)
         counters: dict[str, Any] = {"local_steps": 1, "tokens": 1, "step_seconds": 1.0, "since_first_step_seconds": 1.0}
         for member, loss in zip(self.members.values(), losses, strict=True):
-            member.alive = Alive(run="run", name=member.name, incarnation=1, epoch=1, loss=loss, **counters | times)
+            member.heartbeat = LearnerHeartbeat(
+                run="run", name=member.name, incarnation=1, epoch=1, loss=loss, **counters | times
+            )
         self._judge()
 
     def with_sizes(self, *sizes: int, shared: str = "") -> Run:

@@ -9,14 +9,23 @@ from dataclasses import replace
 
 import pytest
 import zmq
-from broker_clients import BEAT, BrokerClients
+from broker_clients import HEARTBEAT, BrokerClients
 from decoupled_diloco.broker.acl import topic_pattern
-from decoupled_diloco.broker.forwarder import NewestBeats
+from decoupled_diloco.broker.forwarder import NewestHeartbeats
 from decoupled_diloco.broker.relay import HANDSHAKE_BYTES
 from decoupled_diloco.common.config import MESSAGE_BYTES
 from decoupled_diloco.common.net.channels import Channel
 from decoupled_diloco.common.net.frames import encode
-from decoupled_diloco.common.net.messages import BOTH_PLANES, MESSAGES, Call, Fetch, Message, Plane, beat_topic, prefix
+from decoupled_diloco.common.net.messages import (
+    BOTH_PLANES,
+    MESSAGES,
+    Call,
+    Fetch,
+    Message,
+    Plane,
+    heartbeat_topic,
+    prefix,
+)
 from transport import broker_here, context, downlink, meet, next_of, take_all, update, uplink
 from waiting import wait_for
 
@@ -74,7 +83,7 @@ def test_sixteen_subscribers_get_every_update_in_order() -> None:
 def test_the_broker_lets_a_kind_through_on_its_own_plane_only(kind: str) -> None:
     details = {"call": "3/", "fragment": "3/", "delta": "3/a/", "seed": "3/a/", "buffers": "3/a/", "survey": ""}
     detail = details.get(kind, "a/")
-    topic = b"_/beat/run/" if kind == "beat" else f"run/{kind}/{detail}".encode()
+    topic = b"_/heartbeat/run/" if kind == "syncer_heartbeat" else f"run/{kind}/{detail}".encode()
     planes = {plane for plane in Plane if topic_pattern(plane).fullmatch(topic)}
     assert planes == (set(Plane) if kind in BOTH_PLANES else {MESSAGES[kind].PLANE})
 
@@ -100,7 +109,7 @@ DROPPED: dict[str, tuple[str, str, list[bytes]]] = {
     "a run in capitals": ("control", "topic", [b"RUN/call/3/", CALL_HEADER]),
     "a newline in the topic": ("control", "topic", [b"run/call/3/\n", CALL_HEADER]),
     "a newline in a name": ("control", "topic", [b"run/hello/a\nb/", CALL_HEADER]),
-    "a beat of no run": ("bulk", "topic", [b"_/beat//", CALL_HEADER]),
+    "a heartbeat of no run": ("bulk", "topic", [b"_/heartbeat//", CALL_HEADER]),
     "noise": ("bulk", "topic", [bytes(range(256)), bytes(4096), bytes(4096)]),
     "a topic of a MiB": ("bulk", "topic", [b"run/" * 2**18, b"", b""]),
     "more in all than one message may have": ("bulk", "size", [UPDATE[0], bytes(2**20), bytes(2**20)]),
@@ -199,28 +208,28 @@ def test_a_flood_of_bad_messages_is_reported_in_one_line_a_second(capfd: pytest.
     assert not any("nonsense" in line for line in lines), "what a stranger wrote is not repeated"
 
 
-def test_a_new_subscriber_gets_the_newest_beat_of_each_run_at_once_and_the_others_do_not_get_it_twice() -> None:
+def test_a_new_subscriber_gets_the_newest_heartbeat_of_each_run_at_once_and_the_others_do_not_get_it_twice() -> None:
     with broker_here() as (_, address), context() as made:
-        up, first = uplink(made, address.control_in), downlink(made, address.control_out, beat_topic())
-        meet(up, first, replace(BEAT, run="other"))
+        up, first = uplink(made, address.control_in), downlink(made, address.control_out, heartbeat_topic())
+        meet(up, first, replace(HEARTBEAT, run="other"))
         for t in (1, 2):
-            up.send(replace(BEAT, t=t))
+            up.send(replace(HEARTBEAT, t=t))
         assert [next_of(first).t for _ in (1, 2)] == [1, 2]  # type: ignore[attr-defined]
-        second = downlink(made, address.control_out, beat_topic())
+        second = downlink(made, address.control_out, heartbeat_topic())
         assert sorted((next_of(second).run, next_of(second).run)) == ["other", "run"]
-        third = downlink(made, address.control_out, beat_topic("run"))
+        third = downlink(made, address.control_out, heartbeat_topic("run"))
         assert next_of(third).t == 2  # type: ignore[attr-defined]
-        up.send(replace(BEAT, t=3))
+        up.send(replace(HEARTBEAT, t=3))
         assert next_of(first).t == 3  # type: ignore[attr-defined]
 
 
-def test_an_old_beat_is_not_repeated_since_its_syncer_may_be_dead() -> None:
-    beats = NewestBeats()
-    beats.keep(beat_topic("old"), b"", 11.8)
-    beats.keep(beat_topic("new"), b"", 12.5)
-    beats.wanted.add(beat_topic())
-    assert beats.due(13.5) == [(beat_topic("new"), b"")]
-    beats.wanted.add(beat_topic())
-    assert beats.due(13.51) == [], "not so soon again"
-    assert beats.due(13.6) == [(beat_topic("new"), b"")]
-    assert beats.due(13.7) == [], "there is no new subscriber"
+def test_an_old_heartbeat_is_not_repeated_since_its_syncer_may_be_dead() -> None:
+    heartbeats = NewestHeartbeats()
+    heartbeats.keep(heartbeat_topic("old"), b"", 11.8)
+    heartbeats.keep(heartbeat_topic("new"), b"", 12.5)
+    heartbeats.wanted.add(heartbeat_topic())
+    assert heartbeats.due(13.5) == [(heartbeat_topic("new"), b"")]
+    heartbeats.wanted.add(heartbeat_topic())
+    assert heartbeats.due(13.51) == [], "not so soon again"
+    assert heartbeats.due(13.6) == [(heartbeat_topic("new"), b"")]
+    assert heartbeats.due(13.7) == [], "there is no new subscriber"

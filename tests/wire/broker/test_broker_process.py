@@ -158,7 +158,7 @@ def test_a_second_broker_on_the_same_port_is_refused_and_the_first_continues(cli
     clients.works()
 
 
-def test_a_host_that_is_not_ours_is_refused_in_one_sentence() -> None:
+def test_a_host_that_is_not_ours_is_refused_in_one_message() -> None:
     for host in ("192.0.2.1", "no such host", "host.invalid", "a" * 64, ""):
         with pytest.raises(SettingError, match="--host") as caught:
             Broker(BrokerConfig(host=host, port=free_port(), insecure=True)).start()

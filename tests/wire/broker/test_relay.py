@@ -21,7 +21,7 @@ from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.net.auth_keys import Key, new_key
 from decoupled_diloco.common.net.channels import Channel
 from decoupled_diloco.common.net.sockets import Address
-from keyed_broker import BEAT, BULK, CONTROL, Peers, pass_on
+from keyed_broker import BULK, CONTROL, HEARTBEAT, Peers, pass_on
 from transport import broker_here, context, downlink, free_port, meet, take_all, update, uplink
 from waiting import wait_for
 
@@ -91,30 +91,30 @@ def test_a_signature_may_arrive_byte_by_byte(tmp_path: Path) -> None:
 def test_only_unfinished_handshakes_time_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "HANDSHAKE_SECONDS", 2.0)
     with keyed_broker(tmp_path) as (broker, peers), ExitStack() as stack:
-        up, down = peers.sender("syncer"), peers.receiver("learner", CONTROL, b"_/beat/run/")
-        pass_on(up, down, BEAT)
+        up, down = peers.sender("syncer"), peers.receiver("learner", CONTROL, b"_/heartbeat/run/")
+        pass_on(up, down, HEARTBEAT)
         cuts = peers.watch[up].seen() + peers.watch[down].seen()
         signature = Channel.CONTROL_IN.signature
         greeting = signature + b"\x03\x01" + b"CURVE".ljust(52, b"\0")
         for peer in [stack.enter_context(connect(peers.address, data)) for data in (b"", signature[:5], greeting)]:
             read_to_end(peer)
         wait_for(lambda: dropped(broker).get("handshake_timeout", 0) >= 3, "they are counted")
-        pass_on(up, down, BEAT)
+        pass_on(up, down, HEARTBEAT)
         assert peers.watch[up].seen() + peers.watch[down].seen() == cuts
 
 
 def test_a_flood_evicts_only_its_own_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "HANDSHAKE_SECONDS", 600.0)
     with keyed_broker(tmp_path, max_connections=10) as (broker, peers), ExitStack() as stack:
-        up, down = peers.sender("syncer"), peers.receiver("learner", CONTROL, b"_/beat/run/")
-        pass_on(up, down, BEAT)
+        up, down = peers.sender("syncer"), peers.receiver("learner", CONTROL, b"_/heartbeat/run/")
+        pass_on(up, down, HEARTBEAT)
         slow = stack.enter_context(connect(peers.address, source="127.0.0.2"))
         for number in range(50):
             stack.enter_context(connect(peers.address, Channel.BULK_IN.signature * (number % 2)))
         wait_for(lambda: dropped(broker) == {"evicted": 43}, "the flood is cut to the limit")
         slow.sendall(Channel.CONTROL_IN.signature)
         assert slow.recv(1) == b"\xff"
-        pass_on(peers.sender("syncer", BULK), peers.receiver("learner", BULK, b"_/beat/run/"), BEAT)
+        pass_on(peers.sender("syncer", BULK), peers.receiver("learner", BULK, b"_/heartbeat/run/"), HEARTBEAT)
         assert peers.watch[up].seen() == peers.watch[down].seen() == 0
 
 
@@ -285,14 +285,14 @@ def test_a_blocked_bulk_connection_does_not_delay_control_messages() -> None:
         bulk_up, bulk_down = uplink(made, address.bulk_in), downlink(made, address.bulk_out, b"", hwm_messages=1)
         up, down = uplink(made, address.control_in), downlink(made, address.control_out, b"")
         meet(bulk_up, bulk_down, update())
-        meet(up, down, BEAT)
+        meet(up, down, HEARTBEAT)
 
         def is_blocked() -> bool:
             bulk_up.send(update(payload=bytes(2**20)))
             return broker._relay is not None and any(each.client.unsent for each in list(broker._relay.connections))
 
         wait_for(is_blocked, "the receiver's connection is full")
-        assert all(up.send(BEAT) for _ in range(100))
+        assert all(up.send(HEARTBEAT) for _ in range(100))
         received = take_all(down)
         wait_for(lambda: len(take_all(down, received)) == 100, "all heartbeats arrive")
         bulk_down.close()

@@ -9,7 +9,7 @@ import pytest
 import zmq
 from decoupled_diloco.common.net.auth_keys import new_key, revoke
 from decoupled_diloco.common.net.sockets import Socket
-from keyed_broker import BEAT, BULK, CONTROL, PLANE, KeyedBroker, alive, barred, frames, pass_on, read
+from keyed_broker import BULK, CONTROL, HEARTBEAT, PLANE, KeyedBroker, barred, frames, heartbeat, pass_on, read
 from waiting import wait_for
 
 
@@ -78,13 +78,13 @@ def descriptors(port: int) -> int:
 
 
 def test_a_revoked_key_neither_says_nor_hears_anything_more_and_the_others_do(keyed: KeyedBroker) -> None:
-    bob_up, bob_down = keyed.sender("bob"), keyed.receiver("bob", CONTROL, b"_/beat/run/")
-    eve_up, eve_down = keyed.sender("eve"), keyed.receiver("eve", CONTROL, b"_/beat/run/")
-    up, down = keyed.sender("syncer"), keyed.receiver("syncer", CONTROL, b"run/alive/")
-    pass_on(up, bob_down, BEAT)
-    pass_on(up, eve_down, BEAT)
-    pass_on(bob_up, down, alive("bob"))
-    pass_on(eve_up, down, alive("eve"))
+    bob_up, bob_down = keyed.sender("bob"), keyed.receiver("bob", CONTROL, b"_/heartbeat/run/")
+    eve_up, eve_down = keyed.sender("eve"), keyed.receiver("eve", CONTROL, b"_/heartbeat/run/")
+    up, down = keyed.sender("syncer"), keyed.receiver("syncer", CONTROL, b"run/learner_heartbeat/")
+    pass_on(up, bob_down, HEARTBEAT)
+    pass_on(up, eve_down, HEARTBEAT)
+    pass_on(bob_up, down, heartbeat("bob"))
+    pass_on(eve_up, down, heartbeat("eve"))
 
     revoke(keyed.directory, role="learner", run="run", name="bob")
     for socket in (bob_up, bob_down):
@@ -92,9 +92,9 @@ def test_a_revoked_key_neither_says_nor_hears_anything_more_and_the_others_do(ke
         wait_for(lambda seen=seen: seen(zmq.EVENT_HANDSHAKE_FAILED_AUTH), "he is cut off, and refused")  # type: ignore[misc]
     read(down), read(bob_down)
     for _ in range(3):
-        bob_up.send_multipart(frames(alive("bob")))
-    pass_on(eve_up, down, alive("eve"))
-    pass_on(up, eve_down, BEAT)
+        bob_up.send_multipart(frames(heartbeat("bob")))
+    pass_on(eve_up, down, heartbeat("eve"))
+    pass_on(up, eve_down, HEARTBEAT)
     assert read(bob_down) == []
     assert read(down) == []
 
@@ -102,28 +102,28 @@ def test_a_revoked_key_neither_says_nor_hears_anything_more_and_the_others_do(ke
 def test_between_being_revoked_and_cut_off_nothing_passes_either(
     keyed: KeyedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    up, down = keyed.sender("bob"), keyed.receiver("syncer", CONTROL, b"run/alive/")
-    pass_on(up, down, alive("bob"))
+    up, down = keyed.sender("bob"), keyed.receiver("syncer", CONTROL, b"run/learner_heartbeat/")
+    pass_on(up, down, heartbeat("bob"))
     assert keyed.broker._authenticator is not None
     monkeypatch.setattr(keyed.broker._authenticator, "_reconnect", lambda: None)
     revoke(keyed.directory, role="learner", run="run", name="bob")
 
     def dropped() -> bool:
-        up.send_multipart(frames(alive("bob")))
+        up.send_multipart(frames(heartbeat("bob")))
         return "revoked" in keyed.dropped()
 
     wait_for(dropped, "his messages are dropped")
     read(down)
-    up.send_multipart(frames(alive("bob")))
-    spy = keyed.receiver("eve", CONTROL, b"_/beat/run/")
-    pass_on(keyed.sender("syncer"), spy, BEAT)
+    up.send_multipart(frames(heartbeat("bob")))
+    spy = keyed.receiver("eve", CONTROL, b"_/heartbeat/run/")
+    pass_on(keyed.sender("syncer"), spy, HEARTBEAT)
     assert read(down) == []
 
 
 def test_a_key_made_while_the_broker_runs_is_taken_and_no_connection_is_disturbed(keyed: KeyedBroker) -> None:
-    down = keyed.receiver("syncer", CONTROL, b"run/alive/")
+    down = keyed.receiver("syncer", CONTROL, b"run/learner_heartbeat/")
     new = new_key(keyed.directory, role="learner", run="run", name="late")
-    pass_on(keyed.sender(new), down, alive("late"))
+    pass_on(keyed.sender(new), down, heartbeat("late"))
     assert keyed.watch[down].seen() == 0
 
 
@@ -132,7 +132,7 @@ def test_a_replaced_key_opens_and_the_old_one_does_not(keyed: KeyedBroker) -> No
     revoke(keyed.directory, role="learner", run="run", name="bob")
     new = new_key(keyed.directory, role="learner", run="run", name="bob")
     assert barred(keyed, old)
-    pass_on(keyed.sender(new), keyed.receiver("syncer", CONTROL, b"run/alive/"), alive("bob"))
+    pass_on(keyed.sender(new), keyed.receiver("syncer", CONTROL, b"run/learner_heartbeat/"), heartbeat("bob"))
 
 
 def test_a_folder_that_cannot_be_looked_at_keeps_those_in_who_are_and_is_reported(

@@ -10,14 +10,14 @@ from decoupled_diloco.common.net.auth_keys import new_key
 from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import Keyframe, Message, Ping, Seed
 from keyed_broker import (
-    BEAT,
     BULK,
     CALL,
     CONTROL,
+    HEARTBEAT,
     KeyedBroker,
-    alive,
     everything,
     frames,
+    heartbeat,
     hello,
     pass_on,
     read,
@@ -31,24 +31,28 @@ PART: dict[str, Any] = {"run": "run", "epoch": 1, "fragment": 3, "digest": "", *
 
 def test_what_somebody_called_ping_says_is_no_ping(keyed: KeyedBroker) -> None:
     key = new_key(keyed.directory, role="learner", run="run", name="ping")
-    up, down, plane = keyed.sender(key), keyed.receiver("syncer", CONTROL, b"run/alive/"), keyed.broker._planes[0]
-    pass_on(up, down, alive("ping"))
+    up, down, plane = (
+        keyed.sender(key),
+        keyed.receiver("syncer", CONTROL, b"run/learner_heartbeat/"),
+        keyed.broker._planes[0],
+    )
+    pass_on(up, down, heartbeat("ping"))
     plane.visited = False
-    pass_on(up, down, alive("ping"))
+    pass_on(up, down, heartbeat("ping"))
     wait_for(lambda: plane.visited, "its message counts as use of the broker")
 
 
 FORGED: dict[str, tuple[str, int, Message]] = {
     "a learner calls": ("bob", CONTROL, CALL),
-    "a learner beats": ("bob", CONTROL, BEAT),
-    "a learner beats among bulk": ("bob", BULK, BEAT),
+    "a learner heartbeats": ("bob", CONTROL, HEARTBEAT),
+    "a learner heartbeats among bulk": ("bob", BULK, HEARTBEAT),
     "a learner welcomes": ("bob", CONTROL, welcome("eve")),
     "a learner welcomes itself": ("bob", CONTROL, welcome("bob")),
     "a learner publishes a fragment": ("bob", BULK, update()),
     "a learner publishes a keyframe": ("bob", BULK, Keyframe(name="eve", t=1, version=1, version_digest="", **PART)),
     "a learner says hello as another": ("bob", CONTROL, hello("eve")),
     "a learner says hello as one whose name begins alike": ("bob", CONTROL, hello("bobby")),
-    "a learner is alive as another": ("bob", CONTROL, alive("eve")),
+    "a learner is alive as another": ("bob", CONTROL, heartbeat("eve")),
     "a learner's delta under another's name": ("bob", BULK, delta(name="eve")),
     "a learner's seed under another's name": ("bob", BULK, Seed(name="eve", incarnation=1, **PART)),
     "a learner pings as another": ("bob", CONTROL, Ping(run="run", name="eve", nonce=1)),
@@ -56,13 +60,13 @@ FORGED: dict[str, tuple[str, int, Message]] = {
     "a learner's hello for another run": ("bob", CONTROL, hello("bob", run="run1")),
     "an observer's delta": ("owl", BULK, delta(name="owl")),
     "an observer's seed": ("owl", BULK, Seed(name="owl", incarnation=1, **PART)),
-    "an observer is alive": ("owl", CONTROL, alive("owl")),
+    "an observer is alive": ("owl", CONTROL, heartbeat("owl")),
     "an observer says hello as a learner": ("owl", CONTROL, hello("owl", role="learner")),
     "an observer calls": ("owl", CONTROL, CALL),
     "an observer publishes a fragment": ("owl", BULK, update()),
     "another run's syncer calls": ("far syncer", CONTROL, CALL),
     "another run's syncer publishes a fragment": ("far syncer", BULK, update()),
-    "another run's syncer beats": ("far syncer", CONTROL, BEAT),
+    "another run's syncer heartbeats": ("far syncer", CONTROL, HEARTBEAT),
     "a syncer sends a delta": ("syncer", BULK, delta(name="bob")),
 }
 
@@ -84,12 +88,14 @@ def test_what_a_key_may_not_say_is_not_delivered_and_is_counted(
 
 def test_what_keys_are_for_passes(keyed: KeyedBroker) -> None:
     syncer = {
-        plane: keyed.receiver("syncer", plane, *(f"run/{kind}/".encode() for kind in ("hello", "alive", "delta")))
+        plane: keyed.receiver(
+            "syncer", plane, *(f"run/{kind}/".encode() for kind in ("hello", "learner_heartbeat", "delta"))
+        )
         for plane in (CONTROL, BULK)
     }
     for who, name in (("bob", "bob"), ("bob", "bob-7"), ("eve", "eve-a-b")):
         pass_on(keyed.sender(who), syncer[CONTROL], hello(name))
-        pass_on(keyed.sender(who), syncer[CONTROL], alive(name))
+        pass_on(keyed.sender(who), syncer[CONTROL], heartbeat(name))
         pass_on(keyed.sender(who, BULK), syncer[BULK], delta(name=name))
     pass_on(keyed.sender("owl"), syncer[CONTROL], hello("owl-2", role="observer"))
     for listener in ("bob", "owl"):

@@ -48,7 +48,7 @@ def test_a_broker_whose_handshakes_are_answered_no_more_since_that_failed_ends(
     broker.start()
     with context() as made:
         peers = Peers(made, broker.config.port, {"bob": key})
-        peers.receiver("bob", CONTROL, b"_/beat/run/")
+        peers.receiver("bob", CONTROL, b"_/heartbeat/run/")
         wait_for(lambda: broker.failure is not None, "half a broker is none")
         ending = threading.Thread(target=broker.stop, daemon=True)
         ending.start()
@@ -116,7 +116,7 @@ def test_a_broker_ends_by_itself_once_all_clients_have_left_and_pings_do_not_cou
             return len(read(down))
 
         health_check = peers.connect(zmq.SUB, CONTROL + 1, bob if keyed else None)
-        health_check.subscribe(b"run/beat/")
+        health_check.subscribe(b"run/syncer_heartbeat/")
         assert not read(health_check)
         health_check.close()
         wait_for(lambda: all(pinged() for _ in range(20)), "pings alone go on for longer than that")

@@ -13,7 +13,7 @@ from decoupled_diloco.broker.authenticator import Authenticator
 from decoupled_diloco.common.net.auth_keys import KeyRing, new_key
 from decoupled_diloco.common.net.messages import Ping
 from decoupled_diloco.monitor.doctor.connection import Connection
-from keyed_broker import BEAT, BULK, CALL, CONTROL, KeyedBroker, barred, hello, pass_on, read, welcome
+from keyed_broker import BULK, CALL, CONTROL, HEARTBEAT, KeyedBroker, barred, hello, pass_on, read, welcome
 from transport import context, delta, update
 from waiting import wait_for
 
@@ -23,8 +23,8 @@ SPIED: dict[str, tuple[str, bytes]] = {
     "the beginning of a run's name": ("bob", b"ru"),
     "another run": ("far", b"run/"),
     "another run's calls": ("far", b"run/call/"),
-    "another run's beats": ("far", b"_/beat/run/"),
-    "all runs' beats": ("far", b"_/beat/"),
+    "another run's heartbeats": ("far", b"_/heartbeat/run/"),
+    "all runs' heartbeats": ("far", b"_/heartbeat/"),
     "everybody's welcome": ("bob", b"run/welcome/"),
     "another's welcome": ("eve", b"run/welcome/bob/"),
     "the welcome of all whose names begin alike": ("bob", b"run/welcome/b"),
@@ -42,11 +42,11 @@ def test_what_a_key_may_not_hear_it_does_not_hear(keyed: KeyedBroker, who: str, 
     spy = keyed.receiver(who, plane, prefix)
     wait_for(lambda: keyed.dropped(plane) == {"subscription": 1}, "it is refused")
     down = keyed.receiver(
-        "bob", plane, b"run/call/", b"run/fragment/", b"run/welcome/bob/", b"run/ping/bob/", b"_/beat/run/"
+        "bob", plane, b"run/call/", b"run/fragment/", b"run/welcome/bob/", b"run/ping/bob/", b"_/heartbeat/run/"
     )
     hears = keyed.receiver("syncer", plane, b"run/hello/", b"run/delta/")
     syncer, learner = keyed.sender("syncer", plane), keyed.sender("bob", plane)
-    pass_on(syncer, down, BEAT)
+    pass_on(syncer, down, HEARTBEAT)
     pass_on(learner, down, Ping(run="run", name="bob", nonce=1))
     if plane == CONTROL:
         pass_on(syncer, down, CALL)
@@ -89,7 +89,7 @@ def test_beyond_so_many_subscriptions_a_key_gets_no_more_and_the_others_do(
 def test_health_checks_do_not_use_up_a_key_s_subscriptions(keyed: KeyedBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acl, "SUBSCRIPTIONS", 2)
     for _ in range(4):
-        pass_on(keyed.sender("syncer"), keyed.receiver("bob", CONTROL, b"_/beat/run/"), BEAT)
+        pass_on(keyed.sender("syncer"), keyed.receiver("bob", CONTROL, b"_/heartbeat/run/"), HEARTBEAT)
         with context() as made:
             check = Connection(made, keyed.address, "run", keyed.keys["bob"], timeout_seconds=30)
             check.contact(quick=True, require_run=False)
@@ -115,8 +115,8 @@ def test_a_client_that_keeps_asking_for_what_it_may_not_hear_is_barred_and_the_o
     greedy = keyed.receiver("bob", CONTROL, *(b"run/delta/%d/" % i for i in range(REFUSALS)))
     assert barred(keyed, keyed.keys["bob"])
     greedy.close()
-    up, down = keyed.sender("syncer"), keyed.receiver("eve", CONTROL, b"_/beat/run/")
-    pass_on(up, down, BEAT)
+    up, down = keyed.sender("syncer"), keyed.receiver("eve", CONTROL, b"_/heartbeat/run/")
+    pass_on(up, down, HEARTBEAT)
 
 
 ODD = {

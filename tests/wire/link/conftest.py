@@ -16,14 +16,14 @@ from scripted_syncer import ScriptedSyncer, running_broker
 def _sooner(monkeypatch: pytest.MonkeyPatch) -> None:
     """What happens each second in a real run happens ten times as often."""
     monkeypatch.setattr(join_protocol, "HELLO_SECONDS", 0.05)
-    monkeypatch.setattr(heartbeat, "ALIVE_SECONDS", 0.1)
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_SECONDS", 0.1)
     monkeypatch.setattr(link, "OVERDUE_SECONDS", 0.12)
     monkeypatch.setattr(fragment_receiver, "GAP_SECONDS", 0.3)
 
 
 @pytest.fixture
 def broker() -> Iterator[str]:
-    """One for each test: a broker repeats the newest beat of the test before, whose epoch may be higher."""
+    """One for each test: a broker repeats the newest heartbeat of the test before, whose epoch may be higher."""
     with running_broker() as address:
         yield address
 

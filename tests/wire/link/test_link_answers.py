@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 from decoupled_diloco.common.net.frames import chunk_count
-from decoupled_diloco.common.net.messages import Alive, Delta, Update
+from decoupled_diloco.common.net.messages import Delta, LearnerHeartbeat, Update
 from link_trainer import WIDTH, Trainer, talk_of, vectors
 from scripted_syncer import ScriptedSyncer
 from waiting import wait_for
@@ -27,7 +27,7 @@ def test_an_answer_covers_what_was_done_since_the_adoption_and_follows_its_repor
     assert (first.tokens_from, first.tokens_to) == (0, 20)
     assert delta.dtype == torch.float64
     assert (delta[: WIDTH * 300] == -2).all()
-    assert syncer.wait_for(Alive, tokens=20), "the tokens that an answer covers are reported"
+    assert syncer.wait_for(LearnerHeartbeat, tokens=20), "the tokens that an answer covers are reported"
 
 
 def test_no_answer_is_given_to_a_call_right_after_an_adoption(syncer: ScriptedSyncer, me: Trainer) -> None:

@@ -104,7 +104,9 @@ def test_closing_uploads_last_deltas_unless_the_run_stops(
     me = trainer(broker)
     me.step()
     syncer.state = state
-    wait_for(lambda: (beat := me.session._mailbox.beat) and beat.state == state, "the learner knows the state")
+    wait_for(
+        lambda: (heartbeat := me.session._mailbox.heartbeat) and heartbeat.state == state, "the learner knows the state"
+    )
     me.session.close()
     assert {delta.fragment for delta in syncer.all_of(Delta, attempt=LAST_DELTA)} == uploaded
 
@@ -118,7 +120,7 @@ def test_closing_does_not_hang_when_the_broker_is_gone() -> None:
     assert not link_of(me.session)._thread.is_alive()
 
 
-def test_a_learner_that_hears_no_beat_saves_its_model_and_stops(
+def test_a_learner_that_hears_no_heartbeat_saves_its_model_and_stops(
     broker: str, syncer: ScriptedSyncer, tmp_path: Path
 ) -> None:
     me = trainer(broker, orphan_timeout_seconds=0.5, directory=tmp_path)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.net.auth_keys import new_key
-from decoupled_diloco.common.net.messages import LAST_DELTA, Alive, Delta, Fetch, Goodbye, Stop, Update
+from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Fetch, Goodbye, LearnerHeartbeat, Stop, Update
 from decoupled_diloco.monitor.doctor.diagnose import diagnose, exit_code
 from decoupled_diloco.monitor.stop_run import stop_run
 from link_trainer import Trainer, in_thread, syncer_at, talk_of, trainer, vectors
@@ -100,7 +100,7 @@ def test_a_learner_follows_the_highest_epoch_through_a_list_of_brokers(tmp_path:
         me = trainer(f"{UNREACHABLE},{second},{first}", run="", key=file)
         assert answer(old, me, 0, slot=0) == (0, 1, -1)
         with syncer_at(second, key=key, epoch=2) as new, me.session:
-            assert new.wait_for(Alive)[0].bytes_up > 2**20, "byte counts continue"
+            assert new.wait_for(LearnerHeartbeat)[0].bytes_up > 2**20, "byte counts continue"
             old.merge(1, vectors(9.0)[1])
             old.call(1, slot=1)
             assert answer(new, me, 1, slot=2) == (0, 2, -2)
@@ -112,11 +112,11 @@ def test_a_learner_follows_the_highest_epoch_through_a_list_of_brokers(tmp_path:
 def test_a_learner_stays_with_its_leader_if_an_outdated_syncer_has_a_higher_epoch(broker: str) -> None:
     with running_broker() as second, syncer_at(broker) as leader:
         leader.put(vectors(5.0), 3, static=bytes(12))
-        leader.beat_more = {"syncer": 2}
+        leader.heartbeat_more = {"syncer": 2}
         with (me := trainer(f"{broker},{second}")).session, syncer_at(second, epoch=2) as outdated:
             wait_for(lambda: talk_of(me.session)._ignored, "the learner hears the outdated syncer")
             assert answer(leader, me, 0, slot=0) == (0, 1, -1)
-        assert not outdated.all_of(Alive)
+        assert not outdated.all_of(LearnerHeartbeat)
 
 
 def test_stop_and_doctor_take_a_list_of_brokers(broker: str, syncer: ScriptedSyncer) -> None:

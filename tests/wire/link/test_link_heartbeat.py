@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.net.messages import Alive, Hello
+from decoupled_diloco.common.net.messages import Hello, LearnerHeartbeat
 from decoupled_diloco.learner.protocol import core, public_model
 from decoupled_diloco.learner.protocol import join as join_protocol
 from link_trainer import Trainer, in_thread, settings, trainer, vectors
@@ -43,15 +43,15 @@ def test_progress_is_reported_while_a_delta_is_encoded_and_an_update_is_hashed(
         me.step()
         wait_for(called.is_set, "encoding has started")
         me.step()
-        syncer.wait_for(Alive, 3, local_steps=2, tokens=20)
+        syncer.wait_for(LearnerHeartbeat, 3, local_steps=2, tokens=20)
     syncer.delta(slot=0, name="me")
     with held_up(public_model, "version_digest") as called:
         syncer.merge(1, vectors(9.0)[1])
         wait_for(called.is_set, "hashing has started")
         me.step()
-        syncer.wait_for(Alive, 3, local_steps=3, tokens=30)
+        syncer.wait_for(LearnerHeartbeat, 3, local_steps=3, tokens=30)
     me.gets(1, 2)
-    numbers = [alive.sequence for alive in syncer.all_of(Alive)]
+    numbers = [heartbeat.sequence for heartbeat in syncer.all_of(LearnerHeartbeat)]
     assert numbers == list(range(1, len(numbers) + 1)), "the syncer would count gaps as lost messages"
 
 

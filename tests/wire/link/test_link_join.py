@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.errors import PeerLost, Refused, SettingError
-from decoupled_diloco.common.net.messages import Alive, Fetch, Goodbye, Hello, Keyframe, Message, Seed
+from decoupled_diloco.common.net.messages import Fetch, Goodbye, Hello, Keyframe, LearnerHeartbeat, Message, Seed
 from decoupled_diloco.learner.net import connect as joining
 from decoupled_diloco.learner.net.connect import await_joined
 from decoupled_diloco.learner.net.link import Link
@@ -26,7 +26,7 @@ def test_a_joiner_holds_the_global_model_and_the_static_values_before_its_first_
     assert (me.model.fixed == 0).all()
     assert me.session.versions == (1, 1)
     assert syncer.all_of(Hello)[0].bulk_proven
-    assert syncer.wait_for(Alive)[0].local_steps == 0
+    assert syncer.wait_for(LearnerHeartbeat)[0].local_steps == 0
 
 
 def test_the_first_learner_seeds_the_run_with_its_own_model(broker: str) -> None:
@@ -82,7 +82,7 @@ def test_a_learner_that_is_not_welcomed_yet_does_not_hear_what_another_joiner_fe
         each.session.close("stopped")
     syncer.wait_for(Goodbye, name="later")
     model_bytes = sum(4 * vector.numel() for vector in syncer.public)
-    assert model_bytes < syncer.all_of(Alive, name="later")[-1].bytes_down < 1.5 * model_bytes
+    assert model_bytes < syncer.all_of(LearnerHeartbeat, name="later")[-1].bytes_down < 1.5 * model_bytes
 
 
 def test_a_learner_that_must_wait_asks_again_until_it_is_welcome(broker: str, syncer: ScriptedSyncer) -> None:
@@ -195,7 +195,7 @@ def test_a_merge_between_the_download_and_the_first_step_is_not_lost(
     me = trainer(broker)
     assert me.session.versions == (1, 2)
     assert torch.equal(me.model.narrow, torch.full((40,), 6.0))
-    assert syncer.wait_for(Alive, versions=(1, 2))
+    assert syncer.wait_for(LearnerHeartbeat, versions=(1, 2))
     me.session.close("stopped")
 
 

@@ -80,7 +80,7 @@ def test_tokens_must_be_a_count(me: Trainer, tokens: Any) -> None:
 def test_a_joiner_without_moments_raises_its_rate_over_its_first_steps(broker: str, syncer: ScriptedSyncer) -> None:
     with syncer._lock:
         syncer.t = 50
-        syncer.say(syncer._beat())  # else the joiner may get the one before from the broker
+        syncer.say(syncer._heartbeat())  # else the joiner may get the one before from the broker
     me = trainer(broker)
     rates = []
     for _ in range(25):

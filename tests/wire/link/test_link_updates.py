@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import torch
-from decoupled_diloco.common.net.messages import Alive, Call, Fetch, Hello, Message, Update
+from decoupled_diloco.common.net.messages import Call, Fetch, Hello, LearnerHeartbeat, Message, Update
 from link_trainer import WIDTH, Trainer, syncer_at, talk_of, trainer, vectors
 from scripted_syncer import ScriptedSyncer
 from waiting import wait_for
@@ -18,7 +18,7 @@ def test_an_update_is_adopted_at_the_next_step_boundary_and_not_before(syncer: S
     me.step()
     assert torch.equal(me.model.wide.detach().view(-1), new[: WIDTH * 300])
     assert me.session.versions == (2, 1)
-    wait_for(lambda: syncer.all_of(Alive)[-1].versions == (2, 1), "the learner reports what it adopted")
+    wait_for(lambda: syncer.all_of(LearnerHeartbeat)[-1].versions == (2, 1), "the learner reports what it adopted")
 
 
 def test_a_lost_chunk_of_an_update_is_repaired(syncer: ScriptedSyncer, me: Trainer) -> None:
@@ -58,7 +58,7 @@ def test_an_update_with_another_digest_is_never_adopted(syncer: ScriptedSyncer, 
 
 def test_messages_under_a_lower_epoch_are_ignored(syncer: ScriptedSyncer, me: Trainer) -> None:
     syncer.new_epoch(5)
-    syncer.wait_for(Alive, epoch=5)
+    syncer.wait_for(LearnerHeartbeat, epoch=5)
     me.step()
     old = Call(run="r", epoch=4, slot=70, t=0, fragment=1, version=1, attempt=1)
     syncer.say(old)

@@ -124,7 +124,7 @@ def test_global_weights_are_shown_in_all_processes_and_taken_back(found: Found, 
 
 
 @pytest.mark.parametrize(
-    ("scenario", "sentence"),
+    ("scenario", "message"),
     [
         ("another-address", "rank 1 of this learner calls join() with address='tcp://127.0.0.1:9' and rank 0 with"),
         ("another-run", "rank 1 of this learner calls join() with run='r1' and rank 0 with 'r0'; all processes of"),
@@ -140,9 +140,9 @@ def test_global_weights_are_shown_in_all_processes_and_taken_back(found: Found, 
         ("another-thread", "rank 1 of this learner: session of me: step() in thread"),
     ],
 )
-def test_a_mistake_of_one_process_is_the_same_sentence_in_all(found: Found, scenario: str, sentence: str) -> None:
+def test_a_mistake_of_one_process_is_the_same_message_in_all(found: Found, scenario: str, message: str) -> None:
     for error in found(scenario):
-        assert re.fullmatch(rf"\w+: {re.escape(sentence)}[^\n]*", error)
+        assert re.fullmatch(rf"\w+: {re.escape(message)}[^\n]*", error)
 
 
 def test_processes_of_several_hosts_reach_one_another(found: Found) -> None:

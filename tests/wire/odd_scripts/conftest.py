@@ -13,7 +13,7 @@ from scripted_syncer import running_broker
 @pytest.fixture(autouse=True)
 def _sooner(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(join_protocol, "HELLO_SECONDS", 0.05)
-    monkeypatch.setattr(heartbeat, "ALIVE_SECONDS", 0.1)
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_SECONDS", 0.1)
 
 
 @pytest.fixture(scope="module")

@@ -111,7 +111,7 @@ def test_a_forked_process_may_join_by_itself(broker: str) -> None:
 def test_an_observer_is_not_at_work_in_a_forked_process(broker: str) -> None:
     with syncer_at(broker) as syncer, Observer(broker, model_of(0.0), run="r") as seen:
         assert in_fork(seen.close) == "None"
-        for work in (seen.load, lambda: seen.beat, lambda: seen.progress):
+        for work in (seen.load, lambda: seen.heartbeat, lambda: seen.progress):
             assert in_fork(work).startswith("DilocoError: observer ")
         assert seen.load() == tuple(syncer.versions)
 
@@ -203,7 +203,7 @@ def test_what_was_not_stepped_is_not_sent(broker: str) -> None:
         assert (answer.steps_from, answer.steps_to, answer.tokens_from, answer.tokens_to) == (0, 1, 0, 20)
 
 
-def test_a_learner_whose_model_changes_leaves_with_a_sentence(broker: str) -> None:
+def test_a_learner_whose_model_changes_leaves_with_a_message(broker: str) -> None:
     model = model_of(-1.0)
     optimizer = torch.optim.SGD(trained_of(model), lr=0.25)
 

@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.errors import SaveFailed
-from decoupled_diloco.common.net.messages import Beat
+from decoupled_diloco.common.net.messages import SyncerHeartbeat
 from decoupled_diloco.common.registry.registry import list_runs, read_status
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.syncer import loop
 from decoupled_diloco.syncer.protocol import end_of_run
 from decoupled_diloco.syncer.rounds import membership
 from logged import logged
 from scripted_learner import TOKENS, ScriptedLearner
 from syncer_run import SyncerRun, syncer_run
-from syncer_state import answers_until, beats, finished, versions
+from syncer_state import answers_until, finished, heartbeats, versions
 from waiting import wait_for
 
 
@@ -26,10 +26,10 @@ def test_a_run_ends_with_one_last_round_of_every_fragment_and_books_without_pend
     with syncer_run(tmp_path, steps=3) as run:
         a = run.learner("a")
         a.join()
-        beat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
-        assert len(beat.model_hash) == 64
+        heartbeat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
+        assert len(heartbeat.model_hash) == 64
         a.step(5)
-        a.goodbye("finished", beat.model_hash)
+        a.goodbye("finished", heartbeat.model_hash)
         wait_for(lambda: not run._thread.is_alive(), "the syncer goes when all have acknowledged")
         coordinator = run.coordinator
         assert coordinator is not None
@@ -55,12 +55,12 @@ def test_nobody_hears_that_the_run_is_over_before_its_end_is_on_the_disk(
             return run.core.coordinator is not None and run.coordinator.rounds.state == "drained"
 
         wait_for(answers_until(run, a, drained), "every fragment has had its last round")
-        before = len(beats(a))
-        wait_for(lambda: len(beats(a)) >= before + 4, "more beats are heard")
-        assert not any(beat.state == "finished" for beat in beats(a))
+        before = len(heartbeats(a))
+        wait_for(lambda: len(heartbeats(a)) >= before + 4, "more heartbeats are heard")
+        assert not any(heartbeat.state == "finished" for heartbeat in heartbeats(a))
         gate.set()
-        beat = wait_for(lambda: finished(a), "the end is told once it is safe")
-        a.goodbye("finished", beat.model_hash)
+        heartbeat = wait_for(lambda: finished(a), "the end is told once it is safe")
+        a.goodbye("finished", heartbeat.model_hash)
 
 
 def test_a_stopped_syncer_waits_for_a_slow_last_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,8 +92,8 @@ def test_the_end_is_published_also_where_the_disk_takes_nothing_any_more(
         monkeypatch.setattr(run.syncer.checkpoints, "save", full)
         a = run.learner("a")
         a.join()
-        beat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
-        a.goodbye("finished", beat.model_hash)
+        heartbeat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
+        a.goodbye("finished", heartbeat.model_hash)
         wait_for(lambda: not run._thread.is_alive(), "the syncer goes when all have acknowledged")
         assert isinstance(run.failure.pop(), SaveFailed)
 
@@ -129,7 +129,7 @@ def test_a_syncer_that_is_stopped_reports_it_and_closes_its_calls_so_that_nobody
     a.join()
     a.call()
     run.stop()
-    last = a.wait(Beat, lambda beat: beat.state == "stopping" and not beat.calls)
+    last = a.wait(SyncerHeartbeat, lambda heartbeat: heartbeat.state == "stopping" and not heartbeat.calls)
     assert last.versions == tuple(versions(run))
 
 
@@ -166,16 +166,16 @@ def test_a_syncer_that_is_stopped_waits_for_no_answer_when_all_clients_have_left
         assert run.failure == []
 
 
-def two_at_the_end(run: SyncerRun) -> tuple[ScriptedLearner, ScriptedLearner, Beat]:
+def two_at_the_end(run: SyncerRun) -> tuple[ScriptedLearner, ScriptedLearner, SyncerHeartbeat]:
     """Two learners of a run that has just finished; the second one says nothing any more."""
     a, b = run.learner("a"), run.learner("b")
     a.join()
     b.join()
 
     def over() -> Any:
-        if not (beat := finished(a)):
-            b.alive()
-        return beat
+        if not (heartbeat := finished(a)):
+            b.heartbeat()
+        return heartbeat
 
     return a, b, wait_for(answers_until(run, a, over), "the run is finished")
 
@@ -191,13 +191,13 @@ def test_a_learner_that_falls_silent_at_the_end_is_awaited_until_its_goodbye(
     with syncer_run(tmp_path, steps=1) as run:
         run.stop()
         run.start(drain_seconds=1000.0)
-        a, b, beat = two_at_the_end(run)
+        a, b, heartbeat = two_at_the_end(run)
         monkeypatch.setattr(membership, "SILENCE_SECONDS", 0.3)
-        a.goodbye("finished", beat.model_hash)
+        a.goodbye("finished", heartbeat.model_hash)
         wait_for(lambda: lost(run, "b"), "the other one is lost")
-        before = len(beats(a))
-        wait_for(lambda: len(beats(a)) > before + 2, "the syncer still beats")
-        b.goodbye("finished", beat.model_hash)
+        before = len(heartbeats(a))
+        wait_for(lambda: len(heartbeats(a)) > before + 2, "the syncer still heartbeats")
+        b.goodbye("finished", heartbeat.model_hash)
         wait_for(lambda: not run._thread.is_alive(), "the syncer goes once both have confirmed")
         assert json.loads((tmp_path / "summary.json").read_text())["unconfirmed"] == {}
 
@@ -209,15 +209,15 @@ def test_a_learner_that_never_confirms_the_final_model_is_named_and_the_syncer_e
     with syncer_run(tmp_path, steps=1) as run:
         run.stop()
         run.start(drain_seconds=0.5)
-        a, b, beat = two_at_the_end(run)
-        a.goodbye("finished", beat.model_hash)
+        a, b, heartbeat = two_at_the_end(run)
+        a.goodbye("finished", heartbeat.model_hash)
         wait_for(lambda: not run._thread.is_alive(), "the syncer goes")
         assert json.loads((tmp_path / "summary.json").read_text())["unconfirmed"] == {"b": "no goodbye"}
         assert (tmp_path / "model.safetensors").is_file()
         run.stop()
         run.start()
-        b.wait(Beat, lambda new: new.epoch > beat.epoch)
-        b.goodbye("finished", beat.model_hash)
+        b.wait(SyncerHeartbeat, lambda new: new.epoch > heartbeat.epoch)
+        b.goodbye("finished", heartbeat.model_hash)
         wait_for(lambda: not lost(run, "b"), "it confirms to a restarted syncer")
         run.stop()
         assert run.coordinator.rounds.ledger.account("b").reported == b.steps * TOKENS > 0
@@ -231,14 +231,14 @@ def test_only_a_member_that_has_finished_with_the_final_model_confirms_it_by_its
     with logged(tmp_path) as events, syncer_run(tmp_path / "run", steps=1) as run:
         run.stop()
         run.start(drain_seconds=0.5 if reason == "other process" else 1000.0)
-        a, b, beat = two_at_the_end(run)
+        a, b, heartbeat = two_at_the_end(run)
         if reason == "failed":
             b.goodbye("failed")
         elif reason == "other final model":
             b.goodbye("finished", "ab" * 32)
         else:
-            run.learner("b", incarnation=2).goodbye("finished", beat.model_hash)
-        a.goodbye("finished", beat.model_hash)
+            run.learner("b", incarnation=2).goodbye("finished", heartbeat.model_hash)
+        a.goodbye("finished", heartbeat.model_hash)
         wait_for(lambda: not run._thread.is_alive(), "the syncer goes")
         why = {"failed": "failed", "other final model": "different final model", "other process": "no goodbye"}[reason]
         assert json.loads((tmp_path / "run" / "summary.json").read_text())["unconfirmed"] == {"b": why}
@@ -253,8 +253,8 @@ def test_a_learner_that_asks_forever_keeps_a_finished_run_for_a_stated_time_only
     with logged(tmp_path) as events, syncer_run(tmp_path / "run", steps=1) as run:
         run.stop()
         run.start(drain_seconds=1000.0, drain_most_seconds=0.5)
-        a, b, beat = two_at_the_end(run)
-        a.goodbye("finished", beat.model_hash)
+        a, b, heartbeat = two_at_the_end(run)
+        a.goodbye("finished", heartbeat.model_hash)
 
         def gone() -> bool:
             b.hello_once()
@@ -262,4 +262,4 @@ def test_a_learner_that_asks_forever_keeps_a_finished_run_for_a_stated_time_only
 
         wait_for(gone, "the syncer goes although it is asked again and again")
         (said,) = events("unconfirmed")
-        assert "and 0.5 s at most" in said["sentence"]
+        assert "and 0.5 s at most" in said["message"]

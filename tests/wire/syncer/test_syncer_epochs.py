@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.errors import SettingError, Superseded
-from decoupled_diloco.common.net.messages import Beat, Update
+from decoupled_diloco.common.net.messages import SyncerHeartbeat, Update
 from decoupled_diloco.syncer.protocol import end_of_run
 from decoupled_diloco.syncer.protocol.core import SyncerCore
 from logged import logged
@@ -44,7 +44,7 @@ def test_a_killed_syncer_continues_with_the_published_model_and_ledger(tmp_path:
         epoch, before = a.epoch, state()
         run.crash()
         run.start()
-        assert a.wait(Beat, lambda b: b.epoch > epoch).t >= last.t
+        assert a.wait(SyncerHeartbeat, lambda b: b.epoch > epoch).t >= last.t
         assert state() == before
         wait_for(lambda: a.hello().verdict == "welcome", "it is welcomed again")
         a.step()
@@ -70,7 +70,7 @@ def test_an_empty_directory_never_begins_a_run_that_learners_are_in(tmp_path: Pa
         other.start(listen_seconds=1.0)
 
         def failed() -> bool:
-            a.alive(versions=(0, 3, 1))
+            a.heartbeat(versions=(0, 3, 1))
             return bool(other.failure or other.syncer.core)
 
         wait_for(failed, "the second syncer decides")
@@ -91,12 +91,12 @@ def test_no_stranger_can_drive_epochs_or_versions_to_where_nobody_takes_them(
         run.start(listen_seconds=0.5)
 
         def served_again() -> bool:
-            a.alive(**far)
+            a.heartbeat(**far)
             a.listen()
             return a.epoch > epoch
 
-        wait_for(served_again, "a beat of the new epoch is heard")
-        a.wait(Beat, lambda beat: beat.epoch > epoch and len(beat.versions) == run.plan.P)
+        wait_for(served_again, "a heartbeat of the new epoch is heard")
+        a.wait(SyncerHeartbeat, lambda heartbeat: heartbeat.epoch > epoch and len(heartbeat.versions) == run.plan.P)
 
 
 def test_a_syncer_that_comes_back_to_a_finished_run_waits_for_somebody_who_asks_and_then_goes(
@@ -105,18 +105,18 @@ def test_a_syncer_that_comes_back_to_a_finished_run_waits_for_somebody_who_asks_
     with syncer_run(tmp_path, steps=1) as run:
         a = run.learner("a")
         a.join()
-        beat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
-        a.goodbye("finished", beat.model_hash)
+        heartbeat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
+        a.goodbye("finished", heartbeat.model_hash)
         run.stop()
         for name, seconds in (("LINGER_SECONDS", 0.0), ("RETURN_SECONDS", 1000.0), ("RETURN_LINGER_SECONDS", 0.1)):
             monkeypatch.setattr(end_of_run, name, seconds)
         with logged(tmp_path) as events:
             run.start(drain_seconds=1000.0)
             late = run.learner("late")
-            late.wait(Beat, lambda beat: beat.state == "finished" and beat.epoch > a.epoch)
-            assert "raise --steps to continue it" in events("already_finished")[0]["sentence"]
+            late.wait(SyncerHeartbeat, lambda heartbeat: heartbeat.state == "finished" and heartbeat.epoch > a.epoch)
+            assert "raise --steps to continue it" in events("already_finished")[0]["message"]
         assert late.hello().verdict == "finished"
-        late.goodbye("finished", beat.model_hash)
+        late.goodbye("finished", heartbeat.model_hash)
         wait_for(lambda: not run._thread.is_alive(), "the syncer goes")
 
 
@@ -128,19 +128,19 @@ def test_a_syncer_that_is_stopped_while_it_still_listens_says_nothing_and_takes_
         run.start(listen_seconds=1000.0)
         run.stop()
         run.start()
-        beat = a.wait(Beat)
-        assert [m.syncer for m in a.heard if isinstance(m, Beat)].count(beat.syncer) == len(a.heard), (
+        heartbeat = a.wait(SyncerHeartbeat)
+        assert [m.syncer for m in a.heard if isinstance(m, SyncerHeartbeat)].count(heartbeat.syncer) == len(a.heard), (
             "only the last spoke"
         )
-        assert beat.epoch == before + 1
+        assert heartbeat.epoch == before + 1
 
 
 def test_a_syncer_that_hears_a_higher_epoch_steps_down(tmp_path: Path) -> None:
     with syncer_run(tmp_path) as run:
         a = run.learner("a")
         a.join()
-        beat = a.wait(Beat)
-        a.control.send(replace(beat, epoch=beat.epoch + 1, syncer=beat.syncer + 1))
+        heartbeat = a.wait(SyncerHeartbeat)
+        a.control.send(replace(heartbeat, epoch=heartbeat.epoch + 1, syncer=heartbeat.syncer + 1))
         wait_for(lambda: run.failure, "it steps down")
         assert isinstance(run.failure.pop(), Superseded)
 
@@ -148,15 +148,15 @@ def test_a_syncer_that_hears_a_higher_epoch_steps_down(tmp_path: Path) -> None:
 def test_exactly_one_of_two_syncers_with_the_same_epoch_keeps_serving(tmp_path: Path) -> None:
     with syncer_run(tmp_path) as run:
         first, second = (SyncerCore(run.core.config, epoch=3, number=number, real=0.0) for number in (10, 20))
-        beats = [first.beat(0.0), second.beat(0.0), replace(second.beat(0.0), epoch=2, syncer=30)]
+        heartbeats = [first.heartbeat(0.0), second.heartbeat(0.0), replace(second.heartbeat(0.0), epoch=2, syncer=30)]
         for core in (first, second):
-            for beat in beats:
-                core.receive(beat, 0.0, 0.0)
+            for heartbeat in heartbeats:
+                core.receive(heartbeat, 0.0, 0.0)
         assert (first.ended, second.ended) == (True, False)
 
         a = run.learner("a")
         a.join()
-        beat = a.wait(Beat)
-        a.control.send(replace(beat, syncer=beat.syncer + 1))
+        heartbeat = a.wait(SyncerHeartbeat)
+        a.control.send(replace(heartbeat, syncer=heartbeat.syncer + 1))
         wait_for(lambda: run.failure, "it steps down")
         assert isinstance(run.failure.pop(), Superseded)

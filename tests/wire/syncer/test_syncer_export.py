@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from decoupled_diloco.common.errors import LogDamaged
 from decoupled_diloco.common.run.folder import RunFolder, Setup
-from decoupled_diloco.compose.local.final_report import export_model
+from decoupled_diloco.launcher.final_report import export_model
 from decoupled_diloco.syncer.storage.model_file import save_model
 from syncer_run import syncer_run
 from syncer_state import answers_until, versions

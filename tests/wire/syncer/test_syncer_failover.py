@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.errors import LogDamaged, SettingError, Superseded
-from decoupled_diloco.common.net.messages import Beat
+from decoupled_diloco.common.net.messages import SyncerHeartbeat
 from decoupled_diloco.common.registry.registry import read_status
 from decoupled_diloco.common.run.folder import RunFolder, Setup
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
-from decoupled_diloco.compose.local.preflight import prepare
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.preflight import prepare
 from decoupled_diloco.monitor.read_status import RunSource
 from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.lease import process_name
@@ -54,7 +54,7 @@ def test_a_stopped_leader_hands_over_and_redis_follows(tmp_path: Path) -> None:
         spare_of(run, open_length=True) as spare,
     ):
         learner = run.learner("a")
-        learner.wait(Beat)
+        learner.wait(SyncerHeartbeat)
         assert learner.hello(steps=777).verdict == "seed"
         learner.seed()
         wait_for(lambda: learner.hello(steps=777).verdict == "welcome", "the learner has set the length")
@@ -62,8 +62,8 @@ def test_a_stopped_leader_hands_over_and_redis_follows(tmp_path: Path) -> None:
         learner.answer(learner.call())
         assert not spare.syncer.checkpoints.log.epoch
         run.stop()
-        beat = learner.wait(Beat, lambda beat: beat.epoch == 2)
-        assert (list(beat.versions), beat.steps) == (versions(run), 777)
+        heartbeat = learner.wait(SyncerHeartbeat, lambda heartbeat: heartbeat.epoch == 2)
+        assert (list(heartbeat.versions), heartbeat.steps) == (versions(run), 777)
         wait_for(lambda: read_status(redis.url, run.settings.run)["epoch"] == 2, "Redis has the new leader")
         status = RunSource(run.settings.run, redis.url).read()
         assert status.leader == f"{process_name()} (epoch 2), last durable version 1"
@@ -88,8 +88,8 @@ def test_a_spare_with_more_steps_continues_a_finished_run(tmp_path: Path) -> Non
         learner.join()
         wait_for(answers_until(run, learner, lambda: finished(learner)), "the run is finished")
         run.stop()
-        beat = learner.wait(Beat, lambda beat: beat.epoch == 2)
-        assert (beat.state, beat.steps, list(beat.versions)) == ("running", 500, versions(run))
+        heartbeat = learner.wait(SyncerHeartbeat, lambda heartbeat: heartbeat.epoch == 2)
+        assert (heartbeat.state, heartbeat.steps, list(heartbeat.versions)) == ("running", 500, versions(run))
 
 
 def test_up_refuses_a_served_run_and_an_idle_leader_notices_a_takeover(tmp_path: Path) -> None:
@@ -109,7 +109,7 @@ def test_an_outdated_copy_of_the_storage_is_refused(tmp_path: Path, witness: str
         run.stop()
         shutil.copytree(tmp_path / "global", tmp_path / "copy" / "global")
         run.start()
-        run.learner("a").wait(Beat, lambda beat: beat.epoch == 2)
+        run.learner("a").wait(SyncerHeartbeat, lambda heartbeat: heartbeat.epoch == 2)
         learner = merge_once(run)
         run.stop()
         before = read_status(redis.url, run.settings.run)
@@ -118,7 +118,7 @@ def test_an_outdated_copy_of_the_storage_is_refused(tmp_path: Path, witness: str
 
         def has_decided() -> bool:
             if witness == "learners":
-                learner.alive(versions=tuple(learner.versions))
+                learner.heartbeat(versions=tuple(learner.versions))
             return bool(copy.failure or copy.syncer.core)
 
         wait_for(has_decided, "the syncer decides")

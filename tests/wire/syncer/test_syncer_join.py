@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.net.messages import Beat, Welcome
+from decoupled_diloco.common.net.messages import SyncerHeartbeat, Welcome
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
 from decoupled_diloco.syncer.rounds import membership
 from safetensors.torch import save_file
@@ -21,8 +21,8 @@ from waiting import wait_for
 
 def test_the_first_learner_seeds_and_nobody_is_welcome_before_version_0_is_on_the_disk(run: SyncerRun) -> None:
     a, b = run.learner("a"), run.learner("b", 2)
-    a.wait(Beat)
-    b.wait(Beat)
+    a.wait(SyncerHeartbeat)
+    b.wait(SyncerHeartbeat)
     assert a.hello().verdict == "seed"
     assert b.hello().verdict == "wait"
     a.seed(0.5)
@@ -34,19 +34,19 @@ def test_the_first_learner_seeds_and_nobody_is_welcome_before_version_0_is_on_th
 
 def test_the_choice_of_a_seeder_lapses_with_it(run: SyncerRun) -> None:
     a = run.learner("a")
-    a.wait(Beat)
+    a.wait(SyncerHeartbeat)
     assert a.hello().verdict == "seed"
     a.close()
     run._learners.remove(a)
     b = run.learner("b", 2)
-    b.wait(Beat)
+    b.wait(SyncerHeartbeat)
     wait_for(lambda: b.hello().verdict == "seed", "another learner is chosen")
     b.join()
 
 
 def test_a_seeder_whose_model_is_not_finite_is_refused_and_another_one_seeds(run: SyncerRun) -> None:
     a = run.learner("a")
-    a.wait(Beat)
+    a.wait(SyncerHeartbeat)
     assert a.hello().verdict == "seed"
     a.seed(math.nan)
     refused = a.wait(Welcome, lambda welcome: welcome.verdict == "refused")
@@ -63,7 +63,7 @@ def test_a_learner_whose_model_is_not_that_of_the_given_file_is_refused_and_the_
         run.stop()
         run.start(init=given)
         stranger = run.learner("a")
-        stranger.wait(Beat)
+        stranger.wait(SyncerHeartbeat)
         welcome = stranger.hello(changed(shape=(80, 5)))
         assert welcome.verdict == "refused"
         assert "given.safetensors" in welcome.reason
@@ -103,7 +103,7 @@ def changed(**changes: Any) -> Layout:
 def test_another_model_is_refused_with_the_first_difference(run: SyncerRun, layout: Layout, said: str) -> None:
     run.learner("a").join()
     stranger = run.learner("b", 2)
-    stranger.wait(Beat)
+    stranger.wait(SyncerHeartbeat)
     welcome = stranger.hello(layout)
     assert welcome.verdict == "refused"
     assert said in welcome.reason
@@ -113,11 +113,11 @@ def test_two_live_learners_cannot_have_one_name_and_the_first_is_not_disturbed(r
     first = run.learner("a", 1)
     first.join()
     second = run.learner("a", 2)
-    second.wait(Beat)
+    second.wait(SyncerHeartbeat)
     assert second.hello().verdict == "wait"
 
     def refused() -> Welcome | None:
-        first.alive()
+        first.heartbeat()
         answer = second.hello()
         return answer if answer.verdict == "refused" else None
 
@@ -129,7 +129,7 @@ def test_a_restarted_learner_gets_its_name_back_once_the_old_one_is_silent(run: 
     first = run.learner("a", 1)
     first.join()
     second = run.learner("a", 2)
-    second.wait(Beat)
+    second.wait(SyncerHeartbeat)
     wait_for(lambda: second.hello().verdict == "welcome", "the name is free again")
 
 
@@ -139,8 +139,8 @@ def test_a_learner_whose_name_went_to_another_one_meanwhile_is_notified_when_it_
     second.join()
 
     def told() -> bool:
-        first.alive()
-        second.alive()
+        first.heartbeat()
+        second.heartbeat()
         first.listen()
         return any(m.verdict == "refused" and m.incarnation == 1 for m in first.heard if isinstance(m, Welcome))
 
@@ -158,7 +158,7 @@ def test_a_learner_that_was_silent_so_long_that_it_was_forgotten_is_asked_to_say
     wait_for(lambda: not coordinator.rounds.members.by_name, "it is forgotten")
 
     def told() -> bool:
-        a.alive()
+        a.heartbeat()
         a.listen()
         return any(m.verdict == "wait" for m in a.heard if isinstance(m, Welcome))
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.errors import SaveFailed
-from decoupled_diloco.common.net.messages import Beat, Update
+from decoupled_diloco.common.net.messages import SyncerHeartbeat, Update
 from decoupled_diloco.syncer import loop
 from decoupled_diloco.syncer.protocol import stall_diagnosis
 from logged import logged
@@ -43,10 +43,10 @@ def test_nothing_is_published_while_the_storage_is_away(
                 raise run.failure.pop()
             (tmp_path / "away").rename(folder)
             run.start()
-            assert a.wait(Beat, lambda beat: beat.epoch > first.epoch).versions == before
+            assert a.wait(SyncerHeartbeat, lambda heartbeat: heartbeat.epoch > first.epoch).versions == before
         else:
             blocked = wait_for(answers_until(run, a, lambda: events("blocked")), "the stall is explained")
-            assert "log cannot be written" in blocked[0]["sentence"]
+            assert "log cannot be written" in blocked[0]["message"]
             (tmp_path / "away").rename(folder)
             a.wait(Update, lambda update: update.slot > first.slot)
             wait_for(lambda: events("log_recovered"), "the end of the outage is logged")
@@ -72,12 +72,12 @@ def test_a_goodbye_after_the_end_survives_a_kill(tmp_path: Path) -> None:
     with syncer_run(tmp_path, steps=1) as run:
         a = run.learner("a")
         a.join()
-        beat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
+        heartbeat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
         run.core.end_of_run.confirmations.expect([("slow", 1)])  # keeps the syncer running
         a.steps += 5
-        a.goodbye("finished", beat.model_hash)
+        a.goodbye("finished", heartbeat.model_hash)
         wait_for(lambda: run.core.wal.durable.members[0][1] == "left", "the goodbye is durable")
         run.crash()
         run.start()
         assert run.coordinator.rounds.ledger.total().reported == a.steps * TOKENS
-        assert run.core.end_of_run.model_hash == beat.model_hash
+        assert run.core.end_of_run.model_hash == heartbeat.model_hash

@@ -144,7 +144,7 @@ def test_a_run_whose_merges_are_never_finite_keeps_what_was_good_and_says_why_it
         call, sent = a.call(0, after=call.slot), set[int]()
 
         def ended() -> None:
-            a.alive()
+            a.heartbeat()
             newest = a.newest(call)
             if newest.attempt not in sent:
                 sent.add(newest.attempt)
@@ -192,7 +192,7 @@ def test_other_bits_than_the_run_s_are_answered_with_a_reset(run: SyncerRun) -> 
     held[update.fragment] = update.version
     shas = [""] * run.plan.P
     shas[update.fragment] = update.digest[:16]
-    a.alive(digests=tuple(shas), digest_versions=tuple(held))
+    a.heartbeat(digests=tuple(shas), digest_versions=tuple(held))
     shas[update.fragment] = "0" * 16
-    a.alive(digests=tuple(shas), digest_versions=tuple(held))
+    a.heartbeat(digests=tuple(shas), digest_versions=tuple(held))
     assert "differs from the run's" in a.wait(Welcome, lambda w: w.verdict == "reset").reason

@@ -9,7 +9,7 @@ import decoupled_diloco
 import pytest
 import torch
 from decoupled_diloco.common.registry.registry import read_status
-from decoupled_diloco.compose.local.embedded_redis import EmbeddedRedis
+from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from logged import logged
 from syncer_run import syncer_run
 from torch import nn

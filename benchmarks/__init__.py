@@ -1,1 +1,0 @@
-"""The benchmarks that `diloco bench` runs."""

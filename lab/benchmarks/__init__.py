@@ -1,0 +1,1 @@
+"""The benchmarks that `diloco-lab bench` runs."""

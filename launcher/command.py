@@ -1,0 +1,87 @@
+"""The user's command in `diloco up -- COMMAND`, and the GPUs assigned to each copy."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+from collections.abc import Sequence
+from contextlib import chdir, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+from ..common.errors import SettingError
+from ..common.files import write_text
+from ..common.run.folder import RunFolder
+
+_FILE = "command.json"
+
+
+@dataclass(frozen=True)
+class Command:
+    """A program with its arguments, and its working directory."""
+
+    words: Sequence[str]
+    directory: Path
+
+    def __post_init__(self) -> None:
+        """Raise SettingError if the program is not executable."""
+        program = self.for_learner("learner-1")[0]
+        with suppress(OSError), chdir(self.directory):
+            if shutil.which(program):
+                return
+        script = program if program.endswith(".py") else "train.py"
+        raise SettingError(
+            f"{program!r} is not an executable on PATH or in {self.directory}; pass the full training command, "
+            f"for example: diloco up -- python {script}"
+        )
+
+    def for_learner(self, name: str) -> list[str]:
+        return [word.replace("{learner}", name) for word in self.words]
+
+    def save(self, folder: RunFolder) -> None:
+        """Save the command for --resume. Only the owner can read the file, because arguments may contain secrets."""
+        rows = {"words": list(self.words), "directory": str(self.directory), "folder": _identity(folder)}
+        write_text(folder.path / _FILE, json.dumps(rows), 0o600)
+
+    @classmethod
+    def load(cls, folder: RunFolder) -> Self | None:
+        """Load the saved command. Returns None for a copied folder: resuming a downloaded run must not run its code."""
+        with suppress(OSError, ValueError, KeyError, TypeError, IndexError, RecursionError):
+            rows = json.loads((folder.path / _FILE).read_text("utf-8"))
+            if rows["folder"] == _identity(folder):
+                return cls([str(word) for word in rows["words"]], Path(rows["directory"]))
+        return None
+
+
+def _identity(folder: RunFolder) -> str:
+    return f"{folder.path.stat().st_ino} {folder.path.resolve()}"
+
+
+def visible_gpus(device: str) -> list[str]:
+    """Return the CUDA_VISIBLE_DEVICES entries that --device selects. Raises SettingError for an invalid device."""
+    if device == "cpu":
+        return []
+    match = re.fullmatch(r"auto|cuda(?::(\d+))?", device)
+    if match is None:
+        raise SettingError(f"--device {device} cannot be assigned to a command; use auto, cpu, cuda or cuda:N")
+    listed = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if listed is None:
+        from ..common.tensors.device import device_count
+
+        gpus = [str(index) for index in range(device_count("cuda"))]
+    else:
+        gpus = [gpu for gpu in listed.replace(" ", "").split(",") if gpu not in ("", "-1")]
+    if match[1] is not None and int(match[1]) >= len(gpus):
+        raise SettingError(f"--device {device} does not exist: {len(gpus)} GPUs are visible")
+    return gpus if match[1] is None else [gpus[int(match[1])]]
+
+
+def split_gpus(gpus: list[str], copies: int) -> list[list[str]]:
+    """Give each copy the same number of adjacent GPUs. If there are too few, copies share them round-robin."""
+    if not gpus:
+        return [[] for _ in range(copies)]
+    each = max(1, len(gpus) // copies)
+    return [gpus[index * each % len(gpus) :][:each] for index in range(copies)]

@@ -1,0 +1,117 @@
+"""Machine-local options of `diloco up`, as opposed to the run's settings."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from ..common.config import LocalOptions, PresetName, RunSettings, SyncerConfig, is_hub_dataset, setting
+from ..common.errors import SettingError
+
+
+@dataclass(frozen=True, kw_only=True)
+class UpConfig(LocalOptions):
+    """Configuration of `diloco up`: learners, hardware, data, ports and output."""
+
+    preset: PresetName = "decoupled"
+    """Preset for several settings; explicit options override it. decoupled: the defaults. streaming: each merge waits
+    for all learners. diloco: like streaming, but merges the whole model at once.
+    """
+    learners: int = setting(2, at_least=0)
+    """Number of learners on this machine. More can join at any time. 0 = a hub for learners started elsewhere."""
+    host: str | None = None
+    """Address on which the broker accepts remote learners, such as 0.0.0.0. A key file is created for them. By default,
+    only local connections are accepted, without keys.
+    """
+    device: str = "auto"
+    """Training device: auto (a GPU if there is one), cpu, cuda, mps, xpu, or cuda:N for one GPU. With auto and cuda,
+    `diloco up` divides the visible GPUs among its learners.
+    """
+    threads: int = setting(0, at_least=0)
+    """CPU threads per learner. 0 = the number of cores divided by the number of learners."""
+    memory_gb: float = setting(0.0, at_least=0, at_most=10**6)
+    """Syncer memory budget in GB. State beyond the budget spills to temporary files in the run's folder. 0 = 75% of the
+    machine's or container's memory.
+    """
+    save_state: bool = True
+    """Save the built-in learners' optimizer state and data position, and restore them after a restart."""
+    eval_every: float = setting(15.0, above=0)
+    """Seconds between evaluations of the global model on a sample of the validation data."""
+    evaluator: bool = True
+    """Run an evaluator, which computes the global model's validation loss."""
+    data: Path | None = None
+    """Training data: a text file or a folder of text files. Defaults to the source code of Python's standard library.
+    With --model: text, JSONL, CSV or Parquet files, or a dataset on the Hugging Face Hub as
+    OWNER/NAME[:SUBSET[:SPLIT]].
+    """
+    init: Path | None = None
+    """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. RUN@STEP or RUN@best
+    continues from a checkpoint of another run (its name, folder or storage), at that step and with that run's settings
+    and command unless you override them. Defaults to a newly initialized model.
+    """
+    keep_gb: float = setting(SyncerConfig.keep_gb, at_least=0, at_most=10**6)
+    """Storage in GB for older checkpoints, but at most a quarter of a folder's file system. The last two checkpoints
+    and the best one are always kept, and do not count.
+    """
+    directory: Path | None = None
+    """Run folder. Defaults to runs/NAME."""
+    storage: str = ""
+    """Shared folder or object store (s3://BUCKET/PREFIX, gs://, az://) for the run's checkpoints and log, so that any
+    machine can resume the run. Defaults to the run's folder.
+    """
+    resume: Path | None = None
+    """Name or folder of a stopped run to resume. The run keeps its settings, except that --steps can be raised."""
+    redis: str | None = None
+    """URL of a running Redis or Valkey, such as redis://HOST:6379/0. By default, an embedded server is started."""
+    redis_port: int = setting(0, at_least=0, at_most=65_535)
+    """TCP port of the embedded Redis. 0 = any free port."""
+    broker_port: int = setting(0, at_least=0, at_most=65_535)
+    """TCP port of the broker. 0 = 5550, or the next free port."""
+    dashboard: bool = True
+    """Serve the live dashboard on this machine's loopback address."""
+    dashboard_port: int = setting(0, at_least=0, at_most=65_535)
+    """TCP port of the dashboard. 0 = 8550, or the next free port."""
+    tape: bool = False
+    """Write an event tape (every decision and step boundary) to the run's folder, for `diloco-lab replay`."""
+    metrics_address: str = ""
+    """Serve the run's metrics for Prometheus at http://ADDRESS/metrics, without authentication. ADDRESS is PORT (on
+    127.0.0.1) or HOST:PORT, such as 0.0.0.0:9551."""
+    tensorboard: bool = False
+    """Write TensorBoard events to the folder `tensorboard` in the run's folder."""
+    as_json: bool = False
+    """Print only the run's results to standard output, as one line of JSON. Progress goes to standard error."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.redis is not None and self.redis_port:
+            raise SettingError(
+                "--redis (an existing server) and --redis-port (an embedded server) are mutually exclusive"
+            )
+        if self.resume is not None and self.directory is not None:
+            raise SettingError("--resume already names the run's folder; omit --dir")
+
+    @property
+    def is_hub(self) -> bool:
+        """Whether the run expects learners that are started elsewhere."""
+        return self.host is not None or not self.learners
+
+    def check(self, settings: RunSettings) -> None:
+        """Raise SettingError if this configuration conflicts with the run's settings."""
+        if settings.quorum > self.learners and not self.is_hub:
+            raise SettingError(
+                f"--quorum {settings.quorum} exceeds --learners {self.learners}, so nothing would ever be merged; "
+                "lower --quorum or raise --learners"
+            )
+
+    def remembered(self) -> dict[str, Any]:
+        """Return the values that settings.json stores for --resume."""
+        names = ("learners", "host", "device", "threads", "eval_every", "eval_device", "evaluator", "tape", "memory_gb")
+        paths = {"data": self.data, "eval_data": self.eval_data, "init": self.init}
+        absolute = {
+            name: path and str(path if is_hub_dataset(path) or ":/" in str(path) else path.absolute())
+            for name, path in paths.items()
+        }
+        return {
+            name: getattr(self, name) for name in (*names, "save_state", "metrics_address", "tensorboard", "keep_gb")
+        } | absolute

@@ -1,0 +1,60 @@
+"""The dashboard process of `diloco up`. It is not one of the run's processes: its failures never affect training."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from importlib.util import find_spec
+
+from ..common.config import DASHBOARD_PORT, variable
+from ..common.errors import DilocoError
+from ..common.log import get_logger
+from ..common.run.folder import RunFolder, display_path
+from .child_processes import ChildProcesses, last_line, spawn
+from .ports import LOOPBACK, choose_port
+
+log = get_logger("up")
+
+FALSE_STARTS = 3
+_TOKEN = variable("dashboard_token")
+
+
+class Dashboard:
+    """Starts `diloco dashboard` for a run, and restarts it if it exits."""
+
+    def __init__(self, folder: RunFolder) -> None:
+        self._folder, self._processes = folder, ChildProcesses()
+
+    def start(self, port: int, redis: str) -> str:
+        """Start the dashboard on `port`, or on a free one if that is 0. Return its URL, or why there is none."""
+        if not (find_spec("starlette") and find_spec("uvicorn")):
+            return "not installed; to add it, run: pip install 'decoupled-diloco[dashboard]'"
+
+        token = os.environ.get(_TOKEN, "")
+
+        def launch() -> subprocess.Popen[bytes]:
+            program = [sys.executable, "-P", "-m", "decoupled_diloco.cli", "--parent", str(os.getpid())]
+            command = [*program, "dashboard", str(self._folder.path), "--port", str(port)]
+            return spawn(command, self._folder.stderr("dashboard"), 1, {variable("redis"): redis, _TOKEN: token})
+
+        try:
+            port = choose_port(port, DASHBOARD_PORT, "--dashboard-port")
+            self._processes.add("dashboard", launch)
+        except (DilocoError, OSError) as error:
+            return f"not started: {error}"
+        return f"http://{LOOPBACK}:{port}/" + (f"?token=${_TOKEN}" if token else "")
+
+    def check(self) -> list[str]:
+        """Restart the dashboard if necessary. Return a message once it is given up."""
+        for child in self._processes.poll(time.monotonic()):
+            log.warning("dashboard_exited", how=child.describe_exit())
+            if child.false_starts >= FALSE_STARTS:
+                child.restart_at = None
+                output = self._folder.stderr("dashboard")
+                return [f"training continues without the dashboard: {last_line(output)} (see {display_path(output)})"]
+        return []
+
+    def close(self) -> None:
+        self._processes.kill()

@@ -1,0 +1,323 @@
+"""Results of a run: summary, report, sample text and exported model."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import time
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from rich.table import Table
+
+from ..common.config import NO_OPTIONS, LearnerConfig, LocalOptions, check_bounds
+from ..common.errors import DilocoError, PeerLost, SettingError
+from ..common.log import get_logger
+from ..common.printable import printable
+from ..common.process.stdio import echo
+from ..common.run.folder import REPORTED_PART, RunFolder, display_path
+from ..monitor.alerts import outlier_alerts
+from ..monitor.checkpoints import read_checkpoints
+from ..monitor.console_without_markup import PlainConsole
+from ..monitor.dashboard.report import write_report
+from ..monitor.dashboard.view import RunView
+from ..monitor.read_status import RunSource, RunStatus, read_summary
+from ..monitor.watch import efficiency_rows, logged_rows
+from ..syncer.storage.backend import open_storage, reported
+from ..syncer.storage.catalog import KeptModel, Wanted, find_model
+
+log = get_logger("evaluator")
+
+_RESULT_FILES = ("model.safetensors", "report.html", "metrics.csv", "summary.json", "logs", "global", "tape")
+_PICKLED = (".pt", ".pth", ".bin", ".ckpt")
+"""Suffixes of files that users would pass to `torch.load`."""
+_BUFFERS_OF_THE_END = (
+    "buffers such as {} are from the end of the run, because checkpoints hold only merged tensors; "
+    "join(buffers='mean') merges them too"
+)
+_SAMPLE_BYTES = 200
+_SUMMARY_SECONDS = 60.0
+"""How long to wait for the syncer's summary after the run ends."""
+_POLL_SECONDS = 0.2
+_FINISHED_JOIN_SECONDS = 10.0
+"""Join timeout for a finished run, whose syncer may have been restarted to extend it."""
+
+
+def show_summary(status: RunStatus, console: PlainConsole) -> None:
+    """Print the metrics as a table, without those that are unknown."""
+    shown = status.results()
+    rows = Table(title=f"run {shown['run']}", title_justify="left", box=None, show_header=False, padding=(0, 2, 0, 0))
+    unit = " nats per token" if "perplexity_last" in shown else " nats per byte"
+    for label, key, suffix in (("validation loss", "val_loss", unit), ("perplexity", "perplexity", "")):
+        first, last = shown.get(f"{key}_first"), shown.get(f"{key}_last")
+        if last is not None:
+            rows.add_row(label, f"{last:.3f}{suffix}" + ("" if first is None else f" (began at {first:.3f})"))
+    for label, text in logged_rows(status):
+        rows.add_row(label, text)
+    if status.training_loss is not None:
+        rows.add_row("training loss", f"{status.training_loss:.4g} (mean over learners)")
+    for name in ("steps", "merges", "faults"):
+        if shown[name] is not None:
+            rows.add_row(name, str(shown[name]))
+    for label, text in efficiency_rows(status):
+        rows.add_row(label, text)
+    for learner in shown["learners"]:
+        forms = {
+            "merged_share": "{:.0%} merged",
+            "weight_share": "{:.0%} of the weight",
+            "rtt_ms": "RTT {:.0f} ms",
+            "uplink_mbit": "{:g} Mbit/s up",
+        }
+        if known := [form.format(learner[name]) for name, form in forms.items() if learner[name] is not None]:
+            rows.add_row(learner["name"], ", ".join(known))
+    console.print(rows)
+    for alert in outlier_alerts(status.learners):
+        console.print(f"warning: {alert.message}", style="yellow", soft_wrap=True)
+
+
+def show_verdict(source: RunSource, console: PlainConsole) -> None:
+    """Print what is wrong with the model, if anything, and name the best checkpoint if that may not be the last."""
+    view = RunView(source)
+    view.read()
+    metrics, alert, folder = view.status.metrics, view.verdict.alert, source.folder
+    for message in (metrics.missing_work, alert and alert.message):
+        if message:
+            console.print(f"warning: {printable(message)}", style="yellow", soft_wrap=True)
+    if folder is None:
+        return
+    try:
+        models = read_checkpoints(folder)
+    except DilocoError as error:
+        console.print(f"the checkpoints cannot be listed: {error}", soft_wrap=True)
+        return
+    best = next((model for model in models if model.is_best), None)
+    is_final_worse = best is not None and best is not models[-1] and models[-1].is_evaluated
+    if best is not None and (metrics.ended_early or alert or is_final_worse):
+        command = f"diloco export {shlex.quote(folder.name)} --best"
+        console.print(f"the best checkpoint is {_describe(best)}; export it with: {command}", soft_wrap=True)
+    if alert and (start := folder.setup().settings.start_step):
+        note = f"this run started from step {start} of another run, which may be better than any of its own checkpoints"
+        console.print(note, soft_wrap=True)
+
+
+def show_unconfirmed(folder: RunFolder, console: PlainConsole) -> None:
+    """Print which learners did not confirm the final model, and why."""
+    missing = folder.summary().get("unconfirmed")
+    if isinstance(missing, dict) and missing:
+        from ..syncer.protocol.end_of_run import describe_missing
+
+        console.print(f"final model not confirmed by: {describe_missing(missing)}", soft_wrap=True)
+
+
+def save_report(folder: RunFolder, console: PlainConsole) -> None:
+    """Write the report of a run that has ended. A failure is only printed, since the run's results are saved."""
+    try:
+        write_report(RunSource.of_summary(folder))
+    except SettingError as error:
+        console.print(f"no report: {error}", soft_wrap=True)
+
+
+def show_results(folder: RunFolder, console: PlainConsole, data: Path | None) -> None:
+    """Write the report of a finished run and print its metrics and a sample of the model. `data` as in `diloco up`."""
+    save_report(folder, console)
+    show_summary(read_summary(folder), console)
+    show_unconfirmed(folder, console)
+    if folder.local_options.model:  # a sample of a large model would take minutes
+        console.print(f"export it with: diloco export {shlex.quote(folder.name)} --to FOLDER", soft_wrap=True)
+    else:
+        _show_sample(folder, console, "def " if data is None else "\n")
+    show_verdict(RunSource.of_summary(folder), console)
+    files = ", ".join(name for name in _RESULT_FILES if (folder.path / name).exists())
+    console.print(f"in {folder.name}: {files}", soft_wrap=True)
+
+
+def _show_sample(folder: RunFolder, console: PlainConsole, prompt: str) -> None:
+    with suppress(SettingError):  # not all tasks can generate text
+        text = sample_text(folder, prompt, _SAMPLE_BYTES)
+        console.rule(f"{_SAMPLE_BYTES} bytes written by the model", align="left", style="dim")
+        for line in text.removeprefix("\n").split("\n"):
+            console.print(line)
+        console.rule(style="dim")
+
+
+def judge_final(folder: RunFolder, data: Path | None, local: LocalOptions | None = None) -> None:
+    """Run the final and initial evaluations of a finished run if the evaluator missed them. `data` is --data."""
+    setup, t = folder.setup(), folder.summary()["t"]
+    evaluated = {row["part"] for row in folder.evaluations() if row["size"] == "full" and row["t"] >= t}
+    if REPORTED_PART in evaluated or setup.task is None:
+        return
+
+    from ..common.tensors.device import select_device
+    from ..recipes.catalogue import make_task
+    from ..recipes.evaluator import Evaluator
+    from .export import load_weights
+
+    task, seed = make_task(setup.task, data, local or folder.local_options), setup.settings.seed
+    model = task.model_on(seed, select_device(task.local.eval_device or "auto", "--eval-device"))
+    evaluator = Evaluator(folder.path, task, model, seed, start_step=setup.settings.start_step)
+    versions = folder.summary().get("versions", [])
+    if not evaluator.has_version_zero and evaluator.load_version_zero():
+        evaluator.evaluate_in_full([REPORTED_PART], evaluator.start_step, [0] * len(versions))
+    load_weights(model, folder.model)
+    evaluator.evaluate_in_full(task.parts, t, versions)
+
+
+def export_model(folder: RunFolder, to: Path | None = None, kept: KeptModel | None = None) -> Path:
+    """Write the last published model, or else `kept`, as a safetensors file. Raises SettingError if there is none."""
+    from ..syncer.model import spill
+    from ..syncer.storage.model_file import save_model
+    from ..syncer.storage.published import read_kept, read_published
+
+    target = to or (folder.model.with_stem(f"model-step-{kept.step}") if kept else folder.model)
+    if target.suffix in _PICKLED:
+        raise SettingError(
+            f"torch.load() could not read {target}, because the export is in safetensors format; use the "
+            ".safetensors extension"
+        )
+    if kept is not None and target.resolve() == folder.model.resolve():
+        raise SettingError(f"{target} is the run's final model, which must not be replaced; choose a different --to")
+    if kept is None and _has_final_model(folder):
+        try:
+            with suppress(shutil.SameFileError):
+                shutil.copyfile(folder.model, target)
+        except OSError as error:
+            raise SettingError(f"cannot write {target}: {error.strerror}") from error
+        return target
+    spill.configure(target.parent, stopped=lambda: True)  # a full disk is an error here
+    with reported(open_storage(folder.storage_location)) as storage:
+        settings = folder.setup().settings
+        restored = read_kept(storage, settings, kept) if kept else read_published(storage, settings)
+    if restored is None:
+        raise SettingError(
+            f"{folder.setup().storage or folder.name} has no model yet; wait until its first learner has joined"
+        )
+    for warning in restored.warnings:
+        echo(f"diloco: {warning}", err=True)
+    is_earlier = kept is not None and list(kept.versions) != folder.summary().get("versions")
+    if is_earlier and (origin := restored.state.static_origin) and origin.names:
+        echo(f"diloco: {_BUFFERS_OF_THE_END.format(origin.names[0])}", err=True)
+    save_model(restored.state, target)
+    return target
+
+
+def find_kept(folder: RunFolder, wanted: Wanted) -> KeptModel:
+    """Return the checkpoint for `diloco export --step` or `--best`, and say which one it is. Raises SettingError."""
+    models = read_checkpoints(folder)
+    kept = find_model(models, wanted, folder.setup().settings.run)
+    note = f"exporting {_describe(kept)}"
+    if wanted == "best" and not models[-1].is_evaluated:
+        note += f"; the newer model of step {models[-1].step} has not been evaluated"
+    echo(f"diloco: {note}", err=True)
+    return kept
+
+
+def _describe(kept: KeptModel) -> str:
+    evaluation = kept.evaluation if kept.is_evaluated else None
+    return f"step {kept.step}" + (f" ({printable(evaluation.metric)} {evaluation.loss:.4g})" if evaluation else "")
+
+
+def export_folder(
+    folder: RunFolder, to: Path | None = None, model: str = "", *, merge: bool = False, kept: KeptModel | None = None
+) -> Path:
+    """Write the last published model, or else `kept`, as a folder for transformers or peft, and return its path.
+
+    `model` and `merge` are the options of `diloco export`.
+    """
+    from .export import write_folder
+
+    target = to or folder.path / (("merged" if merge else "hf") + (f"-step-{kept.step}" if kept else ""))
+    if kept is None:
+        write_folder(folder, _newest_model(folder), target, model, merge=merge)
+        return target
+    with TemporaryDirectory(prefix=".export-", dir=folder.path) as scratch:
+        write_folder(folder, export_model(folder, Path(scratch, "model.safetensors"), kept), target, model, merge=merge)
+    return target
+
+
+def exports_as_folder(folder: RunFolder, to: Path | None) -> bool:
+    """Whether `diloco export` defaults to a Hugging Face folder."""
+    return bool(folder.local_options.model) if to is None else to.suffix not in (".safetensors", *_PICKLED)
+
+
+def sample_text(folder: RunFolder, prompt: str, length: int, seed: int = 0) -> str:
+    """Return `prompt` followed by `length` tokens generated by the run's global model."""
+    check_bounds("bytes", length, at_least=0)
+    setup = folder.setup()
+    if setup.task is None:
+        raise SettingError(
+            f"{folder.name} trains a custom model, which cannot be sampled here; use `diloco export` to write it "
+            "to a file"
+        )
+    import torch
+
+    from ..recipes.catalogue import make_task
+    from .export import load_weights
+
+    if not setup.task.model:
+        torch.set_num_threads(1)  # single-byte steps are too small to benefit from threads
+    task = make_task(setup.task, None, folder.local_options)
+    model = task.model(setup.settings.seed)
+    load_weights(model, _newest_model(folder))
+    return task.sample(model, prompt, length, seed)
+
+
+def _newest_model(folder: RunFolder) -> Path:
+    """Return the file with the final model, or else with the last published one."""
+    return folder.model if _has_final_model(folder) else export_model(folder, folder.path / "model-now.safetensors")
+
+
+def _has_final_model(folder: RunFolder) -> bool:
+    """Whether the model file is final. A stopped run's file is outdated once any syncer resumes the run."""
+    has_storage = bool(folder.setup().storage) or (folder.path / "global" / "log").exists()
+    return folder.model.exists() and (folder.is_finished() if has_storage else bool(folder.summary()))
+
+
+def show_report(source: RunSource, to: Path | None) -> None:
+    """`diloco report`: write the report, and print its files and the run's metrics."""
+    console = PlainConsole()
+    for path in write_report(source, to):
+        console.print(display_path(path), soft_wrap=True)
+    show_summary(source.read(), console)
+    show_verdict(source, console)
+    if source.folder is not None:
+        show_unconfirmed(source.folder, console)
+
+
+# --- diloco evaluator --report ---------------------------------------------------------------------------------------
+def evaluate_and_report(
+    config: LearnerConfig, data: Path | None, eval_every_seconds: float, local: LocalOptions = NO_OPTIONS
+) -> int:
+    """Evaluate the run until it ends, then show its results as `diloco up` does; returns the exit code.
+
+    A finished run is reported again, even without its syncer. Raises what the evaluator raises, and DilocoError if the
+    folder holds no summary of the end.
+    """
+    from ..recipes.evaluator import main as evaluate
+
+    folder = RunFolder((config.directory or Path()).absolute())
+
+    def report() -> None:
+        deadline = time.monotonic() + _SUMMARY_SECONDS
+        while not folder.is_finished():
+            if time.monotonic() >= deadline:
+                raise DilocoError(
+                    f"the run has ended, but after {_SUMMARY_SECONDS:g} s {folder.name}/summary.json does not say so; "
+                    "check that --dir is the folder that its syncer writes"
+                )
+            time.sleep(_POLL_SECONDS)
+        judge_final(folder, data, local)
+        show_results(folder, PlainConsole(), data)
+        log.info("reported", folder=folder.name)
+
+    if folder.is_finished():
+        config = replace(config, join_timeout_seconds=min(_FINISHED_JOIN_SECONDS, config.join_timeout_seconds))
+    try:
+        return evaluate(config, data, eval_every_seconds, local, report)
+    except PeerLost:
+        if not folder.is_finished():
+            raise
+        log.info("finished_already", folder=folder.name)
+        report()
+    return 0

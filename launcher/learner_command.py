@@ -1,0 +1,55 @@
+"""`diloco learner -- COMMAND`: runs a user's script as one learner, with the exit codes of the built-in learner."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from ..common.errors import DilocoError, SettingError
+from ..common.process import outcome
+from ..common.process.signals import handle_stop_signals, stop_exit_code
+from . import reaper
+
+
+def run_learner_command(command: Sequence[str], environment: Mapping[str, str]) -> int:
+    """Run `command` with additional environment variables, and forward stop signals to it.
+
+    Returns:
+        0 if the run has finished, or the exit code of a stop signal.
+
+    Raises:
+        DilocoError: The command failed. The error has the message and exit code of its session's error, if any.
+    """
+    if not shutil.which(command[0]):
+        raise SettingError(f"{command[0]!r} is not an executable; pass the full command, such as `python train.py`")
+    children: list[subprocess.Popen[bytes]] = []
+    signals: list[int] = []
+
+    def forward(number: int, _frame: object) -> None:
+        signals.append(number)
+        for child in children:
+            child.send_signal(number)
+
+    handle_stop_signals(forward)
+    with TemporaryDirectory(prefix="diloco-outcomes-") as folder:
+        variables = {**os.environ, **environment, outcome.VARIABLE: folder}
+        words = [sys.executable, "-P", "-m", reaper.__name__, str(os.getpid()), *command]
+        # Use a new session, so that a signal to the whole process group does not reach the child twice.
+        child = subprocess.Popen(words, env=variables, start_new_session=True)
+        children.append(child)
+        if signals:
+            child.send_signal(signals[0])
+        code = child.wait()
+        result = outcome.conclude(
+            128 - code if code < 0 else code, outcome.recorded(Path(folder)), stop_exit_code() if signals else None
+        )
+    if result.message:
+        failure = DilocoError(result.message)
+        failure.exit_code = result.exit_code
+        raise failure
+    return result.exit_code

@@ -1,0 +1,428 @@
+"""Preflight checks for `diloco up` and `diloco syncer`, which report errors before anything is started or written."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from datetime import datetime
+from itertools import count
+from pathlib import Path
+from typing import IO, Any
+
+from ..common.config import (
+    SYNC_EVERY_NAMES,
+    LocalOptions,
+    RunSettings,
+    SyncerConfig,
+    TaskSettings,
+    auto_defaults,
+    check_name,
+    flag,
+    preset,
+)
+from ..common.errors import DilocoError, SettingError
+from ..common.net.auth_keys import held_key, run_of
+from ..common.process.stdio import echo
+from ..common.registry.client import check_redis
+from ..common.run.folder import RUNS, RunFolder, Setup, find_run
+from ..common.run.tensorboard import check_installed
+from ..common.tensors.fragmentation import balanced_plan
+from ..recipes.hub import full_name, model_folder, new_task_settings
+from ..syncer.storage.origin import Origin, find_origin, split_init
+from .command import Command
+from .config import UpConfig
+from .hub import local_host
+from .ports import LOOPBACK, broker_port, is_taken, port_of
+from .run_storage import (
+    check_run_name,
+    create_run,
+    current_setup,
+    refuse_if_served,
+    required_setup,
+    save_setup,
+    stored_setup,
+)
+
+_MODEL_SHAPE = ("task", "layers", "width", "model", "revision", "from_scratch", "lora", "lora_alpha", "lora_targets")
+"""The task settings that a checkpoint's tensors depend on."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Prepared:
+    """A run that has passed all checks."""
+
+    folder: RunFolder
+    setup: Setup
+    config: UpConfig
+    """The configuration with its ports resolved and, for --resume, with the saved options filled in."""
+    fresh: bool
+    """Whether this command created the folder."""
+    lock: IO[bytes]
+    """Held until this `diloco up` exits."""
+    command: Command | None = None
+    """The command that learners run; None for the built-in learner."""
+
+    @property
+    def local(self) -> LocalOptions:
+        return _local_options(self.setup, self.config)
+
+
+def _local_options(setup: Setup, config: UpConfig) -> LocalOptions:
+    derived = {"model": setup.task.model if setup.task else "", "eval_device": config.eval_device or config.device}
+    return LocalOptions.of(vars(config) | derived)
+
+
+def _check_task(setup: Setup, config: UpConfig) -> None:
+    """Check the optimizer and the data, and download the weights of --model here, where the user sees the progress."""
+    from ..recipes.catalogue import make_task
+    from ..recipes.huggingface_task import HuggingFaceTask
+
+    if setup.task is None:
+        return
+    task = make_task(setup.task, config.data, _local_options(setup, config))
+    if config.learners and setup.task.inner_optimizer == "muon":  # the default needs no check, which would load torch
+        task.optimizers(task.skeleton() if isinstance(task, HuggingFaceTask) else task.model(setup.settings.seed))
+    if isinstance(task, HuggingFaceTask):
+        used = [*([task.data] if config.learners else []), *([task.evaluation_data] if config.evaluator else [])]
+        if used and config.data:
+            task.check_owners_data()
+        task.skeleton()
+        if warning := next((data.warning for data in used if data.warning), ""):
+            echo(f"diloco: {warning}", err=True)
+        model_folder(setup.task, setup.task.model, weights=bool(used) and not setup.task.from_scratch)
+        steps = setup.settings.steps
+        if config.learners and (passes := task.passes(steps * config.learners)):
+            length = f"--steps {steps} with --learners {config.learners}"
+            echo(f"diloco: {length} makes about {passes:.3g} passes over the data", err=True)
+
+
+def prepare(given: Mapping[str, Any]) -> Prepared:
+    """Run all checks, then create the run's folder, or open it for --resume.
+
+    Args:
+        given: Options set on the command line or in the environment.
+
+    Raises:
+        SettingError: A check failed.
+    """
+    config = UpConfig.of(given)
+    if config.resume is not None:
+        return _resume(config.resume, given)
+    if stored := stored_setup(config.storage):
+        raise SettingError(
+            f"{config.storage} already holds a run; add `--resume {stored.settings.run}` to continue it, "
+            "or choose a different --storage"
+        )
+    if (origin := find_origin(config.init, (config.directory, config.storage))) is not None:
+        given = {**given, "init": origin.init}
+        config = _with_remembered(origin.folder.setup() if origin.folder else origin.setup, given)
+        command = _inherited_command(origin.folder, origin.setup, given, config)
+        own_model = origin.setup.task is None
+    else:
+        command = _given_command(given, config)
+        own_model = command is not None or not (config.learners or _task_options(given))
+    has_only_remote_data = bool(config.model) and not (config.data or config.eval_data)
+    if own_model or has_only_remote_data:
+        config = replace(config, evaluator=False)
+    learners = given.get("quorum") if config.is_hub else config.learners
+    setup = new_setup({"run": new_name(), **given, "own_model": own_model}, learners, config.remembered())
+    config.check(setup.settings)
+    _check_exporters(config)
+    if origin is not None and setup.task is not None and not setup.task.model:
+        setup = replace(setup, data_hash=_hash_text(config.data, setup.task))
+    _check_task(setup, config)
+    config = _with_ports(config, setup.settings.run, {})
+    folder = create_run(config.directory or RUNS / setup.settings.run, setup, config.storage)
+    setup = replace(setup, storage=folder.setup().storage)
+    return Prepared(folder=folder, setup=setup, config=config, fresh=True, lock=_lock(folder), command=command)
+
+
+def _task_options(given: Mapping[str, Any]) -> list[str]:
+    """Return the given options that apply only to the built-in learner."""
+    return [flag(name) for name in (*TaskSettings.types(), *LocalOptions.types(), "data") if name in given]
+
+
+def _given_command(given: Mapping[str, Any], config: UpConfig) -> Command | None:
+    if not given.get("command"):
+        return None
+    command = Command(given["command"], Path.cwd())
+    if options := _task_options(given):
+        raise SettingError(
+            f"{options[0]} applies only to the built-in learner; put your script's options after its command"
+        )
+    if not config.learners:
+        raise SettingError("--learners 0 starts no copy of the command; raise --learners, or omit the command")
+    return command
+
+
+def _with_remembered(setup: Setup, given: Mapping[str, Any]) -> UpConfig:
+    """Return the options with which `diloco up` started the run of `setup`, overridden by the `given` ones."""
+    remembered = dict(setup.local or {})
+    for name in ("data", "eval_data", "init"):
+        remembered[name] = Path(remembered[name]) if remembered.get(name) else None
+    return UpConfig.of({**remembered, **given})
+
+
+def _inherited_command(
+    folder: RunFolder | None, setup: Setup, given: Mapping[str, Any], config: UpConfig
+) -> Command | None:
+    """Return the command for learners that continue the run of `setup`: the given one, or else that run's."""
+    command, name = _given_command(given, config), folder.name if folder else setup.settings.run
+    if setup.task is not None:
+        if command is not None:
+            raise SettingError(f"{name} is trained by the built-in learner; omit the command")
+    elif config.learners and (command := command or (Command.load(folder) if folder else None)) is None:
+        raise SettingError(
+            f"the learners of {name} bring their own model; add `-- COMMAND` to start them here, or "
+            "--learners 0 if they are started elsewhere"
+        )
+    return command
+
+
+def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
+    if given.get("storage") and not any(RunFolder(path).holds_run for path in (run, RUNS / run)):
+        stored = required_setup(given["storage"])
+        check_run_name(stored, str(run))
+        create_run(run if len(run.parts) > 1 else RUNS / run, stored, stored.storage, is_stored=True)
+    folder = find_run(str(run))
+    with ExitStack() as stack:
+        lock = stack.enter_context(_lock(folder))
+        setup = continued_setup(folder.name, current_setup(folder, given.get("storage", "")), given)
+        refuse_if_served(folder, setup)
+        config = _with_remembered(setup, given)
+        config.check(setup.settings)
+        command = _inherited_command(folder, setup, given, config)
+        if folder.has_finished(setup.settings.steps):
+            done = folder.summary().get("t")
+            raise SettingError(
+                f"{folder.name} has finished its {done} steps; to continue it, raise --steps above "
+                f"{setup.settings.steps}, or view its results with `diloco report {folder.name}`"
+            )
+        if setup.task is None:
+            config = replace(config, evaluator=False)
+            setup = replace(setup, local=config.remembered())
+        else:
+            check_text(folder, setup, config.data)
+            _check_task(setup, config)
+            setup = replace(setup, local=setup.local or config.remembered())
+        _check_exporters(config)
+        config = _with_ports(config, setup.settings.run, folder.run_map())
+        save_setup(folder, setup, may_extend="steps" in given)
+        stack.pop_all()
+    return Prepared(folder=folder, setup=setup, config=config, fresh=False, lock=lock, command=command)
+
+
+def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -> SyncerConfig:
+    """Build a syncer's configuration, creating the run's folder if needed.
+
+    An unreachable Redis is accepted, since Redis is only a view of the run: the registry reports the outage and
+    repopulates Redis when it is back.
+
+    Args:
+        given: Options set on the command line or in the environment.
+        redis_is_checked: Skip the Redis check.
+
+    Raises:
+        SettingError: The options are invalid or conflict with the existing run, or Redis is unsuitable.
+    """
+    key = held_key(given.get("key"), "syncer")
+    storage, directory = given.get("storage", ""), given.get("directory")
+    run = run_of(key, given.get("run", ""), given.get("key")) or given.get("run", RunSettings.run)
+    if key is None and "run" not in given and not directory and (named := stored_setup(storage)):
+        run = named.settings.run
+    folder = RunFolder((directory or RUNS / check_name("--run", run)).absolute())
+    is_new = not folder.holds_run
+    before = stored_setup(storage) if is_new else current_setup(folder, storage, waits=True)
+    if before is None:
+        setup = new_setup({**given, "run": run, "directory": folder.path}, given.get("quorum"))
+    else:
+        if is_new:
+            check_run_name(replace(before, storage=storage), key.run if key else given.get("run", ""))
+        setup = continued_setup(f"--storage {storage}" if is_new else folder.name, before, given)
+        if key is not None and key.run != setup.settings.run:
+            raise SettingError(
+                f"{folder.name} holds run {setup.settings.run}, but the key is for run {key.run}; use a different "
+                "--dir or --key"
+            )
+        if given.get("own_model") and setup.task is not None:
+            raise SettingError(
+                f"{folder.name} trains the built-in model; omit --own-model, or choose a different --run"
+            )
+        if "data" in given:
+            check_text(folder, setup, given["data"])
+    if given.get("redis") and not redis_is_checked:
+        try:
+            check_redis(given["redis"], setup.settings.run)
+        except DilocoError as error:
+            if isinstance(error, SettingError):
+                raise
+    if is_new:
+        create_run(folder.path, setup, storage, is_stored=before is not None)
+        setup = replace(setup, storage=folder.setup().storage)
+    save_setup(folder, setup, may_extend="steps" in given, waits=True)
+    return SyncerConfig.of({**given, **vars(setup), "directory": folder.path / "global"})
+
+
+def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str, Any] | None = None) -> Setup:
+    """Build the setup of a new run. `given` options override the preset for `learners`, which overrides the defaults.
+
+    Raises:
+        SettingError: An option is invalid, a file or the data is unusable, or the model has too few tensors for
+            --fragments.
+    """
+    options = {**preset(given.get("preset", "decoupled"), learners), **auto_defaults(given), **given}
+    if (origin := find_origin(given.get("init"), (given.get("directory"), given.get("storage")))) is not None:
+        return _setup_from(origin, options, local)
+    for name in ("init", "own_model"):
+        if given.get("model") and given.get(name):
+            raise SettingError(f"--model and {flag(name)} both choose the run's model; omit one of them")
+    settings, task = RunSettings.of(options), new_task_settings(options)
+    if "init" in given:
+        from ..syncer.storage.model_file import check_model_file
+
+        check_model_file(given["init"])
+    if settings.outer_optimizer != RunSettings.outer_optimizer:  # the default needs no check, which would load torch
+        from ..syncer.model.outer_optimizer import make_outer_optimizer
+
+        make_outer_optimizer(settings)
+    if given.get("own_model"):
+        if "data" in given:
+            raise SettingError("with --own-model, learners load their own data; omit --data")
+        return Setup(settings=settings, task=None, local=local, open_length="steps" not in given)
+    if task.model:  # learners may have different data, and a syncer must not load the model
+        return Setup(settings=settings, task=task, local=local)
+    data_hash = _hash_text(given.get("data"), task)
+    if settings.fragments:
+        from ..learner.model.layout import layout_of
+        from ..recipes.catalogue import make_task
+
+        balanced_plan(layout_of(make_task(task).model(settings.seed)), settings.fragments)
+    return Setup(settings=settings, task=task, data_hash=data_hash, local=local)
+
+
+def _setup_from(origin: Origin, options: Mapping[str, Any], local: Mapping[str, Any] | None) -> Setup:
+    """Build the setup for --init RUN@STEP: the old run's, with the changes in `options` that its model allows."""
+    old, run = origin.setup, options.get("run", RunSettings.run)
+    if run == old.settings.run:
+        raise SettingError(f"--init starts a new run, so it needs a name other than {run}; choose a different --run")
+    inherited = vars(old.settings) | {"run": run, "start_step": origin.model.step}
+    settings, task, data_hash = RunSettings.of({**inherited, **options}), old.task, old.data_hash
+    if task is None:
+        if own := _task_options(options):
+            raise SettingError(f"the learners of {old.settings.run} bring their own model; omit {own[0]}")
+    elif options.get("own_model"):
+        raise SettingError(f"{old.settings.run} trains the built-in model; omit --own-model")
+    else:
+        changes = {**options, "model": full_name(options["model"])} if options.get("model") else options
+        for name in _MODEL_SHAPE:
+            if changes.get(name, getattr(task, name)) != getattr(task, name):
+                raise SettingError(f"the checkpoint of {old.settings.run} fixes the model; omit {flag(name)}")
+        task = TaskSettings.of({**vars(task), **changes})
+        if "data" in options and not task.model:
+            data_hash = _hash_text(options["data"], task)
+    return Setup(settings=settings, task=task, data_hash=data_hash, local=local)
+
+
+def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup:
+    """Return the setup for resuming the run in `where`: its saved setup, with --steps raised if `given`.
+
+    Raises:
+        SettingError: Any other given option would change the run.
+    """
+    if (init := split_init(given.get("init"))) is not None:
+        # A restart repeats the --init that created the run. Any other one would be ignored without notice.
+        start, is_itself = setup.settings.start_step, init[0].rstrip("/").rpartition("/")[2] == setup.settings.run
+        if is_itself or init[1] not in ("best", start):
+            raise SettingError(
+                f"--init {init[0]}@{init[1]} starts a new run, but {where} exists already; choose a different --run"
+            )
+    implied = preset(given.get("preset", "decoupled"), setup.settings.quorum)
+    if any(name not in given and getattr(setup.settings, name) != value for name, value in implied.items()):
+        raise SettingError(f"{where} continues with its own settings; omit --preset")
+    if "model" in given:
+        given = {**given, "model": full_name(given["model"])}
+    for name, has in {**vars(setup.settings), **(vars(setup.task) if setup.task else {})}.items():
+        if name != "steps" and given.get(name, has) != has:
+            option = flag(name)
+            remedy = f"omit {option}"
+            if name != "run" and name in vars(setup.settings):
+                remedy += (
+                    f", or keep the weights: `diloco export {where} --to model.safetensors`, "
+                    "then start a new run with --init model.safetensors"
+                )
+            if name not in ("run", *_MODEL_SHAPE):
+                remedy += f", or continue from a checkpoint in a new run, with --init {setup.settings.run}@STEP"
+            new, old = (SYNC_EVERY_NAMES.get(v, v) if name == "sync_every" else v for v in (given[name], has))
+            raise SettingError(f"{option} {new} cannot change {where}, which has {old}; {remedy}")
+    before = setup.settings.steps
+    steps = given.get("steps", before)
+    if setup.open_length:
+        setup = replace(setup, open_length="steps" not in given)
+    elif steps < before:
+        raise SettingError(f"--steps {steps} is below the {before} of {where}; it can only be raised")
+    return replace(setup, settings=replace(setup.settings, steps=steps))
+
+
+def check_text(folder: RunFolder, setup: Setup, data: Path | None) -> None:
+    """Raise SettingError if `data` is not the corpus that the run in `folder` was started with."""
+    if setup.task is None or (not setup.task.model and _hash_text(data, setup.task) != setup.data_hash):
+        text = "this machine's standard library" if data is None else f"--data {data}"
+        raise SettingError(
+            f"{text} is not the corpus that {folder.name} was started with; pass the original corpus as --data"
+        )
+
+
+def _hash_text(data: Path | None, task: TaskSettings) -> str:
+    """Return the SHA-256 of the task's data. Raises SettingError if the data is missing or too small."""
+    from ..recipes.catalogue import make_task
+
+    return make_task(task, data).data.sha256
+
+
+def new_name(now: datetime | None = None) -> str:
+    """Return a timestamped run name that is not yet used under `runs/`."""
+    name = f"run-{now or datetime.now().astimezone():%Y%m%d-%H%M%S}"
+    numbered = (name if number == 1 else f"{name}-{number}" for number in count(1))
+    return next(candidate for candidate in numbered if not (RUNS / candidate).exists())
+
+
+def _check_exporters(config: UpConfig) -> None:
+    """Raise the errors with which the syncer's exporters would fail to start."""
+    if config.tensorboard:
+        check_installed()
+    if config.metrics_address:
+        from ..common.net.metrics_server import listen
+
+        listen(config.metrics_address).close()
+
+
+def _with_ports(config: UpConfig, run: str, former: Mapping[str, Any]) -> UpConfig:
+    """Return `config` with its ports resolved.
+
+    The ports in the `former` run.json are reused unless they are overridden or in use, since users and separately
+    started learners still expect the broker and Redis there.
+
+    Raises:
+        SettingError: A given port is in use, or the given Redis is unsuitable.
+    """
+    host = config.host or LOOPBACK
+    broker, store = port_of(former.get("broker"), local_host(host)), port_of(former.get("redis"))
+    if not config.broker_port and broker and not is_taken(broker, host):
+        config = replace(config, broker_port=broker)
+    if config.redis is not None:
+        check_redis(config.redis, run)
+    elif not config.redis_port and store and not is_taken(store):
+        config = replace(config, redis_port=store)
+    elif config.redis_port and is_taken(config.redis_port):
+        raise SettingError(
+            f"port {config.redis_port} on 127.0.0.1 is in use; choose a different --redis-port, or omit it"
+        )
+    return replace(config, broker_port=broker_port(config.broker_port, host))
+
+
+def _lock(folder: RunFolder) -> IO[bytes]:
+    lock = folder.lock()
+    if lock is None:
+        raise SettingError(f"{folder.name} is already running; stop that `diloco up` first")
+    return lock

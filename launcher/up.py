@@ -1,0 +1,233 @@
+"""`diloco up`: one run on this machine, from the preflight checks to the final report."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import time
+from collections.abc import Mapping
+from contextlib import closing, suppress
+from typing import Any
+
+from ..common.config import TaskSettings, is_hub_dataset, variable
+from ..common.errors import DilocoError, SettingError
+from ..common.log import Repeats, configure, get_logger
+from ..common.printable import json_line
+from ..common.process.signals import stop_exit_code
+from ..common.process.stdio import deliver, make_stdout_expendable
+from ..common.registry.client import redis_advice
+from ..common.registry.keys import RedisKeys
+from ..common.run.folder import display_path
+from ..common.run.metrics import RunMetrics
+from ..monitor.console_without_markup import PlainConsole
+from ..monitor.read_status import RunSource, RunStatus, read_summary
+from ..monitor.watch import Display, open_display
+from .command_supervisor import CommandSupervisor
+from .config import UpConfig
+from .dashboard import Dashboard
+from .final_report import judge_final, save_report, show_results, show_verdict
+from .hub import REMOTE, key_file, public_address
+from .ports import port_of
+from .preflight import Prepared, prepare
+from .run_storage import release
+from .signals import StopRequest
+from .supervisor import Supervisor
+
+log = get_logger("up")
+
+_POLL_SECONDS = 0.1
+_DISPLAY_SECONDS = 1.0
+
+
+def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
+    """Check and prepare the run, supervise its processes until it finishes or is stopped, and report.
+
+    Args:
+        given: Options set on the command line or in the environment.
+        logging: The global logging options.
+
+    Returns:
+        The exit code.
+    """
+    as_json = bool(given.get("as_json"))
+    if not as_json:
+        make_stdout_expendable()
+    console = PlainConsole(stderr=as_json)
+    with StopRequest() as stop_request:
+        prepared = prepare(given)
+        with prepared.lock, closing(Dashboard(prepared.folder)) as dashboard:
+            _begin_log(prepared, logging)
+            supervisor = _supervisor_of(prepared, console)
+            stop_request.on_second = supervisor.processes.kill_now
+            stop_request.second_message = f"killed; {_how_to_continue(supervisor)}"
+            try:
+                _serve(supervisor, dashboard, stop_request, console)
+            except DilocoError as error:
+                if not (isinstance(error, SettingError) and _remove_if_never_started(supervisor)):
+                    supervisor.stop()
+                    with suppress(DilocoError):  # a syncer that failed has written no summary
+                        show_verdict(RunSource.of_summary(prepared.folder), console)
+                raise
+            finally:
+                supervisor.processes.kill()
+            _show(supervisor, stop_request, console)
+    if not supervisor.is_done:
+        return stop_exit_code()
+    if supervisor.failure:
+        raise DilocoError(f"the run has finished and its model is saved, but {supervisor.failure}")
+    return 0
+
+
+def _supervisor_of(prepared: Prepared, console: PlainConsole) -> Supervisor:
+    if prepared.command is None:
+        return Supervisor(prepared)
+    return CommandSupervisor(
+        prepared, prepared.command, lambda lines: console.print(*lines.split("\n"), sep="\n", soft_wrap=True)
+    )
+
+
+def _begin_log(prepared: Prepared, logging: Mapping[str, Any]) -> None:
+    file = logging["log_file"] or prepared.folder.log("up")
+    configure("up", json_file=file, level=logging["log_level"], terminal=False)
+    with suppress(FileNotFoundError):  # a summary from before the resume must not be mistaken for a new one
+        (prepared.folder.path / "summary.json").unlink()
+
+
+def _serve(supervisor: Supervisor, dashboard: Dashboard, stop_request: StopRequest, console: PlainConsole) -> None:
+    """Start all processes, supervise them until the run finishes or is stopped, then stop them in order."""
+    if stop_request.requested:
+        return
+    supervisor.start()
+    _print_start(supervisor, dashboard, console)
+    with closing(open_display(console)) as display:
+        _supervise(supervisor, dashboard, stop_request, display)
+        if supervisor.is_done:
+            if supervisor.prepared.config.evaluator:
+                display.note("training has ended; evaluating the final model")
+            supervisor.finish(is_interrupted=lambda: stop_request.requested)
+        else:
+            display.note("stopping: merging the learners' work and saving (press Ctrl-C again to kill the run)")
+            supervisor.stop()
+            supervisor.check_saved()
+
+
+def _print_start(supervisor: Supervisor, dashboard: Dashboard, console: PlainConsole) -> None:
+    settings, folder = supervisor.prepared.setup.settings, supervisor.folder
+    lines = [f"run {settings.run} in {folder.name}, broker {supervisor.broker}"]
+    if settings.start_step and supervisor.prepared.fresh:
+        origin = display_path(init) if (init := supervisor.prepared.config.init) else "a checkpoint"
+        lines += [f"  starts at:    step {settings.start_step} of {settings.steps}, from {origin}"]
+    if (config := supervisor.prepared.config).dashboard:
+        lines += [f"  dashboard:    {dashboard.start(config.dashboard_port, supervisor.redis)}"]
+    lines += _how_to_join(supervisor)
+    if supervisor.prepared.config.redis is None:
+        lines += [f"  inspect:      redis-cli -p {port_of(supervisor.redis)} HGETALL {RedisKeys(settings.run).run}"]
+    if folder.name.startswith("runs/"):
+        lines += [f"  status:       diloco status {shlex.quote(folder.path.name)}"]
+    notes = (*supervisor.notes, *settings.advice(), *redis_advice(supervisor.redis))
+    lines += [f"  note:         {message}" for message in notes]
+    for line in lines:
+        console.print(line, soft_wrap=True)
+    log.info("run_started", run=settings.run, broker=supervisor.broker, pids=supervisor.processes.running())
+
+
+def _how_to_join(supervisor: Supervisor) -> list[str]:
+    """Return the lines that explain how to add a learner. The user's command is omitted: it may contain secrets."""
+    config, options, lines = supervisor.prepared.config, {"broker": supervisor.broker}, []
+    if config.host is not None:
+        key, port = display_path(key_file(supervisor.folder, REMOTE)), config.broker_port
+        options = {"broker": public_address(config.host, port), "key": key}
+        lines += [f"  key:          copy the secret file {key} to each machine; open TCP port {port} here"]
+    if (task := supervisor.prepared.setup.task) is not None:
+        words = [word for name, value in options.items() for word in (f"--{name}", value)]
+        words += join_inputs(task, config)
+        return [f"  join:         {shlex.join(['diloco', 'learner', *words])}", *lines]
+    if not config.learners:
+        lines += ["  note:         learners bring their own script; for `diloco learner`, add --model or --task text"]
+        stop = shlex.join(["diloco", "stop", display_path(supervisor.folder.path)])
+        lines += [f"  end early:    {stop} (a learner that stops early only leaves the run)"]
+    variables = " ".join(f"{variable(name)}={shlex.quote(value)}" for name, value in options.items())
+    return [f"  join:         {variables} python YOUR_SCRIPT.py", *lines]
+
+
+def join_inputs(task: TaskSettings, config: UpConfig) -> list[str]:
+    """Return the options for inputs that the run cannot supply: data, and a local model folder.
+
+    Remote machines get placeholders, since their paths differ.
+    """
+    is_remote, data = config.host is not None, config.data
+    words = ["--model", "FOLDER" if is_remote else task.model] if task.model and not task.model_commit else []
+    if data is not None or task.model:
+        words += ["--data", "FILE" if data is None or (is_remote and not is_hub_dataset(data)) else str(data)]
+    return words
+
+
+def _supervise(supervisor: Supervisor, dashboard: Dashboard, stop_request: StopRequest, display: Display) -> None:
+    """Restart processes and show progress until the run finishes or a stop is requested."""
+    source = RunSource(supervisor.prepared.setup.settings.run, supervisor.redis, supervisor.folder, is_url_given=True)
+    now, shown_at, sync_choice = RunStatus(metrics=RunMetrics(run=source.run, state="starting")), 0.0, ""
+    failures = Repeats(60.0)
+    while not (supervisor.is_done or stop_request.requested):
+        for message in (*supervisor.check_processes(merged=bool(now.metrics.merges)), *dashboard.check()):
+            display.note(message)
+        if time.monotonic() - shown_at >= _DISPLAY_SECONDS:
+            shown_at = time.monotonic()
+            try:
+                display.show(now := source.read())
+            except Exception:  # a bug in the display must not end the run
+                if failures.due(shown_at):
+                    log.exception("display_failed")
+                    display.note("the progress display has failed (see logs/up.jsonl), but the run continues")
+            if now.sync_choice not in ("", sync_choice):
+                display.note(sync_choice := now.sync_choice)
+        time.sleep(_POLL_SECONDS)
+
+
+def _remove_if_never_started(supervisor: Supervisor) -> bool:
+    """Remove the folder of a new run that could not start, so that the same command works once the cause is fixed."""
+    never_started = supervisor.prepared.fresh and not supervisor.has_begun
+    if never_started:
+        supervisor.processes.kill()
+        if storage := supervisor.prepared.setup.storage:
+            release(storage)
+        shutil.rmtree(supervisor.folder.path, ignore_errors=True)
+    return never_started
+
+
+def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConsole) -> None:
+    """Print the results of a finished run, or how to continue a stopped one."""
+    folder, config = supervisor.folder, supervisor.prepared.config
+    final = read_summary(folder)  # first, because the folder may be removed
+    if supervisor.finished and not stop_request.requested:
+        if config.evaluator:
+            judge_final(folder, config.data, supervisor.prepared.local)
+        show_results(folder, console, config.data)
+        final = read_summary(folder)
+    elif supervisor.finished:
+        console.print(f"finished; show its results with: diloco report {shlex.quote(folder.name)}", soft_wrap=True)
+    elif config.host is None and _remove_if_never_started(supervisor):  # a key may have been handed out already
+        console.print("stopped before training began; the run's folder was removed")
+    else:
+        save_report(folder, console)
+        show_verdict(RunSource.of_summary(folder), console)
+        if names := ", ".join(supervisor.killed_learners):
+            warning = f"warning: {names} did not exit in time after SIGTERM, so their latest steps may not be merged"
+            console.print(warning, style="yellow", soft_wrap=True)
+        console.print(f"stopped at step {final.metrics.step or 0}; {_how_to_continue(supervisor)}", soft_wrap=True)
+    if config.as_json:
+        _deliver(json_line(final.results()), folder.name)
+
+
+def _how_to_continue(supervisor: Supervisor) -> str:
+    return f"continue with: diloco up --resume {shlex.quote(supervisor.folder.name)}"
+
+
+def _deliver(line: str, name: str) -> None:
+    """Print the JSON line of `diloco up --json`. Raises DilocoError on failure; the run is already saved."""
+    try:
+        deliver(line + "\n")
+    except OSError as error:
+        raise DilocoError(
+            f"cannot write the results of {name} to standard output: {error.strerror}; the run is saved, and "
+            f"`diloco status {shlex.quote(name)} --json` prints them again"
+        ) from error

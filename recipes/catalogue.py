@@ -1,0 +1,61 @@
+"""Looks up a task by name, among the built-in tasks and those of installed packages."""
+
+from __future__ import annotations
+
+import traceback
+from importlib.metadata import entry_points
+from pathlib import Path
+
+from ..common.config import NO_OPTIONS, LocalOptions, TaskSettings
+from ..common.errors import SettingError
+from ..common.net.messages import SyncerHeartbeat
+from .huggingface_task import HuggingFaceTask
+from .task import Task
+from .text_task import TextTask
+
+TASKS: dict[str, type[Task]] = {"text": TextTask}
+ENTRY_POINTS = "decoupled_diloco.tasks"
+"""The entry point group in which packages register tasks."""
+
+
+def make_task(settings: TaskSettings, data: Path | None = None, local: LocalOptions = NO_OPTIONS) -> Task:
+    """Create the task that `settings` names, with the file or folder `data`.
+
+    Raises SettingError if the task is not installed, or cannot run with its settings and files.
+    """
+    kind = HuggingFaceTask if settings.model else _task_class(settings.task)
+    task = kind(settings, data, local)
+    task.check()
+    return task
+
+
+def _task_class(name: str) -> type[Task]:
+    installed = {point.name: point for point in entry_points(group=ENTRY_POINTS)}
+    if name in TASKS:
+        return TASKS[name]
+    if name not in installed:
+        raise SettingError(
+            f"task {name} is not installed; choose one of {', '.join([*TASKS, *sorted(installed)])}, or install the "
+            "package that provides it"
+        )
+    try:
+        found: type[Task] = installed[name].load()
+    except Exception as error:
+        traceback.print_exc()  # the error is in the user's own code
+        raise SettingError(
+            f"task {name} cannot be imported from {installed[name].value}: {type(error).__name__}: {error}"
+        ) from error
+    return found
+
+
+def task_of(heartbeat: SyncerHeartbeat, data: Path | None, local: LocalOptions = NO_OPTIONS) -> Task:
+    """Create the task of the run that sent `syncer_heartbeat`.
+
+    Raises SettingError if `make_task` does, or if the run's learners bring their own model.
+    """
+    if not heartbeat.task:
+        raise SettingError(
+            f"run {heartbeat.run} has no built-in task, because its learners bring their own model; join it from your "
+            "own script with decoupled_diloco.join()"
+        )
+    return make_task(TaskSettings.from_map(heartbeat.task), data, local)

@@ -1,0 +1,180 @@
+"""Evaluator process: follows the public model as an observer and evaluates it on held-out data.
+
+It uses one thread, and the CPU time that the learners leave idle. It writes two files into the run's folder: text.json
+(the data's metadata and the baseline losses) and evaluations.jsonl (one line per evaluation).
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import fields
+from pathlib import Path
+
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+from ..common.config import NO_OPTIONS, LearnerConfig, LocalOptions, RunSettings, check_bounds
+from ..common.errors import SettingError
+from ..common.files import write_json
+from ..common.log import get_logger
+from ..common.process.signals import stop_exit_code
+from ..common.run.folder import REPORTED_PART, STATE, TENSORS, Part, RunFolder
+from ..common.run.metrics import perplexity
+from ..common.run.tensorboard import EventWriter, is_installed
+from ..common.tensors.device import select_device
+from ..common.tensors.fragmentation import balanced_plan
+from ..common.tensors.fragments import Layout
+from ..learner.model.local_model import LocalModel
+from ..learner.net.discovery import discover
+from ..learner.observer import Observer
+from .catalogue import task_of
+from .process_startup import StopFlag
+from .task import DataSet, Size, Task, check_exists
+
+log = get_logger("evaluator")
+
+POLL_SECONDS = 0.2
+"""Interval between checks for the end of the run."""
+
+
+def main(
+    config: LearnerConfig,
+    data: Path | None,
+    eval_every_seconds: float,
+    local: LocalOptions = NO_OPTIONS,
+    on_finished: Callable[[], None] = lambda: None,
+) -> int:
+    """Evaluate the run at `config.broker` until it finishes or a stop signal arrives, and return the exit code.
+
+    `on_finished` is called after the last evaluation of a finished run. Raises a DilocoError if there is no run, the
+    run trains on a different dataset, or the dataset cannot be read.
+    """
+    check_bounds("eval_every", eval_every_seconds, above=0)
+    check_exists(data)
+    StopFlag()
+    torch.set_num_threads(1)
+    try:
+        heartbeat = discover(config.broker, config.run, config.join_timeout_seconds, config.key)
+        task, settings = task_of(heartbeat, data, local), RunSettings.from_map(heartbeat.settings)
+        if heartbeat.data_hash and heartbeat.data_hash != task.data.sha256:
+            raise SettingError(
+                f"run {heartbeat.run} trains on a different dataset than {task.data.source}; pass the run's --data"
+            )
+        model = task.model_on(settings.seed, select_device(local.eval_device or "auto", "--eval-device"))
+        evaluator = Evaluator(config.directory or Path(), task, model, settings.seed, start_step=settings.start_step)
+        evaluator.write_data_facts()
+        with Observer(
+            config.broker,
+            model,
+            run=heartbeat.run,
+            name=config.name,
+            key=config.key,
+            join_timeout_seconds=config.join_timeout_seconds,
+        ) as observer:
+            follow(observer, evaluator, eval_every_seconds)
+        on_finished()
+    except OSError as error:
+        raise SettingError(f"cannot write evaluations: {error}; check --dir and the disk") from error
+    except KeyboardInterrupt:
+        log.info("evaluator_left", cpu_seconds=round(time.process_time(), 2))
+        return stop_exit_code()
+    log.info("evaluator_finished", cpu_seconds=round(time.process_time(), 2))
+    return 0
+
+
+def follow(observer: Observer, evaluator: Evaluator, every_seconds: float) -> None:
+    """Evaluate version 0 in full, then the newest model periodically, and the final model in full.
+
+    If merging has begun, version 0 is read from the run's folder; on a different machine it is skipped.
+    """
+    if not evaluator.has_version_zero and (not any(observer.load()) or evaluator.load_version_zero()):
+        evaluator.evaluate_in_full([REPORTED_PART], evaluator.start_step, [0] * len(observer.versions))
+    while not observer.finished:
+        due = time.monotonic() + every_seconds
+        while not observer.finished and time.monotonic() < due:
+            observer.check()
+            time.sleep(POLL_SECONDS)
+        if not observer.finished:
+            versions = observer.load()
+            evaluator.evaluate(REPORTED_PART, "small", observer.loaded_step, versions)
+    evaluator.evaluate_in_full(evaluator.parts, observer.progress.step, observer.load())
+
+
+class Evaluator:
+    """Evaluates a model and appends the results to the run's folder, after those of any earlier evaluator."""
+
+    def __init__(
+        self,
+        folder: Path,
+        task: Task,
+        model: nn.Module,
+        seed: int,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        start_step: int = 0,
+    ) -> None:
+        self._folder, self._task, self._model, self._seed = folder, task, model, seed
+        self.parts, self.start_step = task.parts, start_step
+        self._path = folder / "evaluations.jsonl"
+        with suppress(FileNotFoundError):  # a killed evaluator may have left a partial line
+            os.truncate(self._path, self._path.read_bytes().rfind(b"\n") + 1)
+        earlier = RunFolder(folder).evaluations()
+        self.has_version_zero = any(row["t"] == start_step and row["size"] == "full" for row in earlier)
+        events = RunFolder(folder).tensorboard  # a syncer with --tensorboard has created it
+        self._events = EventWriter(events) if events.is_dir() and is_installed() else None
+        self._clock = clock
+        self._start = clock() - max((row["seconds"] for row in earlier), default=0.0)
+
+    def write_data_facts(self) -> None:
+        data = {field.name: getattr(self._task.evaluation_data, field.name) for field in fields(DataSet)}
+        baselines = {part: self._task.baselines(part) for part in self.parts}
+        write_json(self._folder / "text.json", data | {"baselines": baselines})
+        log.info("text_ready", source=data["source"], size=data["tokens"], sha256=data["sha256"][:16])
+
+    def load_version_zero(self) -> bool:
+        """Load version 0 from the syncer's checkpoint into the model. Return False if it is not on this machine."""
+        saved = RunFolder(self._folder).version_zero
+        try:
+            state, tensors = json.loads(saved(STATE).read_text()), load_file(saved(TENSORS))
+        except FileNotFoundError:
+            return False
+        plan = balanced_plan(Layout.from_wire(state["layout"]), state["P"])
+        LocalModel(self._model, plan).show([tensors[f"public.{p}"] for p in range(plan.P)])
+        return True
+
+    def evaluate_in_full(self, parts: Sequence[Part], t: int, versions: Sequence[int]) -> None:
+        """Evaluate the first or the last model on `parts`, and once such that it compares with those in between."""
+        if self._task.has_small_evaluations:
+            self.evaluate(REPORTED_PART, "small", t, versions)
+        for part in parts:
+            is_comparable = part == REPORTED_PART and not self._task.has_small_evaluations
+            self.evaluate(part, "full", t, versions if is_comparable else ())
+
+    def evaluate(self, part: Part, size: Size, t: int, versions: Sequence[int] = ()) -> None:
+        """Evaluate the model of global step `t` on the held-out `part`, and append the result.
+
+        With the fragments' `versions`, the result competes for the best checkpoint.
+        """
+        before = time.process_time()
+        loss = self._task.evaluate(self._model, part, size, self._seed)
+        row: dict[str, object] = {
+            "seconds": round(self._clock() - self._start, 3),
+            "t": t,
+            "part": part,
+            "size": size,
+            "val_loss": round(loss, 6),
+            "cpu_seconds": round(time.process_time() - before, 3),
+        }
+        if self._task.reports_perplexity:
+            row["perplexity"] = perplexity(loss)
+        with self._path.open("ab", buffering=0) as file:
+            file.write(json.dumps(row | ({"versions": list(versions)} if versions else {})).encode() + b"\n")
+        if self._events is not None and part == REPORTED_PART:
+            self._events.write(f"evaluator/{size}", t, {"loss/validation": loss})
+        del row["part"]  # the log uses this key for the component that writes
+        log.info("evaluated", held_out=part, **row)

@@ -1,0 +1,134 @@
+"""Built-in learner process: discovers a run at the broker's address, joins it, and trains its task until the run
+finishes.
+
+`train` uses only the public session API, as a user's own script would.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from ..common.config import NO_OPTIONS, LearnerConfig, LocalOptions, RunSettings
+from ..common.errors import Orphaned, PeerLost
+from ..common.log import get_logger
+from ..common.process.signals import stop_exit_code
+from ..common.tensors.device import select_device
+from ..learner.net.discovery import discover
+from ..learner.session import Session, join
+from .catalogue import task_of
+from .process_startup import StopFlag
+from .saved_state import SavedState
+from .task import BatchStream, Task, check_exists
+
+log = get_logger("learner")
+
+LOG_SECONDS = 10.0
+"""Interval of progress log lines."""
+
+
+def main(
+    config: LearnerConfig,
+    *,
+    data: Path | None = None,
+    local: LocalOptions = NO_OPTIONS,
+    device: str = "cpu",
+    threads: int = 1,
+    save_state: bool = True,
+    is_named: bool = True,
+) -> int:
+    """Train until the run finishes or a stop signal arrives, and return the exit code.
+
+    `is_named` says whether the user chose the name; a generated name changes at each start, so it cannot identify a
+    saved state.
+
+    The data is read before joining, so that a learner without data never counts as a member.
+    """
+    check_exists(data)
+    stop_flag = StopFlag()
+    torch_device = select_device(device)
+    torch.set_num_threads(threads)
+    # The first optimizer loads further torch modules, which takes a second: do it before joining.
+    torch.optim.SGD([torch.zeros(1, dtype=torch.float32, device="cpu")])
+    saved = SavedState()
+    try:
+        heartbeat = discover(config.broker, config.run, config.join_timeout_seconds, config.key)
+        work = task_of(heartbeat, data, local)
+        log.info("text_ready", source=work.data.source, size=work.data.tokens, sha256=work.data.sha256[:16])
+        if work.data.warning:
+            log.warning("data_warning", message=work.data.warning)
+        if heartbeat.data_hash not in ("", work.data.sha256):
+            log.warning(
+                "text_differs",
+                run=heartbeat.run,
+                message="the run started with a different dataset; it now trains on both",
+            )
+        seed = RunSettings.from_map(heartbeat.settings).seed
+        model = work.model_on(seed, torch_device)
+        optimizers = work.optimizers(model)
+        if save_state:
+            owner = config.name if is_named else f"data_{work.data.sha256[:8]}"
+            saved.open(config.directory or Path(), f"{heartbeat.run}.{owner}", work, seed)
+        session = join(
+            config.broker,
+            model,
+            optimizers,
+            name=config.name,
+            run=heartbeat.run,
+            # The default text differs slightly between versions of Python. Without a size, it still counts as shared.
+            dataset_size=None if data is None else work.data.tokens or None,
+            data_hash=work.data.sha256,
+            key=config.key,
+            join_timeout_seconds=config.join_timeout_seconds,
+            orphan_timeout_seconds=config.orphan_timeout_seconds,
+            leave_on_sigterm=True,
+            notice_seconds=config.notice_seconds,
+            directory=config.directory,
+            tape=config.tape,
+        )
+        stop_flag.interrupts = False
+    except KeyboardInterrupt:
+        log.info("left_before_joining", learner=config.name)
+        return stop_exit_code()
+    else:
+        with session:
+            batches = saved.restore(session, work, config.tape)
+            try:
+                train(session, work, model, optimizers, batches, saved=saved, stop=stop_flag.requested)
+            except (Orphaned, PeerLost):  # raised between two steps, so the state is consistent
+                saved.save(session, batches)
+                raise
+            saved.save(session, batches)  # written while the session uploads its unmerged work
+    finally:
+        saved.close()
+    log.info("learner_stopped", learner=config.name, finished=session.finished, local_steps=session.local_steps)
+    return 0 if session.finished else stop_exit_code()
+
+
+def train(
+    session: Session,
+    task: Task,
+    model: nn.Module,
+    optimizers: Sequence[torch.optim.Optimizer],
+    batches: BatchStream,
+    *,
+    saved: SavedState,
+    stop: threading.Event,
+) -> None:
+    """Train until the run finishes or `stop` is set. The session loads the final weights into the model."""
+    logged_at = time.monotonic()
+    for batch in batches:
+        loss = task.inner_step(
+            model, optimizers, batch, fraction=session.progress.fraction, local_step=session.total_steps
+        )
+        if not session.step(tokens=task.tokens(batch), loss=loss) or stop.is_set():
+            return
+        saved.save_if_due(session, batches)
+        if time.monotonic() - logged_at >= LOG_SECONDS:
+            logged_at, run = time.monotonic(), session.progress
+            log.info("training", step=run.step, steps=run.steps, loss=round(loss, 3), local_steps=session.local_steps)

@@ -1,0 +1,282 @@
+"""The rows of --data for a Hugging Face model: read through `datasets`, validated, split and shuffled.
+
+Every source is read as a stream. A source of up to MEMORY_BYTES stays in memory. For a larger source, only that first
+part is validated before training and used for evaluation.
+"""
+
+from __future__ import annotations
+
+import codecs
+import glob
+import gzip
+import hashlib
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ..common.config import TaskSettings, is_hub_dataset
+from ..common.errors import SettingError
+from .hub import explained
+from .task import check_exists
+from .text_task import HELD_OUT_ONE_IN, files_under
+
+MEMORY_BYTES = 2**25
+SHUFFLE_ROWS = 2_000
+STREAMED_SHARE = 1 / 16
+"""Share of the rows that one pass over a stream samples. Otherwise, all learners and all their restarts would train on
+the same first rows of a large file."""
+_FORMATS = {".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "json", ".parquet": "parquet", ".csv": "csv", ".tsv": "tsv"}
+_FIRST_BYTES = {
+    "parquet": rb"PAR1",
+    "jsonl": rb'\s*\{ ?"',
+    "json": rb'\s*\[\s*\{\s*"',
+    "csv": rb'[\w"]*(,[\w"]+)+\r?\n',
+    "tsv": rb'[\w"]+(\t[\w"]+)+\r?\n',
+}
+_COMPRESSED = (".gz", ".bz2", ".xz", ".zst")
+Message = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A text or a conversation."""
+
+    place: str
+    """File and line, for error messages."""
+    text: str = ""
+    continues: bool = False
+    """Whether the text is a chunk of a file that continues after it."""
+    messages: tuple[Message, ...] = ()
+    prompt_messages: int = 1
+    """Number of leading messages that are not trained on, whatever their role."""
+    needs_template: bool = True
+    """False for a prompt and a completion that were given as strings."""
+    tools: Any = None
+
+    @property
+    def content(self) -> bytes:
+        return json.dumps([self.text, self.messages], sort_keys=True, ensure_ascii=False, default=str).encode()
+
+    @property
+    def rank(self) -> float:
+        """A hash from 0 to 1 that decides the split, so that no learner trains on a copy of a held-out row."""
+        return int.from_bytes(hashlib.sha256(self.content).digest()[:6]) / 2**48
+
+
+class Rows:
+    """One data source. The constructor reads its first part, and raises SettingError at an invalid row."""
+
+    def __init__(self, path: Path, settings: TaskSettings) -> None:
+        self._path, self._settings = path, settings
+        self.head: list[Row] = []
+        """The rows in memory, sorted by rank."""
+        self.size_bytes, self.is_streamed = 0, False
+        self.missing_columns = set(settings.column_names.values())
+        """The columns of --columns that no row has had so far."""
+        digest = hashlib.sha256()
+        for row in self._read():
+            with explained(row.place):  # JSON can spell characters that are not valid Unicode
+                content = row.content
+            self.head.append(row)
+            digest.update(content)
+            self.size_bytes += len(content)
+            if self.size_bytes > MEMORY_BYTES:
+                self.is_streamed = True
+                break
+        if not self.head:
+            raise SettingError(f"{path} is empty; use a dataset with at least one row")
+        if self.is_streamed and path.exists():  # of a Hub dataset, only this lower bound is known
+            files = files_under(path) if path.is_dir() else [path]
+            self.size_bytes = max(self.size_bytes, sum(file.stat().st_size for file in files))
+        self.sha256 = digest.hexdigest()
+        self.head.sort(key=lambda row: row.rank)
+        cut = max(1 / HELD_OUT_ONE_IN, self.head[0].rank)
+        self._cut = cut if settings.hold_out and cut < self.head[-1].rank else -1.0
+        self.held_out = [row for row in self.head if row.rank <= self._cut]
+        self.training = self.head[len(self.held_out) :]
+
+    def includes(self, path: Path) -> bool:
+        """Whether every file of `path` is read as a part of this source."""
+        own, other = self._path.resolve(), path.resolve()
+        return own == other or (other.exists() and other.is_relative_to(own) and not _is_dataset_repository(own))
+
+    def shuffled(self, random: np.random.Generator) -> Iterator[Row]:
+        """Yield training rows forever."""
+        while not self.is_streamed:
+            yield from (self.training[index] for index in random.permutation(len(self.training)))
+        buffer: list[Row] = []
+        while True:
+            for row in self._read(random):
+                if random.random() < STREAMED_SHARE and row.rank > self._cut:
+                    buffer.append(row)
+                    if len(buffer) >= min(SHUFFLE_ROWS, len(self.head) * STREAMED_SHARE):
+                        yield buffer.pop(random.integers(len(buffer)))
+
+    def _read(self, random: np.random.Generator | None = None) -> Iterator[Row]:
+        """Yield every row once. With `random`, the files are read in random order."""
+        path = self._path
+        check_exists(path)
+        problem = f"{path} is not a local path, and cannot be read from the Hugging Face Hub"
+        with explained(problem if is_hub_dataset(path) else f"cannot read dataset {path}"):
+            if is_hub_dataset(path) or _is_dataset_repository(path):
+                name, subset, split, *_ = *str(path).split(":"), "", ""
+                table = _stream(name, name=subset or None, split=split or "train")
+                if random is None:
+                    yield from self._parse_table(f"{path}, row", table)
+                else:
+                    table = table.shuffle(seed=int(random.integers(2**32)), buffer_size=SHUFFLE_ROWS)
+                    yield from self._parse_table(f"{path}, shuffled row", table)
+                return
+            files = files_under(path) if path.is_dir() else [path]
+        if random is not None:
+            files = [files[index] for index in random.permutation(len(files))]
+        for file in files:
+            with explained(f"cannot read {file}"):
+                yield from self._read_file(file)
+
+    def _read_file(self, file: Path) -> Iterator[Row]:
+        kind = _format_of(file)
+        if kind == "text":
+            yield from _pieces(file, max(2_000, 8 * self._settings.sequence_length))
+        elif kind == "jsonl":  # the library's JSON reader does not report which line is invalid
+            for place, line in _lines(file):
+                if line.strip():
+                    try:
+                        record = json.loads(line.rstrip())
+                    except json.JSONDecodeError as error:
+                        raise _invalid(place, f"invalid JSON ({error.msg}, column {error.colno})") from error
+                    yield from self._parse(place, record)
+        else:
+            kind, options = ("csv", {"sep": "\t"}) if kind == "tsv" else (kind, {})
+            table = _stream_file(kind, file, **options)
+            if kind == "csv":  # keep answers such as 007 and None as they are written
+                table = _stream_file(kind, file, converters=dict.fromkeys(next(iter(table), ()), str), **options)
+            yield from self._parse_table(f"{file}, row", table)
+
+    def _parse_table(self, place: str, records: Iterable[Any]) -> Iterator[Row]:
+        for number, record in enumerate(records, 1):
+            yield from self._parse(f"{place} {number}", record)
+
+    def _parse(self, place: str, record: Any) -> Iterator[Row]:
+        if isinstance(record, dict):
+            self.missing_columns.difference_update(record)
+        return parse_row(place, record, self._settings.column_names)
+
+
+def parse_row(place: str, record: Any, columns: Mapping[str, str]) -> Iterator[Row]:
+    """Yield the row of one record, or nothing for an empty text. `columns` maps standard names to the record's."""
+    if not isinstance(record, dict):
+        raise _invalid(place, "a row must be a JSON object")
+    # A learner's private data may use the standard names, although the run's data does not.
+    renamed = {name: record[column] for name, column in columns.items() if column in record}
+    values = _without_nulls(record | renamed)
+    kinds = renamed or values
+    if "messages" in kinds and "messages" in values:
+        row = Row(place, messages=_messages(place, values["messages"]), tools=values.get("tools"))
+    elif kinds.keys() & {"prompt", "completion"} and values.keys() >= {"prompt", "completion"}:
+        prompt = _messages(place, values["prompt"], "user")
+        row = Row(
+            place,
+            messages=prompt + _messages(place, values["completion"], "assistant"),
+            prompt_messages=len(prompt),
+            needs_template=not (isinstance(values["prompt"], str) and isinstance(values["completion"], str)),
+            tools=values.get("tools"),
+        )
+    elif "text" in kinds and "text" in values:
+        if not isinstance(values["text"], str):
+            raise _invalid(place, "text must be a string")
+        if values["text"].strip():
+            yield Row(place, text=values["text"])
+        return
+    else:
+        raise SettingError(
+            f"{place}: missing column: expected text, messages, or prompt and completion, but found "
+            f"{', '.join(_without_nulls(record)) or 'none'}; rename the columns, or start the run with a mapping such "
+            "as --columns prompt=question,completion=answer"
+        )
+    if not any(message["role"] == "assistant" for message in row.messages[row.prompt_messages :]):
+        raise _invalid(place, "there is no reply with the role assistant to train on")
+    yield row
+
+
+def _messages(place: str, value: Any, role: str = "") -> tuple[Message, ...]:
+    """Validate a list of messages. With a `role`, a string is accepted as one message."""
+    if role and isinstance(value, str):
+        return ({"role": role, "content": value},)
+    if not isinstance(value, list) or not value:
+        raise _invalid(place, f"expected {'a string or ' if role else ''}a list of messages")
+    for number, message in enumerate(value, 1):
+        has_role = isinstance(message, dict) and isinstance(message.get("role"), str)
+        if not has_role or not (isinstance(message.get("content"), str) or message.get("tool_calls")):
+            raise _invalid(place, f"message {number} needs the strings role and content")
+    return tuple(map(_without_nulls, value))
+
+
+def _without_nulls(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Tables fill in null for the fields that only other rows have."""
+    return {name: value for name, value in record.items() if value is not None}
+
+
+def _invalid(place: str, problem: str) -> SettingError:
+    return SettingError(f"{place}: {problem}; fix or remove this row")
+
+
+def _is_dataset_repository(path: Path) -> bool:
+    """Whether `path` is a local copy of a hub dataset, whose card defines its files and splits."""
+    card = path / "README.md"
+    return card.is_file() and card.read_bytes().startswith(b"---")
+
+
+def _format_of(file: Path) -> str:
+    """Return the format by the file's suffix, or by its first bytes if the suffix does not tell."""
+    suffix = (file.with_suffix("") if file.suffix in _COMPRESSED else file).suffix.lower()
+    if suffix in ("", ".json"):
+        with file.open("rb") as opened:
+            start = (gzip.GzipFile(fileobj=opened) if opened.peek().startswith(b"\x1f\x8b") else opened).read(4096)
+        for kind, pattern in _FIRST_BYTES.items():
+            if re.match(pattern, start.removeprefix(codecs.BOM_UTF8)):
+                return kind
+    return _FORMATS.get(suffix, "text")
+
+
+def _pieces(file: Path, characters: int) -> Iterator[Row]:
+    """Cut a text file into pieces that can be shuffled and held out, at line breaks or spaces where possible."""
+    text = ""
+    for place, line in _lines(file):
+        text, start = text + line, 0
+        while len(text) - start > characters:
+            middle, limit = start + characters // 2, start + characters
+            stop = text.rfind("\n", middle, limit) + 1 or max(0, text.rfind(" ", middle, limit)) or limit
+            yield Row(place, text=text[start:stop], continues=True)
+            start = stop
+        text = text[start:]
+    if text.strip():
+        yield Row(str(file), text=text)
+
+
+def _lines(file: Path) -> Iterator[tuple[str, str]]:
+    """Yield the place and the text of each line."""
+    # Latin-1 passes every byte through, so that invalid UTF-8 is reported with its line.
+    batches = _stream_file("text", file, encoding="latin-1", keep_linebreaks=True).iter(1_000)
+    for number, line in enumerate((line for batch in batches for line in batch["text"]), 1):
+        place = f"{file}, line {number}"
+        try:
+            yield place, line.encode("latin-1").decode("utf-8-sig")
+        except UnicodeDecodeError as error:
+            raise SettingError(f"{place}: invalid UTF-8; convert the file, or remove it") from error
+
+
+def _stream_file(kind: str, file: Path, **options: Any) -> Any:
+    return _stream(kind, data_files=glob.escape(str(file.absolute())), split="train", **options)
+
+
+def _stream(source: str, **options: Any) -> Any:
+    import datasets  # noqa: PLC0415
+
+    datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = False  # it would send a request for every local file
+    return datasets.load_dataset(source, streaming=True, **options)

@@ -1,0 +1,286 @@
+"""The Task interface: the model, data, inner step and evaluation that the built-in learner uses.
+
+See docs/adding-a-task.md to add a task. This module does not import torch, because `diloco up` needs only the data's
+hash.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
+
+from ..common.config import NO_OPTIONS, LocalOptions, TaskSettings, is_hub_dataset
+from ..common.errors import SettingError
+from ..common.run.folder import REPORTED_PART, TUNING_PART, Part
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor, nn
+    from torch.optim import Optimizer
+
+Batch: TypeAlias = "tuple[Tensor, ...]"
+"""CPU tensors whose first dimension indexes the examples (sequences)."""
+Size: TypeAlias = Literal["small", "full"]
+"""Size of an evaluation."""
+
+WARM_UP_STEPS = 20
+"""Steps over which a learner warms up its learning rate, whenever it joins, while Adam's moments are still noisy."""
+CLIP_NORM = 1.0
+EVALUATED_TOKENS: Mapping[Size, int] = {"small": 2**13, "full": 2**15}
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataSet:
+    """Metadata about a task's data."""
+
+    source: str
+    """A description of the data, for messages."""
+    tokens: int
+    """Size of the data; for text, in bytes."""
+    sha256: str
+    """Hash of the data. The run checks that it is the same on all learners."""
+    holds_out: bool = True
+    """False if the dataset is too small to split, in which case evaluation uses the training data."""
+    warning: str = ""
+    """A problem that does not prevent training."""
+
+
+@dataclass(frozen=True)
+class Task(ABC):
+    """Base class for what the built-in learner trains.
+
+    A subclass implements `data`, `model`, `optimizer`, `batches`, `held_out` and `loss`. Data is loaded on first use.
+    """
+
+    settings: TaskSettings
+    path: Path | None = None
+    """The data file or folder, or None for the task's default data."""
+    local: LocalOptions = NO_OPTIONS
+    parts: ClassVar[tuple[Part, ...]] = (TUNING_PART, REPORTED_PART)
+    """The held-out parts on which the final model is evaluated."""
+    reports_perplexity: ClassVar[bool] = False
+    """Whether losses are in nats per token, so that perplexity is reported too."""
+    has_small_evaluations: ClassVar[bool] = True
+    """Whether a "small" evaluation uses less data than a "full" one."""
+    pass_tokens: ClassVar[int] = 2**12
+    """Tokens per forward pass during evaluation: enough to keep a core busy, few enough to fit in its cache."""
+
+    def check(self) -> None:
+        """Validate the settings and files. Called before any other method, and must not import heavy libraries.
+
+        Raises:
+            SettingError: The task cannot run with these settings or files.
+        """
+        if self.local.model or self.local.eval_data:
+            option = "--model" if self.local.model else "--eval-data"
+            raise SettingError(f"this run does not train a Hugging Face model; omit {option}")
+
+    @property
+    @abstractmethod
+    def data(self) -> DataSet:
+        """The training data's metadata. Raises SettingError if the data is missing or too small."""
+
+    @property
+    def evaluation_data(self) -> DataSet:
+        """The metadata of the held-out data. Raises SettingError if there is none."""
+        return self.data
+
+    @abstractmethod
+    def model(self, seed: int) -> nn.Module:
+        """Create the model. It must depend only on the settings and `seed`, so that all learners start alike."""
+
+    def model_on(self, seed: int, device: torch.device) -> nn.Module:
+        return self.model(seed).to(device)
+
+    @abstractmethod
+    def optimizer(self, model: nn.Module) -> Optimizer:
+        """Create the inner optimizer. A parameter group's optional "share" entry multiplies its learning rate."""
+
+    def hidden_matrices(self, model: nn.Module) -> list[Tensor]:
+        """Return the 2-D weights that Muon may train, which excludes embeddings and the output layer."""
+        del model
+        return []
+
+    def optimizers(self, model: nn.Module) -> list[Optimizer]:
+        """Return the optimizers that --inner-optimizer selects. Muon takes the hidden matrices from `optimizer()`.
+
+        Raises:
+            SettingError: Muon is selected, but PyTorch does not have it or the task has no hidden matrices.
+        """
+        import torch
+
+        optimizer = self.optimizer(model)
+        if self.settings.inner_optimizer != "muon":
+            return [optimizer]
+        if not hasattr(torch.optim, "Muon"):
+            raise SettingError(
+                f"--inner-optimizer muon requires PyTorch 2.9 or later, but this machine has {torch.__version__}; "
+                "upgrade PyTorch, or start a run with --inner-optimizer adamw"
+            )
+        hidden, groups = set(self.hidden_matrices(model)), list[dict[str, Any]]()
+        for group in optimizer.param_groups:
+            if matrices := [p for p in group["params"] if p in hidden]:
+                groups.append({"params": matrices, **{k: group[k] for k in ("weight_decay", "share") if k in group}})
+                group["params"] = [p for p in group["params"] if p not in hidden]
+        if not groups:
+            raise SettingError(
+                f"{self.settings.model or f'task {self.settings.task}'} trains no hidden matrices that Muon could "
+                "optimize; omit --inner-optimizer muon"
+            )
+        optimizer.param_groups = [group for group in optimizer.param_groups if group["params"]]
+        # Updates as large as AdamW's let both optimizers share one learning rate (arXiv 2502.16982, section 2.2).
+        muon = torch.optim.Muon(groups, weight_decay=0.0, adjust_lr_fn="match_rms_adamw")
+        return [muon, optimizer] if optimizer.param_groups else [muon]
+
+    @abstractmethod
+    def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
+        """Return an endless iterator of training batches.
+
+        If the iterator has state_dict() and load_state_dict(), a restarted learner uses them to resume. Otherwise it
+        reads and discards the batches that it has already trained on.
+
+        Args:
+            seed: The run's seed.
+            name: The learner's name. Each name must yield a different stream.
+            incarnation: Identifies one start of the learner. Each incarnation must yield a different stream.
+        """
+
+    @abstractmethod
+    def held_out(self, part: Part, examples: int, seed: int) -> Batch:
+        """Return `examples` examples from a held-out part. The same arguments must return the same examples."""
+
+    @abstractmethod
+    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        """Return the mean loss over `batch` as a scalar tensor. The batch is already on the model's device."""
+
+    def baselines(self, part: Part) -> Mapping[str, float]:
+        """Return the held-out losses of reference models that need no training, by name, for the loss chart."""
+        del part
+        return {}
+
+    def sample(self, model: nn.Module, prompt: str, length: int, seed: int) -> str:
+        """Return `prompt` followed by `length` generated tokens.
+
+        Raises:
+            SettingError: This task does not generate text.
+        """
+        del model, prompt, length, seed
+        raise SettingError(
+            f"a model of task {self.settings.task} does not generate text; use `diloco export` to save the model to a "
+            "file"
+        )
+
+    def tokens(self, batch: Batch) -> int:
+        return len(batch[0]) * self.settings.sequence_length
+
+    def inner_step(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], batch: Batch, *, fraction: float, local_step: int
+    ) -> float:
+        """Take one step with each optimizer.
+
+        Args:
+            model: The model to train.
+            optimizers: The result of `optimizers`.
+            batch: The step's batch, on the CPU.
+            fraction: The completed fraction of the run's global steps, from 0 to 1.
+            local_step: The learner's own step count, from 0.
+
+        Returns:
+            The loss before the step.
+        """
+        import torch
+
+        for optimizer in optimizers:
+            optimizer.zero_grad()
+        loss = self.backward(model, batch)
+        torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
+        rate = self.settings.inner_lr * schedule(fraction, local_step)
+        for optimizer in optimizers:
+            for group in optimizer.param_groups:
+                group["lr"] = rate * group.get("share", 1.0)
+            optimizer.step()
+        return float(loss)
+
+    def backward(self, model: nn.Module, batch: Batch) -> Tensor:
+        """Compute the gradients of a batch, and return its detached loss."""
+        import torch
+
+        device = next(model.parameters()).device
+        loss = self.loss(model, tuple(tensor.to(device) for tensor in batch))
+        torch.autograd.backward(loss)
+        return loss.detach()
+
+    def evaluate(self, model: nn.Module, part: Part, size: Size, seed: int) -> float:
+        """Return the mean loss on fixed examples of a held-out part. Leaves the model in evaluation mode."""
+        import torch
+
+        length, device = self.settings.sequence_length, next(model.parameters()).device
+        held_out = self.held_out(part, max(1, EVALUATED_TOKENS[size] // length), seed)
+        rows, total = max(1, self.pass_tokens // length), 0.0
+        model.eval()
+        with torch.no_grad():
+            for first in range(0, len(held_out[0]), rows):
+                batch = tuple(tensor[first : first + rows].to(device) for tensor in held_out)
+                total += float(self.loss(model, batch)) * len(batch[0])
+        return total / len(held_out[0])
+
+
+class BatchStream(Iterator[Batch]):
+    """A task's training batches, with a position that can be saved and restored."""
+
+    def __init__(self, task: Task, seed: int, name: str, incarnation: int) -> None:
+        self._task, self._seeds, self._count = task, (seed, name, incarnation), 0
+        self._batches = task.batches(*self._seeds)
+
+    def __next__(self) -> Batch:
+        self._count += 1
+        return next(self._batches)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "task": self._task.settings.to_map(),
+            "data": self._task.data.sha256,
+            "seeds": self._seeds,
+            "count": self._count,
+            "position": self._batches.state_dict() if hasattr(self._batches, "state_dict") else None,
+        }
+
+    @staticmethod
+    def resume(task: Task, seed: int, state: Mapping[str, Any]) -> BatchStream:
+        """Continue a stream from its state_dict(). Raises ValueError if it has different settings or data."""
+        if state["task"] != task.settings.to_map() or state["seeds"][0] != seed:
+            raise ValueError("it belongs to a run with different settings")
+        if state["data"] != task.data.sha256:
+            raise ValueError("it belongs to different --data")
+        stream = BatchStream(task, *state["seeds"])
+        if hasattr(stream._batches, "load_state_dict"):
+            stream._batches.load_state_dict(state["position"])
+            stream._count = state["count"]
+        while stream._count < state["count"]:
+            next(stream)
+        return stream
+
+
+def schedule(fraction: float, local_step: int) -> float:
+    """Return the learning rate as a fraction of its peak: a warm-up, then linear decay to zero at the run's end.
+
+    See `Task.inner_step` for the arguments.
+    """
+    return max(0.0, min(1.0 - fraction, (local_step + 1) / WARM_UP_STEPS))
+
+
+def check_exists(path: Path | None) -> None:
+    """Raise SettingError if `path` does not exist. This check is cheap enough to run before waiting for a run."""
+    if path is None or is_hub_dataset(path):
+        return
+    try:
+        path.stat()
+    except OSError as error:
+        raise unreadable(str(path), error) from error
+
+
+def unreadable(source: str, error: OSError) -> SettingError:
+    return SettingError(f"cannot read {source}: {error.strerror or error}; pass a file or folder to --data")

@@ -1,0 +1,158 @@
+"""`diloco up -- COMMAND` with shell scripts as copies, and without the services (tests/extras/test_launch.py)."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from decoupled_diloco.common.errors import DilocoError, SettingError
+from decoupled_diloco.common.net.auth_keys import Key, KeyRing, revoke
+from decoupled_diloco.launcher import child_processes, command_supervisor
+from decoupled_diloco.launcher.command import Command, split_gpus
+from decoupled_diloco.launcher.command_supervisor import CommandSupervisor, Tail
+from decoupled_diloco.launcher.hub import REMOTE, key_file
+from decoupled_diloco.launcher.preflight import prepare
+from run import wait_until_ended
+from waiting import wait_for
+
+Start = Callable[..., tuple[CommandSupervisor, list[str]]]
+
+
+def syncer_logs(event: str, learner: str = "{learner}") -> str:
+    return f"echo '{json.dumps({'event': event, 'learner': learner})}' >> runs/a/logs/syncer.jsonl; "
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    """Starts copies of a shell script. Returns their supervisor, and the list that receives their output."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
+    monkeypatch.setattr(child_processes, "FIRST_DELAY_SECONDS", 0.0)
+
+    def start(script: str, **options: Any) -> tuple[CommandSupervisor, list[str]]:
+        prepared = prepare({"run": "a", "learners": 1, "command": ("sh", "-c", script), **options})
+        stack.enter_context(prepared.lock)
+        assert prepared.command is not None
+        shown: list[str] = []
+        supervisor = CommandSupervisor(prepared, prepared.command, lambda text: shown.extend(text.splitlines()))
+        stack.callback(supervisor.processes.kill)
+        supervisor._start_learners()
+        return supervisor, shown
+
+    with ExitStack() as stack:
+        yield start
+
+
+def supervise(supervisor: CommandSupervisor, until: Callable[[], object] = lambda: False) -> None:
+    wait_for(lambda: (supervisor.check_processes(merged=False), until())[1], "the copies get that far")
+
+
+def test_each_copy_has_its_own_name_gpus_and_port(start: Start) -> None:
+    script = "echo {learner} $DILOCO_NAME $DILOCO_COPY $CUDA_VISIBLE_DEVICES $DILOCO_RUN $MASTER_PORT; sleep 600"
+    supervisor, shown = start(script, learners=2)
+    supervise(supervisor, lambda: len(shown) == 2)
+    first, second = (line.rpartition(" ") for line in sorted(shown))
+    assert first[0] == "[learner-1] learner-1 learner-1 1 4,5 a"
+    assert second[0] == "[learner-2] learner-2 learner-2 2 6,7 a"
+    assert int(first[2]) != int(second[2])
+
+
+@pytest.mark.parametrize(("gpus", "expected"), [("01234567", "01|23|45"), ("01", "0|1|0"), ("", "||")])
+def test_gpus_are_divided_evenly_or_shared(gpus: str, expected: str) -> None:
+    assert "|".join(map("".join, split_gpus(list(gpus), 3))) == expected
+
+
+@pytest.mark.parametrize(
+    ("script", "message", "starts"),
+    [
+        ("exit 1", r"learner-1 failed \(exit code 1\) before it joined", 1),
+        ("exit 0", r"learner-1 exited without joining.*DilocoCallback", 1),
+        (syncer_logs("joined") + "exit 1", r"learner-1 failed \(exit code 1\);.*diloco up --resume runs/a", 3),
+        (syncer_logs("joined") + "exit 7", r"exit code 7", 1),
+        (syncer_logs("joined") + "exit 0", r"before the end of the run, with its local weights", 1),
+    ],
+)
+def test_a_script_that_cannot_finish_the_run_stops_it(start: Start, script: str, message: str, starts: int) -> None:
+    supervisor, shown = start(f"printf 'last words' >&2; {script}")
+    with pytest.raises(DilocoError, match=message):
+        supervise(supervisor)
+    assert shown == ["[learner-1] last words"] * starts
+
+
+def test_a_preempted_copy_is_always_restarted(start: Start) -> None:
+    supervisor, shown = start(syncer_logs("joined") + "echo started; exit 143")
+    supervise(supervisor, lambda: len(shown) > command_supervisor.MAX_FAILURES)
+    assert (supervisor.faults, supervisor.failure) == (0, "")
+
+
+def test_the_run_continues_for_a_remote_learner(start: Start) -> None:
+    supervisor, _ = start(syncer_logs("joined") + syncer_logs("joined", "remote-1"), host="127.0.0.1")
+    messages = wait_for(lambda: supervisor.check_processes(merged=True), "the copy exits")
+    assert messages == ["learner-1 exited before the end of the run"]
+
+
+def test_a_failure_after_the_end_is_reported_and_not_retried(start: Start) -> None:
+    supervisor, _ = start(syncer_logs("joined") + syncer_logs("finished") + "exit 1")
+    supervise(supervisor, lambda: supervisor.failure)
+    assert supervisor.processes.children["learner-1"].starts == 1
+    assert supervisor.processes.children["learner-1"].restart_at is None
+
+
+def test_a_script_that_does_not_join_gets_a_notice(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(command_supervisor, "JOIN_NOTICE_SECONDS", 0.01)
+    supervisor, _ = start("sleep 600")
+    (message,) = wait_for(lambda: supervisor.check_processes(merged=False), "the notice is due")
+    assert message.startswith("learner-1 has not joined after")
+
+
+def test_workers_in_other_sessions_die_with_their_launcher(start: Start) -> None:
+    supervisor, shown = start("setsid sh -c 'echo $$; exec sleep 600' & env -i sleep 600 & echo $!; wait")
+    supervise(supervisor, lambda: len(shown) == 2)
+    os.kill(supervisor.processes.running()["learner-1"], signal.SIGKILL)
+    wait_until_ended([int(line.split()[1]) for line in shown])
+
+
+def test_output_is_shown_as_a_terminal_would_leave_it(tmp_path: Path) -> None:
+    with (tmp_path / "out").open("wb", buffering=0) as file:
+        file.write(b"before the resume\n")
+        tail = Tail(tmp_path / "out")
+        file.write(b"\x1b[31m  red\x1b[0m\r\n\r10%\r20% \xc3")
+        assert tail.lines() == ["  red"]
+        file.write(b"\xa9\nrest")
+        assert (tail.lines(), tail.lines(flush=True), tail.lines(flush=True)) == (["20% é"], ["rest"], [])
+
+
+def test_resume_repeats_the_command_unless_the_folder_is_a_copy(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start("true")[0].prepared.lock.close()
+    monkeypatch.chdir("runs")
+    resumed = prepare({"resume": Path("a")})
+    resumed.lock.close()
+    assert resumed.command == Command(["sh", "-c", "true"], tmp_path)
+    assert (resumed.config.learners, resumed.config.device, resumed.config.evaluator) == (1, "auto", False)
+    shutil.copytree("a", "downloaded")
+    with pytest.raises(SettingError, match="add `-- COMMAND`"):
+        prepare({"resume": Path("downloaded")})
+
+
+def test_a_hub_keeps_its_key_private_and_does_not_revive_a_revoked_one(tmp_path: Path) -> None:
+    prepared = prepare({"run": "a", "directory": tmp_path, "learners": 0, "host": "127.0.0.1", "quorum": 2})
+    prepared.lock.close()
+    folder = prepared.folder
+    file = key_file(folder, REMOTE)
+    key = Key.load(file)
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    assert KeyRing(folder.keys).grants == [key.grant]
+    assert not key.may_be_called("learner-1")
+    revoke(folder.keys, role="learner", run="a", name=REMOTE)
+    assert Key.load(key_file(folder, REMOTE)) == key
+    assert KeyRing(folder.keys).grants == []
