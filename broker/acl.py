@@ -52,7 +52,7 @@ DIAGNOSTIC_KINDS = frozenset({"ping", "probe"})
 DIAGNOSTIC = re.compile(f"{NAME}/(?:ping|probe)/".encode())
 
 SAYS: Mapping[Role, frozenset[str]] = {
-    "syncer": ADDRESSED_KINDS | {"syncer_heartbeat", "call", "fragment", "survey"},
+    "syncer": ADDRESSED_KINDS | {"heartbeat", "call", "fragment", "survey"},
     "learner": frozenset(
         {"hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed", "buffers", "inventory"}
     ),
@@ -90,9 +90,9 @@ def topic_pattern(
         + ("/[0-9]{1,6}" if kind in FRAGMENT_KINDS else "")
         + (f"/{name}" if kind in NAMED_KINDS else "")
         for kind, name in kinds.items()
-        if (MESSAGES[kind].PLANE is plane or kind in BOTH_PLANES) and kind != "syncer_heartbeat"
+        if (MESSAGES[kind].PLANE is plane or kind in BOTH_PLANES) and kind != "heartbeat"
     ]
-    allowed += [f"_/heartbeat/{run}"] if "syncer_heartbeat" in kinds else []
+    allowed += [f"_/heartbeat/{run}"] if "heartbeat" in kinds else []
     return re.compile(f"(?:{'|'.join(allowed)})/".encode())
 
 

@@ -1,8 +1,8 @@
-"""The learner: a training script's session with a run, its network thread, and the built-in training task.
+"""The learner: a training script's session with a run, and its network thread.
 
 training thread    session.py, exchange.py, observer.py, journal.py, length.py, arguments.py, open_sessions.py, checks/
 the user's model   model/
 shared state       state/
 network thread     net/ (sockets) around protocol/ (decisions)
-built on these     mesh/ (a learner of several processes), task/ (what the built-in learner trains)
+built on these     mesh/ (a learner of several processes)
 """

@@ -49,7 +49,7 @@ def _task_class(name: str) -> type[Task]:
 
 
 def task_of(heartbeat: SyncerHeartbeat, data: Path | None, local: LocalOptions = NO_OPTIONS) -> Task:
-    """Create the task of the run that sent `syncer_heartbeat`.
+    """Create the task of the run that sent `heartbeat`.
 
     Raises SettingError if `make_task` does, or if the run's learners bring their own model.
     """

@@ -255,7 +255,7 @@ class Call(Message, kind="call"):
 
 
 @dataclass(frozen=True, kw_only=True)
-class SyncerHeartbeat(Message, kind="syncer_heartbeat"):
+class SyncerHeartbeat(Message, kind="heartbeat"):
     """Syncer -> all: the heartbeat, which has everything a joining process needs to know.
 
     Sent every second on both planes, under `_/heartbeat/RUN/`.
@@ -690,7 +690,7 @@ NAMED_KINDS = ADDRESSED_KINDS | {
     "ping",
     "probe",
 }
-BOTH_PLANES = frozenset({"syncer_heartbeat", "ping"})
+BOTH_PLANES = frozenset({"heartbeat", "ping"})
 """Kinds that are sent on both planes."""
 
 

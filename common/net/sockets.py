@@ -396,7 +396,7 @@ class SubscribeSocket(BrokerConnection):
         self._newest[sender] = max(message.sequence, before or 0)
         if len(self._newest) > SENDERS_REMEMBERED:
             del self._newest[next(iter(self._newest))]
-        return message.KIND == "syncer_heartbeat" and message.sequence == before
+        return message.KIND == "heartbeat" and message.sequence == before
 
 
 # --- waking a poller -------------------------------------------------------------------------------------------------

@@ -318,7 +318,7 @@ def test_a_learner_that_sends_anything_does_no_harm(live: Live) -> None:
 
 def test_what_no_decoder_takes_does_no_harm_even_from_the_syncer(live: Live) -> None:
     with Insider(live.run, live.run.files["syncer"]) as twin:
-        kinds = ["syncer_heartbeat", "call", "welcome", "fragment", "keyframe"]
+        kinds = ["heartbeat", "call", "welcome", "fragment", "keyframe"]
 
         def send(example: tuple[str, Any]) -> None:
             twin.listen()
@@ -343,7 +343,7 @@ def test_subscriptions_of_any_kind_do_no_harm(live: Live) -> None:
             "",
             f"{RUN}/",
             f"{RUN}/delta/",
-            "other/syncer_heartbeat/",
+            "other/heartbeat/",
             f"{RUN}/welcome/nosy/",
         ]
         prefixes = st.one_of(st.binary(max_size=300), st.sampled_from([text.encode() for text in whole]))

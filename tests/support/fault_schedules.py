@@ -18,14 +18,14 @@ from diloco_lab.simulator.network import NetworkPath
 
 UP, DOWN = (
     ("hello", "learner_heartbeat", "goodbye", "delta", "fetch"),
-    ("syncer_heartbeat", "welcome", "call", "resend", "fragment", "repair", "keyframe"),
+    ("heartbeat", "welcome", "call", "resend", "fragment", "repair", "keyframe"),
 )
 KINDS = [
     UP + DOWN,
     UP,
     DOWN,
     ("delta", "fragment", "repair", "keyframe"),
-    ("learner_heartbeat", "syncer_heartbeat"),
+    ("learner_heartbeat", "heartbeat"),
     *((kind,) for kind in UP + DOWN),
 ]
 DURATIONS = [0.0, 0.2, 1.0, 2.5, 5.0, 12.0, 40.0]

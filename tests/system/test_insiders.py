@@ -105,7 +105,7 @@ def test_an_insider_that_repeats_what_the_syncer_said_is_not_delivered(run: Keye
         mallory.send(replace(message, sequence=message.sequence + 10**6))
     run.wait_for_merges(4, "all go on")
     denied = run.events("rejected", "model_hash_differs", "data_differs")
-    assert not [row for row in denied if row.get("message") in ("syncer_heartbeat", "call", "fragment", "keyframe")]
+    assert not [row for row in denied if row.get("message") in ("heartbeat", "call", "fragment", "keyframe")]
 
 
 def test_an_insider_that_repeats_its_own_answer_is_counted_once(run: KeyedRun, mallory: Insider) -> None:

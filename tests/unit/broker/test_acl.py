@@ -18,14 +18,14 @@ GRANTS: dict[str, Grant] = {role: Grant(run="run", role=role, name="bob", public
 ADDRESSED = ("welcome", "resend", "repair", "keyframe")
 FROM_LEARNERS = ("hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed", "buffers", "inventory")
 SAID: dict[str, set[str]] = {
-    "syncer": {"syncer_heartbeat", "call", "fragment", "ping", "probe", "stop", "survey", *ADDRESSED},
+    "syncer": {"heartbeat", "call", "fragment", "ping", "probe", "stop", "survey", *ADDRESSED},
     "learner": {*FROM_LEARNERS, "ping", "probe"},
     "observer": {"hello", "fetch", "ping", "probe"},
 }
 HEARD: dict[str, set[str]] = {
-    "syncer": {*FROM_LEARNERS, "syncer_heartbeat", "stop"},
-    "learner": {"syncer_heartbeat", "call", "fragment", "survey"},
-    "observer": {"syncer_heartbeat", "call", "fragment"},
+    "syncer": {*FROM_LEARNERS, "heartbeat", "stop"},
+    "learner": {"heartbeat", "call", "fragment", "survey"},
+    "observer": {"heartbeat", "call", "fragment"},
 }
 
 
@@ -42,7 +42,7 @@ def topic(kind: str, name: str, run: str = "run") -> bytes:
     named = (*ADDRESSED, *FROM_LEARNERS, "stop", "ping")
     parts += ["3"] if kind in ("call", "delta", "fragment", "seed", "buffers") else []
     parts += [name] if kind in (*named, "probe") else []
-    return heartbeat_topic(run) if kind == "syncer_heartbeat" else ("/".join(parts) + "/").encode()
+    return heartbeat_topic(run) if kind == "heartbeat" else ("/".join(parts) + "/").encode()
 
 
 def refusal(user: str, plane: Plane, what: bytes, header: bytes = OBSERVER) -> str:
@@ -137,7 +137,7 @@ def test_a_gate_forgets_a_revoked_grant() -> None:
 @pytest.mark.parametrize("kind", sorted(MESSAGES))
 @pytest.mark.parametrize("role", ROLES)
 def test_a_role_hears_its_kinds_of_its_own_run(role: Role, kind: str) -> None:
-    whole = heartbeat_topic("run") if kind == "syncer_heartbeat" else f"run/{kind}/".encode()
+    whole = heartbeat_topic("run") if kind == "heartbeat" else f"run/{kind}/".encode()
     assert admits(role, whole) is (kind in HEARD[role])
     assert admits(role, topic(kind, "bob")) is (
         kind in HEARD[role] or kind in ("ping", "probe") or (kind in ADDRESSED and role != "syncer")

@@ -208,11 +208,9 @@ def test_every_message_comes_back_as_it_was_sent_under_a_topic_that_ends_in_a_de
         assert decode(frames) == message
         assert decode([memoryview(frame) for frame in frames]) == message, "views of received frames do as well"
         topic = message.topic()
-        assert topic.startswith(
-            heartbeat_topic(message.run) if kind == "syncer_heartbeat" else prefix(message.run, kind)
-        )
+        assert topic.startswith(heartbeat_topic(message.run) if kind == "heartbeat" else prefix(message.run, kind))
         assert topic.endswith(b"/")
-        assert topic.count(b"/") == 2 + (kind in FRAGMENT_KINDS) + (kind in NAMED_KINDS) + (kind == "syncer_heartbeat")
+        assert topic.count(b"/") == 2 + (kind in FRAGMENT_KINDS) + (kind in NAMED_KINDS) + (kind == "heartbeat")
 
     comes_back()
 

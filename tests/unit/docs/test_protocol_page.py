@@ -29,6 +29,6 @@ def test_the_page_has_the_plane_topic_payload_and_fields_of(kind: str) -> None:
     plane, topic, payload = (cell.strip() for cell in ROWS[kind].split("|"))
     assert plane == ("both" if kind in BOTH_PLANES else "control" if message.PLANE is Plane.CONTROL else "bulk")
     parts = ["RUN", kind, *(["FRAGMENT"] if kind in FRAGMENT_KINDS else []), *(["NAME"] if kind in NAMED_KINDS else [])]
-    assert topic == ("`_/heartbeat/RUN/`" if kind == "syncer_heartbeat" else f"`{'/'.join(parts)}/`")
+    assert topic == ("`_/heartbeat/RUN/`" if kind == "heartbeat" else f"`{'/'.join(parts)}/`")
     assert (payload != "-") == message.HAS_PAYLOAD
     assert sorted(FIELDS[kind].split()) == sorted(f.name for f in fields(message) if "check" in f.metadata)

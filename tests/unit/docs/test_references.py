@@ -12,9 +12,10 @@ import click
 from decoupled_diloco.cli.commands import group
 from decoupled_diloco.cli.help_sections import COMMANDS, COMMON_OPTIONS, OPTIONS
 from decoupled_diloco.common.registry.keys import RedisKeys
+from diloco_lab.cli.commands import group as lab
 
 ROOT = Path(__file__).parents[3]
-BESIDE = ("tests", "deploy", "docs", "examples")
+BESIDE = ("compose", "tests", "deploy", "docs", "examples")
 """Folders that are no part of the package."""
 FOLDERS = sorted({*BESIDE, *(path.parent.name for path in ROOT.glob("*/__init__.py"))})
 DOCS = [path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "results"]
@@ -85,7 +86,7 @@ def options() -> set[str]:
         for below in command.commands.values() if isinstance(command, click.Group) else ():
             yield from of(below)
 
-    return set(of(group))
+    return {*of(group), *of(lab)}
 
 
 def code(page: str) -> list[str]:
@@ -121,8 +122,9 @@ def broken_links(path: Path) -> Iterator[str]:
 
 def unknown_commands(path: Path) -> Iterator[str]:
     for shown in code(prose(path)):
-        meant: click.Command = group
-        for word in shown.split()[1:] if shown.startswith("diloco ") else ():
+        program, *words = shown.split(" ")
+        meant: click.Command | None = {"diloco": group, "diloco-lab": lab}.get(program)
+        for word in words:
             if isinstance(meant, click.Group) and re.fullmatch(r"[a-z]+", word):
                 if word not in meant.commands:
                     yield shown

@@ -192,7 +192,7 @@ def test_a_rescue_is_refused_if_the_storage_is_current_or_a_syncer_is_alive() ->
 
 
 @pytest.mark.parametrize(
-    ("syncer_heartbeat", "state"), [({}, "running"), ({"t": 100}, "draining"), ({"ended_early": "x"}, "draining")]
+    ("heartbeat", "state"), [({}, "running"), ({"t": 100}, "draining"), ({"ended_early": "x"}, "draining")]
 )
 def test_the_length_the_pacer_and_the_end_of_a_counted_run_survive(heartbeat: dict[str, Any], state: str) -> None:
     decision = rescue(*(Learner(name, starters=2, pacer=("b", 1), **heartbeat) for name in "ab"))[2]

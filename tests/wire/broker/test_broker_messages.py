@@ -83,7 +83,7 @@ def test_sixteen_subscribers_get_every_update_in_order() -> None:
 def test_the_broker_lets_a_kind_through_on_its_own_plane_only(kind: str) -> None:
     details = {"call": "3/", "fragment": "3/", "delta": "3/a/", "seed": "3/a/", "buffers": "3/a/", "survey": ""}
     detail = details.get(kind, "a/")
-    topic = b"_/heartbeat/run/" if kind == "syncer_heartbeat" else f"run/{kind}/{detail}".encode()
+    topic = b"_/heartbeat/run/" if kind == "heartbeat" else f"run/{kind}/{detail}".encode()
     planes = {plane for plane in Plane if topic_pattern(plane).fullmatch(topic)}
     assert planes == (set(Plane) if kind in BOTH_PLANES else {MESSAGES[kind].PLANE})
 

@@ -116,7 +116,7 @@ def test_a_broker_ends_by_itself_once_all_clients_have_left_and_pings_do_not_cou
             return len(read(down))
 
         health_check = peers.connect(zmq.SUB, CONTROL + 1, bob if keyed else None)
-        health_check.subscribe(b"run/syncer_heartbeat/")
+        health_check.subscribe(b"run/heartbeat/")
         assert not read(health_check)
         health_check.close()
         wait_for(lambda: all(pinged() for _ in range(20)), "pings alone go on for longer than that")
