@@ -15,9 +15,9 @@ from ..common.process.signals import handle_stop_signals, stop_exit_code
 from ..common.registry.client import redact_url, save_and_shut_down
 from ..common.registry.registry import Registry
 from .epoch_discovery import EpochDiscovery
-from .exporters import Exporters
-from .protocol.rejections import sender_from_topic
-from .telemetry import Telemetry
+from .status.exporters import Exporters
+from .status.rejections import sender_from_topic
+from .status.telemetry import Telemetry
 from .transport import Transport
 
 

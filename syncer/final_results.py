@@ -11,11 +11,11 @@ from .protocol.coordinator import Coordinator
 from .protocol.core import Phase, SyncerCore
 from .protocol.end_of_run import describe_missing
 from .protocol.final_buffers import FinalBuffers
-from .protocol.run_metrics import learner_rows, run_metrics
+from .status.run_metrics import learner_rows, run_metrics
+from .status.telemetry import Telemetry
 from .storage.backend import patiently
 from .storage.checkpoint import Checkpoints
 from .storage.model_file import save_model
-from .telemetry import Telemetry
 from .transport import Transport
 
 

@@ -40,6 +40,7 @@ from .protocol.write_ahead import Records
 from .rounds.journal import CloseLedger, open_tape
 from .rounds.types import ClosedRound
 from .startup import Startup
+from .status.telemetry import Telemetry
 from .storage.backend import PATIENCE_SECONDS, open_storage, patiently, reported
 from .storage.checkpoint import Checkpoints
 from .storage.lease import Lease
@@ -49,7 +50,6 @@ from .storage.log_writer import MAX_RETRY_SECONDS, LogWriter
 from .storage.model_file import read_model
 from .storage.run_setup import write_setup
 from .storage.writer import CheckpointWriter
-from .telemetry import Telemetry
 from .transport import Transport
 
 SLOW_SAVE_SECONDS = 30.0

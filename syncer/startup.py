@@ -16,6 +16,7 @@ from ..common.registry.keys import RedisKeys
 from ..common.run.folder import RunFolder
 from ..common.run.journal import Row
 from .epoch_discovery import EpochDiscovery, KnownEpochs, is_ahead
+from .status.telemetry import Telemetry
 from .storage.backend import open_storage, reported
 from .storage.checkpoint import Checkpoints, Restored
 from .storage.lease import Leader, LeaseWatch
@@ -24,7 +25,6 @@ from .storage.model_file import check_model_file, save_model
 from .storage.origin import find_origin
 from .storage.published import read_kept
 from .storage.run_setup import read_setup
-from .telemetry import Telemetry
 
 WARNING_SECONDS = 30.0
 LISTEN_SECONDS = 1.2

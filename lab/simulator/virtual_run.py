@@ -38,8 +38,8 @@ from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.protocol.coordinator import Coordinator
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
-from decoupled_diloco.syncer.protocol.run_metrics import learner_rows, run_metrics
 from decoupled_diloco.syncer.rounds.journal import open_tape
+from decoupled_diloco.syncer.status.run_metrics import learner_rows, run_metrics
 from torch import nn
 
 from .cost_only import CountingCore, CountingStore, CountingTrainee

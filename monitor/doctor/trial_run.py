@@ -25,9 +25,9 @@ from ...common.registry.registry import Registry
 from ...common.tensors.device import select_device
 from ...learner.session import join
 from ...syncer.epoch_discovery import EpochDiscovery
-from ...syncer.exporters import Exporters
 from ...syncer.loop import Syncer
-from ...syncer.telemetry import Telemetry
+from ...syncer.status.exporters import Exporters
+from ...syncer.status.telemetry import Telemetry
 from ...syncer.transport import Transport
 
 SETTINGS = RunSettings(run="doctor", steps=48, sync_every=8, fragments=4, quorum=1)

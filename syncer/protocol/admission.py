@@ -26,9 +26,9 @@ from ..model import spill
 from ..model.global_model import GlobalModel
 from ..rounds.journal import Join
 from ..rounds.membership import PRIVATE_SITE, SHARED_SITE, SILENCE_SECONDS, Membership
+from ..status.rejections import SENDERS
 from .actions import Actions, ReadModel, StoreVersionZero
 from .coordinator import Coordinator
-from .rejections import SENDERS
 from .start_gate import StartGate
 
 STUCK_SECONDS = 60.0

@@ -14,7 +14,7 @@ from ..rounds.journal import Answer, Begin, Commit, Forget, Report, RoundEvent, 
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
 from ..rounds.types import ClosedRound, Contribution
-from .run_metrics import MetricsTracker
+from ..status.run_metrics import MetricsTracker
 
 
 class Coordinator:

@@ -49,6 +49,11 @@ from ..rounds.journal import EndEarly, Failed, Forget, Leave, Pause, Reconnect, 
 from ..rounds.length import MAX_SPEEDUP
 from ..rounds.membership import PRIVATE_SITE, RESET_AFTER, Member
 from ..rounds.types import Called, ClosedRound, Contribution, Drained, Lost, Unmet
+from ..status.duplicate_work import DuplicateWork
+from ..status.logged_metrics import LoggedMetrics
+from ..status.lost_work import LostTokenCauses, LostWorkMonitor
+from ..status.outliers import OutlierMonitor
+from ..status.rejections import SETTLING_ROUND_TRIPS, Rejections, describe_rejection, sender_from_topic
 from .actions import (
     Actions,
     AppendLog,
@@ -65,13 +70,8 @@ from .actions import (
 )
 from .admission import Admission, Reply
 from .coordinator import Coordinator
-from .duplicate_work import DuplicateWork
 from .end_of_run import EndOfRun, describe_missing_work
 from .fragment_store import FragmentStore
-from .logged_metrics import LoggedMetrics
-from .lost_work import LostTokenCauses, LostWorkMonitor
-from .outliers import OutlierMonitor
-from .rejections import SETTLING_ROUND_TRIPS, Rejections, describe_rejection, sender_from_topic
 from .stall_diagnosis import StallMonitor, StallReason, broker_stall, seed_stall, stall_reason, storage_stall
 from .start_gate import run_length
 from .write_ahead import REQUEST_SECONDS, Milestone, PendingMerge, Records, WriteAhead, encode_entry

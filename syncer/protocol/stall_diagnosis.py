@@ -13,9 +13,9 @@ from ..rounds.length import RETURN_SECONDS
 from ..rounds.membership import Member
 from ..rounds.rounds import OUTAGE_SECONDS, Rounds, about_to_begin
 from ..rounds.types import OpenCall
+from ..status.rejections import Rejections
 from .actions import Event
 from .admission import SeedAssembly
-from .rejections import Rejections
 
 SURE_SECONDS = 5.0
 """How long a cause that blocks every round must last before it is reported. Learners never join simultaneously."""

@@ -21,7 +21,7 @@ from ...common.net.messages import (
     Welcome,
 )
 from ...common.tensors.digests import digest
-from ..protocol.rejections import SENDERS
+from ..status.rejections import SENDERS
 from .vote import Decision, Witness, decide
 
 SURVEY_SECONDS = 0.5

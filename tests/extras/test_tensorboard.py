@@ -15,7 +15,7 @@ from decoupled_diloco.adapters import huggingface, lightning
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.common.run.metrics import LoggedValue, RunMetrics, Status
 from decoupled_diloco.common.run.tensorboard import EventWriter
-from decoupled_diloco.syncer.tensorboard import TensorBoardExport
+from decoupled_diloco.syncer.status.tensorboard import TensorBoardExport
 from lightning.pytorch import Trainer
 from lightning.pytorch.loggers import TensorBoardLogger
 from run import START_SECONDS, Run

@@ -18,12 +18,12 @@ from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, Plan
 from decoupled_diloco.syncer.epoch_discovery import EpochDiscovery
-from decoupled_diloco.syncer.exporters import Exporters
 from decoupled_diloco.syncer.loop import Syncer
 from decoupled_diloco.syncer.protocol.coordinator import Coordinator
 from decoupled_diloco.syncer.protocol.core import SyncerCore
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
-from decoupled_diloco.syncer.telemetry import Telemetry
+from decoupled_diloco.syncer.status.exporters import Exporters
+from decoupled_diloco.syncer.status.telemetry import Telemetry
 from decoupled_diloco.syncer.transport import Transport
 from scripted_learner import LAYOUT, ScriptedLearner
 from transport import free_port

@@ -19,10 +19,10 @@ from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.log import get_logger
 from decoupled_diloco.common.registry.registry import Registry
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
-from decoupled_diloco.syncer.protocol.run_metrics import MetricsTracker, run_metrics
 from decoupled_diloco.syncer.rounds.membership import Member
 from decoupled_diloco.syncer.rounds.rounds import Rounds
-from decoupled_diloco.syncer.telemetry import Telemetry
+from decoupled_diloco.syncer.status.run_metrics import MetricsTracker, run_metrics
+from decoupled_diloco.syncer.status.telemetry import Telemetry
 from run import FRAGMENTS, Run
 from waiting import wait_for
 

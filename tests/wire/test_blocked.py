@@ -15,8 +15,9 @@ from decoupled_diloco.common.net.messages import Call, SyncerHeartbeat, Welcome
 from decoupled_diloco.common.registry.registry import read_status
 from decoupled_diloco.common.tensors.fragments import Layout
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
-from decoupled_diloco.syncer.protocol import core, rejections, stall_diagnosis
+from decoupled_diloco.syncer.protocol import core, stall_diagnosis
 from decoupled_diloco.syncer.rounds import membership
+from decoupled_diloco.syncer.status import rejections
 from scripted_learner import LAYOUT, ScriptedLearner
 from syncer_run import SyncerRun, settings, syncer_run
 from transport import BrokerChild, free_port

@@ -13,9 +13,10 @@ import torch
 from decoupled_diloco import join
 from decoupled_diloco.common.net import sockets
 from decoupled_diloco.learner.session import Session
-from decoupled_diloco.syncer.protocol import end_of_run, lost_work
+from decoupled_diloco.syncer.protocol import end_of_run
 from decoupled_diloco.syncer.rounds import rounds
-from decoupled_diloco.syncer.telemetry import Telemetry
+from decoupled_diloco.syncer.status import lost_work
+from decoupled_diloco.syncer.status.telemetry import Telemetry
 from logged import logged
 from router import Router
 from safetensors.torch import load_file

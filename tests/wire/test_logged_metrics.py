@@ -17,7 +17,7 @@ from decoupled_diloco.common.run.metrics import LoggedValue
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.monitor.read_status import RunSource
 from decoupled_diloco.syncer.protocol.end_of_run import LINGER_SECONDS
-from decoupled_diloco.syncer.telemetry import LOGGED_FILE_BYTES
+from decoupled_diloco.syncer.status.telemetry import LOGGED_FILE_BYTES
 from logged import logged
 from syncer_run import syncer_run
 from torch import nn

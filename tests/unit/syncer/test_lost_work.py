@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 
 import pytest
-from decoupled_diloco.syncer.protocol.lost_work import LostTokenCauses, LostWorkMonitor
 from decoupled_diloco.syncer.rounds.rounds import Rounds
+from decoupled_diloco.syncer.status.lost_work import LostTokenCauses, LostWorkMonitor
 from rounds_driver import SIZES, P, driven
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.net.messages import LearnerHeartbeat
-from decoupled_diloco.syncer.protocol.run_metrics import learner_rows
 from decoupled_diloco.syncer.rounds.rounds import Rounds
+from decoupled_diloco.syncer.status.run_metrics import learner_rows
 from rounds_driver import driven
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from decoupled_diloco.common.log import get_logger
 from decoupled_diloco.common.registry.registry import Registry
-from decoupled_diloco.syncer.protocol.rejections import (
+from decoupled_diloco.syncer.status.rejections import (
     LONGEST_NOTICE_SECONDS,
     NOTICE_SECONDS,
     REPEATED,
@@ -17,7 +17,7 @@ from decoupled_diloco.syncer.protocol.rejections import (
     describe_rejection,
     sender_from_topic,
 )
-from decoupled_diloco.syncer.telemetry import Telemetry
+from decoupled_diloco.syncer.status.telemetry import Telemetry
 from logged import logged
 
 WHO = ("a", 1)

@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 import pytest
-from decoupled_diloco.syncer.protocol.run_metrics import MetricsTracker
+from decoupled_diloco.syncer.status.run_metrics import MetricsTracker
 
 TYPICAL = 0.5
 

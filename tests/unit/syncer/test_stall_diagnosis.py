@@ -14,7 +14,6 @@ from decoupled_diloco.common.run.metrics import LearnerMetrics, RunMetrics
 from decoupled_diloco.monitor.read_status import RunStatus
 from decoupled_diloco.monitor.watch import PlainDisplay, line, table
 from decoupled_diloco.syncer.protocol.actions import Event
-from decoupled_diloco.syncer.protocol.rejections import Rejections
 from decoupled_diloco.syncer.protocol.stall_diagnosis import (
     LONGEST_REPEAT_SECONDS,
     PATIENCE_SECONDS,
@@ -26,6 +25,7 @@ from decoupled_diloco.syncer.protocol.stall_diagnosis import (
 )
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.types import ClosedRound, Contribution
+from decoupled_diloco.syncer.status.rejections import Rejections
 from rich.console import Console
 
 TOKENS = 10

@@ -13,10 +13,10 @@ from decoupled_diloco.common.config import RunSettings, preset
 from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
-from decoupled_diloco.syncer.protocol.outliers import OutlierMonitor
 from decoupled_diloco.syncer.protocol.weighting import Weigher, Weighting
 from decoupled_diloco.syncer.rounds.membership import PRIVATE_SITE, SHARED_SITE, Member
 from decoupled_diloco.syncer.rounds.types import Contribution
+from decoupled_diloco.syncer.status.outliers import OutlierMonitor
 
 TRAINED, BUFFERS = 4, 4
 """The number of trained fragments, and the index of the averaged one."""

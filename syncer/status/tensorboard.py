@@ -9,8 +9,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from statistics import fmean
 
-from ..common.run.metrics import LoggedValue, Status
-from ..common.run.tensorboard import EventWriter
+from ...common.run.metrics import LoggedValue, Status
+from ...common.run.tensorboard import EventWriter
 
 MAX_LEARNERS = 64
 """Only this many learners get a subfolder. The values that the others log are written to `learners/_others`."""

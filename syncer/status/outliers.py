@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from statistics import median, median_low
 from typing import Any
 
+from ..protocol.weighting import CLIP_RATIO, Weighting
 from ..rounds.membership import Member
 from ..rounds.types import Contribution
-from .weighting import CLIP_RATIO, Weighting
 
 SHARE_CYCLES = 2
 """Shares are moving averages over about this many merges of every fragment."""

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from prometheus_client import Metric
 
-from ..common.run.metrics import LearnerMetrics, RunMetrics, Status, newest_logged
+from ...common.run.metrics import LearnerMetrics, RunMetrics, Status, newest_logged
 
 RUN_STATES = ("waiting", "seeding", "running", "draining", "finished", "stopping", "stopped")
 LEARNER_STATES = ("live", "stalled", "lost", "left")

@@ -11,24 +11,24 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..common.files import append_lines
-from ..common.log import Repeats
-from ..common.registry.registry import Registry
-from ..common.run.folder import RunFolder
-from ..common.run.history import HistoryRecorder
-from ..common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, Status, logged_fields
+from ...common.files import append_lines
+from ...common.log import Repeats
+from ...common.registry.registry import Registry
+from ...common.run.folder import RunFolder
+from ...common.run.history import HistoryRecorder
+from ...common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, Status, logged_fields
+from ..rounds.membership import Member
+from ..storage.lease import process_name
 from .exporters import Exporters
-from .protocol.rejections import MEANINGS
-from .protocol.run_metrics import learner_metrics, run_metrics
-from .rounds.membership import Member
-from .storage.lease import process_name
+from .rejections import MEANINGS
+from .run_metrics import learner_metrics, run_metrics
 
 if TYPE_CHECKING:  # the syncer reports events before it has loaded torch
-    from .model.global_model import GlobalModel, MergeResult
-    from .protocol.core import SyncerCore
-    from .rounds.rounds import Rounds
-    from .rounds.types import ClosedRound
-    from .storage.writer import CheckpointWriter
+    from ..model.global_model import GlobalModel, MergeResult
+    from ..protocol.core import SyncerCore
+    from ..rounds.rounds import Rounds
+    from ..rounds.types import ClosedRound
+    from ..storage.writer import CheckpointWriter
 
 REJECT_LOG_SECONDS = 1.0
 """Initial interval between log lines on the same rejection of the same learner; it doubles. All are counted."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Mapping
 
-from ..common.config import SyncerConfig
-from ..common.run.folder import RunFolder
-from ..common.run.metrics import LoggedValue, Status
+from ...common.config import SyncerConfig
+from ...common.run.folder import RunFolder
+from ...common.run.metrics import LoggedValue, Status
 from .tensorboard import TensorBoardExport
 
 
@@ -20,7 +20,7 @@ class Exporters:
         self._status: Status | None = None
         self._server = None
         if config.metrics_address:
-            from ..common.net.metrics_server import MetricsServer  # noqa: PLC0415
+            from ...common.net.metrics_server import MetricsServer  # noqa: PLC0415
             from .prometheus import syncer_metrics  # noqa: PLC0415
 
             run = config.settings.run
