@@ -80,7 +80,6 @@ nav:
           - recovery.md
           - storage.md
           - failover.md
-          - rescue.md
       - Extend:
           - adding-a-task.md
           - adding-a-codec.md

@@ -52,10 +52,8 @@ DIAGNOSTIC_KINDS = frozenset({"ping", "probe"})
 DIAGNOSTIC = re.compile(f"{NAME}/(?:ping|probe)/".encode())
 
 SAYS: Mapping[Role, frozenset[str]] = {
-    "syncer": ADDRESSED_KINDS | {"heartbeat", "call", "fragment", "survey"},
-    "learner": frozenset(
-        {"hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed", "buffers", "inventory"}
-    ),
+    "syncer": ADDRESSED_KINDS | {"heartbeat", "call", "fragment"},
+    "learner": frozenset({"hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed", "buffers"}),
     "observer": frozenset({"hello", "fetch"}),
 }
 """Kinds that each role may publish in its own run, in addition to the diagnostic ones."""
@@ -70,9 +68,8 @@ HEARS: Mapping[Role, tuple[str, ...]] = {
         "delta",
         "seed",
         "buffers",
-        "inventory",
     ),
-    "learner": ("call", "fragment", "survey"),
+    "learner": ("call", "fragment"),
     "observer": ("call", "fragment"),
 }
 """Kinds that each role may receive from its whole run, in addition to heartbeats and messages addressed to it."""

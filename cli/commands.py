@@ -93,17 +93,10 @@ def group(context: click.Context, /, parent: int | None, **logging: Any) -> None
 
 def _open_log(context: click.Context, process: str, config: Any, **more: Any) -> None:
     """Configure logging, then log the effective settings and which of them came from the environment."""
-    from ..common.log import configure
+    from ..common.log import configure, get_logger
 
     logging = context.obj
     configure(process, json_file=logging["log_file"], level=logging["log_level"], terminal=logging["terminal"])
-    if config is not None:
-        _log_settings(context, process, config, **more)
-
-
-def _log_settings(context: click.Context, process: str, config: Any, **more: Any) -> None:
-    from ..common.log import get_logger
-
     variables = [*from_environment(context), *from_environment(context.find_root())]
     get_logger(process).info("settings", **effective_settings(config, **more), from_environment=variables)
 
@@ -187,46 +180,6 @@ def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
     _open_log(context, "syncer", config)
     from ..syncer.__main__ import main as run_syncer
 
-    return run_syncer(config)
-
-
-@group.command()
-@click.option("--run", default="", help="Name of the run. Defaults to the name in the key, the storage or the folder.")
-@options_of(SyncerConfig, "broker", "redis", "key", "threads", "memory_gb", "lease_seconds", "stop_redis")
-@options_of(SyncerConfig, "metrics_address", "tensorboard", "keep_gb")
-@options_of(UpConfig, "directory", "storage")
-@click.option(
-    "--exclude", multiple=True, metavar="NAME", help="Ignore this learner's copy of the model. Can be repeated."
-)
-@click.option(
-    "--timeout",
-    "timeout_seconds",
-    type=click.FloatRange(1, 86_400),
-    default=60.0,
-    show_default=True,
-    help="Seconds to wait for the learners' digests, or for a stalled upload.",
-)
-@click.pass_context
-def rescue(context: click.Context, /, exclude: tuple[str, ...], timeout_seconds: float, **_options: Any) -> int:
-    """Recover a run from its learners after its storage is lost.
-
-    Compares the digests of the live learners, downloads the model and the run's settings from them, writes a
-    checkpoint, and then runs as the syncer. Fails if a syncer is alive or the storage is intact. Damaged files are
-    kept.
-
-    Example: diloco rescue --broker tcp://HOST:5550 --run my-run
-    """
-    from ..common.run.folder import RunFolder
-    from ..launcher.rescue import rescue_config, rescue_run
-    from ..syncer.__main__ import main as run_syncer
-
-    config = rescue_config(explicit_options(context))
-    syncer_log = RunFolder(config.directory.parent).log("syncer")
-    if context.obj["log_file"] is None and syncer_log.is_file():
-        context.obj["log_file"] = syncer_log  # `diloco up` reads this log to track joins and the end of the run
-    _open_log(context, "syncer", None)
-    config = rescue_run(config, exclude, timeout_seconds)
-    _log_settings(context, "syncer", config)
     return run_syncer(config)
 
 

@@ -16,7 +16,7 @@ COMMANDS = {
     "Train": "up learner stop",
     "Monitor a run": "dashboard status watch report doctor",
     "Use the model": "export sample",
-    "Deploy the services separately": "broker syncer evaluator keys rescue",
+    "Deploy the services separately": "broker syncer evaluator keys",
     "Plan a run": "plan",
 }
 COMMON_OPTIONS = {

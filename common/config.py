@@ -294,7 +294,7 @@ class RunSettings(Settings):
     """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,
     and adds one whenever its log grows long. 0 = only those, and the final one."""
     start_step: int = setting(0, at_least=0, at_most=MAX_STEPS)
-    """The global step at which the run begins: 0, or the step of --init RUN@STEP."""
+    """The global step at which the run begins: 0, or the step of --init RUN@STEP or of an orphan's file."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -570,7 +570,8 @@ class SyncerConfig(Settings):
     init: Path | None = None
     """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. RUN@STEP or RUN@best
     continues from a checkpoint of another run (its name, folder or storage), at that step and with that run's settings
-    unless you override them. Defaults to the first learner's weights."""
+    unless you override them. So does the file that an orphaned learner saves. Defaults to the first learner's
+    weights."""
     keep_gb: float = setting(10.0, at_least=0, at_most=10**6)
     """Storage in GB for older checkpoints, but at most a quarter of a folder's file system. The last two checkpoints
     and the best one are always kept, and do not count."""
@@ -636,12 +637,12 @@ class LearnerConfig(Settings):
     join_timeout_seconds: float = setting(60.0, above=0)
     """Seconds to wait without progress while joining before failing with exit code 3. The log shows what is missing."""
     orphan_timeout_seconds: float = setting(600.0, above=0)
-    """Seconds without a syncer heartbeat after which the learner saves its parameters and exits with code 5."""
+    """Seconds without a syncer heartbeat after which the learner saves the global model and exits with code 5."""
     notice_seconds: float = setting(25.0, at_least=0, at_most=86_400)
     """Seconds that a learner may spend uploading its unmerged work when it leaves mid-run, for example on SIGTERM."""
     directory: Path | None = None
-    """Folder for the learner's state, and for its parameters if it loses contact with the run. Defaults to the working
-    directory."""
+    """Folder for the learner's state, and for the global model if it loses contact with the run. Defaults to the
+    working directory."""
     key: Path | None = None
     """Key file from `diloco keys new`, if the broker requires keys. The key also determines the run's name."""
     tape: Path | None = None

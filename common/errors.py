@@ -6,6 +6,11 @@ from typing import Self
 
 from .printable import printable
 
+LOST_STORAGE_ADVICE = (
+    "leave the learners running without a syncer until they save the global model, and start a new run with that file "
+    "as --init (see 'Lost storage' in docs/recovery.md)"
+)
+
 
 class DilocoError(Exception):
     """Base class of this package's errors.
@@ -80,7 +85,7 @@ class Superseded(DilocoError):
 
 
 class Orphaned(DilocoError):
-    """No syncer heartbeat arrived within the orphan timeout. The message says where the parameters were saved."""
+    """No syncer heartbeat arrived within the orphan timeout. The message says where the global model was saved."""
 
     exit_code = 5
 

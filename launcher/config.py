@@ -48,7 +48,8 @@ class UpConfig(LocalOptions):
     init: Path | None = None
     """Initial model: a safetensors file, or a Hugging Face folder with a model or a LoRA adapter. RUN@STEP or RUN@best
     continues from a checkpoint of another run (its name, folder or storage), at that step and with that run's settings
-    and command unless you override them. Defaults to a newly initialized model.
+    and command unless you override them. So does the file that an orphaned learner saves. Defaults to a newly
+    initialized model.
     """
     keep_gb: float = setting(SyncerConfig.keep_gb, at_least=0, at_most=10**6)
     """Storage in GB for older checkpoints, but at most a quarter of a folder's file system. The last two checkpoints

@@ -131,6 +131,8 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
     _check_exporters(config)
     if origin is not None and setup.task is not None and not setup.task.model:
         setup = replace(setup, data_hash=_hash_text(config.data, setup.task))
+        if config.data is None and setup.data_hash != origin.setup.data_hash:
+            raise SettingError(f"{origin.setup.settings.run} was not trained on the default text; pass its --data")
     _check_task(setup, config)
     config = _with_ports(config, setup.settings.run, {})
     folder = create_run(config.directory or RUNS / setup.settings.run, setup, config.storage)
@@ -302,11 +304,12 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
 
 
 def _setup_from(origin: Origin, options: Mapping[str, Any], local: Mapping[str, Any] | None) -> Setup:
-    """Build the setup for --init RUN@STEP: the old run's, with the changes in `options` that its model allows."""
+    """Build the setup for an --init that continues a run: the old one, with the `options` that its model allows."""
     old, run = origin.setup, options.get("run", RunSettings.run)
-    if run == old.settings.run:
+    # The run of an orphan's file is gone, so its name may be used again, along with its keys.
+    if run == old.settings.run and origin.checkpoint is not None:
         raise SettingError(f"--init starts a new run, so it needs a name other than {run}; choose a different --run")
-    inherited = vars(old.settings) | {"run": run, "start_step": origin.model.step}
+    inherited = vars(old.settings) | {"run": run, "start_step": origin.step}
     settings, task, data_hash = RunSettings.of({**inherited, **options}), old.task, old.data_hash
     if task is None:
         if own := _task_options(options):

@@ -10,15 +10,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from ..common.config import SyncerConfig, storage_location
-from ..common.errors import SettingError
+from ..common.errors import LOST_STORAGE_ADVICE, SettingError
 from ..common.run.folder import MANIFEST, VERSION_ZERO, RunFolder, Setup
 from ..syncer.storage.backend import open_storage, patiently, persistently, reported
 from ..syncer.storage.lease import KEY as LEASE
 from ..syncer.storage.lease import LeaseWatch
-from ..syncer.storage.log import PREFIX, RESCUE, Log
+from ..syncer.storage.log import PREFIX, Log
 from ..syncer.storage.run_setup import KEY, claim, read_setup, write_setup
-
-ABSENT = "does not hold the run"
 
 
 def stored_setup(given: str) -> Setup | None:
@@ -89,10 +87,10 @@ def current_setup(folder: RunFolder, given: str, *, waits: bool = False) -> Setu
     if not (location or local.storage or (stored and local.open_length)):
         return local
     if stored is None:
-        remedy = f"restore it, or {RESCUE}"
+        remedy = f"restore it, or {LOST_STORAGE_ADVICE}"
         if location != local.storage:
             remedy = f"omit --storage, or stop the run and copy everything from {folder.storage_location} there"
-        raise SettingError(f"{storage} {ABSENT} in {folder.name}; {remedy}")
+        raise SettingError(f"{storage} does not hold the run in {folder.name}; {remedy}")
     setup = replace(stored, local=local.local, storage=location)
     if replace(local.with_length(stored.settings.steps), open_length=stored.open_length, storage=location) != setup:
         raise SettingError(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import signal
 import socket
 import subprocess
@@ -12,7 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from ..common.config import SyncerConfig, flag, variable
+from ..common.config import flag, variable
 from ..common.errors import PERMANENT_EXIT_CODES, DilocoError, Diverged, SaveFailed, SettingError, Unavailable
 from ..common.files import write_text
 from ..common.log import get_logger
@@ -21,14 +20,11 @@ from ..common.process.limits import usable_cores
 from ..common.process.signals import STOP_EXIT_CODES
 from ..common.registry.client import redact_url
 from ..common.run.journal import FOLDER
-from ..syncer.storage.backend import open_storage
-from ..syncer.storage.lease import Leader, LeaseWatch
-from ..syncer.storage.log import RESCUE, Log
 from .child_processes import Child, ChildProcesses, last_line, spawn
 from .embedded_redis import EmbeddedRedis
 from .hub import FIRST_LEARNER, REMOTE, key_file, local_host, public_address
 from .preflight import Prepared
-from .run_storage import ABSENT, may_have_begun
+from .run_storage import may_have_begun
 
 log = get_logger("up")
 
@@ -82,10 +78,6 @@ class Supervisor:
         self._published_pids: dict[str, int] | None = {}
         """Pids last written to run.json; None if the write failed."""
         self._has_merged = False
-        self._needs_rescue = False
-        """The syncer has lost its storage. The user's `diloco rescue` takes its place."""
-        self._absent_storage: LeaseWatch | None = None
-        """Watches a storage folder that may only be unmounted."""
         self._given_up: set[str] = set()
         """Learners that have diverged."""
         self._joins_before: dict[str, int] = {}
@@ -94,7 +86,7 @@ class Supervisor:
     @property
     def has_begun(self) -> bool:
         """Whether the run has had a version 0. Its storage may have been lost or unmounted since."""
-        if self._has_merged or self._needs_rescue:
+        if self._has_merged:
             return True
         return may_have_begun(self._storage)
 
@@ -205,31 +197,11 @@ class Supervisor:
         self._has_merged |= merged
         exited = self.processes.poll(time.monotonic())
         messages = [self._handle_exit(child, merged) for child in exited]
-        if self._needs_rescue:
-            self.finished = self.folder.summary().get("state") == "finished"
-            messages.append(self._restart_if_storage_is_back())
         if exited or self.processes.running() != self._published_pids:
             self.write_run_map()
         return [message for message in messages if message]
 
     def _handle_exit(self, child: Child, merged: bool) -> str:
-        if (
-            child.name == "syncer"
-            and child.code == SettingError.exit_code
-            and RESCUE in self._last_error("syncer")
-            and (child.starts > 1 or any(map(self._has_joined, self.learners)))
-        ):
-            return self._await_rescue(child)
-        if (
-            child.name == "syncer"
-            and child.code == SaveFailed.exit_code
-            and RESCUE in self._last_error("syncer")
-            and self.folder.summary().get("state") != "finished"
-        ):
-            # Aborting would stop the learners, which a rescue needs. The next syncer detects whether the storage is
-            # lost.
-            child.schedule_restart(time.monotonic())
-            return f"syncer was stopped while its storage was unavailable; {child.describe_restart()}"
         if _has_failed(child.code):
             if child.name in self.learners and self._would_fail_again(child):
                 child.restart_at = None
@@ -246,34 +218,6 @@ class Supervisor:
         if child.code == 0 and child.name in ("redis", "broker", "syncer"):  # Redis exits with 0 at SIGTERM
             child.schedule_restart(time.monotonic())
         return "" if child.restart_at is None else f"{child.name} was stopped; {child.describe_restart()}"
-
-    def _await_rescue(self, syncer: Child) -> str:
-        """Keep the broker and the learners running, since they hold the only copies of the model."""
-        self._count_fault(syncer)
-        syncer.restart_at, self._needs_rescue = None, True
-        if "://" not in self._storage and (ABSENT in self._last_error("syncer") or not may_have_begun(self._storage)):
-            storage, directory = open_storage(self._storage), self.folder.path / "global"
-            self._absent_storage = LeaseWatch(Log(storage), directory, SyncerConfig.lease_seconds)
-        options = ["--run", self.prepared.setup.settings.run, "--dir", str(self.folder.path)]
-        key = self._access_variables("syncer").get(variable("key"))
-        options += _options(broker=self.broker, redis=self.redis and redact_url(self.redis), key=key)
-        command = shlex.join(["diloco", "rescue", *options])
-        advice = "To rescue the run, leave `diloco up` running, and run in another terminal"
-        return f"{self._last_error('syncer')}. {advice}: {command}"
-
-    def _restart_if_storage_is_back(self) -> str:
-        if self._absent_storage is None or self.finished:
-            return ""
-        with suppress(OSError, SettingError):
-            leader = self._absent_storage.poll(time.monotonic())
-            if leader is Leader.ALIVE:  # a rescue has taken over
-                self._absent_storage = None
-            elif leader is Leader.GONE and self._absent_storage.last and may_have_begun(self._storage):
-                self._absent_storage, self._needs_rescue = None, False
-                syncer = self.processes.children["syncer"]
-                syncer.schedule_restart(time.monotonic())
-                return f"the syncer's storage is back, so it needs no rescue; {syncer.describe_restart()}"
-        return ""
 
     def _would_fail_again(self, learner: Child) -> bool:
         # With --model, exit code 2 during training usually means an invalid row in streamed data.
@@ -354,8 +298,6 @@ class Supervisor:
 
     def check_saved(self) -> None:
         """Raise SaveFailed if the stopped syncer did not exit successfully."""
-        if self._needs_rescue:
-            raise SaveFailed("the syncer lost its storage; if `diloco rescue` has replaced it, stop that command too")
         process = self.processes.children["syncer"].process
         code = process.poll() if process is not None else -signal.SIGKILL if self.has_begun else None
         if code not in (None, 0, -signal.SIGTERM, *STOP_EXIT_CODES):

@@ -24,6 +24,7 @@ from ..common.log import get_logger
 from ..common.net.messages import FINGERPRINTED_BATCHES, Call
 from ..common.process import outcome
 from ..common.process.signals import is_killed_by_sigterm, on_first_sigterm
+from ..common.run.folder import Setup
 from ..common.tensors.device import LeadLimit
 from ..common.tensors.fragments import MergeKind, Plan
 from .arguments import resolve_target, with_leading_address
@@ -47,6 +48,7 @@ from .model.training_state import OptimizerState, rng_state, set_rng_state, unwr
 from .net.connect import connect
 from .net.link import SessionLink
 from .open_sessions import open_sessions
+from .orphan import save_global_model
 from .protocol.heartbeat import HURRY_SECONDS
 from .state.counters import Counters, token_count
 from .state.mailbox import Boundary, Joined, TrainingStatus
@@ -173,7 +175,7 @@ def join(
             `diloco up` or `diloco learner` that has no handler uploads its work too, and step() raises SystemExit(143).
         notice_seconds: Seconds that close() may spend uploading unmerged work. With `leave_on_sigterm`, the time is
             measured from the signal.
-        directory: Where step() saves the parameters before raising Orphaned. Defaults to the working directory.
+        directory: Where step() saves the global model before raising Orphaned. Defaults to the working directory.
         tape: Directory for this learner's event tape (see docs/tapes.md). By default, no tape is written.
         public_device: Where to keep the copy of the global model: "cpu", or the model's CUDA device. On the device it
             takes 4 bytes per parameter, and only encoded differences cross the bus.
@@ -351,7 +353,7 @@ class Session:
         Raises:
             SettingError: An argument is invalid, or the set of trained parameters changed after join().
             Diverged: The loss or the parameters are non-finite again after a reset to the global weights.
-            Orphaned: No syncer heartbeat arrived within the orphan timeout. The parameters have been saved.
+            Orphaned: No syncer heartbeat arrived within the orphan timeout. The global model has been saved.
             LimitReached: The device has no memory for a copy of a fragment. The session is closed.
             Refused: Another learner took this name while this one was unreachable.
             PeerLost: Another rank stopped answering, or the run was replaced and this learner must restart.
@@ -847,13 +849,8 @@ class Session:
 
     def _fail(self, failure: DilocoError) -> None:
         if isinstance(failure, Orphaned):
-            ending = ".safetensors" if self._group is None else ""
-            path = (self._link.config.directory or Path()) / f"{self.run}-{self.name}-orphan{ending}"
-            try:
-                self._local_model.save(path, self._group)
-            except OSError as wrong:
-                raise Orphaned(f"{failure}; saving to {path} also failed: {wrong}") from wrong
-            raise Orphaned(f"{failure}; its parameters are in {path}")
+            setup = Setup(settings=self.settings, task=self.task)
+            raise save_global_model(failure, self._link, self._local_model, setup, self._group)
         raise failure
 
     def _report_status(self, *, is_idle: bool = False) -> None:

@@ -65,7 +65,6 @@ class KnownEpochs:
         """Return the learners with newer versions than `stored`, if they are the majority of those that hold a model.
 
         One key can use any number of names, so one of the stored `members` with nothing newer outweighs them all.
-        Versions from before `stored_epoch` are not newer: a rescue has dropped them.
         """
         reports = {name: report for name, report in self._reports.items() if name and report[1]}
         if any(name in reports and not is_ahead(reports[name][1], stored) for name in members):

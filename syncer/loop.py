@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 
 from ..common.config import SyncerConfig
-from ..common.errors import DilocoError, MergeFailed, SaveFailed, SettingError, Superseded
+from ..common.errors import LOST_STORAGE_ADVICE, DilocoError, MergeFailed, SaveFailed, SettingError, Superseded
 from ..common.files import LineTail
 from ..common.log import Repeats
 from ..common.net.messages import Hello, Plane
@@ -44,7 +44,7 @@ from .status.telemetry import Telemetry
 from .storage.backend import PATIENCE_SECONDS, open_storage, patiently, reported
 from .storage.checkpoint import Checkpoints
 from .storage.lease import Lease
-from .storage.log import RESCUE, Log
+from .storage.log import Log
 from .storage.log_reader import LogReader
 from .storage.log_writer import MAX_RETRY_SECONDS, LogWriter
 from .storage.model_file import read_model
@@ -446,8 +446,8 @@ class Syncer:
         if outage:
             raise SaveFailed(
                 f"the syncer stopped while its log could not be written ({outage}); every published update was stored "
-                f"before that, so restart it once the storage works to continue from step {core.wal.durable.t}"
-                + ("" if RESCUE in outage else f"; if the storage is lost, {RESCUE}")
+                f"before that, so restart it once the storage works to continue from step {core.wal.durable.t}; "
+                f"if the storage is lost, {LOST_STORAGE_ADVICE}"
             )
         if not saved:
             error = self.writer.last_error or "see the log"

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from ..common.config import SyncerConfig
-from ..common.errors import DilocoError, SettingError, Superseded
+from ..common.errors import LOST_STORAGE_ADVICE, DilocoError, SettingError, Superseded
 from ..common.log import Repeats
 from ..common.printable import first_names
 from ..common.registry.keys import RedisKeys
@@ -20,7 +20,6 @@ from .status.telemetry import Telemetry
 from .storage.backend import open_storage, reported
 from .storage.checkpoint import Checkpoints, Restored
 from .storage.lease import Leader, LeaseWatch
-from .storage.log import RESCUE
 from .storage.model_file import check_model_file, save_model
 from .storage.origin import find_origin
 from .storage.published import read_kept
@@ -103,7 +102,6 @@ class Startup:
         # listen to all learners, so that one cannot block the restart
         if known.learners_ahead(versions, epoch, members):
             known = self._discovery.survey(self._stopped)
-        # After a rescue, Redis may still list an update of an earlier epoch that no learner received.
         in_redis = self._redis_epoch >= epoch and is_ahead(self._redis_versions, versions)
         problem = "holds an older state"
         if ahead := known.learners_ahead(versions, epoch, members):
@@ -152,20 +150,23 @@ class Startup:
         """Check --init. For RUN@STEP, export that model to a file, which then serves like any other."""
         config, start = self.config, self.config.settings.start_step
         if (origin := find_origin(config.init, (config.directory.parent, config.storage))) is not None:
-            if origin.model.step != start:
+            if origin.step != start:
                 raise SettingError(
-                    f"--init {origin.init} is now step {origin.model.step}, but run {config.settings.run} was created "
+                    f"--init {origin.init} is now step {origin.step}, but run {config.settings.run} was created "
                     f"at step {start}; stop the old run, and choose a different --run"
                 )
-            with reported(open_storage(origin.storage_location)) as storage:
-                restored = read_kept(storage, origin.setup.settings, origin.model)
+            if origin.checkpoint is None:
+                return
+            location, model = origin.checkpoint
+            with reported(open_storage(location)) as storage:
+                restored = read_kept(storage, origin.setup.settings, model)
             file = RunFolder(config.directory.parent).initial_model
             save_model(restored.state, file)
             self.config = replace(config, init=file)
         elif config.init is not None:
             check_model_file(config.init)
         elif start:
-            raise SettingError(f"run {config.settings.run} has no model yet; pass its --init RUN@{start} again")
+            raise SettingError(f"run {config.settings.run} has no model yet; pass its --init again")
 
     def _refuse_to_begin_again(self, known: KnownEpochs) -> None:
         config = self.config
@@ -187,7 +188,8 @@ class Startup:
         discard = ["stop those learners"] * by_learners + [f"delete the Redis keys {RedisKeys(run).all}"] * by_redis
         raise SettingError(
             f"{witness} that run {run} has made progress, but {self._log.storage} {problem}; pass the run's current "
-            f"--storage or --dir, or if it is lost, {RESCUE}. To discard that progress, {' and '.join(discard)}"
+            f"--storage or --dir, or if it is lost, {LOST_STORAGE_ADVICE}. To discard that progress, "
+            f"{' and '.join(discard)}"
         )
 
     def _reload_length(self) -> None:

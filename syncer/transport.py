@@ -20,7 +20,6 @@ from ..common.net.messages import (
     Fetch,
     Goodbye,
     Hello,
-    Inventory,
     LearnerHeartbeat,
     Message,
     Metrics,
@@ -60,7 +59,7 @@ class Transport:
         self._context: zmq.Context[Any] = zmq.Context()
         self._up: dict[Plane, sockets.PublishSocket] = {}
         self._down: dict[Plane, sockets.SubscribeSocket] = {}
-        control_kinds = (Hello, LearnerHeartbeat, Metrics, Goodbye, Fetch, Stop, Inventory)
+        control_kinds = (Hello, LearnerHeartbeat, Metrics, Goodbye, Fetch, Stop)
         for plane, up, down, kinds in (
             (Plane.CONTROL, address.control_in, address.control_out, control_kinds),
             (Plane.BULK, address.bulk_in, address.bulk_out, (Delta, Seed, Buffers)),

@@ -12,7 +12,7 @@ import zmq
 
 from ..config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
 from .auth_keys import Key
-from .messages import Survey, SyncerHeartbeat, heartbeat_topic, prefix
+from .messages import SyncerHeartbeat, heartbeat_topic
 from .sockets import CONTROL_MESSAGES, Address, Context, SubscribeSocket, refusal_of
 
 BATCH = 64
@@ -52,17 +52,11 @@ class BrokerList:
         for downlink in self.downlinks.values():
             downlink.subscribe(heartbeat_topic(run))
         self.epoch, self._heard_at = -1, -math.inf
-        self._surveyed_at: dict[Address, float] = {}
 
     @property
     def has_leader(self) -> bool:
         """Whether the leader's heartbeats still arrive."""
         return time.monotonic() - self._heard_at < SILENT_HEARTBEATS * HEARTBEAT_SECONDS
-
-    def follow_rescues(self, run: str) -> None:
-        """While there is no leader, treat a broker at which `diloco rescue` runs as the leader's."""
-        for downlink in self.downlinks.values():
-            downlink.subscribe(prefix(run, Survey.KIND))
 
     def wait(self, seconds: float) -> None:
         """Block until a message arrives, for at most `seconds`."""
@@ -77,8 +71,6 @@ class BrokerList:
                     break
                 if isinstance(message, SyncerHeartbeat):
                     yield address, message
-                else:
-                    self._surveyed_at[address] = time.monotonic()
 
     def leader_heartbeats(self, ignores: Callable[[SyncerHeartbeat], bool] = lambda _: False) -> list[SyncerHeartbeat]:
         """Update `leader` and return its new heartbeats, except those that the caller `ignores`. Requires a `run`."""
@@ -91,11 +83,6 @@ class BrokerList:
             ):
                 self.leader, self.epoch, self._heard_at = address, heartbeat.epoch, now
                 heartbeats.append(heartbeat)
-        rescuers = [
-            address for address, at in self._surveyed_at.items() if now - at < SILENT_HEARTBEATS * HEARTBEAT_SECONDS
-        ]
-        if rescuers and not self.has_leader and self.leader not in rescuers:
-            self.leader = rescuers[0]
         return heartbeats
 
     def problems(self, key: Path | None) -> list[str]:

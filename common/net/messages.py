@@ -29,8 +29,6 @@ RESEND_CHUNKS = 4096
 """Maximum number of chunks of one Resend."""
 FINGERPRINTED_BATCHES = 32
 """Number of batches after a join whose fingerprints are reported."""
-MAX_RESCUED_FRAGMENTS = 4096
-"""Maximum number of fragments that an Inventory can describe."""
 PROBE_BYTES = 2**18
 """Maximum padding that one Probe can request."""
 METRIC_CHARACTERS = "A-Za-z0-9_./@-"
@@ -579,47 +577,6 @@ class Buffers(Identified, Chunked, kind="buffers"):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Survey(Message, kind="survey"):
-    """`diloco rescue` -> all: a request for each learner's Inventory, or for chunks of one learner's copy as Seeds."""
-
-    received: tuple[str, ...] = _f(_list(_name, 10_000), default=())
-    """Learners that need not send their Inventory again."""
-    donor: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
-    fragment: int = _f(_fragment, default=0)
-    chunks: tuple[int, ...] = _f(_list(_whole(0, 2**22), FETCH_WINDOW), default=())
-
-
-@dataclass(frozen=True, kw_only=True)
-class Inventory(Identified, kind="inventory"):
-    """Learner -> `diloco rescue`: what it holds of the run. A Hello with its layout precedes it."""
-
-    epoch: int = _f(_epoch)
-    tokens: int = _f(_count)
-    has_syncer: bool = _f(_flag)
-    """The learner receives heartbeats, and so offers nothing."""
-    t: int = _f(_count, default=0)
-    """The highest global step in any SyncerHeartbeat or Update."""
-    settings: dict[str, Any] = _f(_scalars(64), default_factory=dict)
-    task: dict[str, Any] = _f(_scalars(64), default_factory=dict)
-    data_hash: str = _f(_digest, default="")
-    starters: int = _f(_count, default=0)
-    pacer: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
-    ended_early: str = _f(_text(200), default="")
-    chosen_sync_every: int = _f(_whole(0, MAX_SYNC_EVERY), default=0)
-    """These seven are from the last SyncerHeartbeat."""
-    plan_digest: str = _f(_digest, default="")
-    static_dtypes: str = _f(_text(MAX_TENSORS), default="")
-    weights_id: str = _f(_digest, default="")
-    """These three are from the Welcome."""
-    copies: tuple[tuple[int, str, str], ...] = _f(
-        _list(_tuple(_version, _digest, _digest), MAX_RESCUED_FRAGMENTS + 1), default=()
-    )
-    """(version, version digest, BLAKE3 of the content) of each fragment, and last of the static tensors."""
-    merged: tuple[tuple[int, int], ...] = _f(_list(_tuple(_count, _count), MAX_RESCUED_FRAGMENTS), default=())
-    """For each fragment: this learner's merged tokens, and the end of its last merged interval."""
-
-
-@dataclass(frozen=True, kw_only=True)
 class Ping(Message, kind="ping"):
     """Any process -> itself, through the broker, on both planes: its return proves the path in both directions."""
 
@@ -663,8 +620,6 @@ MESSAGES: dict[str, type[Message]] = {
         Keyframe,
         Seed,
         Buffers,
-        Survey,
-        Inventory,
         Ping,
         Probe,
     )
@@ -686,7 +641,6 @@ NAMED_KINDS = ADDRESSED_KINDS | {
     "delta",
     "seed",
     "buffers",
-    "inventory",
     "ping",
     "probe",
 }

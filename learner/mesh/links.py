@@ -128,12 +128,12 @@ class ShardedModelCopy(PublicModel):
         self.verify(held, update, payload, others.held(fragment, update.digest, own) if is_hashed else own)
         return own
 
-    def whole(self, fragment: int) -> Tensor:
+    def _whole(self, fragment: int) -> Tensor:
         held = self.fragments()[fragment]
         return self._core.others.held(self.plan.fragments[fragment], held.digest, held.vector)
 
     def hash(self) -> str:
-        return model_hash(map(self.whole, range(self.plan.P)))
+        return model_hash(map(self._whole, range(self.plan.P)))
 
 
 @dataclass

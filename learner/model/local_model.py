@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import ParamSpec, TypeVar
 
 import torch
+from safetensors import SafetensorError
 from safetensors.torch import save_file
-from torch import Tensor, nn
+from torch import Tensor, distributed, nn
 
 from ...common.errors import Malformed
+from ...common.files import replacing
 from ...common.tensors.device import (
     CPU,
     Events,
@@ -29,7 +31,7 @@ from ...common.tensors.flat_vectors import bytes_of, copy_all, new_vector, rows_
 from ...common.tensors.fragments import MERGED_KINDS, Fragment, Plan
 from ...common.tensors.static_tensor_format import static_tensors
 from .layout import inventory
-from .shards import without_strides
+from .shards import gathered
 from .tensors import Entry, own_part, shards_again
 
 P = ParamSpec("P")
@@ -255,24 +257,32 @@ class LocalModel:
                 for span, entry, view in zip(fragment.spans, self.entries(fragment), tensors, strict=True):
                     rows_of(span, own_part(entry.tensor)).copy_(view)
 
-    def save(self, path: Path, group: torch.distributed.ProcessGroup | None = None) -> None:
-        """Save all tensors except the base model as safetensors. Aliases of tied tensors go into the metadata.
+    def save(self, path: Path, metadata: Mapping[str, str], group: distributed.ProcessGroup | None = None) -> None:
+        """Save all tensors except the base model as one safetensors file. Aliases of tied tensors go into the metadata.
 
-        With a `group`, all its ranks must call this. Together they write a folder for torch.distributed.checkpoint.
+        With a `group`, all its ranks must call this method. The first one gathers the model on the host and writes.
+
+        Raises:
+            OSError: The file cannot be written. Raised on all ranks.
         """
+        self._find_buffers()
         base = {spec.name for spec in self.plan.layout.base}
         entries = [entry for entry in self.all_entries if entry.name not in base]
-        if group is not None:
-            from torch.distributed.checkpoint.api import CheckpointException  # noqa: PLC0415 it takes a second
-            from torch.distributed.checkpoint.state_dict_saver import save  # noqa: PLC0415
-
-            state = {name: without_strides(e.source) for e in entries for name in e.names}
+        is_writer = group is None or group.rank() == 0
+        tensors, problem = {}, [""]
+        for entry in entries:
+            whole = gathered(entry.tensor.detach())
+            if is_writer:
+                tensors[entry.name] = whole.to("cpu", memory_format=torch.contiguous_format, copy=True)
+        if is_writer:
+            tied = {name: entry.name for entry in entries for name in entry.names[1:]}
             try:
-                save(state, checkpoint_id=path, process_group=group)
-            except CheckpointException as error:
-                rank, (why, _) = next(iter(error.failures.items()))
-                raise OSError(f"rank {rank}: {why}") from error
-            return
-        tensors = {e.name: own_part(e.source).cpu().contiguous().clone() for e in entries}
-        tied = {name: e.name for e in entries for name in e.names[1:]}
-        save_file(tensors, path, metadata={"format": "pt", **tied})
+                path.parent.mkdir(parents=True, exist_ok=True)
+                with replacing(path) as aside:
+                    save_file(tensors, aside, metadata={"format": "pt", **tied, **metadata})
+            except (OSError, SafetensorError) as error:
+                problem = [str(error)]
+        if group is not None:  # also keeps the other ranks from exiting, upon which torchrun would kill the writer
+            distributed.broadcast_object_list(problem, distributed.get_global_rank(group, 0), group)
+        if problem[0]:
+            raise OSError(problem[0])

@@ -154,20 +154,6 @@ def gathered(tensor: Tensor) -> Tensor:
     return whole
 
 
-def without_strides(tensor: Tensor) -> Tensor:
-    """The same values with plain Shard placements. For a DTensor, all ranks of its mesh must call this.
-
-    torch.distributed.checkpoint would save an interleaved shard as one block, which permutes the tensor.
-    """
-    from torch.distributed import tensor as dtensor  # noqa: PLC0415 it takes a second
-
-    if not is_strided(tensor):
-        return tensor
-    sharded: Any = tensor
-    plain = [each if each.is_replicate() else dtensor.Shard(each.dim) for each in sharded.placements]
-    return dtensor.distribute_tensor(gathered(tensor), sharded.device_mesh, plain)
-
-
 def local_plan(plan: Plan, shards: Shards) -> Plan:
     """Return the plan for a process's shards. It describes the local model, and must never be used in a message."""
     tensors = tuple(_local(tensor, shards) for tensor in plan.layout.tensors)

@@ -78,7 +78,7 @@ class OptimizerState:
 
     def _structure(self) -> str:
         groups = [sorted(self._names.get(p, "") for p in group["params"]) for group in self._optimizer.param_groups]
-        # Resharding would permute interleaved shards (see `without_strides`).
+        # Resharding would permute interleaved shards, which torch.distributed.checkpoint saves as one block.
         strided = sorted((n, p.device_mesh.shape, p.placements) for p, n in self._names.items() if is_strided(p))
         return repr((type(self._optimizer).__name__, groups, strided))
 

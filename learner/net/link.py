@@ -177,8 +177,6 @@ class Link:
 
     def _follow_leader(self, contexts: dict[Address, Context]) -> None:
         with closing(BrokerList(contexts if len(contexts) > 1 else {}, self.config.run, self._key)) as brokers:
-            if self.me.role == "learner":
-                brokers.follow_rescues(self.config.run)
             while not self.core.over and not self._abandoned:
                 self._serve(contexts[self.address], brokers)
 
@@ -186,8 +184,6 @@ class Link:
         """Exchange messages through the broker at `address`, until the session ends or the leader's broker changes."""
         address, run = self.address, self.config.run
         topics = {Plane.CONTROL: [prefix(run, "call")], Plane.BULK: [prefix(run, "fragment")]}
-        if self.me.role == "learner":
-            topics[Plane.CONTROL].append(prefix(run, "survey"))
         for kind in ADDRESSED_KINDS:
             topics[MESSAGES[kind].PLANE].append(prefix(run, kind, self.me.name))
         heartbeats = heartbeat_topic(run)

@@ -12,7 +12,7 @@ from dataclasses import replace
 from enum import Enum
 
 from ...common.config import LearnerConfig
-from ...common.errors import DilocoError, Malformed
+from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, Malformed
 from ...common.log import get_logger
 from ...common.net.messages import (
     LAST_DELTA,
@@ -27,7 +27,6 @@ from ...common.net.messages import (
     Repair,
     Resend,
     Seed,
-    Survey,
     SyncerHeartbeat,
     Update,
     Welcome,
@@ -35,7 +34,6 @@ from ...common.net.messages import (
 from ...common.tensors.fragments import Fragment, Plan
 from ..state.identity import Identity
 from ..state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
-from .donor import Donor
 from .heartbeat import ByteCounts, Departure, Heartbeats
 from .join import Admitted, InitialModelOf, JoinRequest, OwnParts
 from .outbox import EncodedDelta, Outbox, encode_answer
@@ -74,7 +72,6 @@ class LearnerCore:
         self.public_model: PublicModel | None = None
         """None until welcomed. It outlives the syncer, but changes only in the phase FOLLOWING."""
         self.outbox = Outbox(me)
-        self.donor = Donor(me)
         self.rejected: Counter[str] = Counter()
         """Received messages that were not valid, by reason."""
         self.over = False
@@ -115,8 +112,6 @@ class LearnerCore:
                 self._on_welcome(message, now)
             elif isinstance(message, Call):
                 self._on_call(message, now)
-            elif isinstance(message, Survey):
-                self._on_survey(message, now)
             elif isinstance(message, Resend) and (message.who, message.epoch) == (self.me.who, self.epoch):
                 self.outbox.resend(message)
             elif isinstance(message, Update | Keyframe) and self.public_model and self.phase is not Phase.JOINING:
@@ -137,7 +132,7 @@ class LearnerCore:
         """Whether following this syncer would undo published updates. Logs a warning once per syncer.
 
         A syncer on empty or outdated storage refuses to start only if it hears of the run in time. Otherwise the
-        learners' copies may be the only ones left. A rescue may drop one version, so that much is accepted.
+        learners' copies may be the only ones left.
         """
         if (
             not self._joined
@@ -158,7 +153,7 @@ class LearnerCore:
                 f"ignoring a syncer of run {heartbeat.run} that has {sum(heartbeat.versions)} merges, because "
                 f"{self.me.name} has "
                 f"{sum(held)}; stop that syncer and pass it the run's current --storage or --dir, or if that is lost, "
-                f"run `diloco rescue`. To discard the newer merges instead, restart {self.me.name}"
+                f"{LOST_STORAGE_ADVICE}. To discard the newer merges instead, restart {self.me.name}"
             )
             log.warning("syncer_outdated", learner=self.me.name, epoch=heartbeat.epoch, message=message)
         return is_behind
@@ -177,7 +172,6 @@ class LearnerCore:
                 self._downlink.note_caught_up()
             return
         self._contact.receive(heartbeat, now)
-        self.donor.note_heartbeat(heartbeat, now)
         self.mailbox.post_heartbeat(heartbeat, now, is_pacer=heartbeat.pacer == self.me.who)
         if self.phase is Phase.FINISHED:
             self.epoch = heartbeat.epoch
@@ -225,11 +219,6 @@ class LearnerCore:
         if (last := self._departure.last_deltas) is not None:
             last.cancel()
 
-    def _on_survey(self, survey: Survey, now: float) -> None:
-        status, model = self.mailbox.status, self.public_model if self._joined else None
-        if self.donor.answer(survey, model, self.epoch, status.counts.tokens if status else 0, now):
-            self._contact.note_rescue(now)
-
     def _on_call(self, call: Call, now: float) -> None:
         if call.epoch == self.epoch and self.public_model is not None:
             self.outbox.add_call(call, now)
@@ -244,7 +233,7 @@ class LearnerCore:
     def _on_welcome(self, welcome: Welcome, now: float) -> None:
         if welcome.who != self.me.who or welcome.epoch != self.epoch:
             return
-        if self._hears_ignored and welcome.verdict != "reset":  # `diloco rescue` sends resets, but no heartbeats
+        if self._hears_ignored:
             return
         if welcome.verdict == "receipt":
             if (last := self._departure.last_deltas) is not None:
@@ -323,7 +312,6 @@ class LearnerCore:
             public = public_model.take_update(message, now)
             if public is not None:
                 self.mailbox.note_merge(message.t, now)
-                self.donor.note_update(message.fragment, public, message.t)
                 self.outbox.note_merge(contributed=public.part_of(self.me.who) is not None)
         else:
             public = public_model.take_keyframe(message, now)
@@ -388,8 +376,6 @@ class LearnerCore:
                 self._welcomed_at_step if heartbeat.starters else heartbeat.t
             )  # a pacer does not wait for others' downloads
             joined = Joined(*self._admitted, self.epoch, t, fragments, public_model.take_static(), self._weights_id)
-            if self.me.role == "learner":
-                self.donor.note_join(joined)
             self.mailbox.post_joined(joined)
         self._publish_calls()
 
@@ -446,8 +432,6 @@ class LearnerCore:
         if not control_proven:
             self.over |= self._departure.gives_up(now, is_member=is_learner)
             return
-        while self.donor.replies:
-            yield self.donor.replies.pop(0)
         queued_bytes = sum(len(message.payload) for message in self.outbox.queue)
         self._upload.update(queued_bytes + self.join_request.seed_sender.left_bytes, now)
         if self.phase is Phase.JOINING:
@@ -526,7 +510,6 @@ class LearnerCore:
             if (last := self._departure.last_deltas) is not None:
                 last.cancel()
             return
-        self.donor.note_capture(capture)
         if capture.call.attempt == LAST_DELTA:
             self.outbox.queue.extend(replace(delta, epoch=self.epoch) for delta in deltas)
         else:
@@ -542,14 +525,11 @@ class LearnerCore:
     def busy(self) -> bool:
         """Whether bulk messages are waiting to be sent."""
         last = self._departure.last_deltas if self.phase is Phase.FOLLOWING else None
-        return (
-            bool(self.outbox.queue or self.donor.chunks or (last and last.queue))
-            or self.join_request.seed_sender.sending
-        )
+        return bool(self.outbox.queue or (last and last.queue)) or self.join_request.seed_sender.sending
 
     def next_bulk(self) -> Delta | Seed | Buffers | None:
         """Return the next bulk message to send, or None. Then call `sent`, or put it back with `unsent`."""
-        return self.outbox.next() or self.join_request.seed_sender.next() or self.donor.next()
+        return self.outbox.next() or self.join_request.seed_sender.next()
 
     def unsent(self, message: Delta | Seed | Buffers) -> None:
         self.outbox.queue.appendleft(message)

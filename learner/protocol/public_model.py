@@ -114,10 +114,6 @@ class PublicModel:
         # `held` is read once, because the heartbeat thread may call this during a reset.
         return [held for copy in self._copies if (held := copy.held) is not None]
 
-    def whole(self, fragment: int) -> Tensor:
-        """The vector of a fragment, if the model is `complete`. A mesh gathers it."""
-        return self.fragments()[fragment].vector
-
     def hash(self) -> str:
         """The hash of the model, if it is `complete`."""
         return model_hash(public.vector for public in self.fragments())

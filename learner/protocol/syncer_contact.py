@@ -31,7 +31,6 @@ class SyncerContact:
         """The syncer's clock minus this process's, less the one-way delay."""
         self._config, self._me, self._mailbox = config, me, mailbox
         self._heartbeat_at = self._ticked_at = self._proven_at = 0.0
-        self._rescue_at = -math.inf
         self._no_heartbeat, self._not_accepted = Silence(), Silence()
 
     def receive(self, heartbeat: SyncerHeartbeat, now: float) -> None:
@@ -63,10 +62,6 @@ class SyncerContact:
     def is_live(self, now: float) -> bool:
         return self.silent_seconds(now) < SILENT_HEARTBEATS * HEARTBEAT_SECONDS
 
-    def note_rescue(self, now: float) -> None:
-        """Restart the orphan timeout, because `diloco rescue` is running."""
-        self._rescue_at = now
-
     def exclude_pause(self, now: float) -> None:
         """Call at each tick. While this process was stopped or swapped out, missing messages prove nothing."""
         if self._ticked_at and now - self._ticked_at > PAUSE_SECONDS:
@@ -80,7 +75,7 @@ class SyncerContact:
         If the run has probably finished in the meantime, the error says how to get the final model.
         """
         config, heartbeat, silent = self._config, self.heartbeat, self.silent_seconds(now)
-        if heartbeat is None or min(silent, now - self._rescue_at) <= config.orphan_timeout_seconds:
+        if heartbeat is None or silent <= config.orphan_timeout_seconds:
             return None
         message = (
             f"{config.name} received no heartbeat from run {heartbeat.run} for {config.orphan_timeout_seconds:g} s"
@@ -125,9 +120,9 @@ class SyncerContact:
             return f"{silence}; the observed model stays at its latest version until heartbeats resume"
         limit = self._config.orphan_timeout_seconds
         return (
-            f"{silence}; {self._me.name} continues training and sends its work once heartbeats resume, or saves its "
-            f"parameters and exits after {limit:g} s; before then, restore the network, the broker or the syncer, or "
-            "run `diloco rescue` if the storage is lost"
+            f"{silence}; {self._me.name} continues training and sends its work once heartbeats resume, or saves the "
+            f"global model and exits after {limit:g} s; before then, restore the network, the broker or the syncer. If "
+            "the run's storage is lost, wait for that file: a new run can continue from it with --init"
         )
 
 

@@ -29,7 +29,6 @@ from ...common.net.messages import (
     Goodbye,
     Hello,
     Identified,
-    Inventory,
     LearnerHeartbeat,
     Message,
     Metrics,
@@ -180,8 +179,8 @@ class SyncerCore:
     def resume(self, bookkeeping: dict[str, Any], real: float) -> None:
         """After `serve`: continue from the bookkeeping that `wal.replay` returned."""
         assert self.coordinator is not None  # noqa: S101 `serve` comes first
-        self.store.weigher.load_json(bookkeeping.get("weigher", {}))
-        self.outliers.load_json(bookkeeping.get("outliers", ()))
+        self.store.weigher.load_json(bookkeeping["weigher"])
+        self.outliers.load_json(bookkeeping["outliers"])
         self.logged_metrics.restore(bookkeeping.get("logged", {}))
         if self.coordinator.rounds.state != "running":
             self.end_of_run.missing_work = bookkeeping.get("missing_work", "")
@@ -263,8 +262,6 @@ class SyncerCore:
                 if coordinator is None:
                     raise Malformed("early", "the run has no version 0 yet")
                 self.end_of_run.take_buffers(message, self.store.model, now)
-            case Inventory():
-                pass  # an answer to `diloco rescue`
             case SyncerHeartbeat():
                 self._other_heartbeat(message, real)
             case _:

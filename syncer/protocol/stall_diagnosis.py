@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from ...common.config import HEARTBEAT_SECONDS
+from ...common.errors import LOST_STORAGE_ADVICE
 from ...common.log import Repeats
 from ...common.printable import NAMES, first_names
 from ..rounds.length import RETURN_SECONDS
@@ -58,10 +59,9 @@ def storage_stall(problem: str, writing_seconds: float, outage_seconds: float) -
 
 
 def describe_storage_outage(problem: str) -> str:
-    advice = "" if "`diloco rescue`" in problem else "; if it is lost, stop this syncer and run `diloco rescue`"
     return (
         f"the log cannot be written ({problem}); learners continue training, and merging resumes once the storage is "
-        f"reachable and has space{advice}. Keep the learners running, and any `diloco up` that started them"
+        f"reachable and has space. If it is lost, {LOST_STORAGE_ADVICE}"
     )
 
 

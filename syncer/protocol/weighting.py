@@ -202,10 +202,9 @@ class Weigher:
         return {"usual": list(self._usual), "clipped": sorted(self._clipped)}
 
     def load_json(self, rows: Mapping[str, Any]) -> None:
-        """Continue from `to_json`. A rescued run has no history, and passes an empty mapping."""
-        if rows:
-            self._usual = [None if row is None else Size(*row) for row in rows["usual"]]
-            self._clipped = set(rows["clipped"])
+        """Continue from `to_json`."""
+        self._usual = [None if row is None else Size(*row) for row in rows["usual"]]
+        self._clipped = set(rows["clipped"])
 
 
 def _median(sizes: Sequence[Size], pick: Callable[[list[tuple[float, Size]]], tuple[float, Size]]) -> Size:

@@ -13,7 +13,7 @@ from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple
 
-from ...common.errors import Malformed, SettingError
+from ...common.errors import LOST_STORAGE_ADVICE, Malformed, SettingError
 from ...common.net.frames import split
 from ...common.net.messages import Update
 from ...common.run.journal import Row
@@ -184,7 +184,7 @@ class WriteAhead:
             except Malformed as error:
                 raise SettingError(
                     f"log entry {number} does not continue the stored model ({error}); restore the run's storage from "
-                    "a copy, or run `diloco rescue` to continue from the learners' copies of the model"
+                    f"a copy, or {LOST_STORAGE_ADVICE}"
                 ) from error
             self._advance(number, records[1:])
         return bookkeeping

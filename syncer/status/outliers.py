@@ -119,10 +119,9 @@ class OutlierMonitor:
         return [dict(self.shares), dict(self.warnings), self._merges, self._first_loss]
 
     def load_json(self, rows: Sequence[Any]) -> None:
-        """Continue from `to_json`. A rescued run has no history, and passes an empty sequence."""
-        if rows:
-            shares, warnings, self._merges, self._first_loss = rows
-            self.shares, self.warnings = dict(shares), dict(warnings)
+        """Continue from `to_json`."""
+        shares, warnings, self._merges, self._first_loss = rows
+        self.shares, self.warnings = dict(shares), dict(warnings)
 
     def _record(self, name: str, incarnation: int) -> _Record:
         record = self._records.get(name)

@@ -260,10 +260,7 @@ class FolderStorage(Storage):
         elif (exists := self.root.is_dir()) and not has_held_run:
             self._has_existed = True
         elif has_existed:
-            raise OSError(
-                f"{self} no longer {f'holds the run ({SETTINGS})' if exists else 'exists'}; restore it, or stop the "
-                "syncer and run `diloco rescue` to continue from the learners' copies of the model"
-            )
+            raise OSError(f"{self} no longer {f'holds the run ({SETTINGS})' if exists else 'exists'}; restore it")
 
 
 class ObjectStorage(Storage):

@@ -28,7 +28,7 @@ import torch
 from torch import Tensor
 
 from ...common.config import RunSettings
-from ...common.errors import DilocoError, Malformed, SettingError
+from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, Malformed, SettingError
 from ...common.log import get_logger
 from ...common.run.evaluation import Evaluation
 from ...common.run.folder import CHECKPOINT, MANIFEST, TENSORS, VERSION_ZERO
@@ -49,7 +49,7 @@ from .catalog import (
     read_checkpoint,
     write_best,
 )
-from .log import RESCUE, Log
+from .log import Log
 from .retention import evaluation_window, thin
 
 BUFFERS, RESULTS = "buffers-", "results-"
@@ -110,8 +110,6 @@ class Checkpoints:
             TENSORS: {f"public.{p}": vector for p, vector in enumerate(model.public)},
             STATIC: {"static": _raw(model.static)} if model.static else {},
         }
-        if any(model.versions):  # a rescued run, whose initial weights are lost
-            del files[TENSORS]
         state = {"run": model.settings.run, "plan_digest": plan.digest, "layout": plan.layout.to_wire(), "P": plan.P}
         state["provenance"] = asdict(plan.layout.provenance)
         seeded = f"{self.storage} already holds version 0 of a run and is never seeded again; restart to resume it"
@@ -244,7 +242,7 @@ class Checkpoints:
                 way_back = f"; or start a new run with --init RUN@STEP, where {list_steps(older)}" if older else ""
                 raise SettingError(
                     f"every {'recent ' * bool(older)}checkpoint in {self.storage} is damaged "
-                    f"({self._damaged[names[-1]]}); restore one from a copy, or {RESCUE}{way_back}"
+                    f"({self._damaged[names[-1]]}); restore one from a copy, or {LOST_STORAGE_ADVICE}{way_back}"
                 )
             # Another process writes here and has removed the listed checkpoints: list again.
         return None
@@ -294,7 +292,7 @@ class Checkpoints:
             layout = replace(layout, provenance=Provenance(**state.get("provenance", {})))
         except (Malformed, KeyError) as error:
             raise SettingError(
-                f"version 0 in {self.storage} is damaged ({error}); restore it from a copy, or {RESCUE}"
+                f"version 0 in {self.storage} is damaged ({error}); restore it from a copy, or {LOST_STORAGE_ADVICE}"
             ) from error
         static = tensors["static"].numpy().tobytes() if "static" in tensors else b""
         plan = plan_for(layout, settings)

@@ -21,8 +21,8 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import IO
 
-from ...common.errors import DilocoError, SettingError, Superseded
-from .log import RESCUE, Log
+from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, SettingError, Superseded
+from .log import Log
 
 KEY, LOCK = "lease", "lock"
 RENEWALS = 4
@@ -200,9 +200,8 @@ class LeaseWatch:
         with suppress(FileNotFoundError):
             record = LeaseRecord.parse(log.storage.get(KEY))
         last = log.last()
-        is_rescued = record is not None and previous is not None and record.epoch > previous.epoch
-        if last < self.last and not is_rescued:
-            raise OSError(f"{log.storage} no longer holds the run's log; restore it, or {RESCUE}")
+        if last < self.last:
+            raise OSError(f"{log.storage} no longer holds the run's log; restore it, or {LOST_STORAGE_ADVICE}")
         self.record, self.last = record, last
         if record is None:
             return Leader.GONE if not last or self._expiry.observe(last, self._seconds, now) else Leader.UNKNOWN

@@ -23,9 +23,6 @@ if TYPE_CHECKING:
     from .backend import Storage
 
 PREFIX = "log/"
-RESCUE = "run `diloco rescue` to continue from the learners' copies of the model"
-RESCUE_GAP = 10**9
-"""Entry numbers that are reserved for each epoch before a rescue."""
 _CHECKSUM_BYTES, _LENGTH_BYTES = 32, 4
 
 Takeovers = tuple[tuple[int, int], ...]
@@ -108,28 +105,6 @@ class Log:
         self.epoch, self.position, self._takeovers = entry.epoch, entry.number, takeovers
         return self.epoch
 
-    def start_over(self, *, above: int, after: int) -> int:
-        """Become the leader of a new history that ignores all existing entries, and return the new epoch.
-
-        The previous leader's position may be lost, so its next number cannot be blocked. The new history begins far
-        beyond it instead: if that leader wakes up, nobody reads what it writes, and its next `check` fails.
-
-        Raises:
-            Superseded: `after` is no longer the last entry.
-        """
-        if self.last() != after:
-            raise self._superseded()
-        number = (max(after // RESCUE_GAP, min(above, 2**20)) + 1) * RESCUE_GAP
-        entry = Entry(number, above + 1, [], ((number, secrets.randbits(63)),))
-        self._create(entry, _encode(entry))
-        self.epoch, self.position, self._takeovers = entry.epoch, entry.number, entry.takeovers
-        return self.epoch
-
-    def check_end(self, position: int) -> None:
-        """Raise LogDamaged unless a syncer with a checkpoint of entry `position` could take over. Writes nothing."""
-        if last := max(position, self.last()):
-            self._check_history(self._required(last))
-
     def append(self, records: Sequence[bytes | memoryview]) -> int:
         """Commit one entry, and return its number once it is durable.
 
@@ -183,7 +158,7 @@ class Log:
             raise self._superseded()
         self._is_lost = last < committed or self._takeovers[-1][0] not in numbers
         if self._is_lost:
-            raise OSError(f"{self.storage} no longer holds the run's log; restore it, or stop this syncer and {RESCUE}")
+            raise OSError(f"{self.storage} no longer holds the run's log; restore it")
 
     def truncate(self, upto: int, keep: range = range(0)) -> None:
         """Delete the entries up to number `upto`, except `keep`, takeovers and the last one. Raises Superseded."""
@@ -196,7 +171,7 @@ class Log:
     def damaged(self, number: int, problem: str) -> LogDamaged:
         return LogDamaged(
             f"entry {entry_key(number)} in {self.storage} {problem}; the checkpoints and other entries are untouched. "
-            f"Restore the entry from a copy, or {RESCUE}; without learners, see 'A damaged log' in docs/failover.md"
+            "Restore the entry from a copy, or see 'A damaged log' in docs/failover.md"
         )
 
     def _check_history(self, last: Entry) -> None:

@@ -1,4 +1,4 @@
-"""Finds the checkpoint that `--init RUN@STEP` names. The run that it belongs to is only read. Imports no torch."""
+"""Finds the run that `--init` continues: RUN@STEP, or an orphaned learner's file. Only reads, and imports no torch."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import NamedTuple
 from ...common.errors import SettingError
 from ...common.run.evaluation import from_evaluator
 from ...common.run.folder import RUNS, RunFolder, Setup
+from ...common.run.orphan_file import read_orphan
 from .backend import open_storage, reported
 from .catalog import KeptModel, Wanted, find_model, kept_models
 from .run_setup import read_setup
@@ -19,9 +20,10 @@ class Origin(NamedTuple):
     """The run and the model from which a new run starts."""
 
     setup: Setup
-    storage_location: str
+    step: int
     folder: RunFolder | None
-    model: KeptModel
+    checkpoint: tuple[str, KeptModel] | None
+    """The storage location and the model in it; None for an orphan's file."""
     init: Path
     """The value of --init that names the same model from any working directory."""
 
@@ -40,7 +42,7 @@ def split_init(init: Path | None) -> tuple[str, Wanted] | None:
 
 
 def find_origin(init: Path | None, neighbors: Iterable[str | Path | None] = ()) -> Origin | None:
-    """Look up --init RUN@STEP. Returns None if `init` is a file.
+    """Look up --init RUN@STEP, or read an orphan's file. Returns None if `init` holds only weights.
 
     Args:
         init: The option's value. RUN is a run's folder, its storage, or its name.
@@ -49,8 +51,11 @@ def find_origin(init: Path | None, neighbors: Iterable[str | Path | None] = ()) 
     Raises:
         SettingError: There is no such run or step.
     """
-    if (parts := split_init(init)) is None:
+    if init is None:
         return None
+    if (parts := split_init(init)) is None:
+        orphan = read_orphan(init)
+        return None if orphan is None else Origin(*orphan, folder=None, checkpoint=None, init=init.absolute())
     run, wanted = parts
     places = [run]
     if "/" not in run:
@@ -66,5 +71,5 @@ def find_origin(init: Path | None, neighbors: Iterable[str | Path | None] = ()) 
                 continue
             models = kept_models(storage, from_evaluator(folder.evaluations()) if folder else ())
         model, absolute = find_model(models, wanted, run), Path(f"{folder.path if folder else storage}@{wanted}")
-        return Origin(setup or candidate.setup(), str(storage), folder, model, absolute)
+        return Origin(setup or candidate.setup(), model.step, folder, (str(storage), model), absolute)
     raise SettingError(f"--init finds no run at {' or '.join(places)}; pass the run's folder or storage")

@@ -68,11 +68,9 @@ def cold_start(cluster: Cluster, site: int) -> Task:
     return partial(execute, [sys.executable, "-P", "-m", "decoupled_diloco.cli", *map(str, arguments)])
 
 
-def finish_and_verify(cluster: Cluster, site: int = 1, *, is_rescued: bool = False) -> dict[str, Any]:
+def finish_and_verify(cluster: Cluster, site: int = 1) -> dict[str, Any]:
     cluster.wait_for_new_work()
     summary, history = cluster.finish(site), cluster.history
-    if is_rescued:  # the run's metrics start again
-        summary["merges"] += sum(history.first_heartbeats[history.epoch].versions)
     assert list(history.violations()) == []
     assert not history.keyframes
     assert history.missed == 0
@@ -248,7 +246,7 @@ def redis_contents(cluster: Cluster) -> dict[str, object]:
 
 # --- Redis and new learners ------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("limit_seconds", [full(5, group=3)])
-def test_redis_is_right_and_a_learner_joins_after_a_restart_a_takeover_and_a_rescue(
+def test_redis_is_right_and_a_learner_joins_after_a_restart_and_a_takeover(
     plan: ChaosBench, limit_seconds: float
 ) -> None:
     with Cluster(plan, *HURRIED, sites=2) as cluster:
@@ -263,13 +261,7 @@ def test_redis_is_right_and_a_learner_joins_after_a_restart_a_takeover_and_a_res
         start_spare(cluster, "syncer-2")
         lose_site(cluster, 1)
         assert seconds_until_ready(cluster, "syncer-2", "takeover, including a lease of 1 s") <= limit_seconds
-
-        cluster.send("syncer-2", signal.SIGKILL)
-        shutil.rmtree(cluster.storage)
-        shutil.rmtree(cluster.folder / "syncer-2")
-        cluster.fork("syncer-2", cluster.command("syncer-2", "rescue", *cluster.site_options(2)))
-        assert seconds_until_ready(cluster, "syncer-2", "rescue") <= limit_seconds
-        finish_and_verify(cluster, 2, is_rescued=True)
+        finish_and_verify(cluster, 2)
 
 
 def seconds_until_ready(cluster: Cluster, leader: str, what: str) -> float:

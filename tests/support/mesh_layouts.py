@@ -21,9 +21,9 @@ import torch
 import torch.distributed as dist
 from decoupled_diloco.learner.model.layout import layout_of
 from mesh_training import batches, error_of, refused, several_hosts, state_of, step_on, train_model
+from safetensors.torch import load_file
 from syncer_run import syncer_run
 from torch import Tensor, nn
-from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, distribute_tensor
@@ -154,9 +154,8 @@ def three_learners() -> dict[str, Any]:
             session.finish()
     found = {"name": session.name, "tokens": session.tokens / session.local_steps, "before": before}
     if rank >= 4:  # as an orphaned learner does
-        session._local_model.save(Path(sys.argv[1]) / "saved", session._group)
-        found["saved"] = saved = Model().state_dict()
-        load(saved, checkpoint_id=Path(sys.argv[1]) / "saved", process_group=group)
+        session._local_model.save(Path(sys.argv[1]) / "saved", {}, session._group)
+        found["saved"] = load_file(Path(sys.argv[1]) / "saved")
     return found | {"model": gathered(model)}
 
 

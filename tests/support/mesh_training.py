@@ -22,13 +22,11 @@ import torch.distributed as dist
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.net.messages import LAST_DELTA
 from decoupled_diloco.common.run.folder import RunFolder
-from decoupled_diloco.launcher.rescue import rescue_config, rescue_run
 from decoupled_diloco.learner.model.local_model import LocalModel
-from decoupled_diloco.syncer.storage.backend import open_storage
-from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from link_trainer import settings
 from logged import logged
 from mesh_models import SIZE, Model, OddModel, made_on_meta, sharded
+from safetensors.torch import load_file
 from scripted_rounds import Rounds
 from scripted_syncer import ScriptedSyncer, running_broker
 from syncer_run import syncer_run
@@ -151,24 +149,6 @@ def step_on(model: nn.Module, optimizer: torch.optim.Optimizer, rows: Tensor) ->
     optimizer.step()
     optimizer.zero_grad()
     return loss
-
-
-def rescue(folder: Path) -> bool:
-    """Whether a rescue gathers the syncer's model, with its static tensors, from the shards."""
-    model, is_exact = sharded(OddModel("fsdp"), "fsdp"), True
-    with nullcontext() if RANK else syncer_run(folder / "lost") as lost:
-        address = [lost.address if lost else ""]
-        dist.broadcast_object_list(address)
-        with decoupled_diloco.join(address[0], model, None, name="me"):
-            if lost:
-                lost.crash()
-                given = {"broker": lost.address, "directory": folder / "rescued"}
-                config, before = rescue_run(rescue_config(given), (), 30.0), lost.store.model
-                restored = Checkpoints(open_storage(config.directory)).restore(config.settings)
-                assert restored is not None
-                is_exact = (restored.state.model_hash(), restored.state.static) == (before.model_hash(), before.static)
-            dist.barrier()
-    return is_exact
 
 
 def logged_metrics(folder: Path) -> list[tuple[str, float]]:
@@ -427,16 +407,16 @@ def frozen_base(folder: str) -> list[str]:
         return outcomes
 
 
-def orphaned(folder: str) -> tuple[str, nn.Module]:
-    """The syncer falls silent: the error, and the model."""
+def orphaned(folder: str) -> tuple[str, dict[str, Tensor]]:
+    """The syncer falls silent while the model changes: the error, and the global model."""
     model = sharded(Model(), "fsdp")
-    optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad])
     with run() as (address, syncer):
-        session = decoupled_diloco.join(
-            address, model, optimizer, name="me", directory=folder, orphan_timeout_seconds=0.5
-        )
+        session = decoupled_diloco.join(address, model, None, name="me", directory=folder, orphan_timeout_seconds=0.5)
+        published = state_of(model)
         if syncer:
             syncer.beating = False
+        with torch.no_grad():
+            next(p for p in model.parameters() if p.requires_grad).add_(1)
 
         def step_on() -> None:
             while session.step(1):
@@ -444,15 +424,14 @@ def orphaned(folder: str) -> tuple[str, nn.Module]:
 
         found = error_of(step_on)
         session.close("failed")
-    return found, model
+    return found, published
 
 
 def orphaned_and_saved(folder: str) -> tuple[str, bool]:
-    """The error, and whether the saved model has the same values."""
-    found, model = orphaned(folder)
-    loaded = {name: torch.zeros_like(values) for name, values in model.state_dict().items()}
-    load(loaded, checkpoint_id=f"{folder}/r-me-orphan")
-    return found, all(map(torch.equal, whole(loaded).values(), state_of(model).values()))
+    """The error, and whether the file holds the global model."""
+    found, published = orphaned(folder)
+    saved = load_file(f"{folder}/r-me-orphan.safetensors")
+    return found, bool(saved) and all(torch.equal(values, published[name]) for name, values in saved.items())
 
 
 def restored_state(folder: str) -> list[dict[str, Any]]:
@@ -482,7 +461,6 @@ SCENARIOS: dict[str, Callable[[], Any]] = {
     "frozen-base": lambda: frozen_base(sys.argv[1]),
     "restored-state": lambda: restored_state(sys.argv[1]),
     "preempted": preempted,
-    "rescue": lambda: rescue(Path(sys.argv[1])),
     "logged-metrics": lambda: logged_metrics(Path(sys.argv[1])),
     "finished-run": finished_run,
     "orphaned": lambda: orphaned_and_saved(sys.argv[1]),

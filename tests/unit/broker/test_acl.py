@@ -16,15 +16,15 @@ from hypothesis import strategies as st
 
 GRANTS: dict[str, Grant] = {role: Grant(run="run", role=role, name="bob", public=role) for role in ROLES}
 ADDRESSED = ("welcome", "resend", "repair", "keyframe")
-FROM_LEARNERS = ("hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed", "buffers", "inventory")
+FROM_LEARNERS = ("hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed", "buffers")
 SAID: dict[str, set[str]] = {
-    "syncer": {"heartbeat", "call", "fragment", "ping", "probe", "stop", "survey", *ADDRESSED},
+    "syncer": {"heartbeat", "call", "fragment", "ping", "probe", "stop", *ADDRESSED},
     "learner": {*FROM_LEARNERS, "ping", "probe"},
     "observer": {"hello", "fetch", "ping", "probe"},
 }
 HEARD: dict[str, set[str]] = {
     "syncer": {*FROM_LEARNERS, "heartbeat", "stop"},
-    "learner": {"heartbeat", "call", "fragment", "survey"},
+    "learner": {"heartbeat", "call", "fragment"},
     "observer": {"heartbeat", "call", "fragment"},
 }
 

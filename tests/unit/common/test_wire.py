@@ -161,11 +161,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "buffers_held": st.booleans(),
     "buffers": st.none() | COUNTS,
     "version_digest": text(64),
-    "donor": st.none() | st.tuples(NAMES, INCARNATIONS),
     "values": tuples(st.tuples(st.from_regex(METRIC_NAME, fullmatch=True), COUNTS, st.none() | st.floats(-1e38, 1e38))),
-    "has_syncer": st.booleans(),
-    "copies": tuples(st.tuples(COUNTS, text(64), text(64))),
-    "merged": tuples(st.tuples(COUNTS, COUNTS)),
 }
 PARTICULAR: dict[tuple[str, str], st.SearchStrategy[Any]] = {
     ("call", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS)),

@@ -50,7 +50,7 @@ def test_a_folder_that_disappears_is_neither_empty_nor_created_again() -> None:
     storage.put("a", b"1")
     Path("shared").rename("away")
     for request in (storage.get, storage.list, storage.delete):
-        with pytest.raises(OSError, match=r"no longer exists.*diloco rescue"):
+        with pytest.raises(OSError, match=r"no longer exists"):
             request("a")
     with pytest.raises(OSError, match="no longer exists"):
         storage.put("a", b"2")
@@ -64,7 +64,7 @@ def test_nothing_is_committed_to_the_empty_mount_point_that_an_unmount_leaves() 
     log.take_over()
     Path("shared").rename("away")
     Path("shared").mkdir()
-    with pytest.raises(OSError, match=r"no longer holds the run.*diloco rescue"):
+    with pytest.raises(OSError, match=r"no longer holds the run"):
         log.append([b"update"])
     Path("shared").rmdir()
     Path("away").rename("shared")
@@ -109,7 +109,7 @@ def test_a_run_moves_by_copying_its_storage_and_never_restarts_silently_without_
     shutil.copytree("a/global", "shared")
     assert start("a", storage="shared").settings.seed == 7
     shutil.rmtree("shared")
-    with pytest.raises(SettingError, match=r"does not hold the run.*diloco rescue"):
+    with pytest.raises(SettingError, match=r"does not hold the run.*--init"):
         start("a")
 
 

@@ -17,9 +17,6 @@ from decoupled_diloco.launcher.child_processes import spawn
 from decoupled_diloco.launcher.config import UpConfig
 from decoupled_diloco.launcher.supervisor import FALSE_STARTS, FALSE_STARTS_LATER, Supervisor
 from decoupled_diloco.launcher.up import join_inputs
-from decoupled_diloco.syncer.storage.backend import open_storage
-from decoupled_diloco.syncer.storage.lease import Lease
-from decoupled_diloco.syncer.storage.log import RESCUE, Log
 from waiting import wait_for
 
 FAILS = "import sys; sys.exit('Too many open files')"
@@ -183,43 +180,6 @@ def test_the_join_command_names_only_what_the_run_cannot_supply() -> None:
     assert join_inputs(on_hub, local) == ["--data", "a.jsonl"]
     assert join_inputs(in_folder, local) == ["--model", "/it", "--data", "a.jsonl"]
     assert join_inputs(in_folder, remote) == ["--model", "FOLDER", "--data", "FILE"]
-
-
-def test_the_learners_are_kept_alive_for_a_rescue_if_the_storage_is_lost(supervisor: Supervisor) -> None:
-    lives(supervisor, "syncer", f"import sys; print({RESCUE!r}, file=sys.stderr); sys.exit(2)")
-    supervisor.processes.children["syncer"].starts = 2
-    (message,) = wait_for(lambda: supervisor.check_processes(merged=True), "the syncer has exited")
-    assert f"diloco rescue --run a --dir {supervisor.folder.path} --broker {supervisor.broker}" in message
-    assert supervisor.processes.children["syncer"].restart_at is None
-    assert supervisor.has_begun, "or `up` would delete the run's folder after an error"
-    (supervisor.folder.path / "summary.json").write_text('{"state": "finished"}')
-    supervisor.check_processes(merged=True)
-    assert supervisor.is_done
-
-
-def test_stopping_a_syncer_that_lost_its_storage_does_not_end_the_run(supervisor: Supervisor) -> None:
-    lives(supervisor, "syncer", f"import sys; print({RESCUE!r}, file=sys.stderr); sys.exit(6)")
-    (message,) = wait_for(lambda: supervisor.check_processes(merged=True), "the syncer has exited")
-    assert "storage was unavailable" in message
-    assert supervisor.processes.children["syncer"].restart_at is not None
-
-
-@pytest.mark.parametrize("is_rescued", [False, True])
-def test_the_syncer_is_restarted_when_its_storage_returns(supervisor: Supervisor, is_rescued: bool) -> None:
-    lives(supervisor, "syncer", f"import sys; print({RESCUE!r}, file=sys.stderr); sys.exit(2)")
-    syncer, directory = supervisor.processes.children["syncer"], supervisor.folder.path / "global"
-    syncer.starts = 2
-    wait_for(lambda: supervisor.check_processes(merged=True), "the syncer has exited")
-    log = Log(open_storage(directory))
-    log.take_over()
-    log.storage.put("version-0/manifest.json", b"{}")
-    lease = Lease(log, directory, 5.0, lambda *_, **__: None)
-    if is_rescued:
-        wait_for((directory / "lease").exists, "the rescue holds the lease")
-        supervisor.check_processes(merged=True)
-    lease.release()
-    supervisor.check_processes(merged=True)
-    assert (syncer.restart_at is None) == is_rescued
 
 
 def test_faults_are_still_counted_after_a_resume(supervisor: Supervisor) -> None:

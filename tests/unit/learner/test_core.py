@@ -20,7 +20,6 @@ from decoupled_diloco.common.net.messages import (
     LearnerHeartbeat,
     Message,
     Plane,
-    Survey,
     SyncerHeartbeat,
     Welcome,
 )
@@ -257,20 +256,11 @@ def test_a_learner_keeps_its_copy_if_a_syncer_starts_on_empty_or_outdated_storag
         for now in (100.5, 101.0):
             joined.hear(heartbeat(epoch=epoch, versions=versions, syncer=2), now)
     [warning] = events("syncer_outdated")
-    assert "diloco rescue" in warning["message"]
+    assert "--init" in warning["message"]
     joined.welcome(101.2, epoch=epoch, verdict=verdict)
     assert (joined.mailbox.failure, joined.core.phase) == (None, Phase.FOLLOWING)
     joined.hear(heartbeat(epoch=2, versions=(3,), syncer=3), 102.0)
-    assert (joined.core.epoch, joined.core.phase) == (2, Phase.JOINING), "a rescue may drop one version"
-
-
-def test_a_running_rescue_restarts_the_orphan_timeout(joined: Talk) -> None:
-    train_on(joined, 101.0, 150.0)
-    joined.hear(Survey(run="r"), 150.0)
-    train_on(joined, 150.0, 209.0)
-    assert joined.mailbox.boundary().failure is None
-    train_on(joined, 209.0, 211.0)
-    assert isinstance(joined.mailbox.boundary().failure, Orphaned)
+    assert (joined.core.epoch, joined.core.phase) == (2, Phase.JOINING)
 
 
 def test_a_learner_whose_name_another_one_has_meanwhile_is_notified(joined: Talk) -> None:
@@ -347,11 +337,7 @@ def test_the_silence_of_the_syncer_is_logged_soon_and_seldom_with_what_the_learn
         said = events("syncer_silent")
         assert [row["seconds"] for row in said] == [8, 16, 32]
         assert said[0]["level"] == "warning"
-        assert said[0]["message"] == (
-            "no heartbeat of run r has arrived from tcp://127.0.0.1:5550 for 8 s; me continues training and sends its "
-            "work once heartbeats resume, or saves its parameters and exits after 60 s; before then, restore the "
-            "network, the broker or the syncer, or run `diloco rescue` if the storage is lost"
-        )
+        assert all(part in said[0]["message"] for part in ("tcp://127.0.0.1:5550", "60 s", "--init"))
         joined.mailbox.note_refusal(
             "host name broker cannot be resolved (Name or service not known); is it spelled right?"
         )

@@ -192,7 +192,7 @@ def test_showing_the_global_model_and_putting_the_own_back_leaves_no_trace() -> 
 
 def test_a_saved_model_names_what_is_tied(tmp_path: Path) -> None:
     model = Tied()
-    local_model_of(model).save(tmp_path / "model.safetensors")
+    local_model_of(model).save(tmp_path / "model.safetensors", {})
     with safe_open(tmp_path / "model.safetensors", "pt") as file:
         assert file.metadata()["head.weight"] == "embed.weight"
         assert torch.equal(file.get_tensor("embed.weight"), model.embed.weight)

@@ -56,7 +56,7 @@ def test_storage_is_outdated_only_if_most_learners_ahead() -> None:
     assert heard(ahead, replace(LEARNER_HEARTBEAT, versions=())).learners_ahead((7, 2))
     assert not heard(ahead).learners_ahead((7, 3))
     assert heard(ahead).learners_ahead((7, 2), ahead.epoch)
-    assert not heard(ahead).learners_ahead((7, 2), ahead.epoch + 1), "a rescue has dropped that update"
+    assert not heard(ahead).learners_ahead((7, 2), ahead.epoch + 1)
     assert not heard(LEARNER_HEARTBEAT, ahead).learners_ahead((7, 2))
     assert heard(LEARNER_HEARTBEAT, ahead, replace(ahead, name="c")).learners_ahead((7, 2))
 

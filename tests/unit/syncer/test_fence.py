@@ -149,7 +149,7 @@ def test_a_damaged_entry_is_reported_and_can_be_restored(tmp_path: Path, number:
     bad |= {"misplaced": (folder / entry_key(2)).read_bytes(), "foreign": (other / entry_key(number)).read_bytes()}
     path.write_bytes(bad[damage])
     before = files(folder)
-    with pytest.raises(LogDamaged, match=r"entry log/\d+ in .*diloco rescue"):
+    with pytest.raises(LogDamaged, match=r"entry log/\d+ in "):
         list(leader(folder).read(0))
     assert before.items() <= files(folder).items()
     path.write_bytes(good)
@@ -168,7 +168,7 @@ def test_neither_leader_nor_spare_continues_on_emptied_storage(tmp_path: Path) -
     watch.poll(0.0)
     (tmp_path / "log").rename(tmp_path / "away")
     for request in (log.check, partial(log.append, [b"b"]), partial(watch.poll, 99.0)):
-        with pytest.raises(OSError, match="diloco rescue"):
+        with pytest.raises(OSError, match="no longer"):
             request()
     (tmp_path / "away").rename(tmp_path / "log")
     assert log.append([b"b"]) == 3

@@ -11,7 +11,6 @@ from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from decoupled_diloco.syncer.protocol.write_ahead import Records, WriteAhead, encode_entry
 from decoupled_diloco.syncer.rounds.lead_times import RoundPlan
 from decoupled_diloco.syncer.rounds.types import ClosedRound, OpenCall
-from decoupled_diloco.syncer.storage.log import RESCUE
 from states import PLAN, STATIC, advance, delta, fresh, merge
 
 
@@ -51,5 +50,5 @@ def test_replay_restores_the_published_bits_and_estimates_the_momentum(codec: st
 def test_an_entry_that_does_not_continue_the_model_is_refused() -> None:
     first, second, third = logged_merges(fresh(), 3)
     for wrong in (first, third, [second[0], *third[1:]], second[:-1], [b"{"], []):
-        with pytest.raises(SettingError, match=f"log entry 2 does not continue.*{RESCUE}"):  # `up` looks for it
+        with pytest.raises(SettingError, match=r"log entry 2 does not continue.*--init"):
             WriteAhead().replay(FragmentStore(fresh(), 2), None, enumerate([first, wrong], 1))

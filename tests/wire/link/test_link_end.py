@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.errors import DilocoError, Diverged, Orphaned
+from decoupled_diloco.common.errors import DilocoError, Diverged
 from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
 from link_trainer import WIDTH, Trainer, in_thread, link_of, syncer_at, talk_of, trainer, vectors
 from logged import logged
@@ -118,17 +118,6 @@ def test_closing_does_not_hang_when_the_broker_is_gone() -> None:
         me.step()
     me.session.close()
     assert not link_of(me.session)._thread.is_alive()
-
-
-def test_a_learner_that_hears_no_heartbeat_saves_its_model_and_stops(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path
-) -> None:
-    me = trainer(broker, orphan_timeout_seconds=0.5, directory=tmp_path)
-    syncer.beating = False
-    with pytest.raises(Orphaned, match="its parameters are in"):
-        wait_for(lambda: not me.step(), "the learner is orphaned")
-    me.session.close("failed")
-    assert (tmp_path / "r-me-orphan.safetensors").stat().st_size > WIDTH * 300 * 4
 
 
 def test_a_link_that_fails_tells_the_next_step(syncer: ScriptedSyncer, me: Trainer) -> None:

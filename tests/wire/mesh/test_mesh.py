@@ -50,10 +50,6 @@ def test_a_model_that_was_sharded_before_it_had_values_is_trained_as_well(found:
     assert all(torch.equal(values, second["model"][name]) for name, values in first["model"].items())
 
 
-def test_a_run_is_rescued_from_the_shards_of_a_mesh(found: Found) -> None:
-    assert found("rescue")[0]
-
-
 def test_a_mesh_reports_the_metrics_of_its_first_rank(found: Found) -> None:
     assert found("logged-metrics")[0] == [("rank", 0)]
 
@@ -194,7 +190,7 @@ def test_a_mesh_that_joins_a_finished_run_gets_the_final_model(found: Found) -> 
 
 def test_a_mesh_without_a_syncer_saves_its_model_together(found: Found) -> None:
     for error, same in found("orphaned"):
-        assert re.fullmatch(r"Orphaned: [^\n]* its parameters are in .*/r-me-orphan", error)
+        assert re.fullmatch(r"Orphaned: [^\n]* --init .*/r-me-orphan.safetensors.*", error)
         assert same
     for error in found("orphaned-without-disk"):
-        assert re.fullmatch(r"Orphaned: [^\n]*; saving to /dev/null/r-me-orphan also failed: rank 0: [^\n]*", error)
+        assert re.fullmatch(r"Orphaned: [^\n]*/dev/null/r-me-orphan.safetensors also failed: [^\n]*", error)

@@ -123,7 +123,7 @@ def test_an_outdated_copy_of_the_storage_is_refused(tmp_path: Path, witness: str
 
         wait_for(has_decided, "the syncer decides")
         copy.stop()
-        with pytest.raises(SettingError, match=f"{witness} .* holds an older state.*diloco rescue"):
+        with pytest.raises(SettingError, match=f"{witness} .* holds an older state.*--init"):
             raise copy.failure[0]
         assert read_status(redis.url, run.settings.run) == before
 
@@ -138,7 +138,7 @@ def test_a_torn_entry_is_refused_and_the_documented_rollback_works(tmp_path: Pat
         run.start()
         wait_for(lambda: run.failure, "the syncer refuses")
         run.stop()
-        with pytest.raises(LogDamaged, match=f"{entry_key(number)} .* torn.*diloco rescue"):
+        with pytest.raises(LogDamaged, match=f"{entry_key(number)} .* torn"):
             raise run.failure.pop()
         for key in ("lease", *map(entry_key, range(number, log.last() + 1))):
             storage.delete(key)

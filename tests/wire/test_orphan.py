@@ -1,0 +1,69 @@
+"""A learner that has lost its syncer saves the global model, and the command in its error continues the run."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+import torch
+from decoupled_diloco import Orphaned, Session, join
+from decoupled_diloco.cli.commands import syncer
+from decoupled_diloco.cli.options_from_settings import explicit_options
+from decoupled_diloco.common.config import SyncerConfig
+from decoupled_diloco.launcher.preflight import syncer_config
+from syncer_run import syncer_run
+from torch import nn
+from waiting import wait_for
+
+
+def new_model() -> nn.Module:
+    return nn.Sequential(nn.Linear(16, 16), nn.Linear(16, 16), nn.BatchNorm1d(16))
+
+
+def weights(model: nn.Module) -> torch.Tensor:
+    return nn.utils.parameters_to_vector(model.parameters()).detach().clone()
+
+
+@torch.no_grad()
+def train(model: nn.Module, session: Session) -> bool:
+    for parameter in model.parameters():
+        parameter.add_(1e-3)
+    return session.step(tokens=10)
+
+
+def config_of_the_command_in(error: Orphaned) -> SyncerConfig:
+    [command] = re.findall(r"`diloco syncer (.*?)`", str(error))
+    with syncer.make_context("syncer", shlex.split(command)) as context:
+        return syncer_config(explicit_options(context))
+
+
+def test_a_new_run_continues_from_the_file_of_an_orphaned_learner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    model = new_model()
+    with syncer_run(tmp_path / "lost", steps=10**6) as run:
+        with join(run.address, model, None, name="me", orphan_timeout_seconds=2.0) as session:
+            wait_for(lambda: train(model, session) and min(session.versions) >= 2, "every fragment is merged twice")
+            step_before = session.progress.step
+            run.crash()
+            with pytest.raises(Orphaned) as orphaned:
+                wait_for(lambda: not train(model, session), "the learner is orphaned")
+            with session.global_weights():
+                published = weights(model)
+            assert not torch.equal(weights(model), published), "the learner keeps its local weights"
+            session.close("failed")
+
+        config = config_of_the_command_in(orphaned.value)
+        start_step = config.settings.start_step
+        assert 0 < start_step == pytest.approx(step_before, abs=2 * run.settings.sync_every)
+        assert (config.settings.steps, config.settings.fragments, config.task) == (10**6, 3, None)
+
+        run.settings = config.settings
+        run.start(directory=config.directory, init=config.init)
+        other = new_model()
+        with join(run.address, other, None, name="me", run=config.settings.run) as session:
+            assert torch.equal(weights(other), published)
+            assert session.progress.step == start_step
