@@ -7,21 +7,19 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
-from diloco_lab.cli.simulate import progress_printer
-from diloco_lab.simulator.settings import PlanRequest
 
 from ..common.config import SYNC_EVERY_NAMES, USUAL_SYNC_EVERY, LocalOptions, RunSettings, TaskSettings, flag
 from ..common.errors import SettingError
-from ..common.printable import json_line
+from ..common.net.capacity import describe_traffic
+from ..common.printable import json_line, table
 from ..common.process.loading import loading
 from ..common.process.stdio import echo
+from ..monitor.plan.request import PlanRequest
 from .environment import EnvironmentCommand
 from .options_from_settings import AS_JSON, explicit_options, options_of
 
 if TYPE_CHECKING:
-    from diloco_lab.simulator.plan import Forecast
-
-INT2_TIP = "tip: if bandwidth is the limit, --codec-up int2 --codec-down int2 halves the bytes of each merge"
+    from ..monitor.plan.forecast import Forecast
 
 
 def _parameter_count(_context: click.Context, _option: click.Parameter, text: str | None) -> float:
@@ -47,7 +45,7 @@ def plan(*, as_json: bool, **options: Any) -> None:
     """Recommend settings for your machines, and predict the run.
 
     Prints the sync interval, each machine's merged share, join time and traffic, the syncer's memory and disk, the
-    duration, and anything that will not work. It simulates the run without training, and downloads no weights.
+    duration, and anything that will not work. The results are estimates, and no weights are downloaded.
 
     Example: diloco plan --params 1e9 --step-seconds 2 --machines "3:rtt_ms=100,up_mbit=50,down_mbit=200 4:slowdown=2"
     """
@@ -60,13 +58,10 @@ def plan(*, as_json: bool, **options: Any) -> None:
             "longer run"
         )
     with loading():
-        from diloco_lab.simulator.plan import ASSUMED_TENSORS, forecast
+        from ..monitor.plan.forecast import ASSUMED_TENSORS, forecast
 
-        from ..common.log import configure
-
-    configure("plan", level="error")  # the warnings of simulated learners would repeat the plan's own
     size = _trainable_size() if task.model else (round(request.params), ASSUMED_TENSORS)
-    result = forecast(request, *size, on_progress=progress_printer("simulating step"))
+    result = forecast(request, *size)
     echo(json_line(asdict(result)) if as_json else _describe(result, request))
 
 
@@ -83,8 +78,6 @@ def _trainable_size() -> tuple[int, int]:
 
 
 def _describe(run: Forecast, request: PlanRequest) -> str:
-    from diloco_lab.simulator.tables import table
-
     from ..monitor.watch import duration, size
 
     rows = [
@@ -108,23 +101,19 @@ def _describe(run: Forecast, request: PlanRequest) -> str:
         if (codec := getattr(request, name)) != getattr(RunSettings, name)
     )
     interval = SYNC_EVERY_NAMES.get(request.sync_every, request.sync_every)
-    hourly_up, hourly_down = (size(rate * 1e6 / 8 * 3600) for rate in (run.needed_up_mbit, run.needed_down_mbit))
-    is_extrapolated = run.simulated_steps < run.steps
     return "\n".join(
         [
             f"model     {run.parameters:,} trainable parameters in {run.fragments} fragments",
             f"settings  --steps {run.steps} --sync-every {interval}{codecs}",
             f"interval  the syncer would choose {run.adaptive_sync_every} steps ({run.adaptive_reason})",
-            f"duration  {duration(run.seconds)}, including {duration(run.startup_seconds)} to start"
-            + is_extrapolated * f" (extrapolated from {run.simulated_steps} steps)",
-            f"links     each machine needs {run.needed_up_mbit:g} Mbit/s up and {run.needed_down_mbit:g} Mbit/s down",
-            f"traffic   each machine sends {hourly_up} and receives {hourly_down} per hour",
+            f"duration  {duration(run.seconds)}, including {duration(run.startup_seconds)} to start",
+            f"links     each learner needs {run.needed_up_mbit:g} Mbit/s up and {run.needed_down_mbit:g} Mbit/s down",
+            f"traffic   {describe_traffic(run.hourly_bytes_up, run.hourly_bytes_down)}",
             f"broker    needs {broker_mbit:,} Mbit/s plus joins; in total {size(received)} in, {size(sent)} out",
             f"syncer    {memory}, up to {size(run.syncer_disk_bytes)} of storage",
             "",
             table(["machine", "step", "merged share", "join", "total up", "total down"], rows),
             "",
             *([f"problem: {problem}" for problem in run.problems] or ["No problems found."]),
-            *[INT2_TIP] * (run.adaptive_sync_every > USUAL_SYNC_EVERY and not codecs),
         ]
     )

@@ -39,6 +39,18 @@ def first_names(names: Sequence[str]) -> str:
     return ", ".join(names[:NAMES]) + (f" and {left} more" if left > 0 else "")
 
 
+def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Text table with headers: the first column left-aligned, the others right-aligned."""
+    widths = [max(len(row[n]) for row in [head, *rows]) for n in range(len(head))]
+    return "\n".join(
+        "  ".join(
+            cell.rjust(width) if n else cell.ljust(width)
+            for n, (cell, width) in enumerate(zip(row, widths, strict=True))
+        )
+        for row in [head, ["-" * width for width in widths], *rows]
+    )
+
+
 _PLAIN_TYPES = frozenset({int, bool, type(None)})
 
 

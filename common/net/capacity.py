@@ -1,8 +1,10 @@
-"""What a run needs from a learner's link. Shared by the join error, the syncer's warnings and `diloco doctor`."""
+"""What a run needs from a learner's link. Shared by the syncer, the learner, `diloco doctor` and `diloco plan`."""
 
 from __future__ import annotations
 
 import math
+
+from ..config import RunSettings
 
 HEADROOM = 2.0
 """The suggested sync interval leaves half of the downlink for fetching the model."""
@@ -14,6 +16,39 @@ MIN_CYCLES = 10
 """A minority of the learners may not lengthen the interval so much that the run has fewer cycles than this."""
 UTILIZATION = 0.95
 """Highest planned load of an uplink. The rest lets a queue drain."""
+MIN_CYCLE_STEPS = 2
+"""A learner takes one step to answer a call and one to adopt the merge, so even at H = 1 a cycle takes this long."""
+
+
+def merged_share(settings: RunSettings, sync_every: int, delay_steps: float, upload_steps: float) -> float:
+    """Estimate the share of a learner's work that reaches the model, if its deltas arrive in time.
+
+    An update overwrites the steps since the fragment was captured, unless the learner rebases. With H = 24 and a delay
+    of 3 steps, 21 of 24 steps are merged. If the uplink carries only half of the fragments in a cycle, so are half of
+    those.
+
+    Args:
+        settings: The run's settings.
+        sync_every: The run's current H.
+        delay_steps: Global steps from a capture until the learner adopts the merge, including one step of its own.
+        upload_steps: Global steps that it takes to upload one delta of every fragment.
+    """
+    cycle_steps = max(MIN_CYCLE_STEPS, sync_every)
+    keeps_steps = delay_steps < cycle_steps and settings.rebases(round(delay_steps))
+    kept = 1.0 if keeps_steps else max(0.0, 1 - delay_steps / cycle_steps)
+    uplink_steps = UTILIZATION * sync_every
+    return kept * uplink_steps / max(uplink_steps, upload_steps)
+
+
+def max_transit_steps(settings: RunSettings, sync_every: int) -> float:
+    """Return the longest round trip plus upload of one delta, in global steps, for which a lead time makes up."""
+    return settings.max_lead * sync_every + 1
+
+
+def describe_traffic(hourly_bytes_up: float, hourly_bytes_down: float) -> str:
+    """Describe a learner's traffic, in the same words for a plan and for a live run."""
+    up, down = (f"{float(f'{size / 1e9:.3g}'):,g} GB" for size in (hourly_bytes_up, hourly_bytes_down))
+    return f"each learner sends {up} and receives {down} of payload per hour"
 
 
 def downlink_advice(rate: float, needed: float, sync_every: int) -> str:

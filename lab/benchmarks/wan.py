@@ -19,10 +19,10 @@ from decoupled_diloco.common.config import SYNC_EVERY_NAMES
 from decoupled_diloco.common.process.signals import die_with
 from decoupled_diloco.launcher.ports import broker_port
 from decoupled_diloco.learner.session import join
+from decoupled_diloco.monitor.plan.forecast import forecast
+from decoupled_diloco.monitor.plan.request import Machine, PlanRequest, parse_machines
 from torch import nn
 
-from ..simulator.plan import forecast
-from ..simulator.settings import Machine, PlanRequest, parse_machines
 from .processes import Processes, Reporter
 from .result import Result
 from .settings import WanBench

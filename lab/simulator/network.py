@@ -25,6 +25,7 @@ from decoupled_diloco.learner.protocol.heartbeat import ByteCounts
 from decoupled_diloco.learner.protocol.public_model import PublicModel
 from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Joined, Mailbox, PublicFragment
+from decoupled_diloco.monitor.plan.request import Machine
 from decoupled_diloco.syncer.model.global_model import GlobalModel, MergeResult
 from decoupled_diloco.syncer.protocol.actions import AppendLog, End, Event, ReadLog, Save, Send, StartMerge
 from decoupled_diloco.syncer.protocol.coordinator import Coordinator
@@ -34,8 +35,6 @@ from decoupled_diloco.syncer.protocol.weighting import Weighting
 from decoupled_diloco.syncer.protocol.write_ahead import Records, decode_entry
 from decoupled_diloco.syncer.rounds.types import ClosedRound
 from torch import Tensor
-
-from .settings import Machine
 
 EPOCH = 1
 LEAST_MERGE_SECONDS = 0.001

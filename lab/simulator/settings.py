@@ -5,19 +5,15 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from decoupled_diloco.common.config import ADAPTIVE, AUTO, MAX_STEPS, MAX_SYNC_EVERY, CodecName, Settings, setting
+from decoupled_diloco.common.config import CodecName, Settings, setting
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.messages import MAX_COUNT
+from decoupled_diloco.monitor.plan.request import MERGE_NS, Machine, parse_machines
 
 MOST_LEARNERS, MOST_CHIPS, MOST_STEPS = 10_000, 10**9, 10**7
 MOST_SECONDS = 10**6
-MOST_PLANNED = 256
 RARE_SECONDS = 10 * 86_400.0
 YEAR_SECONDS = 365.25 * 86_400.0
-MERGE_NS = 7.5
-"""Nanoseconds per parameter that a merge of 4 int4 deltas takes, with outer step and encoding, as `diloco-lab bench
-merge` measured it on one of two ordinary cores (2 learners: 6, 8: 11, 16: 21).
-"""
 PUBLISHED_PARAMETERS = 5.03e9
 """Size of the paper's 5B model, as implied by its data-parallel results."""
 
@@ -46,40 +42,6 @@ class GoodputPlan(Settings):
         """Inner steps to simulate, enough to include rare and daily events."""
         rare = model.site_failures_a_year or model.scavenged_share
         return self.simulated_steps or (max(100, int(RARE_SECONDS / model.step_seconds)) if rare else 5000)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Machine:
-    """Speed and link of one learner. A value of 0 leaves the cluster's setting in place."""
-
-    slowdown: float = 0.0
-    """Step time, as a multiple of the cluster's."""
-    rtt_ms: float = 0.0
-    up_mbit: float = 0.0
-    down_mbit: float = 0.0
-    life_steps: float = 0.0
-    """The learner is preempted with notice after this many steps, and rejoins at once."""
-
-
-def parse_machines(text: str, learners: int) -> dict[int, Machine]:
-    """Parse the value of --machines into machines by learner number, from 1. Raises SettingError."""
-    machines = {}
-    for entry in text.split():
-        number, _, pairs = entry.partition(":")
-        try:
-            values = {key: float(value) for key, _, value in (pair.partition("=") for pair in pairs.split(","))}
-            index, machine = int(number), Machine(**values)
-        except (ValueError, TypeError):
-            raise SettingError(
-                f"cannot read {entry!r} in --machines; write NUMBER:KEY=VALUE,... with the keys "
-                f"{', '.join(vars(Machine()))}, such as 2:rtt_ms=200,up_mbit=10"
-            ) from None
-        if not 1 <= index <= learners or index in machines:
-            raise SettingError(f"--machines names learner {index}; name each of 1 to {learners} (--learners) only once")
-        if not all(1e-3 <= value <= MOST_SECONDS for value in values.values()):
-            raise SettingError(f"the values of {entry!r} in --machines must be between 0.001 and {MOST_SECONDS}")
-        machines[index] = machine
-    return machines
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -151,50 +113,6 @@ class ClusterPlan(Settings):
     def step(self, chips_step_seconds: float) -> float:
         """Virtual seconds of the fastest learner's inner step; the argument is the failure model's step time."""
         return self.step_seconds or (chips_step_seconds if self.chips else 1.0)
-
-
-@dataclass(frozen=True, kw_only=True)
-class PlanRequest(Settings):
-    """The model size, machines and run that `diloco plan` is asked about."""
-
-    params: float = setting(0.0, at_least=0, at_most=1e13)
-    """Number of trainable parameters, or 0 if the model is given by name."""
-    step_seconds: float = setting(0.0, at_least=0, at_most=3600)
-    """Measured time of one optimizer step on a machine without a slowdown. Required."""
-    learners: int = setting(0, at_least=0, at_most=MOST_PLANNED)
-    """Number of machines. 0 = the highest number in --machines, but at least 2."""
-    machines: str = ""
-    """The machines that differ from the rest, by number, such as "3:rtt_ms=200,up_mbit=10,down_mbit=50 4:slowdown=3".
-    slowdown multiplies the step time. With life_steps=100, a machine is preempted every 100 steps and rejoins."""
-    megabit: float = setting(0.0, at_least=0, at_most=MOST_SECONDS)
-    """Mbit/s in each direction of a link that --machines does not describe. 0 = no limit."""
-    steps: int = setting(10_000, at_least=1, at_most=MAX_STEPS)
-    """Length of the run in global steps."""
-    sync_every: int = setting(ADAPTIVE, at_least=AUTO, at_most=MAX_SYNC_EVERY)
-    """Global steps between two merges of the same fragment. adaptive and auto: what such a run would choose."""
-    codec_up: CodecName = "int4"
-    """Encoding of the deltas that learners send."""
-    codec_down: CodecName = "int4"
-    """Encoding of the merged fragments that the syncer sends."""
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.step_seconds < 1e-3:
-            raise SettingError("give --step-seconds, at least 0.001: the measured time of one optimizer step")
-        if 0 < self.params < 1000:
-            raise SettingError(f"--params {self.params:g} is too small; give the whole number, such as 7e9 or 7B")
-        self.cluster()
-
-    def cluster(self) -> ClusterPlan:
-        """Return the virtual cluster, in which machines without a round-trip time are on the broker's network."""
-        return ClusterPlan(
-            learners=self.learners or max([2, *parse_machines(self.machines, MOST_PLANNED)]),
-            step_seconds=self.step_seconds,
-            machines=self.machines,
-            megabit=self.megabit,
-            latency_seconds=0.001,
-            cost_only=True,
-        )
 
 
 @dataclass(frozen=True, kw_only=True)

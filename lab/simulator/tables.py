@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from decoupled_diloco.common.printable import table
+
 from .goodput import CHIPS, GoodputOutcome, System
 from .settings import GoodputPlan, LinkModel
 
@@ -109,15 +111,3 @@ def _format(value: object) -> str:
     if value is None:
         return "-"
     return f"{value:,}" if isinstance(value, int) else f"{value:g}" if isinstance(value, float) else str(value)
-
-
-def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Text table with headers: the first column left-aligned, the others right-aligned."""
-    widths = [max(len(row[n]) for row in [head, *rows]) for n in range(len(head))]
-    return "\n".join(
-        "  ".join(
-            cell.rjust(width) if n else cell.ljust(width)
-            for n, (cell, width) in enumerate(zip(row, widths, strict=True))
-        )
-        for row in [head, ["-" * width for width in widths], *rows]
-    )

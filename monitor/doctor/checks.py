@@ -12,9 +12,10 @@ from ...common.net.capacity import (
     HEADROOM,
     LOW_MERGED_SHARE,
     MIN_CYCLES,
-    UTILIZATION,
     join_seconds,
+    max_transit_steps,
     mbit,
+    merged_share,
     sync_every_for_downlink,
     sync_every_for_uplink,
 )
@@ -150,13 +151,9 @@ def _capacity(link: Link, heartbeat: SyncerHeartbeat, settings: RunSettings, H: 
     transit_steps = link.rtt_seconds / step + upload_steps / P
     delay_steps = transit_steps + download_steps / P
 
-    # The steps between a capture and the adoption of its merge are overwritten (docs/slow-links.md). With H = 1,
-    # that is every other step.
-    share = max(0.0, 1 - (delay_steps + 1) / max(2, H))
-    if upload_steps > UTILIZATION * H:  # it is called for a subset of the fragments
-        share *= UTILIZATION * H / upload_steps
+    share = merged_share(settings, H, delay_steps + 1, upload_steps)
     can_join = down > needed_down
-    is_too_late = transit_steps > settings.max_lead * H + 1  # no lead time is long enough
+    is_too_late = transit_steps > max_transit_steps(settings, H)
     if not can_join or is_too_late:
         share = 0.0
     join = join_seconds(heartbeat.model_bytes, down, needed_down) if can_join else None

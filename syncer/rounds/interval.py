@@ -14,7 +14,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from ...common.config import ADAPTIVE, HYBRID_STEPS, MAX_SYNC_EVERY, USUAL_SYNC_EVERY, AdoptName, RunSettings
-from ...common.net.capacity import HEADROOM, LOW_MERGED_SHARE, MIN_CYCLES, UPLINK_HEADROOM
+from ...common.net.capacity import HEADROOM, LOW_MERGED_SHARE, MIN_CYCLES, UPLINK_HEADROOM, describe_traffic
 from ...common.printable import first_names
 from .lead_times import covering
 from .membership import Member, compute_weights
@@ -80,11 +80,8 @@ class Choice(NamedTuple):
     def describe(self, step_seconds: float, delta_bytes: int, update_bytes: int) -> str:
         """Return the message for the user, given the bytes of one delta and one update of every fragment."""
         cycles = 3600 / (self.sync_every * step_seconds)
-        up, down = (f"{float(f'{size * cycles / 1e9:.3g}'):,g} GB" for size in (delta_bytes, update_bytes))
-        return (
-            f"synchronizing every {self.sync_every} steps ({self.reason}); "
-            f"each learner sends {up} and receives {down} of payload per hour"
-        )
+        traffic = describe_traffic(cycles * delta_bytes, cycles * update_bytes)
+        return f"synchronizing every {self.sync_every} steps ({self.reason}); {traffic}"
 
 
 def choose_sync_every(

@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.launcher.ports import is_taken, port_of
+from decoupled_diloco.monitor.plan.request import Machine
 from diloco_lab.benchmarks.wan import shaped_link
-from diloco_lab.simulator.settings import Machine
 from run import TEXT, Process, Run, wait_until_ended
 from transport import free_port
 from waiting import wait_for

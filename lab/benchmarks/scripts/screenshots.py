@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Any
 
 from decoupled_diloco.launcher.ports import free_port, is_taken
+from decoupled_diloco.monitor.plan.request import Machine
 from diloco_lab.benchmarks.processes import Processes
 from diloco_lab.benchmarks.scripts.chromium import chromium
 from diloco_lab.benchmarks.timing import cpu_seconds
 from diloco_lab.benchmarks.wan import shaped_link
-from diloco_lab.simulator.settings import Machine
 
 SETTINGS = "--layers 2 --sequence-length 64 --batch-sequences 32 --sync-every 32 --eval-every 12"
 LINKS = {

@@ -11,11 +11,12 @@ import pytest
 from decoupled_diloco.common.config import ADAPTIVE, AUTO, RunSettings
 from decoupled_diloco.common.net.messages import Message, SyncerHeartbeat
 from decoupled_diloco.common.run.journal import read_journal
+from decoupled_diloco.monitor.plan.forecast import forecast
+from decoupled_diloco.monitor.plan.request import PlanRequest
 from diloco_lab.cli.commands import run_command
 from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
-from diloco_lab.simulator.plan import forecast
 from diloco_lab.simulator.replay import replay_decisions
-from diloco_lab.simulator.settings import ClusterPlan, FailureModel, PlanRequest
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel
 from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, in_cluster
 
 PARAMETERS, STEP_SECONDS = 10**7, 0.25

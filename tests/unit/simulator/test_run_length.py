@@ -24,6 +24,7 @@ from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Joined
+from decoupled_diloco.monitor.plan.request import Machine
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.protocol.coordinator import Coordinator
@@ -31,7 +32,6 @@ from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from decoupled_diloco.syncer.rounds.journal import open_tape
 from diloco_lab.simulator.network import EPOCH, NetworkPath, VirtualLink, VirtualNetwork, VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
-from diloco_lab.simulator.settings import Machine
 from torch import nn
 
 

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.net.messages import Delta, Message, Update
+from decoupled_diloco.monitor.plan.request import Machine
 from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
 from diloco_lab.simulator.network import NetworkPath, VirtualLink
-from diloco_lab.simulator.settings import Machine
 from diloco_lab.simulator.virtual_run import VirtualRun, counting_run
 from logged import logged
 

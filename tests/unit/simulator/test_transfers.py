@@ -15,10 +15,10 @@ from decoupled_diloco.common.net import frames
 from decoupled_diloco.common.net.messages import Chunked, Delta, Fetch, Keyframe, Message, Repair, Update
 from decoupled_diloco.learner.net.connect import _lost
 from decoupled_diloco.learner.protocol import fragment_receiver, public_model
+from decoupled_diloco.monitor.plan.request import Machine
 from decoupled_diloco.syncer.protocol import coordinator
 from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
 from diloco_lab.simulator.network import NetworkPath, VirtualLink
-from diloco_lab.simulator.settings import Machine
 from diloco_lab.simulator.virtual_run import VirtualRun
 from logged import logged
 from own_learners import OwnLearner, run_of

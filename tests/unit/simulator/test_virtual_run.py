@@ -16,13 +16,14 @@ from decoupled_diloco.common.errors import Diverged, Malformed, SettingError
 from decoupled_diloco.common.net.messages import Delta, Message, Plane
 from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.learner.state.mailbox import Arrival, Mailbox
+from decoupled_diloco.monitor.plan.request import MERGE_NS
 from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.syncer.rounds.types import Contribution
 from diloco_lab.simulator.failures import Stretch
 from diloco_lab.simulator.learner_lifetimes import VirtualMember, members_of, steady, step_seconds_of
 from diloco_lab.simulator.network import NetworkPath, VirtualLink
 from diloco_lab.simulator.replay import replay_decisions
-from diloco_lab.simulator.settings import MERGE_NS, ClusterPlan, FailureModel
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel
 from diloco_lab.simulator.virtual_run import RunOutcome, VirtualRun, counting_run, in_cluster, run, training_run
 from hypothesis import given, settings
 from hypothesis import strategies as st

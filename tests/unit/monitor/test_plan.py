@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shlex
-from dataclasses import replace
 from pathlib import Path
 from textwrap import indent
 from typing import Any
@@ -12,9 +11,10 @@ from typing import Any
 import pytest
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.config import RunSettings
+from decoupled_diloco.monitor.plan.forecast import Forecast, forecast
+from decoupled_diloco.monitor.plan.request import PlanRequest
 from diloco_lab.cli import commands as lab
-from diloco_lab.simulator.plan import Forecast, forecast
-from diloco_lab.simulator.settings import FailureModel, PlanRequest
+from diloco_lab.simulator.settings import ClusterPlan, FailureModel
 from diloco_lab.simulator.virtual_run import counting_run, in_cluster
 
 PARAMETERS = 10**7
@@ -41,17 +41,17 @@ def test_link_rates_agree_with_simulate_bandwidth(capsys: pytest.CaptureFixture[
         assert plan[f"needed_{direction}_mbit"] == pytest.approx(expected, rel=0.005)
 
 
-def test_an_extrapolated_plan_agrees_with_a_simulation_of_the_whole_run() -> None:
-    machines = "2:rtt_ms=100,down_mbit=50,life_steps=400"
-    request = PlanRequest(step_seconds=0.2, steps=1500, sync_every=24, machines=machines)
-    plan = forecast(request, PARAMETERS)
-    assert (plan.sync_every, plan.adaptive_sync_every, plan.problems) == (24, 24, [])
-    assert plan.simulated_steps < 600
-    run = counting_run(RunSettings(steps=1500), PARAMETERS, 1000)
-    whole = in_cluster(run, replace(request.cluster(), params=PARAMETERS), FailureModel()).run()
-    assert plan.seconds == pytest.approx(whole.virtual_seconds, rel=0.03)
-    for machine, row in zip(plan.machines, whole.learners, strict=True):
-        assert machine.merged_share == pytest.approx(row.merged_share, abs=0.03)
+def test_the_formulas_agree_with_a_run_on_the_virtual_network() -> None:
+    machines = "2:slowdown=10 3:rtt_ms=400,up_mbit=6 4:rtt_ms=100,life_steps=200"
+    plan = planned(steps=720, sync_every=24, machines=machines)
+    cluster = ClusterPlan(
+        learners=4, step_seconds=0.2, machines=machines, latency_seconds=0.001, cost_only=True, params=PARAMETERS
+    )
+    run = counting_run(RunSettings(steps=720, sync_every=24), PARAMETERS, 1000)
+    simulated = in_cluster(run, cluster, FailureModel()).run()
+    assert plan.seconds == pytest.approx(simulated.virtual_seconds, rel=0.05)
+    for machine, row in zip(plan.machines, simulated.learners, strict=True):
+        assert machine.merged_share == pytest.approx(row.merged_share, abs=0.07)
         assert machine.bytes_down == pytest.approx(row.bytes_down, rel=0.05)
 
 
@@ -98,7 +98,7 @@ def test_a_run_that_is_slowed_by_preemptions_does_not_blame_its_transfers() -> N
         ("--step-seconds 1 --params 7", "such as 7e9 or 7B"),
         ("--step-seconds 1 --params 7x", "'7x' is not a number such as 1e9, 135M or 7B"),
         ("--step-seconds 1 --params 7B --sync-every 0", "'0' is not a positive integer, adaptive or auto"),
-        ("--step-seconds 1 --params 1M --learners 1 --machines 1:life_steps=1", "the run would stall at step 0"),
+        ("--step-seconds 1 --params 1M --learners 1 --machines 1:life_steps=1", "the run would stall"),
         ("--step-seconds 1 --params 1M --steps 30 --sync-every 1000000", "is longer than the run's 30 --steps"),
         (
             "--step-seconds 1 --params 1M --learners 1 --megabit 0.01 --sync-every 24",
@@ -114,5 +114,5 @@ def test_a_run_that_is_slowed_by_preemptions_does_not_blame_its_transfers() -> N
 )
 def test_an_impossible_request_is_one_error(options: str, error: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command(["plan", *options.split()]) == 2
-    (line,) = (line for line in capsys.readouterr().err.splitlines() if not line.startswith("simulating step"))
+    (line,) = capsys.readouterr().err.splitlines()
     assert error in line

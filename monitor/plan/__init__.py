@@ -1,0 +1,1 @@
+"""`diloco plan`: predicts a run from a description of its machines."""

@@ -1,0 +1,355 @@
+"""The formulas of `diloco plan`. docs/plan.md lists their assumptions and their measured accuracy."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+from ...common.config import (
+    ADAPTIVE,
+    MAX_FRAGMENTS,
+    USUAL_SYNC_EVERY,
+    LearnerConfig,
+    RunSettings,
+    SyncerConfig,
+    auto_defaults,
+)
+from ...common.errors import SettingError
+from ...common.net.capacity import (
+    LOW_MERGED_SHARE,
+    MIN_CYCLE_STEPS,
+    MIN_CYCLES,
+    UTILIZATION,
+    join_seconds,
+    max_transit_steps,
+    mbit,
+    merged_share,
+    sync_every_for_uplink,
+)
+from ...common.numerics import weighted_quantile
+from ...common.tensors.codec import CODECS
+from ...common.tensors.fragments import ALIGN
+from ...syncer.model.spill import MERGE_VECTORS, RESERVED_BYTES
+from ...syncer.protocol.admission import COPIES
+from ...syncer.protocol.write_ahead import MAX_BYTES_PER_PARAMETER, MIN_BYTES
+from ...syncer.rounds.interval import Choice, LearnerCost, choose_sync_every, syncer_steps
+from ...syncer.rounds.lead_times import covering
+from .request import MERGE_NS, NEAR_RTT_MS, Machine, PlanRequest
+
+ASSUMED_TENSORS = 96
+"""Number of trainable tensors of a model of which only the size is known. It limits the number of fragments."""
+RECEIVED_PARAMETERS_PER_SECOND = 1e9
+"""The limit of the syncer's receiving thread (docs/performance.md)."""
+JOIN_ROUND_TRIPS = 2.5
+"""What a join takes in addition to the model's download."""
+NOTABLE_SLOWDOWN = 1.2
+"""A run that takes this many times as long as its steps alone is reported as a problem."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class MachineForecast:
+    """The prediction for one machine. Everything but its name and step time is None if it cannot take part."""
+
+    name: str
+    step_seconds: float
+    merged_share: float | None = None
+    join_seconds: float | None = None
+    """Time to join while the run is training."""
+    bytes_up: int | None = None
+    bytes_down: int | None = None
+    """Payload of the whole run, including joins and preemptions, if it answers every call that its uplink allows."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Forecast:
+    """The settings and the prediction for a run."""
+
+    parameters: int
+    steps: int
+    sync_every: int
+    fragments: int
+    adaptive_sync_every: int
+    adaptive_reason: str
+    """The H that the syncer would choose, and why."""
+    seconds: float
+    """Time from the start of the first learner to the final model."""
+    startup_seconds: float
+    """The part of `seconds` before the first inner step."""
+    needed_up_mbit: float
+    needed_down_mbit: float
+    hourly_bytes_up: int
+    hourly_bytes_down: int
+    """Average payload on a learner's link if it answers every call, in Mbit/s and in bytes per hour."""
+    syncer_memory_bytes: int
+    syncer_min_memory_bytes: int
+    """With the state spilled to disk."""
+    syncer_disk_bytes: int
+    """At most: version 0, the checkpoints, the log and the export, without spilled state."""
+    machines: list[MachineForecast]
+    problems: list[str]
+
+
+def forecast(request: PlanRequest, parameters: int, tensors: int = ASSUMED_TENSORS) -> Forecast:
+    """Plan a run.
+
+    Args:
+        request: The machines and the run's settings.
+        parameters: Number of trainable parameters.
+        tensors: Number of trainable tensors.
+
+    Raises:
+        SettingError: No machine can join or stays long enough, or no sync interval fits into the run.
+    """
+    setup = _Setup(request, parameters, tensors)
+    choice = setup.adaptive_choice()
+    H = choice.sync_every if setup.settings.adapts else request.sync_every
+    if setup.settings.adapts and max(request.steps, USUAL_SYNC_EVERY) < H:
+        cause = "the syncer needs" if setup.sync_every_for_syncer() >= H else "these links need"
+        raise SettingError(
+            f"{cause} --sync-every {H} or more, which is longer than the run's {request.steps} --steps; plan a longer "
+            "run, train fewer parameters, as with --lora, or use larger batches"
+        )
+    run = _Prediction(setup, H)
+    state_bytes = COPIES * setup.model_bytes
+    min_memory_bytes = RESERVED_BYTES + MERGE_VECTORS * setup.model_bytes // run.P
+    # The log is kept since the previous checkpoint, and for the best model.
+    log_bytes = min(setup.update_bytes * request.steps // H, 3 * max(MIN_BYTES, MAX_BYTES_PER_PARAMETER * parameters))
+    older_bytes = min(int(SyncerConfig.keep_gb * 1e9), request.steps // RunSettings.checkpoint_every * state_bytes)
+    return Forecast(
+        parameters=parameters,
+        steps=request.steps,
+        sync_every=H,
+        fragments=run.P,
+        adaptive_sync_every=choice.sync_every,
+        adaptive_reason=choice.reason,
+        seconds=round(run.startup_seconds + run.training_seconds, 1),
+        startup_seconds=round(run.startup_seconds, 1),
+        needed_up_mbit=mbit(run.needed_up),
+        needed_down_mbit=mbit(run.needed_down),
+        hourly_bytes_up=round(3600 * run.needed_up),
+        hourly_bytes_down=round(3600 * run.needed_down),
+        syncer_memory_bytes=min_memory_bytes + state_bytes,
+        syncer_min_memory_bytes=min_memory_bytes,
+        syncer_disk_bytes=2 * setup.model_bytes + 4 * state_bytes + older_bytes + log_bytes,
+        machines=[run.of_learner(learner) for learner in setup.learners],
+        problems=list(run.problems()),
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Learner:
+    """A machine with the request's defaults filled in. Rates are in bytes per second, and infinite if unlimited."""
+
+    name: str
+    step_seconds: float
+    rtt_seconds: float
+    up: float
+    down: float
+    life_seconds: float
+    """Training time between two preemptions; infinite if it is never preempted."""
+
+    @classmethod
+    def of(cls, request: PlanRequest, number: int, machine: Machine) -> _Learner:
+        step_seconds = request.step_seconds * (machine.slowdown or 1)
+        return cls(
+            name=f"learner-{number}",
+            step_seconds=step_seconds,
+            rtt_seconds=(machine.rtt_ms or NEAR_RTT_MS) / 1000,
+            up=(machine.up_mbit or request.megabit or math.inf) * 1e6 / 8,
+            down=(machine.down_mbit or request.megabit or math.inf) * 1e6 / 8,
+            life_seconds=(machine.life_steps or math.inf) * step_seconds,
+        )
+
+
+class _Setup:
+    """The model and the machines, and the sync intervals that they need."""
+
+    def __init__(self, request: PlanRequest, parameters: int, tensors: int) -> None:
+        self.parameters, self.tensors = parameters, tensors
+        self.settings = RunSettings.of(vars(request) | auto_defaults(vars(request)))
+        self.learners = [_Learner.of(request, number, each) for number, each in enumerate(request.all_machines(), 1)]
+        self.step_seconds = weighted_quantile(((m.step_seconds, 1 / m.step_seconds) for m in self.learners), 0.5)
+        """Length of a global step, as the syncer determines it."""
+        length = ALIGN * math.ceil(parameters / ALIGN)
+        self.model_bytes = 4 * length
+        self.delta_bytes = CODECS[request.codec_up].most_bytes(length)
+        self.update_bytes = CODECS[request.codec_down].most_bytes(length)
+        self.receiving_steps = len(self.learners) * parameters / RECEIVED_PARAMETERS_PER_SECOND / self.step_seconds
+        """Global steps that the syncer takes to receive one delta of every fragment from every learner."""
+        # The plan also reports the adaptive choice for a run with a fixed H.
+        self._adaptive = self.settings if self.settings.adapts else replace(self.settings, sync_every=ADAPTIVE)
+        self._adaptive_fragments = min(self._adaptive.default_fragments, tensors)
+
+    def adaptive_choice(self) -> Choice:
+        """Return what the syncer would choose if it measured exactly what the user has described."""
+        return choose_sync_every(
+            [self.cost_of(learner, self._adaptive_fragments) for learner in self.learners],
+            self._adaptive,
+            fragments=self._adaptive_fragments,
+            current=self._adaptive.initial_sync_every,
+            syncer_steps=self.sync_every_for_syncer(),
+        )
+
+    def cost_of(self, learner: _Learner, fragments: int) -> LearnerCost:
+        step = self.step_seconds
+        return LearnerCost(
+            name=learner.name,
+            weight=step / learner.step_seconds,
+            step=learner.step_seconds / step,
+            latency=(learner.rtt_seconds + self._merge_seconds(fragments)) / step,
+            upload=self.delta_bytes / learner.up / step,
+            download=self.update_bytes / learner.down / step,
+        )
+
+    def sync_every_for(self, learner: _Learner) -> int:
+        """Return the H that a learner's link needs, whatever its step time, by the rules of `diloco doctor`."""
+        P = self._adaptive_fragments
+        cost = replace(self.cost_of(learner, P), step=1.0)
+        return max(sync_every_for_uplink(cost.upload, cost.delay(P)), math.ceil(cost.min_sync_every))
+
+    def sync_every_for_syncer(self) -> int:
+        P = self._adaptive_fragments
+        return math.ceil(max(self.receiving_steps, syncer_steps(P, self._merge_seconds(P), 0, self.step_seconds)))
+
+    def _merge_seconds(self, fragments: int) -> float:
+        return MERGE_NS * 1e-9 * self.parameters / fragments
+
+
+class _Prediction:
+    """A run of `setup` with the sync interval H."""
+
+    def __init__(self, setup: _Setup, H: int) -> None:
+        self._setup, self.H = setup, H
+        self.P = min(setup.settings.default_fragments, setup.tensors, MAX_FRAGMENTS)
+        self.needed_up = setup.delta_bytes / (H * setup.step_seconds)
+        self.needed_down = setup.update_bytes / (H * setup.step_seconds)
+        self._costs = {m: setup.cost_of(m, self.P) for m in setup.learners if m.down > self.needed_down}
+        """Only the learners whose downlinks carry the updates. The others cannot join."""
+        if not self._costs:
+            raise SettingError(
+                f"with --sync-every {H}, the run's updates need {mbit(self.needed_down):g} Mbit/s, which no machine's "
+                "downlink delivers; use a faster link, or a larger --sync-every"
+            )
+        if all(m.life_seconds < cost.delay(self.P) * setup.step_seconds for m, cost in self._costs.items()):
+            raise SettingError(
+                "the run would stall, because no machine stays long enough to finish a round; raise life_steps, or "
+                "add a machine that is not preempted"
+            )
+        self._seeder = max(self._costs, key=lambda m: m.up)
+        self._fastest_down = max(m.down for m in self._costs)
+        # One learner uploads the initial model, and training starts as soon as any learner has downloaded it.
+        first_join = min(self._join_seconds(m, 0.0) for m in self._costs)
+        self.startup_seconds = setup.model_bytes / self._seeder.up + first_join
+        self._slowdown = self._transfer_slowdown() * self._preemption_slowdown()
+        self.training_seconds = setup.settings.steps * setup.step_seconds * self._slowdown
+        self._max_transit = self._max_transit_steps()
+
+    def _join_seconds(self, learner: _Learner, needed_down: float) -> float:
+        return join_seconds(self._setup.model_bytes, learner.down, needed_down) + JOIN_ROUND_TRIPS * learner.rtt_seconds
+
+    def _late_seconds(self, learner: _Learner) -> float:
+        """Return how long the run trains without a learner, because it is still downloading the model."""
+        return self._join_seconds(learner, self.needed_down) if learner.down < self._fastest_down else 0.0
+
+    def _transfer_slowdown(self) -> float:
+        """Return the factor by which the uplinks or the syncer lengthen a cycle.
+
+        Each fragment needs a delta from only one learner, so the uplinks add up. For example, if two learners each
+        upload the model in 100 steps, a cycle takes at least 50 steps, plus headroom.
+        """
+        setup = self._setup
+        upload_steps = setup.delta_bytes / (UTILIZATION * sum(m.up for m in self._costs)) / setup.step_seconds
+        return max(self.H, MIN_CYCLE_STEPS, upload_steps, setup.receiving_steps) / self.H
+
+    def _preemption_slowdown(self) -> float:
+        """Return the factor by which rejoining lengthens the run, which advances with its steadiest learner."""
+        return 1 + min(self._join_seconds(m, self.needed_down) / m.life_seconds for m in self._costs)
+
+    def _transit_steps(self, learner: _Learner) -> float:
+        return learner.rtt_seconds / self._setup.step_seconds + self._costs[learner].upload / self.P
+
+    def _max_transit_steps(self) -> float:
+        """Return the longest transit that is in time, because rounds wait for it or a lead time makes up for it."""
+        settings = self._setup.settings
+        transits = [self._transit_steps(learner) for learner in self._costs]
+        awaited = covering(transits, [cost.weight for cost in self._costs.values()], settings.quorum)
+        return max(awaited, min(transits) + max_transit_steps(settings, self.H))
+
+    def _merged_share(self, learner: _Learner) -> float:
+        setup, cost = self._setup, self._costs[learner]
+        if self._transit_steps(learner) > self._max_transit:
+            return 0.0
+        share = merged_share(setup.settings, self.H, cost.delay(self.P), cost.upload)
+        # At a preemption, half a cycle of work is unmerged on average. What is not uploaded within the notice is lost.
+        unsent = max(0.0, 1 - LearnerConfig.notice_seconds * learner.up / setup.delta_bytes)
+        unmerged = min(1.0, self.H / 2 * setup.step_seconds / learner.life_seconds)
+        return share * (1 - unsent * unmerged)
+
+    def _takes_part(self, learner: _Learner) -> bool:
+        return learner in self._costs and self._late_seconds(learner) < self.training_seconds
+
+    def of_learner(self, learner: _Learner) -> MachineForecast:
+        if not self._takes_part(learner):
+            return MachineForecast(name=learner.name, step_seconds=learner.step_seconds)
+        setup, join = self._setup, self._join_seconds(learner, self.needed_down)
+        rejoins = self.training_seconds // (learner.life_seconds + join)
+        cycles = setup.settings.steps / self.H
+        bytes_up = min(cycles * setup.delta_bytes, learner.up * self.training_seconds) + rejoins * setup.delta_bytes
+        if learner is self._seeder:
+            bytes_up += setup.model_bytes
+        return MachineForecast(
+            name=learner.name,
+            step_seconds=learner.step_seconds,
+            merged_share=round(self._merged_share(learner), 2),
+            join_seconds=round(join, 2),
+            bytes_up=round(bytes_up),
+            bytes_down=round(cycles * setup.update_bytes + (1 + rejoins) * setup.model_bytes),
+        )
+
+    def problems(self) -> Iterator[str]:
+        setup, H = self._setup, self.H
+        if setup.settings.steps < MIN_CYCLES * H:
+            yield (
+                f"--steps {setup.settings.steps} allows fewer than {MIN_CYCLES} synchronizations at --sync-every {H}, "
+                "so the machines rarely share their progress; plan a longer run, or use faster links"
+            )
+        if setup.receiving_steps > H:
+            enough = setup.sync_every_for_syncer()
+            yield f"the syncer cannot receive deltas this fast, so expect a longer run; use --sync-every {enough}"
+        if self._slowdown > NOTABLE_SLOWDOWN:
+            cause, remedy = "transfers or merges", "use faster links, or a larger --sync-every"
+            if self._preemption_slowdown() > self._transfer_slowdown():
+                cause, remedy = "preempted machines to rejoin", "add a machine that is not preempted"
+            yield f"rounds wait for {cause}, which makes the run at least {self._slowdown:.1f} times as long; {remedy}"
+        for learner in setup.learners:
+            if problem := self._problem_of(learner):
+                yield f"{learner.name} {problem}"
+
+    def _problem_of(self, learner: _Learner) -> str:
+        enough = self._setup.sync_every_for(learner)
+        remedy = f"use a faster link, or {f'--sync-every {enough}' if enough > self.H else 'plan a longer run'}"
+        if learner not in self._costs:
+            rates = f"{mbit(learner.down):g} Mbit/s, but the run's updates need {mbit(self.needed_down):g}"
+            return f"cannot join: its downlink delivers {rates}; {remedy}"
+        join, share = self._join_seconds(learner, self.needed_down), self._merged_share(learner)
+        if self._late_seconds(learner) > self.training_seconds / 2:
+            return f"takes {join:,.0f} s to join, in a run of {self.training_seconds:,.0f} s; {remedy}"
+        if learner.life_seconds < join:
+            return (
+                f"spends most of its time rejoining: {join:,.1f} s for every {learner.life_seconds:,.1f} s of "
+                "training; use a faster downlink, or a machine that is preempted less often"
+            )
+        return "" if share >= LOW_MERGED_SHARE else f"loses {1 - share:.0%} of its work: {self._loss_cause(learner)}"
+
+    def _loss_cause(self, learner: _Learner) -> str:
+        enough, slowdown = self._setup.sync_every_for(learner), self._costs[learner].step
+        step_needs_more_than_link = sync_every_for_uplink(0, slowdown) > max(self.H, enough)
+        if slowdown > 1 and step_needs_more_than_link:
+            return f"each of its steps takes {slowdown:.1f} global steps; reduce its batch size"
+        if enough > self.H:
+            return f"its link needs --sync-every {enough}"
+        upload_seconds = self._setup.delta_bytes / learner.up
+        if math.isfinite(learner.life_seconds) and upload_seconds > LearnerConfig.notice_seconds:
+            return f"its upload after a preemption takes {upload_seconds:,.0f} s; raise --notice-seconds"
+        return f"each merge overwrites {self._costs[learner].delay(self.P):.1f} of {self.H} steps; raise --sync-every"
