@@ -85,6 +85,6 @@ def both_paths(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def restored_log_settings(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep a command that runs in the test's process, such as `diloco syncer`, from changing the logs of later tests."""
+    """Keep a command that runs in the test's process, such as `diloco up`, from changing the logs of later tests."""
     for name in ("process", "threshold", "terminal"):
         monkeypatch.setattr(log._outputs, name, getattr(log._outputs, name))

@@ -123,7 +123,7 @@ def forecast(request: PlanRequest, parameters: int, tensors: int = ASSUMED_TENSO
         fragments=run.P,
         adaptive_sync_every=choice.sync_every,
         adaptive_reason=choice.reason,
-        seconds=round(run.startup_seconds + run.training_seconds, 1),
+        seconds=round(run.startup_seconds + run.training_seconds + run.ending_seconds, 1),
         startup_seconds=round(run.startup_seconds, 1),
         needed_up_mbit=mbit(run.needed_up),
         needed_down_mbit=mbit(run.needed_down),
@@ -243,6 +243,7 @@ class _Prediction:
         self.startup_seconds = setup.model_bytes / self._seeder.up + first_join
         self._slowdown = self._transfer_slowdown() * self._preemption_slowdown()
         self.training_seconds = setup.settings.steps * setup.step_seconds * self._slowdown
+        self.ending_seconds = self._ending_seconds()
         self._max_transit = self._max_transit_steps()
 
     def _join_seconds(self, learner: _Learner, needed_down: float) -> float:
@@ -265,6 +266,11 @@ class _Prediction:
     def _preemption_slowdown(self) -> float:
         """Return the factor by which rejoining lengthens the run, which advances with its steadiest learner."""
         return 1 + min(self._join_seconds(m, self.needed_down) / m.life_seconds for m in self._costs)
+
+    def _ending_seconds(self) -> float:
+        """Return the time for the last merge of every fragment, which waits at most a cycle for the slower learners."""
+        steps = [cost.step + cost.latency + cost.upload for cost in self._costs.values()]
+        return min(max(steps), min(steps) + self.H) * self._setup.step_seconds
 
     def _transit_steps(self, learner: _Learner) -> float:
         return learner.rtt_seconds / self._setup.step_seconds + self._costs[learner].upload / self.P

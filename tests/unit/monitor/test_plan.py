@@ -67,7 +67,7 @@ def test_the_recommended_interval_serves_a_thin_link_but_not_at_any_price() -> N
     ("options", "problem"),
     [
         ({"steps": 48}, "--steps 48 allows fewer than 10 synchronizations"),
-        ({"machines": "2:down_mbit=9"}, "learner-2 takes 8"),
+        ({"machines": "2:down_mbit=9"}, "s to join, in a run of 48 s"),
         ({"machines": "2:slowdown=40"}, "of its work: each of its steps takes 40.0 global steps"),
         ({"machines": "3:up_mbit=2"}, "of its work: its link needs --sync-every 129"),
         ({"machines": "2:down_mbit=40,life_steps=30"}, "learner-2 spends most of its time rejoining"),
