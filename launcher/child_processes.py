@@ -1,4 +1,4 @@
-"""Start, monitor, restart (with exponential backoff) and stop child processes.
+"""Start, monitor and stop child processes, and read their output. restarts.py decides whether to restart them.
 
 Each child leads its own session, so that Ctrl-C in a terminal reaches only the parent, and is killed with its parent
 (common/process/signals.py).
@@ -7,6 +7,7 @@ Each child leads its own session, so that Ctrl-C in a terminal reaches only the 
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import time
@@ -17,108 +18,54 @@ from pathlib import Path
 from ..common.config import without_options
 from ..common.errors import DilocoError, LimitReached
 from ..common.process.limits import limit_of
-from ..common.process.signals import STOP_EXIT_CODES
+from .restarts import Exit, History, Phase, Role, Verdict, decide
 
-FIRST_DELAY_SECONDS = 0.5
-LONGEST_DELAY_SECONDS = 30.0
-_SETTLED_SECONDS = 60.0
-"""The backoff is reset once a child has run this long."""
-_START_SECONDS = 15.0
-"""A child that exits on its own within this time counts as a false start."""
 _POLL_SECONDS = 0.02
-_CRASHES = frozenset(
-    {
-        signal.SIGABRT,
-        signal.SIGBUS,
-        signal.SIGFPE,
-        signal.SIGILL,
-        signal.SIGSEGV,
-        signal.SIGSYS,
-        signal.SIGTRAP,
-        signal.SIGXCPU,
-        signal.SIGXFSZ,
-    }
-)
-"""Signals that indicate a crash; all other signals come from other processes."""
+_ESCAPE_SEQUENCE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+_MAX_LINE_BYTES = 2**16
 Launch = Callable[[], subprocess.Popen[bytes]]
+"""Starts a process. May raise DilocoError or OSError."""
 
 
 class Child:
-    """A child process and its restart backoff.
+    """A child process that can be started repeatedly."""
 
-    Args:
-        name: Name of the process.
-        launch: Starts the process without blocking. May raise DilocoError or OSError.
-        is_working: Returns whether the process has begun working since its last start. Until then, even an external
-            kill counts as a false start, because it may come from the OOM killer.
-    """
-
-    def __init__(self, name: str, launch: Launch, is_working: Callable[[], bool] | None = None) -> None:
-        self.name = name
+    def __init__(self, name: str, launch: Launch, role: Role) -> None:
+        self.name, self.role = name, role
         self.process: subprocess.Popen[bytes] | None = None
-        self.code = 0
-        """Last exit code: -N if killed by signal N, or 1 if the launch failed."""
-        self.reason = ""
-        """Error message if the launch failed."""
-        self.ran_seconds = 0.0
-        self.starts = 0
-        self.false_starts = 0
-        """Number of consecutive starts that failed within `_START_SECONDS` or before any work was done."""
+        self.started_at = 0.0
         self.restart_at: float | None = None
-        self._launch, self._is_working = launch, is_working
-        self._launched_at = 0.0
-        self._delay = FIRST_DELAY_SECONDS
+        self.history = History()
+        self._launch = launch
+
+    @property
+    def is_retired(self) -> bool:
+        """Whether the process has exited and will not be restarted."""
+        return self.process is None and self.restart_at is None
 
     def start(self, now: float) -> None:
-        self.restart_at, self._launched_at = None, now
-        self.starts += 1
+        self.restart_at, self.started_at = None, now
         self.process = self._launch()
 
-    def poll(self, now: float) -> bool:
-        """Restart the process if a restart is due, and check whether it has exited.
-
-        A failure schedules the next restart. After exit code 0, the caller must call `schedule_restart`.
-
-        Returns:
-            True if the process has exited since the last call, or could not be restarted.
-        """
+    def poll(self, now: float) -> Exit | None:
+        """Restart the process if that is due. Return how it ended if it has just exited, or could not be restarted."""
         if self.restart_at is not None and now >= self.restart_at:
             try:
                 self.start(now)
             except (DilocoError, OSError) as error:
-                self._exited(1, now, str(error))
-                return True
+                return Exit(code=1, ran_seconds=0.0, error=str(error))
         code = None if self.process is None else self.process.poll()
-        if code is not None:
-            self._exited(code, now)
-        return code is not None
+        if code is None:
+            return None
+        self.process = None
+        return Exit(code, ran_seconds=now - self.started_at)
 
-    def _exited(self, code: int, now: float, reason: str = "") -> None:
-        self.process, self.code, self.reason, self.ran_seconds = None, code, reason, now - self._launched_at
-        if self.ran_seconds >= _SETTLED_SECONDS:
-            self._delay = FIRST_DELAY_SECONDS
-        self.false_starts = self.false_starts + 1 if self._is_false_start() else 0
-        if code != 0:
-            self.schedule_restart(now)
-
-    def describe_exit(self) -> str:
-        return self.reason or (f"killed by signal {-self.code}" if self.code < 0 else f"exit code {self.code}")
-
-    def describe_restart(self) -> str:
-        return f"restarting in {max(0.0, (self.restart_at or 0.0) - time.monotonic()):.1f} s"
-
-    def schedule_restart(self, now: float) -> None:
-        """Schedule a restart after a delay that doubles each time, until the child has run for `_SETTLED_SECONDS`."""
-        self.restart_at = now + self._delay
-        self._delay = min(2 * self._delay, LONGEST_DELAY_SECONDS)
-
-    def _is_false_start(self) -> bool:
-        if self.code in STOP_EXIT_CODES:
-            return False
-        by_itself = self.code > 0 or -self.code in _CRASHES
-        if by_itself and self.ran_seconds < _START_SECONDS:
-            return True
-        return self.code != 0 and self._is_working is not None and not self._is_working()
+    def handle(self, ended: Exit, phase: Phase, now: float) -> Verdict:
+        """Decide about an exit, and schedule the restart if there is to be one."""
+        verdict, self.history = decide(self.role, ended, self.history, phase)
+        if verdict is Verdict.RESTART:
+            self.restart_at = now + self.history.delay_seconds
+        return verdict
 
 
 class ChildProcesses:
@@ -127,15 +74,15 @@ class ChildProcesses:
     def __init__(self) -> None:
         self.children: dict[str, Child] = {}
 
-    def add(self, name: str, launch: Launch, is_working: Callable[[], bool] | None = None) -> Child:
-        """Start a child that `poll` will keep restarting. Exceptions from `launch` propagate."""
-        child = self.children[name] = Child(name, launch, is_working)
+    def add(self, name: str, launch: Launch, role: Role = Role.SERVICE) -> Child:
+        """Start a child. Exceptions from `launch` propagate."""
+        child = self.children[name] = Child(name, launch, role)
         child.start(time.monotonic())
         return child
 
-    def poll(self, now: float) -> list[Child]:
+    def poll(self, now: float) -> list[tuple[Child, Exit]]:
         """Perform due restarts, and return the children that have exited since the last call."""
-        return [child for child in self.children.values() if child.poll(now)]
+        return [(child, ended) for child in self.children.values() if (ended := child.poll(now))]
 
     def running(self, names: Container[str] | None = None) -> dict[str, int]:
         """Return the pid of each running child by name, optionally restricted to `names`."""
@@ -203,6 +150,28 @@ def spawn(
         if not (reason := limit_of(error)):
             raise
         raise LimitReached(f"cannot start a process of the run ({error.strerror}): {reason}") from error
+
+
+class Tail:
+    """Reads lines as they are appended to a file, without terminal escape sequences."""
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._partial = path, b""
+        self._offset = path.stat().st_size if path.exists() else 0
+
+    def lines(self, *, flush: bool = False) -> list[str]:
+        """Return the new complete lines, plus a partial one if `flush`. Progress bars keep only their last state."""
+        new = b""
+        with suppress(FileNotFoundError), self._path.open("rb") as file:
+            file.seek(self._offset)
+            new = file.read()
+        self._offset += len(new)
+        *lines, rest = (self._partial + new).split(b"\n")
+        self._partial = b"" if flush else rest[-_MAX_LINE_BYTES:]
+        if flush:
+            lines.append(rest)
+        texts = (_ESCAPE_SEQUENCE.sub("", line.decode(errors="replace")) for line in lines)
+        return [shown for text in texts if (shown := text.rstrip("\r").rpartition("\r")[2].rstrip())]
 
 
 def last_line(output: Path) -> str:

@@ -14,10 +14,10 @@ from ..common.log import get_logger
 from ..common.run.folder import RunFolder, display_path
 from .child_processes import ChildProcesses, last_line, spawn
 from .ports import LOOPBACK, choose_port
+from .restarts import Phase, Role, Verdict
 
 log = get_logger("up")
 
-FALSE_STARTS = 3
 _TOKEN = variable("dashboard_token")
 
 
@@ -41,17 +41,17 @@ class Dashboard:
 
         try:
             port = choose_port(port, DASHBOARD_PORT, "--dashboard-port")
-            self._processes.add("dashboard", launch)
+            self._processes.add("dashboard", launch, Role.OPTIONAL)
         except (DilocoError, OSError) as error:
             return f"not started: {error}"
         return f"http://{LOOPBACK}:{port}/" + (f"?token=${_TOKEN}" if token else "")
 
     def check(self) -> list[str]:
         """Restart the dashboard if necessary. Return a message once it is given up."""
-        for child in self._processes.poll(time.monotonic()):
-            log.warning("dashboard_exited", how=child.describe_exit())
-            if child.false_starts >= FALSE_STARTS:
-                child.restart_at = None
+        now = time.monotonic()
+        for child, ended in self._processes.poll(now):
+            log.warning("dashboard_exited", how=str(ended))
+            if child.handle(ended, Phase.STARTING, now) in (Verdict.GIVE_UP, Verdict.ABORT):
                 output = self._folder.stderr("dashboard")
                 return [f"training continues without the dashboard: {last_line(output)} (see {display_path(output)})"]
         return []

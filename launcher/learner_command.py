@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -38,9 +37,8 @@ def run_learner_command(command: Sequence[str], environment: Mapping[str, str]) 
     handle_stop_signals(forward)
     with TemporaryDirectory(prefix="diloco-outcomes-") as folder:
         variables = {**os.environ, **environment, outcome.VARIABLE: folder}
-        words = [sys.executable, "-P", "-m", reaper.__name__, str(os.getpid()), *command]
         # Use a new session, so that a signal to the whole process group does not reach the child twice.
-        child = subprocess.Popen(words, env=variables, start_new_session=True)
+        child = subprocess.Popen(reaper.wrap(command), env=variables, start_new_session=True)
         children.append(child)
         if signals:
             child.send_signal(signals[0])

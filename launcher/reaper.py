@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,6 +19,11 @@ from ..common.process.signals import die_with, execute
 
 _MARKER = "DECOUPLED_DILOCO_PROCESS_TREE"
 _POLL_SECONDS = 0.1
+
+
+def wrap(command: Sequence[str]) -> list[str]:
+    """Return a command that runs `command` under the reaper, as a child of this process."""
+    return [sys.executable, "-P", "-m", __name__, str(os.getpid()), *command]
 
 
 def main(parent: int, command: list[str]) -> None:

@@ -1,161 +1,132 @@
-"""Supervisor of one run's processes on this machine: Redis, broker, syncer, evaluator and learners."""
+"""Supervisor of one run's processes on this machine: Redis, broker, syncer, evaluator and learners.
+
+programs.py says how each process starts, and restarts.py what happens when it exits. This module does the I/O.
+"""
 
 from __future__ import annotations
 
 import os
 import signal
 import socket
-import subprocess
-import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from dataclasses import replace
 
-from ..common.config import flag, variable
-from ..common.errors import PERMANENT_EXIT_CODES, DilocoError, Diverged, SaveFailed, SettingError, Unavailable
+from ..common.errors import PERMANENT_EXIT_CODES, DilocoError, SaveFailed, SettingError
 from ..common.files import write_text
-from ..common.log import get_logger
-from ..common.net.sockets import Address
-from ..common.process.limits import usable_cores
+from ..common.log import Silence, get_logger
+from ..common.process import outcome
 from ..common.process.signals import STOP_EXIT_CODES
 from ..common.registry.client import redact_url
-from ..common.run.journal import FOLDER
-from .child_processes import Child, ChildProcesses, last_line, spawn
+from . import programs
+from .child_processes import Child, ChildProcesses, Tail, last_line
 from .embedded_redis import EmbeddedRedis
-from .hub import FIRST_LEARNER, REMOTE, key_file, local_host, public_address
+from .hub import REMOTE, key_file, public_address
 from .preflight import Prepared
+from .restarts import Exit, Phase, Role, Verdict
+from .run_events import RunEvents
 from .run_storage import may_have_begun
 
 log = get_logger("up")
 
-FALSE_STARTS = 5
-"""Consecutive false starts of a process after which a run without any merge is aborted. The evaluator is exempt, since
-no other process waits for it.
-"""
-FALSE_STARTS_LATER = 10
-"""The limit after the first merge, for processes that the run needs: two to three minutes with backoff."""
+JOIN_NOTICE_SECONDS = 60.0
+"""Time after which the user is told that a script has not joined."""
 _SYNCER_STOP_SECONDS, _LEARNERS_STOP_SECONDS, _REST_STOP_SECONDS = 600.0, 2.0, 1.0
 """Shutdown timeout of each group, in order. The syncer saves about 1 GB per 100 million parameters."""
 _LEARNERS_SAVE_SECONDS = 30.0
 """Shutdown timeout for learners that may be uploading their work and saving their state."""
 _LEARNERS_FINISH_SECONDS, _EVALUATOR_FINISH_SECONDS = 20.0, 120.0
-"""How long the learners and the evaluator get to exit on their own after the syncer has finished."""
-
-
-def learner_devices(device: str, learners: int) -> list[str]:
-    """Return the device of each learner: "auto" and "cuda" assign the GPUs round-robin, any other is shared."""
-    if device == "auto":  # the learners resolve it, which saves this process from importing torch
-        return [f"auto:{index}" for index in range(learners)]
-    if device in ("cuda", "xpu"):
-        from ..common.tensors.device import device_count
-
-        if gpus := device_count(device):  # without GPUs, the learners report why there are none
-            return [f"{device}:{index % gpus}" for index in range(learners)]
-    return [device] * learners
+"""How long the built-in learners and the evaluator get to exit on their own after the syncer has finished."""
+_HOW_TO_JOIN = "the script must call decoupled_diloco.join(model, optimizer) or use DilocoCallback(), with no address"
+_NOT_JOINED = "{name} has not joined after {seconds:.0f} s; unless it is loading, " + _HOW_TO_JOIN
+_EXITED_EARLY = (
+    "the script exited before the end of the run, with its local weights; train until session.step() returns False, "
+    "or call session.finish() after the last batch"
+)
 
 
 class Supervisor:
-    """Starts, restarts and stops the processes of one run."""
+    """Starts, restarts and stops the processes of one run.
 
-    def __init__(self, prepared: Prepared) -> None:
+    Args:
+        prepared: The run.
+        show: Receives the lines that the user's scripts print. Output during shutdown only goes to the log files:
+            torchrun responds to SIGTERM with a traceback, which would bury the real cause.
+    """
+
+    def __init__(self, prepared: Prepared, show: Callable[[list[str]], None]) -> None:
         self.prepared, self.folder = prepared, prepared.folder
         self.processes = ChildProcesses()
-        self.learners = [f"learner-{number}" for number in range(1, prepared.config.learners + 1)]
-        self.broker = str(Address(local_host(prepared.config.host), prepared.config.broker_port))
+        self.learners = programs.learner_names(prepared)
+        self.broker = programs.broker_address(prepared)
         self.redis = prepared.config.redis or ""
         """URL of Redis; "" until the embedded one has started."""
-        self.inputs = _options(model=prepared.local.model, data=prepared.config.data)
-        """Learner and evaluator options that point to the run's local files."""
         self.notes: list[str] = []
         """Notes printed at startup."""
-        self.failure = ""
-        """Error that makes `diloco up` fail even if the run finishes."""
+        self.failure: DilocoError | None = None
+        """The error of the last learner that was given up."""
         self.faults: int = self.folder.run_map().get("faults", 0)
         self.finished = False
+        """The syncer has exited and the run is finished."""
         self.killed_learners: tuple[str, ...] = ()
         """The learners that `stop` killed before they had uploaded their work."""
-        """The syncer has exited and the run is finished."""
+        self._show = show
+        self._outputs: dict[str, Tail] = {}
+        """The output of each script."""
+        self._join_notices: dict[str, Silence] = {}
+        may_rename = prepared.command is not None and prepared.config.host is None
+        self._events = RunEvents(self.folder, self.learners, may_rename=may_rename)
         self._published_pids: dict[str, int] | None = {}
         """Pids last written to run.json; None if the write failed."""
         self._has_merged = False
-        self._given_up: set[str] = set()
-        """Learners that have diverged."""
-        self._joins_before: dict[str, int] = {}
-        """Each process's `_joins` count at its last start."""
 
     @property
     def has_begun(self) -> bool:
         """Whether the run has had a version 0. Its storage may have been lost or unmounted since."""
-        if self._has_merged:
-            return True
-        return may_have_begun(self._storage)
-
-    @property
-    def _storage(self) -> str:
-        return self.prepared.setup.storage or str(self.folder.path / "global")
+        return self._has_merged or may_have_begun(self.prepared.setup.storage or str(self.folder.path / "global"))
 
     @property
     def is_done(self) -> bool:
-        """Whether only `finish` is left to do."""
-        return self.finished
+        """Whether only `finish` is left to do. Scripts have no time limit, since they may evaluate or save a model."""
+        return self.finished and not self._active_scripts()
+
+    def _active_scripts(self) -> list[Child]:
+        children = self.processes.children.values()
+        return [child for child in children if child.role is Role.SCRIPT and not child.is_retired]
 
     # --- start -------------------------------------------------------------------------------------------------------
     def start(self) -> None:
         """Start all processes. Learners start before the evaluator, so that training begins sooner."""
-        config = self.prepared.config
+        prepared, config = self.prepared, self.prepared.config
         if config.redis is None:
             store = EmbeddedRedis(self.folder.path / "logs", config.redis_port)
-            self.processes.add("redis", store.start)
+            self.add(programs.Program("redis", Role.SERVICE, store.start))
             self.redis = store.url
-        public = []
         if config.host is not None:
             for name in (REMOTE, "syncer", "evaluator", *self.learners):  # before the broker reads their grants
                 key_file(self.folder, name)
             write_text(self.folder.address_file, public_address(config.host, config.broker_port) + "\n")
-            public = ["--host", config.host, "--keys", str(self.folder.keys)]
-        self._add("broker", ["--port", str(config.broker_port), *public])
-        init = [] if config.init is None else ["--init", str(config.init)]
-        options = ["--learners", str(config.learners), "--memory-gb", str(config.memory_gb), *init, *self._tape_options]
-        options += ["--keep-gb", str(config.keep_gb)]
-        options += _options(metrics_address=config.metrics_address) + ["--tensorboard"] * config.tensorboard
-        self._add("syncer", ["--dir", str(self.folder.path), "--broker", self.broker, *options])
-        if self.learners:
-            self._start_learners()
+        self.add(programs.broker(prepared))
+        self.add(programs.syncer(prepared, self.redis))
+        self.start_learners()
         if config.evaluator:
-            run = ["--run", self.prepared.setup.settings.run]
-            where = ["--dir", str(self.folder.path), "--eval-every", str(config.eval_every)]
-            where += _options(eval_data=config.eval_data, eval_device=self.prepared.local.eval_device)
-            self._add("evaluator", ["--broker", self.broker, *run, *where, *self.inputs])
+            self.add(programs.evaluator(prepared))
         self.write_run_map()
 
-    def _start_learners(self) -> None:
-        config, run, tape = self.prepared.config, ["--run", self.prepared.setup.settings.run], self._tape_options
-        threads = config.threads or max(1, usable_cores() // config.learners)
-        for name, device in zip(self.learners, learner_devices(config.device, config.learners), strict=True):
-            where = ["--device", device, "--threads", str(threads), "--dir", str(self.folder.path)]
-            where += [] if config.save_state else ["--no-save-state"]
-            self._add(name, ["--broker", self.broker, *run, "--name", name, *where, *self.inputs, *tape], threads)
+    def start_learners(self) -> None:
+        if self.prepared.command is not None:
+            self.prepared.command.save(self.folder)
+        learners = programs.learners(self.prepared)
+        if shares := [f"{each.name} has {','.join(each.gpus)}" for each in learners if each.gpus]:
+            self.notes.append("GPUs: " + "; ".join(shares))
+        for learner in learners:
+            self.add(learner)
 
-    @property
-    def _tape_options(self) -> list[str]:
-        return ["--tape", str(self.folder.path / FOLDER)] if self.prepared.config.tape else []
-
-    def _access_variables(self, name: str) -> dict[str, str]:
-        right = {variable("may_stop"): str(int(name == FIRST_LEARNER))}
-        has_key = self.prepared.config.host is not None and name != "broker"
-        return {variable("key"): str(key_file(self.folder, name))} if has_key else right
-
-    def _add(self, name: str, arguments: list[str], threads: int = 1) -> None:
-        kind = "learner" if name in self.learners else name
-        own = ["--parent", str(os.getpid()), "--log-file", str(self.folder.log(name))]
-        command = [sys.executable, "-P", "-m", "decoupled_diloco.cli", *own, kind, *arguments]
-        environment = {variable("redis"): self.redis} if kind == "syncer" else {}
-
-        def launch() -> subprocess.Popen[bytes]:
-            self._joins_before[name] = self._joins(name)
-            return spawn(command, self.folder.stderr(name), threads, environment | self._access_variables(name))
-
-        self.processes.add(name, launch, (lambda: self._has_joined(name)) if kind == "learner" else None)
+    def add(self, program: programs.Program) -> None:
+        """Start a process and supervise it."""
+        if program.role is Role.SCRIPT:
+            self._outputs[program.name] = Tail(self.folder.stderr(program.name))
+        self.processes.add(program.name, program.launch, program.role)
 
     def write_run_map(self) -> None:
         """Write addresses and pids to run.json, for `diloco status` and for users.
@@ -183,7 +154,7 @@ class Supervisor:
 
     # --- running -----------------------------------------------------------------------------------------------------
     def check_processes(self, *, merged: bool) -> list[str]:
-        """Detect exits and restart processes.
+        """Forward the scripts' output, detect exits and restart processes.
 
         Args:
             merged: Whether the run has merged anything yet.
@@ -195,68 +166,138 @@ class Supervisor:
             DilocoError: The run cannot continue.
         """
         self._has_merged |= merged
-        exited = self.processes.poll(time.monotonic())
-        messages = [self._handle_exit(child, merged) for child in exited]
-        if exited or self.processes.running() != self._published_pids:
+        now, was_finished = time.monotonic(), self.finished
+        exits = self.processes.poll(now)
+        messages = self._events.update()  # after the poll, so that it has all events that preceded these exits
+        exited = {child.name for child, _ in exits}
+        for name, output in self._outputs.items():
+            if lines := output.lines(flush=name in exited):
+                self._show([f"[{name}] {line}" for line in lines])
+        messages += [self._handle_exit(child, self._explain(child, ended), now) for child, ended in exits]
+        if exits or self.processes.running() != self._published_pids:
             self.write_run_map()
+        self._check_enough_learners()
+        messages += self._attend_to_late_scripts(now)
+        if self.finished and not was_finished and not self.is_done:
+            names = ", ".join(child.name for child in self._active_scripts())
+            messages.append(f"the run has finished; waiting for {names} to exit")
         return [message for message in messages if message]
 
-    def _handle_exit(self, child: Child, merged: bool) -> str:
-        if _has_failed(child.code):
-            if child.name in self.learners and self._would_fail_again(child):
-                child.restart_at = None
-                self._given_up.add(child.name)
-            self._raise_if_pointless(child, merged)
-            self._count_fault(child)
-            if child.name in self._given_up:
-                return f"{child.name} failed and will not be restarted: {self._last_error(child.name)}"
-            return f"{child.name} died ({child.describe_exit()}); {child.describe_restart()}"
-        if child.name == "syncer" and self.folder.summary().get("state") == "finished":
-            self.finished = True
-            return ""
-        log.info("process_ended", name=child.name)
-        if child.code == 0 and child.name in ("redis", "broker", "syncer"):  # Redis exits with 0 at SIGTERM
-            child.schedule_restart(time.monotonic())
-        return "" if child.restart_at is None else f"{child.name} was stopped; {child.describe_restart()}"
+    def _explain(self, child: Child, ended: Exit) -> Exit:
+        """Complete an exit with whether the process had joined, and with its error."""
+        ended = replace(ended, has_joined=child.name in self._events.joined)
+        if child.role is not Role.SCRIPT:
+            return replace(ended, error=ended.error or self._last_error(child.name)) if ended.is_failure else ended
+        outcomes = outcome.recorded(programs.outcomes_folder(self.folder, child.name))
+        if outcome.has_finished(outcomes):  # even if a full disk has kept that out of the syncer's log
+            self._events.has_final_model = True
+            ended = replace(ended, has_joined=True)
+        # Python and torchrun exit with 1 after any exception. Only the session knows that it was, say, Diverged.
+        error = outcome.session_error(outcomes) if ended.is_failure else None
+        return replace(ended, code=error.exit_code, error=error.message) if error else ended
 
-    def _would_fail_again(self, learner: Child) -> bool:
-        # With --model, exit code 2 during training usually means an invalid row in streamed data.
-        if learner.code == SettingError.exit_code:
-            return bool(self.prepared.local.model) and self._has_joined(learner.name)
-        return learner.code == Diverged.exit_code
+    def _handle_exit(self, child: Child, ended: Exit, now: float) -> str:
+        """Act on an exit, and return a message for the user, if any."""
+        name, phase = child.name, self._phase(child)
+        self._events.joined.discard(name)
+        self._join_notices.pop(name, None)
+        verdict = child.handle(ended, phase, now)
+        self._log_exit(name, ended)
+        match verdict:
+            case Verdict.RESTART:
+                what = f"died ({ended})" if ended.is_failure else "was stopped"
+                return f"{name} {what}; restarting in {child.history.delay_seconds:.1f} s"
+            case Verdict.DONE:
+                if child.role is Role.SYNCER:
+                    self.finished = True
+                elif child.role is Role.LEARNER:  # it exits with 0 only once it has the final model
+                    self._events.has_final_model = True
+                is_early = child.role is Role.SCRIPT and phase is not Phase.FINISHED
+                return f"{name} exited before the end of the run" if is_early else ""
+            case Verdict.GIVE_UP:
+                error = self._error(child, ended)
+                if name in self.learners:
+                    self.failure = error
+                return f"{name} will not be restarted: {error}"
+            case Verdict.ABORT:
+                self.write_run_map()
+                error = self._error(child, ended)
+                if child.role is Role.SCRIPT and error.exit_code == DilocoError.exit_code:
+                    raise SettingError(str(error))  # the command itself is wrong
+                if self._has_merged and error.exit_code == DilocoError.exit_code:
+                    raise DilocoError(f"{error}; once fixed, continue with `diloco up --resume {self.folder.name}`")
+                raise error
 
-    def _count_fault(self, child: Child) -> None:
-        self.faults += 1
-        log.warning("process_died", name=child.name, how=child.describe_exit(), ran_seconds=round(child.ran_seconds, 1))
+    def _phase(self, child: Child) -> Phase:
+        # Learners are done once the final model exists, but the syncer only once it has saved the results.
+        is_finished = self._is_summary_final() if child.role is Role.SYNCER else self._events.has_final_model
+        if is_finished:
+            return Phase.FINISHED
+        return Phase.TRAINING if self._has_merged else Phase.STARTING
 
-    def _raise_if_pointless(self, child: Child, merged: bool) -> None:
-        name, message = child.name, child.reason or self._last_error(child.name)
-        is_first_start = child.starts == 1 and not self._has_joined(name)
-        is_rejected = is_first_start and child.code in (SettingError.exit_code, Unavailable.exit_code)
-        remaining = len(set(self.learners) - self._given_up)
-        is_needed = name == "syncer" or (name in self.learners and remaining < self.prepared.setup.settings.quorum)
-        if is_rejected or (is_needed and child.code in PERMANENT_EXIT_CODES):
-            error = SettingError(message or f"{name} failed ({child.describe_exit()})")
-            error.exit_code = child.code
-            raise error
-        if (
-            name != "evaluator"
-            and name not in self._given_up
-            and (self._is_blocked_by(name) if merged else child.false_starts >= FALSE_STARTS)
-        ):
-            resume = f"; once fixed, continue with `diloco up --resume {self.folder.name}`" if merged else ""
-            raise DilocoError(
-                f"{name} failed {child.false_starts} times in a row at startup ({child.describe_exit()}); last "
-                f"line of output: {message or 'none'} (full output: {self.folder.stderr(name)}){resume}"
+    def _is_summary_final(self) -> bool:
+        return self.folder.summary().get("state") == "finished"
+
+    def _log_exit(self, name: str, ended: Exit) -> None:
+        if ended.is_failure:
+            self.faults += 1
+            log.warning("process_died", name=name, how=str(ended), ran_seconds=round(ended.ran_seconds, 1))
+        else:
+            log.info("process_ended", name=name)
+
+    def _error(self, child: Child, ended: Exit) -> DilocoError:
+        """Describe why a process is not restarted. A permanent error or a rejection keeps its exit code."""
+        name, keeps_code = child.name, ended.is_rejection or ended.code in PERMANENT_EXIT_CODES
+        failed = f"{name} failed ({ended})"
+        if child.role is Role.SCRIPT and ended.code == 0:
+            message = f"{name} exited without joining; {_HOW_TO_JOIN}"
+        elif child.role is Role.SCRIPT:
+            when = "" if ended.has_joined else " before it joined"
+            message = f"{failed}{when}: {ended.error}" if ended.error else f"{failed}{when}; see its output above"
+        elif keeps_code or child.history.failures <= 1:
+            message = ended.error or failed
+        else:
+            message = (
+                f"{name} failed {child.history.failures} times in a row at startup ({ended}); last line of output: "
+                f"{ended.error or 'none'} (full output: {self.folder.stderr(name)})"
             )
-
-    def _is_blocked_by(self, name: str) -> bool:
-        """Whether the run cannot continue without `name`. A learner is required only if no other learner can start."""
-        needed = set(self.learners) - self._given_up if name in self.learners else {name}
-        return all(self.processes.children[each].false_starts >= FALSE_STARTS_LATER for each in needed)
+        if not keeps_code:
+            return DilocoError(message)
+        error = SettingError(message)
+        error.exit_code = ended.code
+        return error
 
     def _last_error(self, name: str) -> str:
         return last_line(self.folder.stderr(name)).removeprefix("diloco: ")
+
+    def _check_enough_learners(self) -> None:
+        """Raise DilocoError if so many learners have exited for good that the run would wait forever."""
+        retired = [
+            name for name, child in self.processes.children.items() if name in self.learners and child.is_retired
+        ]
+        if not retired or self._events.has_final_model or self.finished:
+            return
+        remaining = len(self.learners) - len(retired) + len(self._events.outsiders)
+        more_may_join = self.prepared.config.host is not None
+        if remaining >= (1 if more_may_join else self.prepared.setup.settings.quorum):
+            return
+        cause = self.failure or DilocoError(_EXITED_EARLY)
+        error = type(cause)(f"{cause}; too few learners are left, so continue with {self.folder.how_to_continue}")
+        error.exit_code = cause.exit_code
+        raise error
+
+    def _attend_to_late_scripts(self, now: float) -> list[str]:
+        """Make sure that a syncer awaits the scripts that have not joined yet, and return notices about them."""
+        late = [child for child in self._active_scripts() if child.name not in self._events.joined]
+        if late and self.finished and (syncer := self.processes.children["syncer"]).is_retired:
+            syncer.restart_at = now  # to serve the final model
+        notices = []
+        for child in late:
+            seconds = now - child.started_at
+            silence = self._join_notices.setdefault(child.name, Silence(JOIN_NOTICE_SECONDS))
+            if child.process is not None and silence.report_due(seconds):
+                notices.append(_NOT_JOINED.format(name=child.name, seconds=seconds))
+        return notices
 
     # --- end ---------------------------------------------------------------------------------------------------------
     def finish(self, is_interrupted: Callable[[], bool]) -> None:
@@ -264,27 +305,20 @@ class Supervisor:
         now = time.monotonic()
         for child in self.processes.children.values():
             child.restart_at = None
-        late = [name for name in (*self.learners, "evaluator") if not self._has_joined(name)]
+        self._events.update()
+        late = [name for name in (*self.learners, "evaluator") if name not in self._events.joined]
         self.processes.stop(late, now + _LEARNERS_STOP_SECONDS)  # the syncer no longer responds to them
         self.processes.wait(self.learners, now + _LEARNERS_FINISH_SECONDS, is_interrupted)
         self.processes.wait(["evaluator"], now + _EVALUATOR_FINISH_SECONDS, is_interrupted)
-        for child in self.processes.poll(time.monotonic()):
-            if _has_failed(child.code) and child.name not in late:
-                self._count_fault(child)
+        for child, ended in self.processes.poll(time.monotonic()):
+            if child.name not in late:
+                self._log_exit(child.name, ended)
         self.stop()
-
-    def _has_joined(self, name: str) -> bool:
-        """Whether a learner or evaluator has joined the run since its last start, according to its log."""
-        return self._joins(name) > self._joins_before.get(name, 0)
-
-    def _joins(self, name: str) -> int:
-        with suppress(FileNotFoundError):
-            return self.folder.log(name).read_bytes().count(b'"event":"joined"')
-        return 0
 
     def stop(self) -> None:
         """Stop the learners, which upload their work; then the syncer, which merges it and saves; then the rest."""
-        saving = [name for name in self.learners if self.prepared.command is not None or self._has_joined(name)]
+        self._events.update()
+        saving = [name for name in self.learners if self.prepared.command is not None or name in self._events.joined]
         others = [name for name in (*self.learners, "evaluator") if name not in saving]
         killed = self.processes.stop(saving, time.monotonic() + _LEARNERS_SAVE_SECONDS)
         self.killed_learners = tuple(killed)
@@ -294,22 +328,16 @@ class Supervisor:
         if killed:
             log.warning("processes_killed", names=killed)
         self.write_run_map()
-        self.finished = self.folder.summary().get("state") == "finished"
+        self.finished = self._is_summary_final()
 
     def check_saved(self) -> None:
         """Raise SaveFailed if the stopped syncer did not exit successfully."""
         process = self.processes.children["syncer"].process
-        code = process.poll() if process is not None else -signal.SIGKILL if self.has_begun else None
+        if process is not None:
+            code = process.poll()
+        else:  # it was down, awaiting a restart or done
+            code = -signal.SIGKILL if self.has_begun and not self.finished else None
         if code not in (None, 0, -signal.SIGTERM, *STOP_EXIT_CODES):
             is_told = code == SaveFailed.exit_code
             how = self._last_error("syncer") if is_told else f"the syncer failed (exit code {code})"
             raise SaveFailed(f"{how}; continue from the last checkpoint with `diloco up --resume {self.folder.name}`")
-
-
-def _options(**values: object) -> list[str]:
-    """Convert the non-empty values to command-line options."""
-    return [word for name, value in values.items() if value for word in (flag(name), str(value))]
-
-
-def _has_failed(code: int) -> bool:
-    return code != 0 and code not in STOP_EXIT_CODES

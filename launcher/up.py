@@ -22,7 +22,6 @@ from ..common.run.metrics import RunMetrics
 from ..monitor.console_without_markup import PlainConsole
 from ..monitor.read_status import RunSource, RunStatus, read_summary
 from ..monitor.watch import Display, open_display
-from .command_supervisor import CommandSupervisor
 from .config import UpConfig
 from .dashboard import Dashboard
 from .final_report import judge_final, save_report, show_results, show_verdict
@@ -57,7 +56,7 @@ def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
         prepared = prepare(given)
         with prepared.lock, closing(Dashboard(prepared.folder)) as dashboard:
             _begin_log(prepared, logging)
-            supervisor = _supervisor_of(prepared, console)
+            supervisor = Supervisor(prepared, show=lambda lines: console.print(*lines, sep="\n", soft_wrap=True))
             stop_request.on_second = supervisor.processes.kill_now
             stop_request.second_message = f"killed; {_how_to_continue(supervisor)}"
             try:
@@ -73,17 +72,9 @@ def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
             _show(supervisor, stop_request, console)
     if not supervisor.is_done:
         return stop_exit_code()
-    if supervisor.failure:
+    if supervisor.failure and prepared.command is not None:  # the script may not have saved its own results
         raise DilocoError(f"the run has finished and its model is saved, but {supervisor.failure}")
     return 0
-
-
-def _supervisor_of(prepared: Prepared, console: PlainConsole) -> Supervisor:
-    if prepared.command is None:
-        return Supervisor(prepared)
-    return CommandSupervisor(
-        prepared, prepared.command, lambda lines: console.print(*lines.split("\n"), sep="\n", soft_wrap=True)
-    )
 
 
 def _begin_log(prepared: Prepared, logging: Mapping[str, Any]) -> None:
@@ -170,10 +161,13 @@ def _supervise(supervisor: Supervisor, dashboard: Dashboard, stop_request: StopR
     while not (supervisor.is_done or stop_request.requested):
         for message in (*supervisor.check_processes(merged=bool(now.metrics.merges)), *dashboard.check()):
             display.note(message)
-        if time.monotonic() - shown_at >= _DISPLAY_SECONDS:
+        if supervisor.is_done or time.monotonic() - shown_at >= _DISPLAY_SECONDS:
             shown_at = time.monotonic()
             try:
-                display.show(now := source.read())
+                now = read_summary(supervisor.folder) if supervisor.finished else source.read()
+                # The final values come from the summary, as in the results. Those in Redis change as learners leave.
+                if supervisor.finished or now.metrics.state != "finished":
+                    display.show(now)
             except Exception:  # a bug in the display must not end the run
                 if failures.due(shown_at):
                     log.exception("display_failed")

@@ -1,4 +1,4 @@
-"""How a script's session ended, reported to the `diloco learner -- COMMAND` that started the script.
+"""How a script's session ended, reported to the `diloco up` or `diloco learner` that started the script.
 
 The script's exit code is not enough: Python exits with 1 after any exception, torchrun reports every failure as 1, and
 a loop that leaves on SIGTERM exits with 0. So each process that joins keeps its state in a file of its own.
@@ -26,6 +26,8 @@ R = TypeVar("R")
 class Outcome(NamedTuple):
     exit_code: int
     message: str = ""
+    is_error: bool = False
+    """The session raised a DilocoError with this exit code and message."""
 
 
 FINISHED = Outcome(0)
@@ -55,7 +57,7 @@ def records_errors(function: Callable[P, R]) -> Callable[P, R]:
         try:
             return function(*args, **kwargs)
         except DilocoError as error:
-            record(Outcome(error.exit_code, str(error)))
+            record(Outcome(error.exit_code, str(error), is_error=True))
             raise
 
     return call
@@ -63,9 +65,24 @@ def records_errors(function: Callable[P, R]) -> Callable[P, R]:
 
 def recorded(folder: Path) -> list[Outcome]:
     """Return the outcomes in `folder`, newest first."""
-    files = [path for path in folder.iterdir() if not path.name.startswith(WRITING)]
-    files.sort(key=lambda path: path.stat().st_mtime_ns, reverse=True)
-    return [Outcome(*json.loads(path.read_bytes())) for path in files]
+    with suppress(FileNotFoundError):  # a full disk may have prevented the folder's creation
+        files = [path for path in folder.iterdir() if not path.name.startswith(WRITING)]
+        files.sort(key=lambda path: path.stat().st_mtime_ns, reverse=True)
+        return [Outcome(*json.loads(path.read_bytes())) for path in files]
+    return []
+
+
+def has_finished(outcomes: Sequence[Outcome]) -> bool:
+    """Return whether any session has received the final model."""
+    return any(each.exit_code == FINISHED.exit_code for each in outcomes)
+
+
+def session_error(outcomes: Sequence[Outcome]) -> Outcome | None:
+    """Return the error that best explains a command's failure, if any of its sessions raised one."""
+    errors = [each for each in outcomes if each.is_error]
+    # When one rank fails, the others only report that they lost it.
+    causes = [each for each in errors if each.exit_code in PERMANENT_EXIT_CODES]
+    return next(iter(causes or errors), None)
 
 
 def conclude(exit_code: int, outcomes: Sequence[Outcome], stop_code: int | None) -> Outcome:
@@ -76,13 +93,12 @@ def conclude(exit_code: int, outcomes: Sequence[Outcome], stop_code: int | None)
         outcomes: What its processes recorded, newest first.
         stop_code: The exit code for the stop signal that it was sent, if any.
     """
-    if exit_code == 0 and FINISHED in outcomes:
+    if exit_code == 0 and has_finished(outcomes):
         return FINISHED
     if stop_code is not None:
         return Outcome(stop_code)
-    errors = [each for each in outcomes if each not in (FINISHED, UNFINISHED)]
-    if errors:  # when one rank fails, the others only report that they lost it
-        return next((each for each in errors if each.exit_code in PERMANENT_EXIT_CODES), errors[0])
+    if error := session_error(outcomes):
+        return error
     if exit_code:
         return Outcome(exit_code, f"the command failed with exit code {exit_code}; see its output")
     return UNFINISHED if outcomes else NEVER_JOINED

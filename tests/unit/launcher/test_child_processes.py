@@ -1,4 +1,4 @@
-"""Child processes: restarts, back-off, false starts, stop. All children are real, small processes."""
+"""Child processes: start, restart and stop. All children are real, small processes."""
 
 from __future__ import annotations
 
@@ -11,13 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.launcher.child_processes import (
-    FIRST_DELAY_SECONDS,
-    LONGEST_DELAY_SECONDS,
-    Child,
-    ChildProcesses,
-    spawn,
-)
+from decoupled_diloco.launcher.child_processes import ChildProcesses, spawn
+from decoupled_diloco.launcher.restarts import Exit, Phase
 from decoupled_diloco.launcher.signals import StopRequest
 from waiting import wait_for
 
@@ -45,20 +40,21 @@ def is_up(output: Path) -> bool:
     return output.exists() and "up" in output.read_text()
 
 
-def the_exit(family: ChildProcesses) -> Child:
-    return wait_for(lambda: family.poll(time.monotonic()), "the child ended")[0]
+def the_exit(family: ChildProcesses) -> Exit:
+    return wait_for(lambda: family.poll(time.monotonic()), "the child ended")[0][1]
 
 
-def test_a_killed_child_starts_again_after_a_moment(family: ChildProcesses, output: Path) -> None:
-    family.add("a", lambda: python(SLEEPS, output))
+def test_a_killed_child_starts_again_after_its_delay(family: ChildProcesses, output: Path) -> None:
+    child = family.add("a", lambda: python(SLEEPS, output))
     pid = family.running()["a"]
     os.kill(pid, signal.SIGKILL)
     ended = the_exit(family)
-    assert (ended.name, ended.code, ended.starts) == ("a", -9, 1)
-    assert ended.describe_exit() == "killed by signal 9"
-    wait_for(lambda: family.poll(time.monotonic()) == [] and family.running(), "it runs again", 10)
+    assert ended.code == -signal.SIGKILL
+    child.handle(ended, Phase.TRAINING, now=0.0)
+    family.poll(child.history.delay_seconds / 2)
+    assert family.running() == {}
+    family.poll(child.history.delay_seconds)
     assert family.running()["a"] != pid
-    assert ended.starts == 2
 
 
 def test_a_child_gets_no_option_behind_the_back_of_its_command_line(
@@ -70,89 +66,13 @@ def test_a_child_gets_no_option_behind_the_back_of_its_command_line(
     assert output.read_text() == "found None\n"
 
 
-def test_the_delay_doubles_up_to_its_limit_and_a_long_life_forgives(output: Path) -> None:
-    child, now = Child("a", lambda: python("raise SystemExit(3)", output)), 0.0
-    delays = []
-    for _ in range(9):
-        child.start(now)
-        wait_for(lambda: child.process is None or child.process.poll() is not None, "it ended")
-        child.poll(now)
-        delays.append((child.restart_at or 0) - now)
-        now += 1
-    assert delays[:4] == [FIRST_DELAY_SECONDS * 2**n for n in range(4)]
-    assert delays[-1] == LONGEST_DELAY_SECONDS
-    assert child.false_starts == 9
-    child.start(now)
-    wait_for(lambda: child.process is None or child.process.poll() is not None, "it ended")
-    child.poll(now + 100)
-    assert child.restart_at == now + 100 + FIRST_DELAY_SECONDS
-    assert child.false_starts == 0
-
-
-@pytest.mark.parametrize(
-    ("code", "began", "counts"),
-    [
-        ("import os; os.abort()", None, True),
-        ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", None, False),
-        ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", True, False),
-        ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", False, True),
-        ("raise SystemExit(3)", True, True),
-        ("pass", False, False),
-    ],
-    ids=["aborts", "is killed", "is killed at work", "is killed before it began", "fails at work", "ends well"],
-)
-def test_a_start_is_false_if_the_child_fails_by_itself_or_never_begins(
-    output: Path, code: str, began: bool | None, counts: bool
-) -> None:
-    limits = "import resource; resource.setrlimit(resource.RLIMIT_CORE, (0, 0)); "
-    child = Child("a", lambda: python(limits + code, output), None if began is None else lambda: began)
-    child.start(0.0)
-    assert wait_for(lambda: child.poll(1.0), "it ended")
-    assert child.false_starts == int(counts)
-
-
-def test_a_child_that_never_begins_has_a_false_start_however_long_that_takes(output: Path) -> None:
-    child = Child("a", lambda: python("raise SystemExit(3)", output), lambda: False)
-    child.start(0.0)
-    assert wait_for(lambda: child.poll(70.0), "it ended")
-    assert child.false_starts == 1
-
-
-def test_a_child_that_ends_well_is_left_alone(family: ChildProcesses, output: Path) -> None:
-    child = family.add("a", lambda: python("pass", output))
-    assert the_exit(family).code == 0
-    assert child.restart_at is None
-    assert family.running() == {}
-
-
-def test_one_that_ends_well_again_and_again_starts_after_the_same_delays_as_one_that_fails(output: Path) -> None:
-    child, now, delays = Child("a", lambda: python("pass", output)), 0.0, []
-    for _ in range(3):
-        child.start(now)
-        wait_for(lambda: child.process is None or child.process.poll() is not None, "it ended")
-        child.poll(now)
-        child.schedule_restart(now)
-        delays.append((child.restart_at or 0) - now)
-    assert delays == [FIRST_DELAY_SECONDS * 2**n for n in range(3)]
-    assert child.false_starts == 0
-
-
-def test_a_start_that_fails_is_tried_again(output: Path) -> None:
-    starts: list[OSError | subprocess.Popen[bytes]] = [OSError("no such file"), python("pass", output)]
-
-    def launch() -> subprocess.Popen[bytes]:
-        first = starts.pop(0)
-        if isinstance(first, OSError):
-            raise first
-        return first
-
-    child = Child("a", launch)
-    child.restart_at = 0.0
-    assert child.poll(0.0)
-    assert (child.code, child.describe_exit()) == (1, "no such file")
-    assert child.restart_at == FIRST_DELAY_SECONDS
-    wait_for(lambda: child.poll(1.0), "the second start ended")
-    assert (child.code, child.starts) == (0, 2)
+def test_a_restart_that_cannot_be_launched_is_a_failure_with_its_error(family: ChildProcesses, output: Path) -> None:
+    programs = ["true", "/no/such/program"]
+    child = family.add("a", lambda: spawn([programs.pop(0)], output, threads=1))
+    child.handle(the_exit(family), Phase.TRAINING, now=0.0)
+    ended = the_exit(family)
+    assert ended.is_failure
+    assert "/no/such/program" in ended.error
 
 
 def test_a_stubborn_child_is_killed_at_the_deadline_and_the_others_end_well(

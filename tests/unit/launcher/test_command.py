@@ -7,23 +7,25 @@ import os
 import shutil
 import signal
 import stat
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.errors import DilocoError, SettingError
+from decoupled_diloco.common.errors import DilocoError, Diverged, SettingError
 from decoupled_diloco.common.net.auth_keys import Key, KeyRing, revoke
-from decoupled_diloco.launcher import child_processes, command_supervisor
+from decoupled_diloco.launcher import restarts
+from decoupled_diloco.launcher.child_processes import Tail
 from decoupled_diloco.launcher.command import Command, split_gpus
-from decoupled_diloco.launcher.command_supervisor import CommandSupervisor, Tail
 from decoupled_diloco.launcher.hub import REMOTE, key_file
 from decoupled_diloco.launcher.preflight import prepare
+from decoupled_diloco.launcher.supervisor import Supervisor
 from run import wait_until_ended
 from waiting import wait_for
 
-Start = Callable[..., tuple[CommandSupervisor, list[str]]]
+Start = Callable[..., tuple[Supervisor, list[str]]]
 
 
 def syncer_logs(event: str, learner: str = "{learner}") -> str:
@@ -35,23 +37,23 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """Starts copies of a shell script. Returns their supervisor, and the list that receives their output."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
-    monkeypatch.setattr(child_processes, "FIRST_DELAY_SECONDS", 0.0)
+    monkeypatch.setattr(restarts, "FIRST_DELAY_SECONDS", 0.0)
 
-    def start(script: str, **options: Any) -> tuple[CommandSupervisor, list[str]]:
+    def start(script: str, **options: Any) -> tuple[Supervisor, list[str]]:
         prepared = prepare({"run": "a", "learners": 1, "command": ("sh", "-c", script), **options})
         stack.enter_context(prepared.lock)
         assert prepared.command is not None
         shown: list[str] = []
-        supervisor = CommandSupervisor(prepared, prepared.command, lambda text: shown.extend(text.splitlines()))
+        supervisor = Supervisor(prepared, shown.extend)
         stack.callback(supervisor.processes.kill)
-        supervisor._start_learners()
+        supervisor.start_learners()
         return supervisor, shown
 
     with ExitStack() as stack:
         yield start
 
 
-def supervise(supervisor: CommandSupervisor, until: Callable[[], object] = lambda: False) -> None:
+def supervise(supervisor: Supervisor, until: Callable[[], object] = lambda: False) -> None:
     wait_for(lambda: (supervisor.check_processes(merged=False), until())[1], "the copies get that far")
 
 
@@ -87,10 +89,24 @@ def test_a_script_that_cannot_finish_the_run_stops_it(start: Start, script: str,
     assert shown == ["[learner-1] last words"] * starts
 
 
+def test_a_script_whose_session_diverged_is_not_restarted(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(
+        "from decoupled_diloco.common.errors import Diverged\n"
+        "from decoupled_diloco.common.process.outcome import records_errors\n"
+        "@records_errors\n"
+        "def step(): raise Diverged('the loss is NaN')\n"
+        "step()\n"
+    )
+    supervisor, _ = start(syncer_logs("joined") + f"{sys.executable} train.py")
+    with pytest.raises(DilocoError, match="the loss is NaN") as raised:
+        supervise(supervisor)
+    assert (raised.value.exit_code, supervisor.faults) == (Diverged.exit_code, 1)
+
+
 def test_a_preempted_copy_is_always_restarted(start: Start) -> None:
     supervisor, shown = start(syncer_logs("joined") + "echo started; exit 143")
-    supervise(supervisor, lambda: len(shown) > command_supervisor.MAX_FAILURES)
-    assert (supervisor.faults, supervisor.failure) == (0, "")
+    supervise(supervisor, lambda: len(shown) > restarts.MAX_SCRIPT_FAILURES)
+    assert (supervisor.faults, supervisor.failure) == (0, None)
 
 
 def test_the_run_continues_for_a_remote_learner(start: Start) -> None:
@@ -102,12 +118,12 @@ def test_the_run_continues_for_a_remote_learner(start: Start) -> None:
 def test_a_failure_after_the_end_is_reported_and_not_retried(start: Start) -> None:
     supervisor, _ = start(syncer_logs("joined") + syncer_logs("finished") + "exit 1")
     supervise(supervisor, lambda: supervisor.failure)
-    assert supervisor.processes.children["learner-1"].starts == 1
-    assert supervisor.processes.children["learner-1"].restart_at is None
+    assert supervisor.processes.children["learner-1"].is_retired
+    assert supervisor.faults == 1
 
 
 def test_a_script_that_does_not_join_gets_a_notice(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(command_supervisor, "JOIN_NOTICE_SECONDS", 0.01)
+    monkeypatch.setattr("decoupled_diloco.launcher.supervisor.JOIN_NOTICE_SECONDS", 0.01)
     supervisor, _ = start("sleep 600")
     (message,) = wait_for(lambda: supervisor.check_processes(merged=False), "the notice is due")
     assert message.startswith("learner-1 has not joined after")

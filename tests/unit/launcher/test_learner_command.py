@@ -11,7 +11,7 @@ import pytest
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.process.outcome import FINISHED, NEVER_JOINED, UNFINISHED, Outcome, conclude
 
-REFUSED, LOST = Outcome(2, "your model differs"), Outcome(3, "rank 0 does not answer")
+REFUSED, LOST = Outcome(2, "your model differs", is_error=True), Outcome(3, "rank 0 does not answer", is_error=True)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,162 @@
+"""Decides what happens after a process of `diloco up` exits. This module does no I/O and reads no clock."""
+
+from __future__ import annotations
+
+import signal
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from ..common.errors import PERMANENT_EXIT_CODES, SettingError, Unavailable
+from ..common.process.signals import STOP_EXIT_CODES
+
+FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS = 0.5, 30.0
+"""The delay before a restart doubles each time: 0.5 s, 1 s, 2 s, and so on."""
+SETTLED_SECONDS = 60.0
+"""The delay is reset once a process has run this long."""
+STARTUP_SECONDS = 15.0
+"""One of our own processes that fails within this time has failed to start."""
+MAX_FAILURES_BEFORE_MERGE, MAX_FAILURES = 5, 10
+"""Limits on consecutive failed starts. A run that has merged work is worth two to three minutes of retries."""
+SCRIPT_HEALTHY_SECONDS, MAX_SCRIPT_FAILURES = 600.0, 3
+"""A bug in a script can strike at any step, and would repeat forever. So each failure within ten minutes counts."""
+_CRASHES = frozenset(
+    {
+        signal.SIGABRT,
+        signal.SIGBUS,
+        signal.SIGFPE,
+        signal.SIGILL,
+        signal.SIGSEGV,
+        signal.SIGSYS,
+        signal.SIGTRAP,
+        signal.SIGXCPU,
+        signal.SIGXFSZ,
+    }
+)
+"""Signals that indicate a crash. All other signals come from other processes."""
+
+
+class Role(Enum):
+    SYNCER = auto()
+    SERVICE = auto()
+    """Redis or the broker."""
+    OPTIONAL = auto()
+    """The evaluator or the dashboard. Training continues without them."""
+    LEARNER = auto()
+    """A learner whose command is `diloco learner`."""
+    SCRIPT = auto()
+    """A learner whose command is the user's."""
+
+
+class Phase(Enum):
+    STARTING = auto()
+    """Nothing has been merged yet."""
+    TRAINING = auto()
+    FINISHED = auto()
+
+
+class Verdict(Enum):
+    RESTART = auto()
+    DONE = auto()
+    """The process has completed its work."""
+    GIVE_UP = auto()
+    """The run continues without the process, if enough learners are left."""
+    ABORT = auto()
+    """The run cannot continue."""
+
+
+@dataclass(frozen=True)
+class Exit:
+    """How one start of a process ended."""
+
+    code: int
+    """The exit code: -N if killed by signal N, or 1 if the process could not be launched."""
+    ran_seconds: float
+    has_joined: bool = False
+    error: str = ""
+    """The error message, if it is known. It is only displayed."""
+
+    @property
+    def is_failure(self) -> bool:
+        return self.code != 0 and self.code not in STOP_EXIT_CODES
+
+    @property
+    def is_rejection(self) -> bool:
+        """Whether the process refused its settings or this machine before it did any work."""
+        return self.code in (SettingError.exit_code, Unavailable.exit_code) and not self.has_joined
+
+    def __str__(self) -> str:
+        return f"killed by signal {-self.code}" if self.code < 0 else f"exit code {self.code}"
+
+
+@dataclass(frozen=True)
+class History:
+    """What is remembered of the earlier exits of a process."""
+
+    exits: int = 0
+    failures: int = 0
+    """Consecutive failures that count toward the limit."""
+    delay_seconds: float = 0.0
+    """The delay between the last exit and the next start."""
+
+
+def decide(role: Role, ended: Exit, before: History, phase: Phase) -> tuple[Verdict, History]:
+    """Return what to do about an exit, and the history that includes it."""
+    previous_delay = 0.0 if ended.ran_seconds >= SETTLED_SECONDS else before.delay_seconds
+    delay = min(max(2 * previous_delay, FIRST_DELAY_SECONDS), LONGEST_DELAY_SECONDS)
+    history = History(before.exits + 1, _count_failures(role, ended, before.failures), delay)
+    is_first_start = before.exits == 0
+    if is_first_start and ended.is_rejection:
+        return Verdict.ABORT, history
+    if role in (Role.LEARNER, Role.SCRIPT):
+        return _decide_for_learner(role, ended, history, phase), history
+    return _decide_for_service(role, ended, history, phase), history
+
+
+def _decide_for_learner(role: Role, ended: Exit, history: History, phase: Phase) -> Verdict:
+    if ended.code == 0 and (ended.has_joined or role is Role.LEARNER):
+        return Verdict.DONE
+    if phase is Phase.FINISHED:
+        return Verdict.GIVE_UP
+    if ended.code in STOP_EXIT_CODES:  # preempted, which may happen any number of times
+        return Verdict.RESTART
+    has_never_worked = history.exits == 1 and not ended.has_joined
+    if role is Role.SCRIPT and has_never_worked:  # most likely a typo, which the user wants to hear of at once
+        return Verdict.ABORT
+    if ended.code == 0 or ended.code in PERMANENT_EXIT_CODES:
+        return Verdict.GIVE_UP
+    if history.failures < _max_failures(role, phase):
+        return Verdict.RESTART
+    cannot_start = role is Role.LEARNER and phase is Phase.STARTING
+    return Verdict.ABORT if cannot_start else Verdict.GIVE_UP
+
+
+def _decide_for_service(role: Role, ended: Exit, history: History, phase: Phase) -> Verdict:
+    if role is Role.SYNCER and phase is Phase.FINISHED and not ended.is_failure:
+        return Verdict.DONE
+    if role is Role.SYNCER and ended.code in PERMANENT_EXIT_CODES:
+        return Verdict.ABORT
+    if role is Role.OPTIONAL and ended.code == 0:
+        return Verdict.DONE
+    # Everything else is retried: Redis exits with 0 at SIGTERM, and a broker exits with 2 while its port is in use.
+    if history.failures < _max_failures(role, phase):
+        return Verdict.RESTART
+    return Verdict.GIVE_UP if role is Role.OPTIONAL else Verdict.ABORT
+
+
+def _max_failures(role: Role, phase: Phase) -> int:
+    if role is Role.SCRIPT:
+        return MAX_SCRIPT_FAILURES
+    return MAX_FAILURES_BEFORE_MERGE if phase is Phase.STARTING else MAX_FAILURES
+
+
+def _count_failures(role: Role, ended: Exit, failures: int) -> int:
+    """Return the number of consecutive failures, given the number before this exit."""
+    if not ended.is_failure:
+        return failures if role is Role.SCRIPT else 0
+    if role is Role.SCRIPT:
+        return 1 if ended.ran_seconds >= SCRIPT_HEALTHY_SECONDS else failures + 1
+    by_itself = ended.code > 0 or -ended.code in _CRASHES
+    failed_at_startup = by_itself and ended.ran_seconds < STARTUP_SECONDS
+    # Until a learner has joined, even a kill from outside counts: the OOM killer would strike at each start.
+    never_trained = role is Role.LEARNER and not ended.has_joined
+    return failures + 1 if failed_at_startup or never_trained else 0

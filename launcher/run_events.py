@@ -1,0 +1,67 @@
+"""What the supervisor knows of the run's progress, from the `event` fields of its processes' JSON logs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from typing import Any
+
+from ..common.files import LineTail
+from ..common.run.folder import RunFolder
+
+
+class RunEvents:
+    """Follows the events that are logged from now on.
+
+    The status in Redis would not do, because it lags: a learner can join, finish and exit between two readings.
+
+    Args:
+        folder: The run's folder.
+        learners: Names of the learners that `diloco up` starts.
+        may_rename: Whether these learners may join under other names, as scripts without keys can.
+    """
+
+    def __init__(self, folder: RunFolder, learners: Collection[str], *, may_rename: bool) -> None:
+        self.joined: set[str] = set()
+        """Our processes that have joined. The supervisor removes each one when it exits."""
+        self.outsiders: set[str] = set()
+        """Live learners that were started elsewhere."""
+        self.has_final_model = False
+        self._learners, self._may_rename = learners, may_rename
+        self._syncer, self._evaluator = LineTail(folder.log("syncer")), LineTail(folder.log("evaluator"))
+        for tail in (self._syncer, self._evaluator):
+            tail.read()  # skip the events from before a resume
+
+    def update(self) -> list[str]:
+        """Read the new events, and return notes for the user."""
+        if any(event.get("event") == "joined" for event in _read(self._evaluator)):
+            self.joined.add("evaluator")
+        notes = []
+        for event in _read(self._syncer):
+            name = event.get("learner", "")
+            match event.get("event"):
+                case "finished" | "already_finished":
+                    self.has_final_model = True
+                case "joined" | "joined_after_end" | "returned":
+                    self._add(name)
+                case "left" | "lost":
+                    self.outsiders.discard(name)
+                case "pace_limited":
+                    notes.append(f"note: {event.get('message')}")
+        return notes
+
+    def _add(self, name: str) -> None:
+        if name in self._learners:
+            self.joined.add(name)
+            return
+        self.outsiders.add(name)
+        if self._may_rename:  # it could be any of ours
+            self.joined.update(self._learners)
+
+
+def _read(tail: LineTail) -> Iterator[dict[str, Any]]:
+    for line in tail.read():
+        with suppress(ValueError):  # truncated by a full disk
+            if isinstance(event := json.loads(line), dict):
+                yield event
