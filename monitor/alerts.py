@@ -51,15 +51,13 @@ def run_alerts(run: RunMetrics, trouble: str, blocked: str, saving: str) -> Iter
         )
     if run.missing_work:
         yield Alert("work_lost", "warning", "The final model lacks work", printable(run.missing_work))
-    if blocked and is_disk_full(blocked):
-        yield Alert("storage", "critical", "The disk is full, and merging has stopped", blocked)
-    elif blocked and run.log_error:
+    if blocked and run.log_error:
         yield Alert("storage", "critical", "The storage fails, and merging has stopped", blocked)
     elif blocked:
         yield Alert("blocked", "critical", "Merging has stopped", blocked)
     if run.save_error:
-        title = "The disk is full, and checkpoints fail" if is_disk_full(saving) else "Checkpoints fail"
-        yield Alert("storage", "critical", title, f"{saving}; free some space or repair the storage, and they resume")
+        message = f"{saving}; free some space or repair the storage, and they resume"
+        yield Alert("storage", "critical", "Checkpoints fail", message)
     if run.state not in OVER and not blocked and run.quorum_state not in ("met", None):
         level: Literal["warning", "info"] = "warning" if run.merges else "info"
         yield Alert("quorum", level, "Waiting for learners", f"quorum: {printable(run.quorum_state or '')}")
@@ -111,7 +109,3 @@ def exit_alerts(error: str, *, is_saved: bool) -> Iterator[Alert]:
 
 def lost_work_alert(learner: str, reason: str) -> Alert:
     return Alert("work_lost", "warning", f"Work from {learner} is lost", printable(reason))
-
-
-def is_disk_full(message: str) -> bool:
-    return "No space left" in message or "uota exceeded" in message

@@ -36,6 +36,8 @@ class Verdict(NamedTuple):
     note: str
     alert: Alert | None = None
     """What is wrong, and the way back."""
+    has_risen: bool = False
+    """The loss is clearly above its lowest value."""
 
 
 def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
@@ -81,7 +83,7 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     trend = _Trend(name, known[0][1], low, known[-1][1], shown)
     verdict = trend.verdict(_best_way_back(run), run, expects_fall=is_late and expects_fall)
     # The model can break between two evaluations, or after the last one.
-    is_newer = bool(training) and training[-1][0] > curve[-1][0] and of_training.note.startswith("Up")
+    is_newer = bool(training) and training[-1][0] > curve[-1][0] and of_training.has_risen
     is_unevaluated_end = status.metrics.state in OVER and is_newer and verdict.alert is None
     return of_training if is_unevaluated_end else verdict
 
@@ -100,7 +102,7 @@ class _Trend(NamedTuple):
             low_point = f"a low of {_text(low)} around step {low_step:,}"
             message = f"the {name} has risen to {_text(shown)} from {low_point}; {way_back}"
             alert = Alert("model", "warning", "The model has become worse", message)
-            return Verdict("warning", shown, name, f"Up from {low_point}", alert)
+            return Verdict("warning", shown, name, f"Up from {low_point}", alert, has_risen=True)
         if first - last > MIN_FALL * abs(first):
             return Verdict("ok", shown, name, f"Down from {_text(first)}")
         if not expects_fall:

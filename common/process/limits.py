@@ -24,7 +24,7 @@ from ..files import nearest_existing
 SPARE_FILES = 8
 """Descriptors reserved for other uses: a log file, a tape, a host name lookup, a late import."""
 NO_THREAD = "can't start new thread"
-"""The message of Python's RuntimeError when a thread cannot be started."""
+"""The message of Python's RuntimeError when a thread cannot be started. It has no type or errno of its own."""
 OWN_CGROUPS = Path("/proc/self/cgroup")
 OWN_MOUNTS = Path("/proc/self/mountinfo")
 CGROUP_MOUNT = Path("/sys/fs/cgroup")

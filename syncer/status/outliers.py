@@ -70,6 +70,8 @@ class OutlierMonitor:
         """Each learner's share of the weight in recent merges. The shares add up to 1."""
         self.warnings: dict[str, str] = {}
         """What is wrong with a learner. A warning outlasts its learner, so that the run's summary has it."""
+        self._diverged: set[str] = set()
+        """The learners whose warning is about their divergence."""
         self._fragments, self._merges = fragments, 0
         self._records: dict[str, _Record] = {}
         self._first_loss: float | None = None
@@ -95,33 +97,37 @@ class OutlierMonitor:
             record, was_named = self._record(*member.who), member.name in self.warnings
             if warning := record.warning(member.name):
                 self.warnings[member.name] = warning
+                self._diverged.discard(member.name)
                 if not was_named:
                     yield member, warning
             elif was_named and record.is_sound:
                 del self.warnings[member.name]
+                self._diverged.discard(member.name)
 
     def record_divergence(self, name: str) -> None:
         """Name a learner that has left because its loss was not finite. It may have sent no delta to judge it by."""
         self._records.pop(name, None)
         self.warnings[name] = _DIVERGED.format(name)
+        self._diverged.add(name)
 
     def metrics(self, name: str) -> dict[str, Any]:
         """Return a learner's `weight_share`, `outlier_reason` and `diverged`."""
         share = round(self.shares.get(name, 0.0), 4) if self._merges else None
         warning = self.warnings.get(name, "")
-        return {"weight_share": share, "outlier_reason": warning, "diverged": warning == _DIVERGED.format(name)}
+        return {"weight_share": share, "outlier_reason": warning, "diverged": name in self._diverged}
 
     def forget(self, name: str) -> None:
         for table in (self.shares, self.warnings, self._records):
             table.pop(name, None)
+        self._diverged.discard(name)
 
     def to_json(self) -> list[Any]:
-        return [dict(self.shares), dict(self.warnings), self._merges, self._first_loss]
+        return [dict(self.shares), dict(self.warnings), sorted(self._diverged), self._merges, self._first_loss]
 
     def load_json(self, rows: Sequence[Any]) -> None:
         """Continue from `to_json`."""
-        shares, warnings, self._merges, self._first_loss = rows
-        self.shares, self.warnings = dict(shares), dict(warnings)
+        shares, warnings, diverged, self._merges, self._first_loss = rows
+        self.shares, self.warnings, self._diverged = dict(shares), dict(warnings), set(diverged)
 
     def _record(self, name: str, incarnation: int) -> _Record:
         record = self._records.get(name)

@@ -361,6 +361,7 @@ def _check_aws_variables() -> None:
             raise SettingError(f"{name} contains a line break or another control character; remove it")
 
 
+# The storage library reports most failures with one exception type, so only its message tells them apart.
 _DIAGNOSES: tuple[tuple[str, type[OSError], str], ...] = (
     ("NoSuchBucket|ContainerNotFound", PermissionError, "the bucket does not exist; create it, or correct the URL"),
     ("RequestTimeTooSkewed", PermissionError, "this machine's clock differs too much from the server's; correct it"),
