@@ -19,7 +19,7 @@ from contextlib import suppress
 from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..common.net.channels import SIGNATURE_BYTES, Channel
-from ..common.net.sockets import LINGER_SECONDS, SILENCE_SECONDS, Waker
+from ..common.net.sockets import DEAD_CONNECTION_SECONDS, LINGER_SECONDS, Waker
 from .handshakes import FOREIGN_WELCOME, EvictionQueue, handshake_result, is_hello_unanswered
 
 log = get_logger("broker")
@@ -221,7 +221,9 @@ class Relay(threading.Thread):
         side.unsent = data[sent:] if data is side.unsent else memoryview(bytes(data[sent:]))
         if side.connection.authenticated and not side.is_reset:  # a revoked client must not stay by sending
             # libzmq closes silent connections, but the relay cannot see that while it waits for the client.
-            side.connection.deadline = time.monotonic() + SILENCE_SECONDS if side.connection.client.unsent else math.inf
+            side.connection.deadline = (
+                time.monotonic() + DEAD_CONNECTION_SECONDS if side.connection.client.unsent else math.inf
+            )
 
     def _select_channel(self, connection: _Connection, data: memoryview) -> None:
         connection.received += data

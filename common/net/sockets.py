@@ -41,11 +41,11 @@ CONNECT_SECONDS = 10.0
 """An unanswered connection attempt is replaced after this time. TCP alone would keep trying for two minutes, during
 which a load balancer keeps routing that attempt to a broker that is gone."""
 KEEPALIVE_SECONDS = 5.0
-SILENCE_SECONDS = 60.0
+DEAD_CONNECTION_SECONDS = 60.0
 """A connection without any traffic for this time, not even a heartbeat, is closed and its queue is freed."""
 RECONNECT_SECONDS = 8.0
 """A client that receives nothing for this time reconnects, once. A router may have forgotten its connections without
-closing them, as happens while a laptop sleeps, and libzmq would notice only after SILENCE_SECONDS."""
+closing them, as happens while a laptop sleeps, and libzmq would notice only after DEAD_CONNECTION_SECONDS."""
 SENDERS_REMEMBERED = 65_536
 """Maximum number of (sender, kind) pairs whose gaps a receiver counts; beyond it the oldest is forgotten, since names
 can be invented."""
@@ -135,7 +135,7 @@ def configure(socket: Socket, *, hwm_messages: int, message_bytes: int = MESSAGE
     socket.set_hwm(hwm_messages)
     socket.setsockopt(zmq.LINGER, int(LINGER_SECONDS * 1000))
     socket.setsockopt(zmq.HEARTBEAT_IVL, int(KEEPALIVE_SECONDS * 1000))
-    socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, int(SILENCE_SECONDS * 1000))
+    socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, int(DEAD_CONNECTION_SECONDS * 1000))
     socket.setsockopt(zmq.CONNECT_TIMEOUT, int(CONNECT_SECONDS * 1000))
     socket.setsockopt(zmq.RECONNECT_IVL, 100)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, 2000)

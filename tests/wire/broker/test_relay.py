@@ -229,7 +229,7 @@ def test_everything_sent_before_a_close_arrives_unchanged_at_a_slow_reader(*, is
 
 
 def test_a_client_that_stops_reading_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(relay, "SILENCE_SECONDS", 0.2)
+    monkeypatch.setattr(relay, "DEAD_CONNECTION_SECONDS", 0.2)
     with plain_relay() as (running, _, backend):
         backend.sendall(bytes(2**26))
         assert backend.recv(1) == b""
@@ -247,7 +247,7 @@ def test_a_client_that_the_broker_has_cut_cannot_stay_by_sending(monkeypatch: py
                 return False
             return bool(connection.client.unsent)
 
-        monkeypatch.setattr(relay, "SILENCE_SECONDS", 1.0)
+        monkeypatch.setattr(relay, "DEAD_CONNECTION_SECONDS", 1.0)
         wait_for(lambda: running.dropped or is_blocked(), "the client's connection is full")
         backend.close()
 
