@@ -395,9 +395,9 @@ def _check_exporters(config: UpConfig) -> None:
     if config.tensorboard:
         check_installed()
     if config.metrics_address:
-        from ..common.net.metrics_server import listen
+        from ..common.net.metrics_server import check_address
 
-        listen(config.metrics_address).close()
+        check_address(config.metrics_address)
 
 
 def _with_ports(config: UpConfig, run: str, former: Mapping[str, Any]) -> UpConfig:

@@ -30,8 +30,6 @@ MECHANISM = slice(12, 32)
 ANSWER_SECONDS = 2.0
 LOOKUP_INTERVAL_SECONDS = 2.0
 """Time from one resolution to the next while the connection is down."""
-SLOW_SECONDS = 4.0
-"""A resolver that takes longer is reported."""
 FIRST_SECONDS = 0.5
 """Longest time that a new connection waits for the resolution of its host name before it connects anyway."""
 
@@ -187,10 +185,7 @@ class HostWatch:
         """Update `family` and `unresolved`. To be called often; never blocks."""
         if connected:
             self.unresolved = ""
-        elif self._thread.is_alive():
-            if now - self._started_at >= SLOW_SECONDS:
-                self.unresolved = f"host name {self._host} cannot be resolved: no name server answers"
-        elif now - self._started_at >= LOOKUP_INTERVAL_SECONDS:
+        elif not self._thread.is_alive() and now - self._started_at >= LOOKUP_INTERVAL_SECONDS:
             thread = threading.Thread(target=self._resolve, name="diloco-lookup", daemon=True)
             with contextlib.suppress(RuntimeError):  # the limit of threads: a later call tries again
                 thread.start()

@@ -1,7 +1,7 @@
-"""The /metrics endpoint of a syncer or broker.
+"""The /metrics endpoint of a syncer or broker: prometheus-client's WSGI server and application, with two guards.
 
-prometheus-client's own server starts a thread for each connection and keeps idle ones forever, so any client could
-exhaust the file descriptors and the CPU that training needs. This server bounds both.
+On its own, that server keeps idle connections forever, so any client could exhaust the file descriptors that training
+needs. It also answers any host name, so a web page could read the metrics through DNS rebinding.
 """
 
 from __future__ import annotations
@@ -10,21 +10,20 @@ import errno
 import ipaddress
 import math
 import socket
-import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler
-from socketserver import ThreadingTCPServer
 from typing import Any
 from urllib.parse import urlsplit
+from wsgiref.simple_server import WSGIRequestHandler
+from wsgiref.types import StartResponse, WSGIEnvironment
 
-from prometheus_client import CollectorRegistry, Metric, ProcessCollector, generate_latest
+from prometheus_client import CollectorRegistry, Metric, ProcessCollector, make_wsgi_app
 from prometheus_client.core import InfoMetricFamily
+from prometheus_client.exposition import ThreadingWSGIServer
 from prometheus_client.registry import Collector
 
 from ..config import parse_metrics_address
@@ -36,22 +35,16 @@ log = get_logger("metrics")
 
 MAX_CONNECTIONS = 16
 """A further connection closes the oldest one."""
-ACCEPT_PAUSE_SECONDS, CACHE_SECONDS = 0.02, 0.5
-"""These limit the CPU time that a flood of requests can take."""
+ACCEPT_PAUSE_SECONDS = 0.05
+"""Limits a flood of requests to 20 per second."""
 _PRIVATE_DOMAINS = (".svc", ".local", ".internal", ".localhost")
 MAX_SCRAPE_INTERVAL_SECONDS = 60.0
 """Prometheus's default interval, which is assumed until a second scrape shows the actual one."""
 
 
-def listen(address: str) -> socket.socket:
-    """Return a socket that listens on a --metrics-address. Raise SettingError if that is invalid or in use."""
-    host, port = parse_metrics_address(address)
-    try:
-        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
-    except (OSError, TypeError) as error:  # TypeError: a host name that cannot be encoded
-        is_busy = getattr(error, "errno", None) == errno.EADDRINUSE
-        reason = f"port {port} is in use" if is_busy else str(error).partition(" (while")[0]
-        raise SettingError(f"cannot serve metrics on {address}: {reason}; change --metrics-address") from error
+def check_address(address: str) -> None:
+    """Raise SettingError if a --metrics-address is invalid or in use."""
+    _Server(address).server_close()
 
 
 @dataclass(frozen=True)
@@ -63,7 +56,7 @@ class _Metrics(Collector):
         yield from self.source()
 
 
-class MetricsServer(ThreadingTCPServer):
+class MetricsServer:
     """Serves metrics from a background thread until close().
 
     Args:
@@ -74,45 +67,30 @@ class MetricsServer(ThreadingTCPServer):
         SettingError: The address is invalid or cannot be bound.
     """
 
-    daemon_threads = True
-
     def __init__(self, address: str, collect: Callable[[], Iterable[Metric]]) -> None:
-        listener = listen(address)
-        host, port = listener.getsockname()[:2]
-        super().__init__((host, port), _Handler, bind_and_activate=False)
-        self.socket.close()
-        self.socket, self.host = listener, parse_metrics_address(address)[0]
-        self._registry = CollectorRegistry()
-        self._registry.register(_Metrics(collect))
-        ProcessCollector(registry=self._registry)
-        self._connections: deque[socket.socket] = deque()
+        registry = CollectorRegistry()
+        registry.register(_Metrics(collect))
+        ProcessCollector(registry=registry)
+        self._application = make_wsgi_app(registry)
+        self._host, port = parse_metrics_address(address)
         self._lock = threading.Lock()
-        self._page, self._rendered_at = b"", -math.inf
         self._scrapers: dict[str, tuple[float, float]] = {}
-        """For each Prometheus host: when its last page was rendered, and its scrape interval."""
+        """For each Prometheus host: when its last scrape began, and its scrape interval."""
         self._failures = Repeats(60.0)
-        threading.Thread(target=self.serve_forever, name="metrics", daemon=True).start()
-        log.info("serving_metrics", url=f"http://{f'[{host}]' if ':' in host else host}:{port}/metrics")
-
-    def page(self, scraper: str | None) -> bytes:
-        """Return the metrics as text. `scraper` is the client's host if the client is a Prometheus server."""
-        with self._lock:
-            if (now := time.monotonic()) >= self._rendered_at + CACHE_SECONDS:
-                self._page, self._rendered_at = generate_latest(self._registry), now
-            if scraper is not None:
-                before, _ = self._scrapers.pop(scraper, (-math.inf, 0.0))
-                self._scrapers[scraper] = self._rendered_at, min(now - before, MAX_SCRAPE_INTERVAL_SECONDS)
-                if len(self._scrapers) > MAX_CONNECTIONS:
-                    del self._scrapers[next(iter(self._scrapers))]
-            return self._page
+        self._server = _Server(address)
+        self._server.set_app(self._respond)
+        threading.Thread(target=self._server.serve_forever, name="metrics", daemon=True).start()
+        host = f"[{self._host}]" if ":" in self._host else self._host
+        log.info("serving_metrics", url=f"http://{host}:{port}/metrics")
 
     def await_scrape(self, stop: threading.Event) -> None:
         """Wait until each Prometheus server has the current values or has missed its turn, or until `stop` is set."""
         began = time.monotonic()
 
         def is_due() -> bool:
+            # A server that scrapes every 10 s has missed its turn 16 s after its last scrape.
             now, scrapers = time.monotonic(), list(self._scrapers.values())
-            return any(at < began and now < at + 1.5 * interval + 2 * CACHE_SECONDS for at, interval in scrapers)
+            return any(at < began and now < at + 1.5 * interval + 1 for at, interval in scrapers)
 
         if is_due():
             log.info("waiting_for_scrape", message="exiting once Prometheus has seen that the run has finished")
@@ -120,8 +98,50 @@ class MetricsServer(ThreadingTCPServer):
             time.sleep(0.1)  # a signal handler sets `stop`, which could deadlock with stop.wait()
 
     def close(self) -> None:
-        self.shutdown()
-        self.server_close()
+        self._server.shutdown()
+        self._server.server_close()
+
+    def _respond(self, request: WSGIEnvironment, start_response: StartResponse) -> Iterator[bytes]:
+        if not _is_known_host(request.get("HTTP_HOST", ""), self._host):
+            start_response("400 Bad Request", [("Content-Type", "text/plain")])
+            yield b"Unknown host name: use an IP address, or the HOST of --metrics-address\n"
+            return
+        request.pop("HTTP_ACCEPT", None)  # every client gets the same text format
+        began = time.monotonic()
+        try:
+            page = self._application(request, start_response)
+        except Exception as error:  # noqa: BLE001 wsgiref would print a traceback for each request
+            if self._failures.due(began):
+                log.warning("metrics_failed", message=f"a request for /metrics failed: {error!r}")
+            start_response("500 Internal Server Error", [])
+            return
+        yield from page
+        if "HTTP_X_PROMETHEUS_SCRAPE_TIMEOUT_SECONDS" in request:  # only now, since the process may then exit
+            self._record_scrape(request["REMOTE_ADDR"], began)
+
+    def _record_scrape(self, scraper: str, now: float) -> None:
+        with self._lock:
+            before, _ = self._scrapers.pop(scraper, (-math.inf, 0.0))
+            self._scrapers[scraper] = now, min(now - before, MAX_SCRAPE_INTERVAL_SECONDS)
+            if len(self._scrapers) > MAX_CONNECTIONS:
+                del self._scrapers[next(iter(self._scrapers))]
+
+
+class _Server(ThreadingWSGIServer):
+    """Limits the number of connections, and the rate at which they are accepted."""
+
+    request_queue_size = 128
+
+    def __init__(self, address: str) -> None:
+        host, port = parse_metrics_address(address)
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self._connections: deque[socket.socket] = deque()
+        try:
+            super().__init__((host, port), _Handler)
+        except (OSError, TypeError) as error:  # TypeError: a host name that cannot be encoded
+            is_busy = getattr(error, "errno", None) == errno.EADDRINUSE
+            reason = f"port {port} is in use" if is_busy else error
+            raise SettingError(f"cannot serve metrics on {address}: {reason}; change --metrics-address") from error
 
     def process_request(self, request: Any, client_address: Any) -> None:
         self._connections = deque(each for each in self._connections if each.fileno() >= 0)
@@ -134,10 +154,8 @@ class MetricsServer(ThreadingTCPServer):
     def service_actions(self) -> None:
         time.sleep(ACCEPT_PAUSE_SECONDS)
 
-    def handle_error(self, request: Any, client_address: Any) -> None:  # noqa: ARG002
-        error = sys.exception()
-        if not isinstance(error, ConnectionError) and self._failures.due(time.monotonic()):
-            log.warning("metrics_failed", message=f"a request for /metrics failed: {error!r}")
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        """Broken and idle connections are not logged."""
 
 
 def _is_known_host(header: str, own: str) -> bool:
@@ -152,24 +170,8 @@ def _is_known_host(header: str, own: str) -> bool:
     return is_private or name in (own.lower(), socket.gethostname().lower()) or name == socket.getfqdn().lower()
 
 
-class _Handler(BaseHTTPRequestHandler):
-    server: MetricsServer
+class _Handler(WSGIRequestHandler):
     timeout = 10
-
-    def do_GET(self) -> None:
-        if not _is_known_host(self.headers.get("Host", ""), self.server.host):
-            self.send_error(HTTPStatus.BAD_REQUEST, "Unknown host name: use an IP, or the HOST of --metrics-address")
-            return
-        if self.path.partition("?")[0] != "/metrics":
-            self.send_error(HTTPStatus.NOT_FOUND, "The metrics are at /metrics")
-            return
-        is_prometheus = "X-Prometheus-Scrape-Timeout-Seconds" in self.headers
-        page = self.server.page(self.client_address[0] if is_prometheus else None)
-        self.send_response(HTTPStatus.OK)
-        self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
-        self.send_header("Content-Length", str(len(page)))
-        self.end_headers()
-        self.wfile.write(page)
 
     def log_message(self, *_: Any, **__: Any) -> None:
         """Requests are not logged."""

@@ -33,33 +33,20 @@ class Output(io.RawIOBase):
         self.name = name
         self._descriptor = descriptor
         self._closed = closed
-        self._offered, self._taken = b"", list[int]()
-        """The last text, and the number of its bytes that were written; empty once `write` has returned that number."""
 
     def write(self, text: Any) -> int:
-        """Number of bytes written, or dropped: after the first failure no further write is tried.
-
-        A signal handler may raise between any two calls. Therefore the call that writes also stores the count,
-        and no call lies between that and its return: no text is ever written twice.
-        """
-        offered = bytes(text)
-        if self._taken and not offered.startswith(self._offered[: self._taken[0]]):
-            self._taken = []
-        while not self._taken:
-            if self.failure is not None:
-                return len(offered)
-            self._offered = offered
+        """Return the number of bytes written, or dropped: after the first failure no further write is tried."""
+        if self._closed and self.failure is None:
+            self._fail(OSError(errno.EBADF, os.strerror(errno.EBADF)))
+        while self.failure is None:
             try:
-                if self._closed:
-                    raise OSError(errno.EBADF, os.strerror(errno.EBADF))
-                self._taken.extend(map(os.write, (self._descriptor,), (offered,)))
+                return os.write(self._descriptor, text)
             except BlockingIOError as error:  # another program made the shared descriptor non-blocking, as ssh does
                 if not select.select([], [self._descriptor], [], _STUCK_SECONDS)[1]:
                     self._fail(error)
             except OSError as error:
                 self._fail(error)
-        count, self._taken = self._taken[0], []
-        return count
+        return len(text)
 
     def _fail(self, error: OSError) -> None:
         self.failure = error
@@ -142,21 +129,20 @@ def _text_stream(output: Output, before: TextIO | None) -> TextIO:
     )
 
 
-def _output_of(stream: object) -> Output | None:
-    raw = getattr(getattr(stream, "buffer", None), "raw", None)
+def _stdout() -> Output | None:
+    """Return the Output behind `sys.stdout`; None without `protect`."""
+    raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
     return raw if isinstance(raw, Output) else None
 
 
 def stdout_failure() -> OSError | None:
     """Why standard output failed; None while all flushed text has been written."""
-    output = _output_of(sys.stdout)
-    return None if output is None else output.failure
+    return output.failure if (output := _stdout()) else None
 
 
 def make_stdout_expendable() -> None:
     """Declare that standard output only shows progress, so that losing it is not an error."""
-    output = _output_of(sys.stdout)
-    if output is not None:
+    if output := _stdout():
         output.expendable = True
 
 

@@ -1,4 +1,4 @@
-"""Redis client: a connection to Redis or Valkey from a strictly parsed URL, with timeouts and actionable errors.
+"""Redis client: a connection to Redis or Valkey from a URL, with timeouts and actionable errors.
 
     redis://USER:PASSWORD@HOST:PORT/DATABASE      PASSWORD percent-encoded: / is %2F, @ is %40, # is %23, % is %25
     rediss://HOST:PORT/0?ssl_ca_certs=/path/ca.pem          TLS; without ssl_ca_certs the system's authorities are used
@@ -17,10 +17,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qsl, urlencode, urlsplit
+from urllib.parse import parse_qs, urlsplit
 
 import redis
 from redis.backoff import NoBackoff
+from redis.connection import parse_url
 from redis.retry import Retry
 
 from ..errors import DilocoError, PeerLost, SettingError
@@ -41,7 +42,7 @@ CLUSTER = (
 )
 """Errors that only a cluster returns."""
 _FILES = ("ssl_ca_certs", "ssl_ca_path", "ssl_certfile", "ssl_keyfile")
-_ALLOWED = ("db", "password_file", "ssl_cert_reqs", "ssl_check_hostname", *_FILES)
+_QUERY_OPTIONS = ("db", "password_file", "ssl_cert_reqs", "ssl_check_hostname", *_FILES)
 EVICTS_ANY_KEY = "allkeys-"
 """Prefix of eviction policies that may evict a run's keys; these have no expiry, so `volatile-` policies spare them."""
 
@@ -64,20 +65,18 @@ def connect(url: str, answer_seconds: float = TIMEOUT_SECONDS) -> Any:
     `answer_seconds` is the timeout for each reply. Raises SettingError if the URL is malformed or names a file that
     cannot be read.
     """
-    options = _options(url)
-    password: dict[str, str] = {}
+    options = _parse(url)
     if "password_file" in options:
         path = options.pop("password_file")
         try:
-            password["password"] = Path(path).read_text(encoding="utf-8").rstrip("\r\n")
+            options["password"] = Path(path).read_text(encoding="utf-8").rstrip("\r\n")
         except (OSError, UnicodeError) as error:
             raise SettingError(f"the password file {path} of {redact_url(url)} cannot be read: {error}") from error
     for name in _FILES:
         if name in options and not Path(options[name]).exists():
             raise SettingError(f"{name} of {redact_url(url)} names {options[name]}, which does not exist")
-    return redis.Redis.from_url(
-        f"{url.partition('?')[0]}?{urlencode(options)}",
-        **password,
+    pool = redis.ConnectionPool(
+        **options,
         protocol=2,
         socket_timeout=answer_seconds,
         socket_connect_timeout=TIMEOUT_SECONDS,
@@ -85,6 +84,7 @@ def connect(url: str, answer_seconds: float = TIMEOUT_SECONDS) -> Any:
         decode_responses=True,
         encoding_errors="replace",
     )
+    return redis.Redis.from_pool(pool)
 
 
 @contextmanager
@@ -114,6 +114,7 @@ def save_and_shut_down(url: str) -> None:
 
 def explain(url: str, error: Exception) -> DilocoError:
     """Translate a Redis error at `url` into a DilocoError that does not contain the password."""
+    # redis-py has no exception types for several of Redis's errors, so their messages are all there is to go by.
     place, message = redact_url(url), str(error)
     if isinstance(error, redis.AuthenticationError) or re.search(r"\bAUTH\b|NOAUTH|WRONGPASS", message):
         return SettingError(
@@ -173,32 +174,27 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or error.__context__
 
 
-def _options(url: str) -> dict[str, str]:
-    """The query of `url` after strict validation of the whole URL (redis-py ignores many mistakes)."""
-    place = redact_url(url)
-    encode = "characters such as / @ # ? % in a password must be percent-encoded"
+def _parse(url: str) -> dict[str, Any]:
+    """Return redis-py's connection arguments for `url`. Raises SettingError, even for mistakes that it ignores."""
+    invalid = SettingError(
+        f"--redis {redact_url(url)} is invalid; use redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss:// for TLS, "
+        "or unix://PATH. Characters such as / @ # ? % in a password must be percent-encoded, and the supported "
+        f"options are {', '.join(_QUERY_OPTIONS)}"
+    )
     try:
-        parts = urlsplit(url)
-        options = dict(parse_qsl(parts.query, strict_parsing=bool(parts.query)))
-        port_is_fine = parts.port != 0
+        options: dict[str, Any] = parse_url(url)  # type: ignore[no-untyped-call]
     except ValueError:
-        # The cause is suppressed: it quotes the part of the URL that it could not parse, which may be the password.
-        raise SettingError(
-            f"--redis {place} is not a URL: redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]; {encode}"
-        ) from None
-    if parts.scheme not in ("redis", "rediss", "unix"):
-        raise SettingError(f"--redis {place} must begin with redis://, rediss:// (TLS) or unix:// (a socket's path)")
-    if unknown := sorted(set(options) - set(_ALLOWED)):
-        raise SettingError(
-            f"--redis {place}: unknown {', '.join(unknown)}; the supported options are {', '.join(_ALLOWED)}"
-        )
-    database = options.get("db", "0")
-    if parts.scheme != "unix":
-        if not parts.hostname or not port_is_fine or parts.fragment:
-            raise SettingError(f"--redis {place} names no host; {encode}")
-        database = parts.path.removeprefix("/") or database
-    if not re.fullmatch(r"\d{1,9}", database):
-        raise SettingError(f"--redis {place}: the database must be a number, as in redis://HOST:6379/3; {encode}")
+        raise invalid from None  # the cause quotes the part that it could not parse, which may be the password
+    parts = urlsplit(url)
+    # In redis://ann:123/abc@hub, redis-py would take "ann" for the host and "123" for the port, and its errors would
+    # show this start of the password. It also ignores a database that is not a number, and defaults to localhost.
+    is_password_split = "@" in url and "@" not in parts.netloc
+    has_database = re.fullmatch(r"/?\d{0,9}", parts.path) is not None and options.get("db", 0) >= 0
+    is_tcp_address = "host" in options and parts.port != 0 and has_database and not is_password_split
+    is_address = parts.scheme == "unix" or is_tcp_address
+    has_unknown_option = not set(parse_qs(parts.query, keep_blank_values=True)) <= set(_QUERY_OPTIONS)
+    if not is_address or parts.fragment or has_unknown_option:
+        raise invalid
     return options
 
 

@@ -82,8 +82,7 @@ def test_idle_clients_garbage_and_a_failing_collector_take_neither_the_server_no
         yield from ()
 
     with logged(tmp_path) as events, closing(MetricsServer(str(port), collect)), ExitStack() as stack:
-        with pytest.raises(ConnectionError):
-            get(port)
+        assert http_client.get(port, "/metrics")[0] == 500
         assert "broken" in events("metrics_failed")[0]["message"]
         idle = [stack.enter_context(socket.create_connection(("127.0.0.1", port), 5)) for _ in range(MAX_CONNECTIONS)]
         with socket.create_connection(("127.0.0.1", port)) as garbage, suppress(ConnectionError):

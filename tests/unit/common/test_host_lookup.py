@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.net import connection_monitor
-from decoupled_diloco.common.net.connection_monitor import LOOKUP_INTERVAL_SECONDS, SLOW_SECONDS, HostWatch
+from decoupled_diloco.common.net.connection_monitor import LOOKUP_INTERVAL_SECONDS, HostWatch
 
 
 class Resolver:
@@ -64,16 +64,12 @@ def test_a_name_is_asked_again_and_what_it_leads_to_may_change(resolver: Resolve
     assert "cannot be resolved" in place.unresolved
 
 
-def test_a_resolver_that_does_not_answer_delays_no_other_and_is_named(
-    resolver: Resolver, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_resolver_that_does_not_answer_blocks_no_caller(resolver: Resolver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_monitor, "FIRST_SECONDS", 0.01)
     resolver.open.clear()
     place = HostWatch("broker")
     assert place.family is None
-    late = place._started_at + SLOW_SECONDS
-    place.look(connected=False, now=late)
-    assert place.unresolved == "host name broker cannot be resolved: no name server answers"
+    place.look(connected=False, now=1e12)
     assert resolver.asked == 1, "one question at a time"
     resolver.addresses["broker"] = (socket.AF_INET,)
     resolver.open.set()

@@ -44,7 +44,7 @@ def line(*corners: float) -> list[float]:
     "losses", [line(5.545, 5.531), line(5.545, 2.5, 2.17, 2.55), line(5.545, 9.0)], ids=["flat", "worse again", "worse"]
 )
 def test_a_bad_run_is_flagged_with_the_way_back(source: str, losses: list[float]) -> None:
-    tone, loss, _, _, alert = verdict(source, losses)
+    tone, loss, _, _, alert, _ = verdict(source, losses)
     assert (tone, loss) == ("warning", losses[-1])
     assert alert is not None
     assert "--init my-run@" in alert.message
