@@ -141,11 +141,6 @@ class Ledger:
         """Incarnations of `name` that were not closed."""
         return (who for who in self._open if who[0] == name)
 
-    def copy(self) -> Ledger:
-        other = Ledger(self._parameters)
-        other.load_json(self.to_json())
-        return other
-
     def to_json(self) -> dict[str, Any]:
         return {
             "books": [

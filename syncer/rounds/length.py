@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Any
 
 from ...common.config import HEARTBEAT_SECONDS
 from .membership import Member, Membership
@@ -70,10 +72,57 @@ class PaceLimit:
 
 
 def _is_training(member: Member) -> bool:
-    return member.state in ("live", "stalled") and not (member.is_idle or member.leaving)
+    has_stopped = member.is_idle or member.leaving
+    return member.state in ("live", "stalled") and not has_stopped
 
 
-def choose_pacer(members: Membership, current: Member | None, quorum: int, now: float) -> Member | None:
+@dataclass
+class Pacing:
+    """Whether a run counts its global steps, and whose steps it counts."""
+
+    starters: int = 0
+    """The number of learners at the start of a counted run; 0 if global steps are timed."""
+    passes_per_step: float = 0.0
+    pacer: Member | None = None
+    limit: PaceLimit | None = None
+
+    @property
+    def is_counted(self) -> bool:
+        return self.starters > 0
+
+    @property
+    def has_lost_pacer(self) -> bool:
+        return self.pacer is not None and self.pacer.state in ("left", "lost")
+
+    def start_counting(self, starters: int, passes_per_step: float, *, limits_pace: bool) -> None:
+        self.starters, self.passes_per_step = starters, passes_per_step
+        self.limit = PaceLimit() if limits_pace else None
+
+    def choose(self, members: Membership, quorum: int, now: float, *, is_recovering: bool) -> None:
+        """Choose the pacer. A restarted syncer keeps the old one while it waits, since it has counted the outage."""
+        may_return = self.pacer is not None and self.pacer is members.get(self.pacer.who) and self.pacer.state != "left"
+        if self.is_counted and not (is_recovering and may_return):
+            self.pacer = _choose_pacer(members, self.pacer, quorum, now)
+
+    def step_reached(self, member: Member, local_steps: int, run_steps: int) -> int:
+        """Return the global step that `member` proves by having taken `local_steps`, or 0 if it proves none."""
+        if member is not self.pacer or member.heartbeat is None:
+            return 0
+        # A delta may be ahead of the last heartbeat. Only the heartbeat itself is exact enough to end the run.
+        ahead = local_steps - member.heartbeat.local_steps
+        step = min(member.heartbeat.t + ahead, run_steps - 1 if ahead else run_steps)
+        return step if self.limit is None or self.limit.allows(member, step) else 0
+
+    def to_json(self) -> list[Any]:
+        return [self.starters, self.passes_per_step, self.limit is not None, self.pacer.name if self.pacer else None]
+
+    def load_json(self, row: list[Any], members: Membership) -> None:
+        starters, passes_per_step, limits_pace, pacer = row
+        self.start_counting(starters, passes_per_step, limits_pace=limits_pace)
+        self.pacer = members.by_name.get(pacer)
+
+
+def _choose_pacer(members: Membership, current: Member | None, quorum: int, now: float) -> Member | None:
     """Return the learner whose steps count from now on, or None while no work can be merged."""
     present = [member for member in members.live() if not member.leaving]
     training = [member for member in present if not member.is_idle]
@@ -88,14 +137,17 @@ def choose_pacer(members: Membership, current: Member | None, quorum: int, now: 
 
     best = min(candidates, key=lambda member: (member.is_too_fast, deviation(member)))
     best.best_pacer_at = now
-    is_able = any(member is current for member in candidates)
-    return current if current is not None and is_able and now - current.best_pacer_at < PACER_SECONDS else best
+    for member in candidates:
+        if member is current and now - member.best_pacer_at < PACER_SECONDS:
+            return member
+    return best
 
 
 def is_out_of_data(members: Membership, quorum: int, now: float, *, is_restarted: bool) -> bool:
     """Whether a quorum of learners has no data left, and no other learner is training or likely to return."""
     everyone = [member for member in members.by_name.values() if not member.is_restored]
-    if sum(m.is_idle and m.state == "live" and not m.leaving for m in everyone) < quorum:
+    staying = [member for member in everyone if member.state == "live" and not member.leaving]
+    if sum(member.is_idle for member in staying) < quorum:
         return False
     if is_restarted and now - min(member.joined_at for member in everyone) < REJOIN_SECONDS:
         return False

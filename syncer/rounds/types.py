@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field, fields
 from typing import Any
 
@@ -37,6 +38,10 @@ class Contribution:
     def is_last(self) -> bool:
         """Whether a leaving learner sent it without a call."""
         return self.attempt == LAST_DELTA
+
+    @property
+    def is_empty(self) -> bool:
+        return self.tokens <= 0 or self.steps <= 0
 
     @property
     def tokens(self) -> int:
@@ -81,6 +86,15 @@ class OpenCall:
     merge: ClosedRound | None = None
     """The merge in flight; the call accepts no answers meanwhile."""
 
+    @property
+    def due_at(self) -> float:
+        """When the deltas of all awaited learners are expected to have arrived."""
+        return self.begins_at + self.plan.response
+
+    def accepts(self, slot: int) -> bool:
+        """Whether an answer to `slot` is still in time."""
+        return slot == self.slot and self.merge is None
+
     def release(self, now: float) -> bool:
         """Stop deferring the learners whose turn has come, and return whether there were any."""
         before = len(self.deferred)
@@ -90,6 +104,19 @@ class OpenCall:
     def retry_at(self, usual_seconds: float) -> float:
         """When this attempt is abandoned if it is still below the quorum."""
         return self.attempt_at + max(self.patience * usual_seconds, 2 * self.plan.response)
+
+    def attempt_again(self, now: float, patience: float) -> Called:
+        """Drop the answers, which are too old, and ask everyone for new captures."""
+        self.attempt += 1
+        self.attempt_at, self.patience = now, patience
+        self.answers, self.deferred, self.plan = {}, {}, RoundPlan()
+        self.quorum_at = self.closes_at = self.merge = None
+        return Called(self)
+
+    def close(self, deltas: Iterable[Contribution], unreported: Iterable[Contribution] = ()) -> ClosedRound:
+        """Accept no more answers. The deltas are sorted, so that the merge does not depend on their arrival."""
+        self.merge = ClosedRound(self, tuple(sorted(deltas, key=lambda delta: delta.who)), tuple(unreported))
+        return self.merge
 
 
 @dataclass(frozen=True)
@@ -117,10 +144,12 @@ class ClosedRound:
 
 
 @dataclass(frozen=True)
-class Unmet:
-    """One of the last calls was abandoned below the quorum, so the fragment keeps its version."""
+class Abandoned:
+    """A round at the end of a run, or before a stop, ended without a merge. The fragment keeps its version."""
 
     call: OpenCall
+    is_unmet: bool
+    """Whether it missed its quorum. Otherwise the learners had no work left to send."""
 
 
 @dataclass(frozen=True)
@@ -135,4 +164,4 @@ class Drained:
     """Every fragment has had its last round."""
 
 
-Action = Called | ClosedRound | Unmet | Lost | Drained
+Action = Called | ClosedRound | Abandoned | Lost | Drained

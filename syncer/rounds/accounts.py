@@ -1,0 +1,112 @@
+"""What has been merged: each fragment's version, and each learner's work."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from ...common.net.messages import Who
+from .ledger import Ledger
+from .membership import Membership
+from .types import ClosedRound, Contribution
+
+
+class Accounts:
+    """The durable results of all rounds.
+
+    `book` is the only way in which a merge changes them. This object refers to no other state, so the log can book
+    merges on a deep copy before they are durable, while the live accounts stay as they are.
+
+    Args:
+        parameters: Number of parameters in each fragment.
+        rebases: Whether the contributors to a merge keep the steps that they took after their captures.
+    """
+
+    def __init__(self, parameters: Sequence[int], *, rebases: bool) -> None:
+        self.ledger = Ledger(parameters)
+        self.versions = [0] * len(parameters)
+        self.contributors: list[tuple[Who, ...]] = [()] * len(parameters)
+        """The learners that were merged into each fragment's current version."""
+        self.final: set[int] = set()
+        """The fragments that have had their last round."""
+        self.merged_slot = -1
+        """The newest slot that this syncer has merged."""
+        self._rebases = rebases
+        self._retired: set[Who] = set()
+        """Learners that are gone. Their accounts stay open while one of their deltas may still be merged."""
+        self._forgotten: set[str] = set()
+
+    def book(self, merge: ClosedRound) -> None:
+        """Enter a merge: its deltas' work is merged, and all other work on the fragment is overwritten."""
+        call, contributors = merge.call, tuple(answer.who for answer in merge.answers)
+        for answer in merge.answers:
+            self.ledger.merge(answer.who, answer.fragment, answer.tokens_from, answer.tokens_to)
+        self.ledger.overwrite(call.fragment, spared=contributors if self._rebases else ())
+        self.versions[call.fragment], self.contributors[call.fragment] = call.version + 1, contributors
+        self.merged_slot = max(self.merged_slot, call.slot)
+        if call.drains:
+            self.final.add(call.fragment)
+
+    def is_credible(self, delta: Contribution, members: Membership) -> bool:
+        """Whether the sender's heartbeats make the work that `delta` claims plausible. Only such deltas are merged."""
+        member = members.get(delta.who)
+        extrapolated = 0 if member is None else member.credible_tokens
+        return delta.tokens_to <= max(extrapolated, self.ledger.reported(delta.who))
+
+    def is_merged(self, delta: Contribution) -> bool:
+        """Whether any of the work in `delta` is already part of the model."""
+        if not self.ledger.accepts(delta.who, delta.fragment, delta.tokens_from):
+            return True
+        # The ledger forgets a learner's intervals when its account is closed, but a duplicate may arrive even later.
+        has_newer_version = self.versions[delta.fragment] > delta.base_version
+        return has_newer_version and delta.who in self.contributors[delta.fragment]
+
+    # --- learners that come and go -----------------------------------------------------------------------------------
+    def admit(self, who: Who) -> None:
+        """Keep this learner's account open, and retire the other incarnations of its name."""
+        self._retired.discard(who)
+        self._retired.update(other for other in self.ledger.open_incarnations(who[0]) if other != who)
+
+    def retire(self, who: Who) -> None:
+        """Close this learner's account once none of its deltas is waiting to be merged."""
+        self._retired.add(who)
+
+    def forget(self, who: Who) -> None:
+        """Retire a learner, and then keep only its share of the totals."""
+        self.retire(who)
+        self._forgotten.add(who[0])
+
+    @property
+    def has_retired(self) -> bool:
+        """Whether `close_retired` may have anything to do."""
+        return bool(self._retired or self._forgotten)
+
+    def close_retired(self, in_flight: Collection[Who], members: Membership) -> None:
+        """Count the pending work of retired learners as lost, except for those that have a delta `in_flight`."""
+        for who in sorted(self._retired.difference(in_flight)):
+            self.ledger.close(who)
+            self._retired.discard(who)
+        for name in sorted(self._forgotten):
+            if name in members.by_name:  # it has joined again
+                self._forgotten.discard(name)
+            elif not any(self.ledger.open_incarnations(name)):
+                self._forgotten.discard(name)
+                self.ledger.forget(name)
+                members.counters.forget(name)
+
+    # --- recovery ----------------------------------------------------------------------------------------------------
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "versions": list(self.versions),
+            "contributors": list(self.contributors),
+            "final": sorted(self.final),
+            "ledger": self.ledger.to_json(),
+            "retired": sorted(self._retired),
+        }
+
+    def load_json(self, rows: dict[str, Any]) -> None:
+        self.versions = list(rows["versions"])
+        self.contributors = [tuple((name, number) for name, number in each) for each in rows["contributors"]]
+        self.final = set(rows["final"])
+        self.ledger.load_json(rows["ledger"])
+        self._retired = {(name, number) for name, number in rows["retired"]}

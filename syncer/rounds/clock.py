@@ -1,0 +1,221 @@
+"""The run's clock: the global step, and when each slot of the schedule begins.
+
+Example: with H = 24, P = 12 and inner steps of 0.5 s, slot k merges fragment k mod 12 and begins at global step 2 k,
+one second after the previous slot. If a distant learner needs a lead time of 0.75 s, each round *opens* that long
+before it *begins*. A round that is held up postpones all later ones: the clock never catches up.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import Any
+
+from ...common.config import RunSettings
+from .lead_times import RoundPlan
+from .length import Pacing
+from .membership import SILENCE_SECONDS, Member, Membership
+
+START_SECONDS = 10.0
+"""Once one learner has timed a step, the first round waits at most this long for the others to do so."""
+FIRST_STEP_PATIENCE_SECONDS = 60.0
+"""How long a learner may go without a timed step after joining before this is reported."""
+CLOCK_SLEW = 2.0
+"""Maximum factor by which the global step time may change per second."""
+HORIZON_GROWTH = 0.05
+"""Share of an interval by which a round may be postponed to make room for longer lead times."""
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """Slot k begins at global step floor(k H / P) and merges fragment k mod P (arXiv 2604.21428, algorithm 2).
+
+    After H has changed, or a finished run was extended, steps and slots count from that point. An adaptive H may be
+    less than P.
+    """
+
+    H: int
+    P: int
+    first_slot: int = 0
+    first_step: int = 0
+
+    def step_of(self, slot: int) -> int:
+        return self.first_step + max(0, slot - self.first_slot) * self.H // self.P
+
+    def fragment_of(self, slot: int) -> int:
+        return slot % self.P
+
+    @property
+    def steps_between(self) -> float:
+        """H / P: typical inner steps from one slot to the next."""
+        return self.H / self.P
+
+
+def about_to_begin(member: Member, now: float) -> bool:
+    """Whether a learner joined so recently that it may not have completed its first step."""
+    has_begun = member.step_seconds > 0 or member.is_idle
+    return not has_begun and now - member.joined_at < FIRST_STEP_PATIENCE_SECONDS
+
+
+class Clock:
+    """The schedule, the global step and its duration.
+
+    Slots always follow time. The global step does too, unless the learners' scripts declare the run's length. It then
+    counts the steps of one learner, the pacer (length.py).
+
+    Args:
+        settings: The run's settings.
+        fragments: The number of fragments, P.
+    """
+
+    def __init__(self, settings: RunSettings, fragments: int) -> None:
+        self._given_settings = settings
+        self.settings = _with_interval(settings, settings.initial_sync_every)
+        """The run's settings, with the current length and H."""
+        self.schedule = Schedule(self.settings.sync_every, fragments, first_step=settings.start_step)
+        self.sync_choice = ""
+        """Describes an adaptive H to the user; '' until the syncer has chosen one."""
+        self.next_interval: tuple[int, str] | None = None
+        """The H that takes effect with the next cycle, and its description."""
+        self.slot = 0
+        """The next slot to open."""
+        self.t = settings.start_step
+        """The global step. It never decreases."""
+        self.pacing = Pacing()
+        self.step_seconds = 0.0
+        """The duration of a global step. It is 0 until a learner has timed a step, and is kept if all leave."""
+        self.measured_at = 0.0
+        """When `step_seconds` was last updated."""
+        self._first_timed_at = math.inf
+        self._settles_at = math.inf
+        """Until this time, `step_seconds` may jump, because the first heartbeats cannot be verified yet."""
+        self.plan = RoundPlan()
+        """The plan of the newest round, which is the best guess for the next one."""
+        self._begins_at: float | None = None
+        """When the newest round begins."""
+        self._opened_early_by = 0.0
+
+    # --- the schedule ------------------------------------------------------------------------------------------------
+    def set_length(self, steps: int) -> None:
+        """Set the run's length. Before the first round, this also decides the initial H."""
+        self.settings = replace(self.settings, steps=steps)
+        if self.slot == 0:
+            self.reschedule(replace(self._given_settings, steps=steps).initial_sync_every, 0, self.t, "")
+
+    def set_interval(self, sync_every: int, sync_choice: str) -> None:
+        """Change H at the next cycle boundary, so that all fragments of a cycle have the same interval."""
+        self.next_interval = sync_every, sync_choice
+        if self.slot == 0:
+            self._apply_interval(0, self.t)
+
+    def _apply_interval(self, first_slot: int, first_step: int) -> None:
+        if self.next_interval is not None:
+            (sync_every, sync_choice), self.next_interval = self.next_interval, None
+            self.reschedule(sync_every, first_slot, first_step, sync_choice)
+
+    def reschedule(self, sync_every: int, first_slot: int, first_step: int, sync_choice: str) -> None:
+        """Change H now. Slot `first_slot` begins at global step `first_step`."""
+        self.settings, self.sync_choice = _with_interval(self.settings, sync_every), sync_choice
+        self.schedule = Schedule(sync_every, self.schedule.P, first_slot, first_step)
+
+    def continue_from(self, step: int) -> None:
+        """Let the next slot begin at `step`, after slots that were used outside the schedule."""
+        self.schedule = replace(self.schedule, first_slot=self.slot, first_step=step)
+
+    @property
+    def interval_seconds(self) -> float:
+        """Seconds between the beginnings of two rounds: H / P global steps."""
+        return self.schedule.steps_between * self.step_seconds
+
+    @property
+    def cycle_seconds(self) -> float:
+        """Seconds between two rounds of the same fragment: H global steps."""
+        return self.schedule.H * self.step_seconds
+
+    # --- the global step ---------------------------------------------------------------------------------------------
+    def measure(self, members: Membership, now: float) -> None:
+        """Move `step_seconds` toward the step time of the typical learner."""
+        target = members.typical_step_seconds()
+        if target:
+            self._first_timed_at = min(self._first_timed_at, now)
+            if now >= self._settles_at:
+                factor = CLOCK_SLEW ** min(now - self.measured_at, SILENCE_SECONDS)
+                target = min(max(target, self.step_seconds / factor), self.step_seconds * factor)
+            self.step_seconds = target
+        self.measured_at = now
+
+    def advance(self, now: float) -> None:
+        """Interpolate a timed global step between two slots. It stops short of the next slot and of the run's end."""
+        if self.pacing.is_counted or self._begins_at is None:
+            return
+        first = self.schedule.step_of(self.slot - 1)
+        last = max(first, min(self.schedule.step_of(self.slot), self.settings.steps) - 1)
+        elapsed = (now - self._begins_at) / self.interval_seconds * self.schedule.steps_between
+        self.t = max(self.t, int(min(first + elapsed, last)))
+
+    def count(self, member: Member, local_steps: int) -> None:
+        """Advance a counted global step, if `member` is the pacer. `local_steps` is from its heartbeat or delta."""
+        self.t = max(self.t, self.pacing.step_reached(member, local_steps, self.settings.steps))
+
+    # --- slots -------------------------------------------------------------------------------------------------------
+    @property
+    def next_step(self) -> int:
+        """The global step of the next slot. At the run's length, that slot ends the run instead of opening."""
+        return self.t if self.pacing.is_counted else self.schedule.step_of(self.slot)
+
+    def opens_at(self, members: Membership, now: float) -> float | None:
+        """Return when the next slot is due to open, or None while the first one waits for learners to begin."""
+        if self._begins_at is None:
+            is_early = now - self._first_timed_at < START_SECONDS
+            awaits_learners = is_early and any(about_to_begin(member, now) for member in members.live())
+            return None if awaits_learners else now
+        begins_at = self._begins_at + self.interval_seconds
+        ends_run = not self.pacing.is_counted and self.next_step >= self.settings.steps
+        return begins_at if ends_run else begins_at - self.plan.horizon
+
+    def begins_at(self, now: float) -> float:
+        """Return when a round begins that opens now."""
+        # A round that opens late keeps the lead times that are in effect, but hardly waits for longer ones. Otherwise
+        # one slow learner could delay the schedule by its whole lead time at once.
+        longest_lead = self._opened_early_by + HORIZON_GROWTH * self.interval_seconds
+        begins_at = now + min(self.plan.horizon, longest_lead)
+        if self._begins_at is not None and self.plan.horizon:
+            return max(begins_at, self._begins_at + self.interval_seconds)
+        return begins_at
+
+    def take_slot(self) -> int:
+        """Return the number of the next slot, and use it up."""
+        self.slot += 1
+        return self.slot - 1
+
+    def round_opened(self, t: int, plan: RoundPlan, begins_at: float, now: float) -> None:
+        """Record that the newest slot, at global step `t`, was opened as part of the schedule."""
+        self._settles_at = min(self._settles_at, now + SILENCE_SECONDS)
+        self.plan, self._begins_at, self._opened_early_by = plan, begins_at, begins_at - now
+        if self.schedule.fragment_of(self.slot) == 0:
+            self._apply_interval(self.slot - 1, t)
+        self.advance(now)
+
+    # --- recovery ----------------------------------------------------------------------------------------------------
+    def to_json(self, slot: int) -> dict[str, Any]:
+        """Return the state from which another syncer continues with `slot`."""
+        return {
+            "slot": slot,
+            "t": self.t,
+            "steps": self.settings.steps,
+            "interval": [self.schedule.H, self.schedule.first_slot, self.schedule.first_step, self.sync_choice],
+            "timing": [self.plan.horizon, self._opened_early_by],
+            "pacing": self.pacing.to_json(),
+        }
+
+    def load_json(self, rows: dict[str, Any], members: Membership) -> None:
+        """Restore everything except the length, which --steps may have changed."""
+        self.slot, self.t = rows["slot"], min(rows["t"], self.settings.steps)
+        self.reschedule(*rows["interval"])
+        self.plan.horizon, self._opened_early_by = rows["timing"]
+        self.pacing.load_json(rows["pacing"], members)
+
+
+def _with_interval(settings: RunSettings, sync_every: int) -> RunSettings:
+    """Return the settings with a fixed H. It may be less than P, which an explicit --fragments would reject."""
+    return replace(settings, sync_every=sync_every, fragments=0)

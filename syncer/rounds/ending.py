@@ -1,0 +1,51 @@
+"""How the rounds come to an end: the run finishes, or the syncer stops so that another can continue.
+
+    running -> draining (every fragment gets one last round) -> drained
+
+A stop can interrupt any of these states. It opens no more slots, but finishes the rounds that are open.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import Literal
+
+from .membership import Member, Membership
+
+DRAIN_SECONDS, DRAIN_ATTEMPTS = 30.0, 4
+"""A run's last calls are abandoned after this many seconds or typical attempts below the quorum, whichever is longer.
+"""
+
+RoundState = Literal["running", "draining", "drained"]
+
+
+@dataclass
+class Ending:
+    """The progress of the run's end, and of a stop."""
+
+    state: RoundState = "running"
+    ended_early: str = ""
+    """Why the run ends before its last step; '' if it does not."""
+    ended_at: float = math.inf
+    """When the run stopped being `running`."""
+    waiting_since: float | None = None
+    """When the wait for the last rounds began. None restarts it at the next tick."""
+    is_crowded: bool = False
+    """Whether some of the last rounds have yet to open, because a heartbeat cannot list more calls."""
+    unmet: set[int] = field(default_factory=set)
+    """Fragments whose last round was abandoned below the quorum."""
+    is_stopping: bool = False
+    is_overdue: bool = False
+    """Whether a stopping syncer has waited long enough for answers."""
+
+    def missing(self, members: Membership) -> list[Member]:
+        """Return the learners that fell silent shortly before the last rounds, or during them. They may return."""
+        lost = (member for member in members.by_name.values() if member.state == "lost")
+        unexpected = (member for member in lost if not (member.is_restored or member.leaving))
+        return [member for member in unexpected if member.heard_at > self.ended_at - DRAIN_SECONDS]
+
+    def is_out_of_time(self, attempt_seconds: float, response_seconds: float, now: float) -> bool:
+        """Whether a last round has waited long enough, given how long its deltas are expected to take."""
+        patience = max(DRAIN_SECONDS, DRAIN_ATTEMPTS * attempt_seconds, 2 * response_seconds)
+        return self.waiting_since is not None and now - self.waiting_since >= patience

@@ -1,0 +1,63 @@
+"""The adaptive grace window (arXiv 2604.21428, equation 3), and the measurements behind it.
+
+Example: with an overlap of tau = 2 steps of 0.5 s, a round may take 1 s without delaying anyone. If the quorum takes
+0.3 s and the merge 0.1 s, the slack is 0.6 s. With gamma = 0.5, the round waits another 0.3 s for more deltas.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from statistics import median_low
+
+from ...common.numerics import Ema
+
+OUTAGE_SECONDS, OUTAGE_LATENCIES = 3.0, 3
+"""A log write is a storage outage if it takes this many seconds, and this multiple of the usual latency."""
+
+
+class Latencies:
+    """How long the stages of a round take, in seconds."""
+
+    def __init__(self) -> None:
+        # The paper does not state the factor of its moving averages.
+        self.quorum = Ema(share=0.25)
+        """xi_quorum: from when the first delta can arrive until the quorum is in."""
+        self.sync = Ema(share=0.25)
+        """xi_sync: the computation of a merge."""
+        self.answer = Ema(share=0.25)
+        """From the start of an attempt until its quorum is in."""
+        self.hidden_log = Ema(share=0.25)
+        """The part of a log write's latency that is hidden by keeping more rounds open."""
+        self.log_writes: deque[float] = deque(maxlen=32)
+        """From the end of each recent merge until it was durable."""
+
+    @property
+    def log_seconds(self) -> float:
+        """The usual latency of a log write."""
+        return median_low(self.log_writes or [0.0])
+
+    @property
+    def outage_seconds(self) -> float:
+        """The duration from which a log write counts as a storage outage."""
+        return max(OUTAGE_SECONDS, OUTAGE_LATENCIES * self.log_seconds)
+
+
+def grace_seconds(
+    *, tau: int, step: float, quorum: float | None, sync: float | None, gamma: float, limit: float
+) -> float:
+    """Return how many seconds a round waits for more answers after its quorum (arXiv 2604.21428, equation 3).
+
+    Args:
+        tau: Overlap, in steps.
+        step: xi_step, the step time in seconds; 0 if unknown.
+        quorum: xi_quorum, the seconds needed to reach the quorum; None if unknown.
+        sync: xi_sync, the seconds needed to synchronize a fragment; None if unknown.
+        gamma: Fraction of the slack to use.
+        limit: Maximum result, in seconds.
+
+    Returns:
+        gamma * (tau * xi_step - xi_quorum - xi_sync), clamped to [0, limit]; `limit` while any term is unknown.
+    """
+    if quorum is None or sync is None or step <= 0:
+        return limit
+    return min(max(gamma * (tau * step - quorum - sync), 0.0), limit)

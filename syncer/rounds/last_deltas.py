@@ -1,0 +1,67 @@
+"""The deltas that a leaving learner sends without a call. Each is held for its fragment's next merge."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from ...common.config import RunSettings
+from .accounts import Accounts
+from .types import Contribution
+
+MAX_HELD, MIN_HELD, HELD_DECODED_BYTES = 16, 2, 4 * 10**9
+"""Limits of the last deltas held per fragment. Only int4 deltas stay encoded; other codecs are held as f32, so a large
+model gets as many as fit in these bytes.
+"""
+
+
+class LastDeltas:
+    """Held deltas by fragment. There is one per name, so that a learner cannot fill the memory by rejoining.
+
+    They do not count toward the quorum while other answers can still come. They are not saved, so a stopping syncer
+    merges them first.
+    """
+
+    def __init__(self, settings: RunSettings, parameters: Sequence[int], accounts: Accounts) -> None:
+        self._accounts = accounts
+        self._held: list[dict[str, Contribution]] = [{} for _ in parameters]
+        fitting = MAX_HELD if settings.codec_up == "int4" else HELD_DECODED_BYTES // (4 * sum(parameters))
+        self._limit = max(settings.quorum, MIN_HELD, min(MAX_HELD, fitting))
+
+    def __iter__(self) -> Iterator[Contribution]:
+        for held in self._held:
+            yield from held.values()
+
+    def __bool__(self) -> bool:
+        return any(self._held)
+
+    def of(self, fragment: int) -> list[Contribution]:
+        """Return the deltas that are held for a fragment."""
+        return list(self._held[fragment].values())
+
+    def wants(self, delta: Contribution) -> bool:
+        """Whether there is room for `delta`, and it can be part of its fragment's next merge."""
+        held = self._held[delta.fragment]
+        has_room = delta.who[0] not in held and len(held) < self._limit
+        return has_room and self._is_mergeable(delta)
+
+    def has_work_of(self, delta: Contribution) -> bool:
+        """Whether the work in `delta` is already held or merged, so that refusing it loses nothing."""
+        is_held = any(held.who == delta.who for held in self.of(delta.fragment))
+        return is_held or self._accounts.is_merged(delta)
+
+    def hold(self, delta: Contribution) -> None:
+        self._held[delta.fragment][delta.who[0]] = delta
+
+    def prune(self, fragment: int) -> None:
+        """After a merge, keep only the deltas that arrived too late for it but can be part of the next one."""
+        self._held[fragment] = {name: delta for name, delta in self._held[fragment].items() if self._is_mergeable(delta)}
+
+    def discard(self, fragment: int) -> None:
+        self._held[fragment].clear()
+
+    def _is_mergeable(self, delta: Contribution) -> bool:
+        # A leaver cannot adopt a merge that finishes during its upload, so its delta may lag by that one version.
+        accounts = self._accounts
+        lag = accounts.versions[delta.fragment] - delta.base_version
+        has_another_round = delta.fragment not in accounts.final
+        return 0 <= lag <= 1 and has_another_round and not accounts.is_merged(delta)

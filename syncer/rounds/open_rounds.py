@@ -1,0 +1,353 @@
+"""The open rounds: which deltas they accept, and when they close (arXiv 2604.21428, section 3.2).
+
+A round closes once a quorum has answered, and either everyone that it waits for has answered too, or its grace window
+has passed. Below the quorum, it starts a new attempt with fresh captures. Only a run's last rounds, and those of a
+stopping syncer, can end below the quorum. `settle` makes these decisions.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from ...common.config import MAX_LAG
+from ...common.errors import Diverged
+from ...common.net.frames import most_calls
+from ...common.net.messages import Who
+from .accounts import Accounts
+from .clock import Clock
+from .ending import Ending
+from .grace import OUTAGE_SECONDS, Latencies, grace_seconds
+from .last_deltas import LastDeltas
+from .lead_times import RoundPlan
+from .membership import Membership
+from .outage import Outage
+from .types import Abandoned, Action, Called, ClosedRound, Contribution, OpenCall
+
+FAILED_MERGES = 8
+"""Consecutive failed merges of one call after which the run counts as diverged."""
+GRACE_SPREAD = 2.0
+"""The grace window only considers learners whose step time is at most this multiple of the typical one."""
+JITTER_STEPS = 0.25
+"""With lead times, a round accepts deltas for at least this many steps after they are due."""
+MAX_LOG_SHARE = 1 / 8
+"""Largest share of a cycle for which extra open rounds hide the log's latency. Work on a fragment is overwritten while
+its update is in flight, so slower storage lengthens the cycle instead."""
+
+
+class _Tally(NamedTuple):
+    """Where the learners stand in one round."""
+
+    called: set[Who]
+    deltas: list[Contribution]
+    """The credible answers, sorted by sender."""
+    done: set[Who]
+    """Idle learners without unmerged work on the fragment. They count as having answered, with nothing."""
+    answered: set[Who]
+
+
+class OpenRounds:
+    """The rounds from their call until their merge is durable. A fragment has at most one.
+
+    This class owns the calls, the held deltas and the latencies. It reads the other parts of `Rounds`, and changes
+    none of them, except for each learner's record of calls.
+    """
+
+    def __init__(
+        self,
+        parameters: Sequence[int],
+        members: Membership,
+        clock: Clock,
+        accounts: Accounts,
+        *,
+        ending: Ending,
+        outage: Outage,
+    ) -> None:
+        self.calls: dict[int, OpenCall] = {}
+        """By fragment."""
+        self.last_deltas = LastDeltas(clock.settings, parameters, accounts)
+        self.latencies = Latencies()
+        self._parameters, self._quorum = parameters, clock.settings.quorum
+        self._members, self._clock, self._accounts = members, clock, accounts
+        self._ending, self._outage = ending, outage
+        self.tau = clock.settings.resolved_overlap(len(parameters))
+
+    def accepting(self) -> list[OpenCall]:
+        """Return the calls that still accept answers, in the order of their slots."""
+        return sorted((call for call in self.calls.values() if call.merge is None), key=lambda call: call.slot)
+
+    def senders(self) -> set[Who]:
+        """Return the learners that have a delta waiting to be merged."""
+        answering = {who for call in self.calls.values() for who in call.answers}
+        return answering | {delta.who for delta in self.last_deltas}
+
+    # --- opening -----------------------------------------------------------------------------------------------------
+    @property
+    def free_calls(self) -> int:
+        """How many more calls fit into a heartbeat, which repeats all open ones."""
+        limit = max(self.tau, most_calls(len(self._parameters), len(self._members.by_name)))
+        return max(0, limit - len(self.calls))
+
+    def has_room_for(self, fragment: int) -> bool:
+        """Whether the schedule may open another round. If not, it waits, which slows the run down to its merges.
+
+        The paper allows tau open rounds. A round that is open longer for a known reason gets room for that time too:
+        with an interval of 1 s, a lead time of 1.2 s and an upload of 0.6 s allow two more rounds.
+        """
+        clock, plan = self._clock, self._clock.plan
+        tau = math.ceil(self.tau / min(1.0, clock.schedule.steps_between))  # if P > H, several rounds share a step
+        transit = max(plan.transit, plan.response - clock.step_seconds)  # tau already allows for one typical step
+        expected_delay = plan.horizon + transit + (self.latencies.hidden_log.value or 0.0)
+        overlap = tau + round(expected_delay / clock.interval_seconds)
+        return fragment not in self.calls and len(self.calls) < overlap and self.free_calls > 0
+
+    def add(self, call: OpenCall, now: float) -> None:
+        """Open a round, and decide when each live learner is called."""
+        self.calls[call.fragment] = call
+        for member in self._members.live():
+            if member.who in call.plan.skipped:
+                call.deferred[member.who] = math.inf
+            else:
+                called_at = max(now, call.begins_at - call.plan.leads.get(member.who, 0.0))
+                call.deferred[member.who] = called_at
+                member.link.record_call(call.slot, called_at, self._parameters[call.fragment])
+        call.release(now)
+
+    # --- answers -----------------------------------------------------------------------------------------------------
+    def refusal(self, delta: Contribution) -> str:
+        """Return the keyword for why `delta` would be rejected, or '' if it would be accepted. No side effects."""
+        member = self._members.get(delta.who)
+        if member is None or member.state == "left":
+            return "stranger"
+        return self._refusal_to_hold(delta) if delta.is_last else self._refusal_of_answer(delta)
+
+    def _refusal_of_answer(self, answer: Contribution) -> str:
+        call = self.calls.get(answer.fragment)
+        if call is None or not call.accepts(answer.slot):
+            return "late"
+        if answer.attempt != call.attempt:
+            return "attempt"
+        if (known := call.answers.get(answer.who)) is not None:
+            # A forged answer must not block the real one.
+            replaces_forgery = self.is_credible(answer) and not self.is_credible(known)
+            if not replaces_forgery:
+                return "duplicate"
+        if not call.version - MAX_LAG <= answer.base_version <= call.version:
+            return "stale"
+        if answer.is_empty:
+            return "empty"
+        if not self._accounts.ledger.accepts(answer.who, answer.fragment, answer.tokens_from):
+            return "overlap"
+        return ""
+
+    def _refusal_to_hold(self, delta: Contribution) -> str:
+        if delta.is_empty:
+            return "empty"
+        if not self.is_credible(delta):
+            return "early"  # it may have overtaken the heartbeat that reports its work
+        if self._ending.is_overdue or not self.last_deltas.wants(delta):
+            return "unwanted"
+        return ""
+
+    def accept(self, delta: Contribution) -> None:
+        """Keep a delta for which `refusal` found no reason."""
+        if delta.is_last:
+            self.last_deltas.hold(delta)
+        else:
+            self.calls[delta.fragment].answers[delta.who] = delta
+
+    def is_credible(self, delta: Contribution) -> bool:
+        """Whether `delta` counts. If not, it stays in its round, and counts once a heartbeat confirms its work."""
+        return self._accounts.is_credible(delta, self._members)
+
+    # --- closing -----------------------------------------------------------------------------------------------------
+    def settle(self, call: OpenCall, now: float) -> Iterator[Action]:
+        """Call the learners whose turn has come, and then close, repeat or abandon the round if it is time to."""
+        called = {member.who for member in self._members.awaited()} - call.plan.skipped
+        if len(called | call.answers.keys()) < self._quorum:
+            # Learners that the plan relied on are gone, so call everyone else now.
+            call.plan, call.deferred = RoundPlan(), dict.fromkeys(call.deferred, now)
+        if call.release(now):
+            yield Called(call)
+
+        tally = self._tally(call, called)
+        if tally.deltas and self._is_quorum(tally.answered):
+            is_complete = self._is_complete(call, tally, now)
+            closes_at = self._grace_deadline(call, tally, now, is_complete=is_complete)
+            if is_complete or now >= closes_at:
+                yield self._close(call, tally)
+        elif self._gives_up(call, tally, now):
+            yield from self._close_below_quorum(call, tally)
+        elif now >= call.retry_at(self.attempt_seconds()):
+            # If enough learners are there, they must be slower than expected, so give them twice as long.
+            has_enough_learners = len(self._members.awaited()) >= self._quorum
+            yield call.attempt_again(now, patience=2 * call.patience if has_enough_learners else 1.0)
+
+    def _tally(self, call: OpenCall, called: set[Who]) -> _Tally:
+        deltas = [answer for _, answer in sorted(call.answers.items()) if self.is_credible(answer)]
+        done = {member.who for member in self._members.awaited() if member.is_done_with(call.fragment)}
+        return _Tally(called, deltas, done, answered={delta.who for delta in deltas} | done)
+
+    def _is_quorum(self, learners: Iterable[Who]) -> bool:
+        """Names are counted, so that a restarted learner does not count twice."""
+        return len({name for name, _ in learners}) >= self._quorum
+
+    def _is_complete(self, call: OpenCall, tally: _Tally, now: float) -> bool:
+        """Whether the round has nobody left to wait for."""
+        if self._ending.is_overdue and self.last_deltas.of(call.fragment):
+            return True
+        required = tally.called - call.plan.optional
+        if call.follows_outage and now < self._outage.patient_until:
+            # These deltas cover the whole outage, so even stalled and optional learners are worth waiting for.
+            required |= self._with_pending_work(call)
+        if call.drains and self._clock.pacing.is_counted:
+            # The others have stopped training, so waiting for a silent learner to return costs them no work.
+            required |= self._missing_with_work(call)
+        return required <= tally.answered
+
+    def _with_pending_work(self, call: OpenCall) -> set[Who]:
+        training = {member.who for member in self._members.live() if member.step_seconds and not member.leaving}
+        return {who for who in training - call.plan.skipped if self._accounts.ledger.pending(who, call.fragment) > 0}
+
+    def _missing_with_work(self, call: OpenCall) -> set[Who]:
+        return {member.who for member in self._ending.missing(self._members) if not member.is_done_with(call.fragment)}
+
+    def _grace_deadline(self, call: OpenCall, tally: _Tally, now: float, *, is_complete: bool) -> float:
+        """Return when a round with a quorum closes. The grace window starts the first time that this is called.
+
+        A quorum of only those learners that were called early is the exception. Example: a far learner is called 1 s
+        early and answers 0.1 s before the round even begins. With a window of 0.3 s from then, the round would close
+        before the near learners, which need up to one step of 0.5 s. So the window provisionally starts when their
+        deltas are due, and starts again with the first of them.
+        """
+        has_only_early_deltas = tally.answered <= call.plan.leads.keys() and not is_complete
+        if call.quorum_at is None and not has_only_early_deltas:
+            call.quorum_at, call.closes_at = now, self._start_grace_window(call, now)
+        elif call.closes_at is None:
+            if self.latencies.quorum.value is None:  # or the window would stay at its limit if the others never answer
+                self.latencies.quorum.take(0.0)
+            call.closes_at = max(now, call.due_at) + self._grace_seconds(call)
+        return call.closes_at
+
+    def _start_grace_window(self, call: OpenCall, now: float) -> float:
+        """Record the time to the quorum, and return the end of the window."""
+        expected_from = call.begins_at + call.plan.transit
+        self.latencies.answer.take(max(0.0, now - call.attempt_at))
+        if call.attempt == 1 and not call.drains:
+            self.latencies.quorum.take(max(0.0, now - expected_from))
+
+        limit = self._clock.settings.grace_seconds
+        grace = limit if call.drains else self._grace_seconds(call)
+        closes_at = min(max(now, expected_from) + grace, max(now, call.begins_at) + limit)
+        if limit > 0 and call.plan.response:
+            # Long steps or slow merges leave no slack, but closing before the deltas are due would discard most.
+            return max(closes_at, call.due_at + min(limit, JITTER_STEPS * self._clock.step_seconds))
+        return closes_at
+
+    def _grace_seconds(self, call: OpenCall) -> float:
+        settings = self._clock.settings
+        if call.follows_outage:
+            return min(settings.grace_seconds, max(OUTAGE_SECONDS, self._clock.cycle_seconds))
+        return grace_seconds(
+            tau=self.tau,
+            step=self._members.slowest_step_seconds(within=GRACE_SPREAD),
+            quorum=self.latencies.quorum.value,
+            sync=self.latencies.sync.value,
+            gamma=settings.gamma,
+            limit=settings.grace_seconds,
+        )
+
+    def _close(self, call: OpenCall, tally: _Tally) -> ClosedRound:
+        held = [delta for delta in self.last_deltas.of(call.fragment) if delta.who not in tally.answered]
+        unreported = [answer for _, answer in sorted(call.answers.items()) if not self.is_credible(answer)]
+        return call.close([*tally.deltas, *held], unreported)
+
+    # --- below the quorum --------------------------------------------------------------------------------------------
+    def attempt_seconds(self) -> float:
+        """Return how long an attempt waits for its quorum.
+
+        That is one interval, but long enough for every learner to reach a step boundary, and at least twice the usual
+        time to a quorum. Otherwise, on a slow link, every answer would arrive after the next attempt began.
+        """
+        awaited = self._members.awaited()
+        if not (awaited and self._clock.step_seconds):
+            return 1.0
+        slowest = max(member.credible_step_seconds for member in awaited)
+        return max(self._clock.interval_seconds, 2 * slowest, 2 * (self.latencies.answer.value or 0.0), 0.05)
+
+    def _gives_up(self, call: OpenCall, tally: _Tally, now: float) -> bool:
+        """Whether to stop waiting for the quorum."""
+        if self._ending.is_stopping:
+            # The next syncer repeats the round, so only held deltas, which it would not get, are a reason to close it.
+            expects_no_more = self._ending.is_overdue or tally.called <= tally.answered
+            return bool(self.last_deltas.of(call.fragment)) and expects_no_more
+        return self._ending.state == "draining" and self._gives_up_last_round(call, tally, now)
+
+    def _gives_up_last_round(self, call: OpenCall, tally: _Tally, now: float) -> bool:
+        # A counted run can reach its end without any merge. While a quorum of idle learners is still there with its
+        # work, giving up would discard that work.
+        idle = sum(member.is_idle for member in self._members.awaited())
+        is_work_owed = len(tally.done) < self._quorum <= idle
+        if self._ending.is_out_of_time(self.attempt_seconds(), call.plan.response, now) and not is_work_owed:
+            return True
+
+        may_answer = {member.who for member in self._members.live()} | self._missing_with_work(call)
+        if may_answer - tally.answered:
+            return False
+        # Deltas that are too few even with the held ones are kept until the deadline, in case another learner joins.
+        can_merge = len(tally.answered) + len(self.last_deltas.of(call.fragment)) >= self._quorum
+        return can_merge or tally.answered == tally.done
+
+    def _close_below_quorum(self, call: OpenCall, tally: _Tally) -> Iterator[Action]:
+        """No more answers will come, so held deltas now count toward the quorum."""
+        deltas = {delta.who: delta for delta in (*self.last_deltas.of(call.fragment), *tally.deltas)}
+        is_met = self._is_quorum((*deltas, *tally.done))
+        if is_met and deltas:
+            yield call.close(deltas.values())
+            return
+        del self.calls[call.fragment]
+        self.last_deltas.discard(call.fragment)
+        yield Abandoned(call, is_unmet=not is_met)
+
+    def is_hopeless(self) -> bool:
+        """Whether the present learners cannot complete any open round, so that a stop need not wait for one."""
+        has_closing_round = any(call.closes_at is not None for call in self.calls.values())
+        return len(self._members.awaited()) < self._quorum and not has_closing_round
+
+    def deadlines(self) -> Iterator[float]:
+        """Yield the times at which `settle` has something to do even if no message arrives."""
+        attempt_seconds = self.attempt_seconds()
+        for call in self.accepting():
+            yield call.retry_at(attempt_seconds) if call.closes_at is None else call.closes_at
+            yield from call.deferred.values()
+
+    # --- results of merges -------------------------------------------------------------------------------------------
+    def merge_of(self, slot: int) -> ClosedRound:
+        """Return the merge in flight for this slot's call. Raises LookupError if there is none."""
+        return {call.slot: call.merge for call in self.calls.values() if call.merge is not None}[slot]
+
+    def merged(self, call: OpenCall, merge_seconds: float, log_seconds: float) -> None:
+        """Remove a round whose merge has been booked, and record how long it took."""
+        hidden = min(log_seconds, MAX_LOG_SHARE * self._clock.schedule.P * self._clock.interval_seconds)
+        if self._clock.settings.max_lead:
+            self.latencies.hidden_log.take(hidden)
+            self.latencies.sync.take(merge_seconds)
+        else:  # the overlap is fixed, as in the paper, so the log's latency shortens the grace window
+            self.latencies.sync.take(merge_seconds + hidden)
+        self.latencies.log_writes.append(log_seconds)
+        del self.calls[call.fragment]
+        call.merge = None  # break the reference cycle, which would keep the deltas in memory
+        self.last_deltas.prune(call.fragment)
+
+    def failed(self, call: OpenCall, now: float) -> Called:
+        """Repeat a call whose merge failed. Raises Diverged after FAILED_MERGES consecutive failures."""
+        call.failures += 1
+        self.last_deltas.discard(call.fragment)  # one of them may be the cause
+        if call.failures >= FAILED_MERGES:
+            raise Diverged(
+                f"run {self._clock.settings.run} has diverged: merging fragment {call.fragment} produced non-finite "
+                f"values {FAILED_MERGES} times in a row; the last good state is saved; start a new run (--init "
+                "continues from its model) with a lower --outer-lr or --outer-momentum"
+            )
+        return call.attempt_again(now, call.patience)

@@ -1,0 +1,65 @@
+"""Recovery from an outage of the syncer, its storage or the broker.
+
+Learners keep training through an outage, so their next deltas cover all of it, and a merge that misses one of them
+overwrites that work. Two rules prevent this:
+
+1. A restarted syncer opens no round until the learners that were live before are back.
+2. Each fragment's first round after an outage has a longer grace window, and waits for learners that it would
+   normally skip.
+
+Example: the syncer is down for 40 s. Learner a reconnects at once, and b two seconds later. Without these rules, a's
+deltas would be merged alone, and b would lose 40 s of work on those fragments.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+RECONNECT_SECONDS = 8.0
+"""How long a restarted syncer waits for the next of the learners that were live before."""
+
+
+class Outage:
+    """The learners and fragments that have not recovered yet.
+
+    Args:
+        fragments: The number of fragments, P.
+        patience_seconds: How long rounds wait for skipped learners, from the first round after the outage.
+    """
+
+    def __init__(self, fragments: int, patience_seconds: float) -> None:
+        self.returning: set[str] = set()
+        """Learners that were live under the previous syncer and have not sent a heartbeat to this one yet."""
+        self.patient_until = -math.inf
+        self._fragments, self._patience_seconds = fragments, patience_seconds
+        self._return_by = 0.0
+        self._uncalled: set[int] = set()
+        """Fragments that have not been called since the outage."""
+
+    def expect(self, names: Iterable[str], now: float) -> None:
+        """After a restart, wait for these learners."""
+        self.returning, self._return_by = set(names), now + RECONNECT_SECONDS
+
+    def keep_waiting(self, now: float) -> None:
+        """Restart the wait, because one of the expected learners has just reconnected."""
+        self._return_by = now + RECONNECT_SECONDS
+
+    def give_up(self, now: float) -> list[str]:
+        """Stop waiting if the time is up, and return the learners that did not come back."""
+        if now < self._return_by:
+            return []
+        missing, self.returning = sorted(self.returning), set()
+        return missing
+
+    def ended(self) -> None:
+        """Record the end of an outage."""
+        self._uncalled = set(range(self._fragments))
+
+    def take_first_round(self, fragment: int, now: float) -> bool:
+        """Record that a round opens, and return whether it is the fragment's first since an outage."""
+        if len(self._uncalled) == self._fragments:
+            self.patient_until = now + self._patience_seconds
+        is_first = fragment in self._uncalled
+        self._uncalled.discard(fragment)
+        return is_first

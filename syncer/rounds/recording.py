@@ -1,0 +1,146 @@
+"""Tapes of the rounds: each call of a `@recorded` method becomes one row, with its arguments and its decisions.
+
+A replay makes the same calls on new `Rounds`, and compares the decisions.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from functools import wraps
+from pathlib import Path
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
+
+from ...common.config import RunSettings
+from ...common.net.messages import LearnerHeartbeat
+from ...common.run.journal import JournalWriter, Row
+from .membership import Member
+from .types import COVERED, Abandoned, Action, Called, ClosedRound, Contribution, Drained, Lost
+
+RECORDED: set[str] = set()
+"""Names of the recorded methods."""
+HEARTBEAT_FIELDS = (
+    "name",
+    "incarnation",
+    "epoch",
+    "local_steps",
+    "tokens",
+    "step_seconds",
+    "last_step_age_seconds",
+    "inner_seconds",
+    "session_seconds",
+    "since_first_step_seconds",
+    "bytes_up",
+    "bytes_down",
+    "gaps",
+    "echo",
+    "leaving",
+    "t",
+    "remaining",
+)
+"""The fields of a LearnerHeartbeat that the rounds read."""
+
+
+class Recorder:
+    """Writes the syncer's file of a tape."""
+
+    def __init__(self, file: JournalWriter) -> None:
+        self.file = file
+        self._has_news = False
+
+    def record(self, method: str, arguments: dict[str, Any], result: Any) -> None:
+        """Write one call. Polls that have no effect are left out, since they would fill the disk."""
+        if method == "forget_oldest" and not result:
+            return
+        # The first tick after an input may start a timer without returning an action.
+        if method == "tick" and not (result or self._has_news):
+            return
+        self._has_news = method != "tick"
+        self.file.write(method, **{name: to_row(value) for name, value in arguments.items()}, result=to_row(result))
+
+
+class _HasRecorder(Protocol):
+    recorder: Recorder | None
+
+
+Owner = TypeVar("Owner", bound=_HasRecorder)
+Arguments = ParamSpec("Arguments")
+Result = TypeVar("Result")
+
+
+def recorded(
+    method: Callable[Concatenate[Owner, Arguments], Result],
+) -> Callable[Concatenate[Owner, Arguments], Result]:
+    """Mark a method as an input of the state machine. It must not call another recorded method."""
+    _, *names = inspect.signature(method).parameters
+    RECORDED.add(method.__name__)
+
+    @wraps(method)
+    def recording(owner: Owner, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+        result = method(owner, *args, **kwargs)
+        if owner.recorder is not None:
+            owner.recorder.record(method.__name__, dict(zip(names, args, strict=False)) | kwargs, result)
+        return result
+
+    return recording
+
+
+def to_row(value: Any) -> Any:
+    """Convert an argument or a result to JSON."""
+    match value:
+        case LearnerHeartbeat():
+            return {name: getattr(value, name) for name in HEARTBEAT_FIELDS}
+        case Contribution():
+            return {name: getattr(value, name) for name in ("who", *COVERED)}
+        case Member():
+            return list(value.who)
+        case Called() | ClosedRound() | Abandoned() | Lost() | Drained():
+            return _action_row(value)
+        case list():
+            return [to_row(each) for each in value]
+    return value
+
+
+def _action_row(action: Action) -> list[Any]:
+    match action:
+        case Called(call):
+            deferred = sorted(name for name, _ in call.deferred)
+            return ["call", call.slot, call.fragment, call.version, call.attempt, call.t, deferred]
+        case ClosedRound(call, answers, unreported):
+            return ["merge", call.slot, [list(a.who) for a in answers], [list(a.who) for a in unreported]]
+        case Abandoned(call, is_unmet):
+            return ["abandoned", call.slot, is_unmet]
+        case Lost(member):
+            return ["lost", *member.who]
+        case Drained():
+            return ["drained"]
+
+
+def arguments_of(row: Row) -> dict[str, Any]:
+    """Return the arguments of a recorded call."""
+    arguments = {name: value for name, value in row.items() if name not in ("what", "result")}
+    if "who" in row:
+        arguments["who"] = tuple(row["who"])
+    if "heartbeat" in row:
+        arguments["heartbeat"] = LearnerHeartbeat(run="run", **row["heartbeat"])
+    if "delta" in row:
+        arguments["delta"] = Contribution(**row["delta"] | {"who": tuple(row["delta"]["who"])})
+    return arguments
+
+
+def open_tape(
+    folder: Path | None, settings: RunSettings, parameters: Sequence[int], *, epoch: int, **head: Any
+) -> JournalWriter | None:
+    """Open the syncer's file in the tape `folder`, or return None without a folder. Raises SettingError."""
+    if folder is None:
+        return None
+    return JournalWriter(
+        folder,
+        f"syncer-{epoch}",
+        of="syncer",
+        run=settings.run,
+        epoch=epoch,
+        settings=settings.to_map(),
+        parameters=list(parameters),
+        **{"task": None, "data_hash": "", "plan_digest": "", **head},
+    )
