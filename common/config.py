@@ -264,15 +264,15 @@ class RunSettings(Settings):
     require. Must be less than --fragments, or 1 with a single fragment."""
     max_lead: float = setting(0.5, at_least=0, at_most=0.9)
     """Maximum head start for a distant or slow learner, which is called before the others, as a fraction of
-    --sync-every. 0 = the published method: all learners are called together, --overlap is fixed, and merges are not
-    rescaled."""
+    --sync-every. 0 = the published method: all learners are called together, and --overlap is fixed."""
     codec_up: CodecName = "int4"
     """Encoding of the deltas that learners send. Bytes per parameter: f32 4, bf16 2, int8 1, int4 0.52, int2 0.27."""
     codec_down: CodecName = "int4"
     """Encoding of the merged fragments that the syncer sends, with the same sizes as --codec-up."""
     weighting: Literal["clipped", "paper"] = "clipped"
     """How deltas are weighted in a merge. clipped: by tokens, or by dataset size if the data is private, and a delta
-    that is far larger than its peers' is clipped. paper: by tokens squared over steps, without clipping."""
+    that is far larger than its peers' is clipped, and the merge is rescaled if some deltas cover fewer steps. paper:
+    by tokens squared over steps, without clipping or rescaling."""
     flatten_gain: float = setting(2.2, at_least=0, at_most=10)
     """When several deltas are merged, the singular values of each hidden weight matrix's update are raised to this
     multiple of their RMS, and LoRA updates are lengthened. The value is for four learners; it is scaled by 0.76 for

@@ -37,7 +37,7 @@ def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, tel
         run_metrics(rounds, coordinator.metrics, state, now).lasting()
         | {
             "steps": core.settings.steps,
-            "t": rounds.t,
+            "t": rounds.clock.t,
             "model_hash": model.model_hash(),
             "versions": model.versions,
             "missing_work": core.end_of_run.missing_work,

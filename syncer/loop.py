@@ -37,7 +37,7 @@ from .protocol.fragment_store import FragmentStore
 from .protocol.stall_diagnosis import describe_storage_outage
 from .protocol.weighting import Weighting
 from .protocol.write_ahead import Records
-from .rounds.journal import CloseLedger, open_tape
+from .rounds.recording import open_tape
 from .rounds.types import ClosedRound
 from .startup import Startup
 from .status.telemetry import Telemetry
@@ -209,12 +209,10 @@ class Syncer:
             task=task.to_map() if task else None,
             data_hash=self.config.data_hash,
         )
-        coordinator = Coordinator(
-            model.settings, sizes, epoch, tape, versions=model.versions, resumed=resumed, now=self.clock.now()
-        )
+        coordinator = Coordinator(model.settings, sizes, epoch, tape, resumed=resumed, now=self.clock.now())
         core.serve(coordinator, store, self.clock.now())
-        self.telemetry.publish_fragments(model, coordinator.rounds.t)
-        return coordinator.rounds.t
+        self.telemetry.publish_fragments(model, coordinator.rounds.clock.t)
+        return coordinator.rounds.clock.t
 
     def _turn(self, core: SyncerCore) -> None:
         self.transport.wait(self._idle_seconds(core))
@@ -418,7 +416,7 @@ class Syncer:
                 # Before closing the ledger, or a learner that returns later would be counted twice.
                 core.save(self.clock.now())
             if self.finished:
-                core.coordinator.handle(CloseLedger())
+                core.coordinator.rounds.close_accounts()
             core.coordinator.close()
             self._carry_out(core)
         saved = not outage and (self._close_writer() or core.coordinator is None)

@@ -74,13 +74,14 @@ def members_of_tape(tape: RunJournal) -> list[VirtualMember]:
     incarnations: dict[Who, list[float]] = {}
     ended = 0.0
     for row in tape.syncer.rows:
-        who = (str(row.get("learner")), int(row.get("incarnation", 0)))
-        ended = max(ended, float(row.get("at", 0.0)))
-        if row["what"] == "join" and who not in incarnations:
-            incarnations[who] = [row["at"], row["at"], 0.0]
-        elif row["what"] == "alive" and who in incarnations and row["step_seconds"]:
-            first_step_at = row["at"] - row["since_first_step_seconds"]
-            incarnations[who] = [first_step_at, row["at"], row["step_seconds"]]
+        ended = max(ended, float(row.get("now", 0.0)))
+        if row["what"] == "join":
+            incarnations.setdefault((row["name"], row["incarnation"]), [row["now"], row["now"], 0.0])
+        elif row["what"] == "heartbeat" and row["result"] and row["heartbeat"]["step_seconds"]:
+            heartbeat = row["heartbeat"]
+            first_step_at = row["now"] - heartbeat["since_first_step_seconds"]
+            who = (heartbeat["name"], heartbeat["incarnation"])
+            incarnations[who] = [first_step_at, row["now"], heartbeat["step_seconds"]]
     stepping = {who: life for who, life in incarnations.items() if life[2]}
     if not stepping:
         raise SettingError(

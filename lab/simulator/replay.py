@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +30,8 @@ from decoupled_diloco.recipes.state_file import read_state
 from decoupled_diloco.recipes.task import Task
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from decoupled_diloco.syncer.protocol.weighting import Weighting
-from decoupled_diloco.syncer.rounds.journal import Answer, ReplayedRounds, RoundEvent
+from decoupled_diloco.syncer.rounds.recording import RECORDED, arguments_of, to_row
+from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.types import Called, ClosedRound, Contribution
 
 from .learners import DetachedLink, TaskTrainee
@@ -40,6 +40,42 @@ from .virtual_run import version_zero
 MAX_THREADS = 1024
 AnswerKey = tuple[str, int, int, int]
 """(name, incarnation, slot, attempt)"""
+
+
+class ReplayedRounds:
+    """Repeats the calls on a tape on new `Rounds`, one by one, and compares the decisions."""
+
+    def __init__(self, file: JournalFile) -> None:
+        self.file = file
+        try:
+            self.settings = RunSettings.from_map(file["settings"])
+            self.rounds = Rounds(self.settings, file["parameters"], int(file["epoch"]))
+        except (Malformed, *BROKEN) as wrong:
+            raise TapeError(f"{file.path} is not a tape of this version: {wrong}") from wrong
+
+    def take(self, number: int, row: Row, **replaced: Any) -> Any:
+        """Replay one row and return the call's result.
+
+        Args:
+            number: Line number, for error messages.
+            row: The recorded call.
+            replaced: Arguments to use instead of the recorded ones, such as a delta with its values.
+
+        Raises:
+            TapeError: The row is invalid, or the decisions differ from the tape.
+        """
+        method = row["what"]
+        if method in ("version", "final_model"):  # digests, which only a replay of the training can check
+            return None
+        if method not in RECORDED:
+            raise self.file.error(number, f"{method!r} is not an input of the rounds")
+        try:
+            result, taped = getattr(self.rounds, method)(**arguments_of(row) | replaced), row["result"]
+        except BROKEN as wrong:
+            raise self.file.error(number, f"the event cannot be replayed ({wrong})") from wrong
+        if taped != (ours := to_row(result)):
+            raise self.file.error(number, f"decisions of {method} differ: {taped!r} on the tape, {ours!r} here")
+        return result
 
 
 @dataclass(frozen=True)
@@ -111,17 +147,18 @@ class _Replay:
     def run(self) -> Verdict:
         rows, decisions, merges, model_hash = self._tape.syncer.rows, 0, 0, ""
         for number, row in enumerate(rows, 2):
-            if row["what"] == "begin" and row.get("resumed") is not None:
+            if row["what"] == "resume":
                 raise SettingError(
                     f"{self._tape.syncer.path} begins mid-run, so it cannot be retrained; use --decisions"
                 )
-            if row["what"] == "merged":
+            if row["what"] == "version":
                 self._replay_merge(number, row)
                 merges += 1
                 self._on_progress(merges)
             if row["what"] == "failed":
                 self._replay_failure(number, row)
-            result = self._replayed.take(number, row, partial(self._trained, number, row))
+            replaced = {"delta": self._trained(number, row)} if row["what"] == "answer" else {}
+            result = self._replayed.take(number, row, **replaced)
             actions = [result] if row["what"] == "failed" else result if row["what"] == "tick" else []
             decisions += len(actions) if row["what"] == "tick" else 0
             for action in actions:
@@ -131,7 +168,7 @@ class _Replay:
                 elif isinstance(action, ClosedRound):
                     members = self._replayed.rounds.members.by_name
                     self._weightings[action.call.slot] = self._store.weigher.weigh(action.answers, members)
-            if row["what"] == "end":
+            if row["what"] == "final_model":
                 model_hash = self._check_end(number, row)
         return Verdict(
             decisions,
@@ -141,14 +178,13 @@ class _Replay:
             _complete(self._tape),
         )
 
-    def _trained(self, number: int, row: Row, event: RoundEvent) -> RoundEvent:
-        """Attach the delta to an answer by training up to it. Unmerged answers are returned unchanged."""
-        if not isinstance(event, Answer) or row.get("refused"):
-            return event
-        taped = event.contribution
+    def _trained(self, number: int, row: Row) -> Contribution:
+        """Add the values to a recorded delta, by training up to it. Unmerged deltas are returned without values."""
+        taped: Contribution = arguments_of(row)["delta"]
         key = (*taped.who, taped.slot, taped.attempt)
-        if key not in self._context.wanted and not taped.is_last:
-            return event
+        is_needed = key in self._context.wanted or taped.is_last
+        if row["result"] or not is_needed:
+            return taped
         ours: Contribution | None = None
         try:
             learner = self._learner(*taped.who)
@@ -162,10 +198,10 @@ class _Replay:
         except Malformed as error:
             raise self._tape.syncer.error(number, f"rejected in the replay: {error}") from error
         if ours is None:
-            return event
+            return taped
         if taped != replace(ours, outer_gradient=None, norm=0.0):
             raise self._tape.syncer.error(number, f"the answer of {taped.who[0]} covers different work in the replay")
-        return Answer(ours)
+        return ours
 
     def _learner(self, name: str, incarnation: int) -> _ReplayedLearner:
         who = (name, incarnation)
@@ -180,7 +216,7 @@ class _Replay:
         return self._learners[who]
 
     def _replay_merge(self, number: int, row: Row) -> None:
-        merge = self._replayed.rounds.merge_of(row["slot"])
+        merge = self._replayed.rounds.open.merge_of(row["slot"])
         fragment, result = merge.call.fragment, self._store.merge(merge, self._weightings.pop(row["slot"]))
         if result.digest != row.get("digest"):
             message = f"version {result.version} of fragment {fragment} differs bitwise from the tape"
@@ -191,7 +227,7 @@ class _Replay:
 
     def _replay_failure(self, number: int, row: Row) -> None:
         with suppress(MergeFailed):
-            self._store.merge(self._replayed.rounds.merge_of(row["slot"]), self._weightings.pop(row["slot"]))
+            self._store.merge(self._replayed.rounds.open.merge_of(row["slot"]), self._weightings.pop(row["slot"]))
             raise self._tape.syncer.error(number, "a merge that failed succeeds in the replay")
 
     def _likely_cause(self) -> str:
@@ -373,7 +409,7 @@ class _TapedMailbox(Mailbox):
 
 
 def _complete(tape: RunJournal) -> bool:
-    return any(row["what"] == "end" for row in tape.syncer.rows)
+    return any(row["what"] == "final_model" for row in tape.syncer.rows)
 
 
 def _task(file: JournalFile) -> TaskSettings:
@@ -399,7 +435,7 @@ def _merged_answers(file: JournalFile) -> set[AnswerKey]:
     attempts: dict[int, int] = {}
     found: set[AnswerKey] = set()
     for row in file.rows:
-        for action in row.get("actions", ()):
+        for action in row["result"] if row["what"] == "tick" else ():
             if action[0] == "call":
                 attempts[action[1]] = action[4]
             elif action[0] == "merge":

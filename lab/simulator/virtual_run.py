@@ -38,7 +38,7 @@ from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.protocol.coordinator import Coordinator
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
-from decoupled_diloco.syncer.rounds.journal import open_tape
+from decoupled_diloco.syncer.rounds.recording import open_tape
 from decoupled_diloco.syncer.status.run_metrics import learner_rows, run_metrics
 from torch import nn
 
@@ -119,7 +119,7 @@ class VirtualRun:
     def __post_init__(self) -> None:
         model = self.store.model
         sizes = [fragment.parameters for fragment in model.plan.fragments]
-        self.coordinator = Coordinator(model.settings, sizes, EPOCH, self.syncer_tape, versions=model.versions)
+        self.coordinator = Coordinator(model.settings, sizes, EPOCH, self.syncer_tape)
 
     def run(self) -> RunOutcome:
         """Run to completion.
@@ -161,8 +161,8 @@ class VirtualRun:
                 return
             coordinator = self.coordinator = network.coordinator
             rounds = copy.copy(coordinator.rounds)
-            rounds.ledger = rounds.ledger.copy()
-            rounds.ledger.close_all()
+            rounds.accounts = copy.deepcopy(rounds.accounts)
+            rounds.accounts.ledger.close_all()
             metrics = run_metrics(rounds, coordinator.metrics, "finished", network.now)
             goodput, worked = self._population.goodput(), self._population.worked_seconds
             self._outcome = RunOutcome(

@@ -4,28 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 from ...common.config import CHUNK_BYTES, RunSettings
 from ...common.errors import Malformed
 from ...common.net.messages import Delta, LearnerHeartbeat
 from ...common.run.journal import JournalWriter, Row
-from ..rounds.journal import Answer, Begin, Commit, Forget, Report, RoundEvent, Tick, Upload
 from ..rounds.membership import Member
+from ..rounds.recording import Recorder
 from ..rounds.rounds import Rounds
 from ..rounds.types import ClosedRound, Contribution
 from ..status.run_metrics import MetricsTracker
 
 
 class Coordinator:
-    """Drives the round state machine. Every transition goes through `handle`, so a tape can replay it.
+    """Connects the rounds to the messages, the run's metrics and the tape.
 
     Args:
         settings: The run's settings.
         parameters: Number of elements in each fragment.
         epoch: The syncer's epoch.
-        tape: Where events are recorded, if anywhere.
-        versions: Current version of each fragment, unless `resumed` is given. Defaults to zeros.
+        tape: Where the rounds are recorded, if anywhere.
         resumed: The `bookkeeping` of a checkpoint or a log entry.
         now: Time of the resume, in seconds.
 
@@ -38,31 +36,20 @@ class Coordinator:
         epoch: int,
         tape: JournalWriter | None = None,
         *,
-        versions: Sequence[int] = (),
         resumed: Row | None = None,
         now: float = 0.0,
     ) -> None:
-        self.rounds = Rounds(settings, parameters, epoch)
+        self.rounds = Rounds(settings, parameters, epoch, None if tape is None else Recorder(tape))
         self.members = self.rounds.members
-        self.metrics = MetricsTracker(sum(parameters), self.rounds.schedule.steps_between)
+        self.metrics = MetricsTracker(sum(parameters), self.rounds.clock.schedule.steps_between)
         self._tape = tape
-        self._recorded_since_tick = False
         if resumed is not None:
             self.metrics.load_json(resumed["metrics"], now)
-        self.handle(Begin(list(versions or self.rounds.versions), resumed and resumed["rounds"], now))
-
-    def handle(self, event: RoundEvent) -> Any:
-        """Apply an event to the rounds and return its result. Events without any effect are left off the tape."""
-        result = event.apply(self.rounds)
-        idle = isinstance(event, Forget) or (isinstance(event, Tick) and not self._recorded_since_tick)
-        if self._tape is not None and (result or not idle):
-            self._recorded_since_tick = not isinstance(event, Tick)
-            self._tape.write(event.what, **event.row(), **event.decided(result))
-        return result
+            self.rounds.resume(resumed["rounds"], now)
 
     def report(self, heartbeat: LearnerHeartbeat, now: float) -> Member | None:
         """Record a heartbeat and return its sender, or None if the sender is not a member."""
-        member: Member | None = self.handle(Report(now, heartbeat))
+        member = self.rounds.heartbeat(heartbeat, now)
         if member is not None:
             self.metrics.record_first_step(now, heartbeat.since_first_step_seconds)
         return member
@@ -71,42 +58,51 @@ class Coordinator:
         """Measure the sender's link. Chunks 1, 2, 4, ... count too, since a late delta may never be completed."""
         arrived = delta.chunk + 1
         is_sample = arrived == delta.chunks or arrived.bit_count() == 1
-        if is_sample and (delta.epoch, delta.attempt) == (self.rounds.epoch, 1) and self.members.get(delta.who):
+        is_first_attempt = (delta.epoch, delta.attempt) == (self.rounds.epoch, 1)
+        if is_sample and is_first_attempt and self.members.get(delta.who):
             size = min(delta.size, arrived * CHUNK_BYTES)
             share = size / delta.size if size else 1.0
-            self.handle(Upload(now, *delta.who, delta.slot, share, size, delta.waited_seconds))
+            self.rounds.upload(delta.who, delta.slot, now, share=share, size=size, waited_seconds=delta.waited_seconds)
 
     def check_header(self, delta: Delta) -> None:
         """Raise Malformed if no round would accept this delta. Call it before allocating memory for the payload."""
         rounds = self.rounds
         if delta.epoch != rounds.epoch:
             raise Malformed("epoch", f"{delta.epoch}, now {rounds.epoch}")
-        if delta.fragment >= len(rounds.versions):
-            raise Malformed("fragment", f"{delta.fragment} of {len(rounds.versions)}")
-        if reason := rounds.refusal(Contribution.announced(delta)):
+        if delta.fragment >= len(rounds.accounts.versions):
+            raise Malformed("fragment", f"{delta.fragment} of {len(rounds.accounts.versions)}")
+        if reason := rounds.open.refusal(Contribution.announced(delta)):
             raise Malformed(reason)
 
     def accept(self, contribution: Contribution) -> bool:
         """Add a complete delta to its round and return whether it counts. Raises Malformed if it is rejected."""
-        if reason := self.handle(Answer(contribution)):
+        if reason := self.rounds.answer(contribution):
             raise Malformed(reason)
         member = self.members.get(contribution.who)
         if member is not None:
             member.rejected_in_a_row = 0
-        return self.rounds.counts(contribution)
+        return self.rounds.open.is_credible(contribution)
 
     def commit(self, closed: ClosedRound, digest: str, now: float, seconds: float, log_seconds: float) -> None:
         """Record the version `digest`, which took `seconds` to compute and `log_seconds` to become durable."""
-        self.handle(Commit(closed.call.slot, seconds, digest, log_seconds))
+        if self._tape is not None:
+            self._tape.write("version", slot=closed.call.slot, digest=digest)
+        self.rounds.merged(closed.call.slot, seconds, log_seconds)
         self._count_merge(self.metrics, closed, now, seconds)
 
     def _count_merge(self, metrics: MetricsTracker, closed: ClosedRound, now: float, seconds: float) -> None:
         rounds, answered = self.rounds, sum(not answer.is_last for answer in closed.answers)
-        metrics.steps_between = max(1.0, rounds.schedule.steps_between)
-        metrics.record_step(rounds.t, len(self.members.live()))
+        metrics.steps_between = max(1.0, rounds.clock.schedule.steps_between)
+        metrics.record_step(rounds.clock.t, len(self.members.live()))
         metrics.record_merge(
             now, contributors=answered, live=rounds.may_answer(), typical_seconds=rounds.step_seconds, seconds=seconds
         )
+
+    def finish(self, model_hash: str) -> None:
+        """Record that the run has finished with this model."""
+        self.rounds.finish()
+        if self._tape is not None:
+            self._tape.write("final_model", model_hash=model_hash)
 
     def bookkeeping(self, merges: Sequence[tuple[ClosedRound, float, float]] = ()) -> Row:
         """Return the state to store next to the model, as it will be after `merges` (round, time, duration)."""

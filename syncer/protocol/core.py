@@ -43,11 +43,9 @@ from ...common.run.evaluation import Evaluation
 from ...common.version import __version__
 from ..model.global_model import MergeResult
 from ..rounds.interval import IntervalController
-from ..rounds.journal import End as RunEnded
-from ..rounds.journal import EndEarly, Failed, Forget, Leave, Pause, Reconnect, SetInterval, SetLength, Tick
 from ..rounds.length import MAX_SPEEDUP
 from ..rounds.membership import PRIVATE_SITE, RESET_AFTER, Member
-from ..rounds.types import Called, ClosedRound, Contribution, Drained, Lost, Unmet
+from ..rounds.types import Abandoned, Called, ClosedRound, Contribution, Drained, Lost
 from ..status.duplicate_work import DuplicateWork
 from ..status.logged_metrics import LoggedMetrics
 from ..status.lost_work import LostTokenCauses, LostWorkMonitor
@@ -169,9 +167,9 @@ class SyncerCore:
 
     def serve(self, coordinator: Coordinator, store: FragmentStore, now: float = 0.0) -> None:
         """Start serving a new or resumed model. Learners can be admitted from now on."""
-        self.coordinator, self._store, self._saved_step = coordinator, store, coordinator.rounds.t
+        self.coordinator, self._store, self._saved_step = coordinator, store, coordinator.rounds.clock.t
         self.admission.plan, self.admission.seeding = store.model.plan, None
-        self.admission.gate.is_open = coordinator.rounds.slot > 0 or coordinator.rounds.starters > 0
+        self.admission.gate.is_open = coordinator.rounds.clock.slot > 0 or coordinator.rounds.clock.pacing.starters > 0
         self.wal.durable = Milestone.of(coordinator.rounds)
         self.wal.start_clock(now)
         self.outliers = OutlierMonitor(store.model.plan.P)
@@ -182,7 +180,7 @@ class SyncerCore:
         self.store.weigher.load_json(bookkeeping["weigher"])
         self.outliers.load_json(bookkeeping["outliers"])
         self.logged_metrics.restore(bookkeeping.get("logged", {}))
-        if self.coordinator.rounds.state != "running":
+        if not self.coordinator.rounds.is_running:
             self.end_of_run.missing_work = bookkeeping.get("missing_work", "")
         metrics, was_stopped = self.coordinator.metrics, bookkeeping["phase"] == Phase.STOPPING.value
         self._lost_causes.resume(self.coordinator.rounds, metrics.now, was_stopped=was_stopped)
@@ -198,10 +196,10 @@ class SyncerCore:
         # A run that was interrupted in its last rounds finishes before its learners have restarted.
         is_alone = self.epoch > 1 and all(m.is_restored for m in self.coordinator.members.by_name.values())
         self.end_of_run.finish(model_hash, real, is_resumed=is_resumed or is_alone)
-        self.coordinator.handle(RunEnded(model_hash))
+        self.coordinator.finish(model_hash)
         self._heartbeat_at = real
         if not is_resumed:
-            self.actions.event("finished", step=self.coordinator.rounds.t, model_hash=model_hash)
+            self.actions.event("finished", step=self.coordinator.rounds.clock.t, model_hash=model_hash)
             if self.end_of_run.missing_work:
                 self.actions.warn("work_missing", message=self.end_of_run.missing_work)
 
@@ -210,7 +208,7 @@ class SyncerCore:
         if self._stop_at is None:
             self._stop_at = real
             if self.coordinator is not None:
-                self.coordinator.handle(Pause())
+                self.coordinator.rounds.stop()
 
     # --- messages ----------------------------------------------------------------------------------------------------
     def receive(self, message: Message, now: float, real: float) -> None:
@@ -286,7 +284,7 @@ class SyncerCore:
                 why_discarded = describe_rejection(error.reason, str(error)[:200])
                 raise
             # This is not the sender's fault: it cannot know what is held or merged.
-            if not coordinator.rounds.has_work_of(Contribution.announced(delta)):
+            if not coordinator.rounds.open.last_deltas.has_work_of(Contribution.announced(delta)):
                 why_discarded = "the fragment has moved on, or the syncer holds too many last deltas of it"
         finally:
             if is_settled:
@@ -312,7 +310,7 @@ class SyncerCore:
         self._fix_length(length.global_steps(count))
         if length.steps:
             has_keys = self.config.key is not None  # without keys, anyone may end the run anyway
-            coordinator.handle(SetLength(self.steps, count, length.passes_per_step(count), limits_pace=has_keys))
+            coordinator.rounds.set_length(self.steps, count, length.passes_per_step(count), limits_pace=has_keys)
         if is_news:
             self.actions.event("run_length", steps=self.steps, message=length.describe(self.steps, count))
         if trade_off := length.trade_off(self.steps, count):
@@ -332,12 +330,12 @@ class SyncerCore:
         if not self.settings.adapts or (choice := self._interval.poll(rounds, self.settings, now)) is None:
             return
         message = choice.describe(rounds.step_seconds, sizes["delta_bytes"], sizes["update_bytes"])
-        coordinator.handle(SetInterval(choice.sync_every, message))
+        coordinator.rounds.set_interval(choice.sync_every, message)
 
     def _end_early(self, stop: Stop, now: float) -> None:
         if self.coordinator is not None and self.phase is Phase.RUNNING:
             self._fix_length()
-            self.coordinator.handle(EndEarly(now, f"stopped by {stop.name}"))
+            self.coordinator.rounds.end_early(f"stopped by {stop.name}", now)
 
     def _heartbeat(self, heartbeat: LearnerHeartbeat, coordinator: Coordinator, now: float) -> None:
         members = coordinator.members
@@ -370,7 +368,7 @@ class SyncerCore:
             # Private sites have validation sets of their own, whose losses cannot be compared.
             source = member.name if member.site.startswith(PRIVATE_SITE) else ""
             # In a timed run, a learner extrapolates the step by its clock, even while nothing is merged.
-            latest = self.steps if self.coordinator.rounds.starters else self.coordinator.rounds.t
+            latest = self.steps if self.coordinator.rounds.clock.pacing.starters else self.coordinator.rounds.clock.t
             self.evaluated(Evaluation(min(step, latest), loss, metric, source, versions))
         if message.leaving:
             self.end_of_run.evaluating.discard(message.name)
@@ -392,7 +390,7 @@ class SyncerCore:
         confirms = self.end_of_run.goodbye(goodbye, now, known=known)
         if coordinator is None or member is None or member.state == "left":
             return  # a repeated Goodbye
-        coordinator.handle(Leave(*goodbye.who, goodbye.local_steps, goodbye.tokens))
+        coordinator.rounds.left(goodbye.who, goodbye.local_steps, goodbye.tokens)
         with self.optional("metrics"):
             self._lost_causes.note_departure(coordinator.rounds, goodbye.name)
         self.wal.is_requested = True  # nobody would repeat these counters to the next syncer
@@ -459,7 +457,7 @@ class SyncerCore:
         if isinstance(result, MergeFailed):
             self.actions.warn("merge_failed", fragment=fragment, slot=closed.call.slot, detail=str(result))
             try:
-                retry = self.coordinator.handle(Failed(now, closed.call.slot))
+                retry = self.coordinator.rounds.failed(closed.call.slot, now)
                 self.actions.send(self.coordinator.rounds.wire_call(retry.call))
             except Diverged as diverged:
                 self._end(diverged)
@@ -491,7 +489,7 @@ class SyncerCore:
 
     def _commit(self, coordinator: Coordinator, merge: PendingMerge, now: float) -> None:
         closed, fragment, log_seconds = merge.closed, merge.result.fragment, now - merge.computed_at
-        was_outage = log_seconds >= coordinator.rounds.outage_seconds
+        was_outage = log_seconds >= coordinator.rounds.open.latencies.outage_seconds
         with self.optional("metrics"):
             self._lost_causes.before_merge(coordinator.rounds, closed)
         coordinator.commit(closed, merge.result.digest, now, merge.seconds, log_seconds)
@@ -539,7 +537,7 @@ class SyncerCore:
             if self.phase is not Phase.FINISHED:
                 self._tick_rounds(self.coordinator, now)
             if not self.bulk_blocked:
-                for message in self.store.retransmissions.next_batch(self.coordinator.rounds.t):
+                for message in self.store.retransmissions.next_batch(self.coordinator.rounds.clock.t):
                     self.actions.send(message)
                 if (entry := self.store.retransmissions.next_read()) is not None:
                     self.actions.append(ReadLog(entry))
@@ -552,9 +550,9 @@ class SyncerCore:
 
     def _tick_rounds(self, coordinator: Coordinator, now: float) -> None:
         if self._lacked_broker and not self.broker_problem:
-            coordinator.handle(Reconnect())
+            coordinator.rounds.reconnected()
         self._lacked_broker = bool(self.broker_problem)
-        for action in coordinator.handle(Tick(now)):
+        for action in coordinator.rounds.tick(now):
             match action:
                 case Called(call):
                     self.actions.send(coordinator.rounds.wire_call(call))
@@ -562,20 +560,20 @@ class SyncerCore:
                     self._start_merge(action, coordinator)
                 case Lost(member):
                     self.actions.event("lost", learner=member.name, incarnation=member.incarnation)
-                case Unmet(call) if coordinator.rounds.paused:
+                case Abandoned(call, is_unmet=True) if coordinator.rounds.ending.is_stopping:
                     message = f"its last deltas are lost, because fewer than --quorum {self.settings.quorum} arrived"
                     self.actions.warn("last_deltas_discarded", fragment=call.fragment, message=message)
-                case Unmet(call):
+                case Abandoned(call, is_unmet=True):
                     self.actions.warn("drain_unmet", fragment=call.fragment, attempt=call.attempt)
                 case Drained():
-                    if reason := coordinator.rounds.ended_early:
-                        self.actions.event("ended_early", step=coordinator.rounds.t, reason=reason)
+                    if reason := coordinator.rounds.ending.ended_early:
+                        self.actions.event("ended_early", step=coordinator.rounds.clock.t, reason=reason)
                     with self.optional("advice"):
                         end = self.end_of_run
                         end.missing_work = end.missing_work or describe_missing_work(coordinator.rounds)
                     self.save(now)
-        if coordinator.rounds.state != "running":
-            members = (*coordinator.members.live(), *coordinator.rounds.missing_at_end())
+        if not coordinator.rounds.is_running:
+            members = (*coordinator.members.live(), *coordinator.rounds.ending.missing(coordinator.rounds.members))
             self.end_of_run.confirmations.expect(member.who for member in members)
         every = self.settings.checkpoint_every
         is_step_due = every > 0 and self.wal.durable.t // every > self._saved_step // every
@@ -593,7 +591,7 @@ class SyncerCore:
         """Exit if all learners know that the run has finished, or if a stop was requested and no round is open."""
         coordinator = self.coordinator
         if coordinator is not None and self.phase is Phase.FINISHED:
-            coordinator.handle(Tick(now))  # no round is left, but silent learners still time out
+            coordinator.rounds.tick(now)  # no round is left, but silent learners still time out
             live = [member.who for member in coordinator.members.live()]
             if self.end_of_run.is_complete(live, now, real) or self._stop_at is not None:
                 self._end()
@@ -602,12 +600,12 @@ class SyncerCore:
                 self._end()
                 return
             rounds, is_overdue = coordinator.rounds, real - self._stop_at >= self.config.stop_seconds
-            if is_overdue and not rounds.is_overdue:
-                coordinator.handle(Pause(is_overdue=True))
+            if is_overdue and not rounds.ending.is_overdue:
+                coordinator.rounds.stop(is_overdue=True)
             # Merging the last deltas has no deadline, since their learners are gone and cannot send them again.
             is_storage_failing = self.spill_aborted or (is_overdue and bool(self.storage_problem))
-            is_merging_last_deltas = any(rounds.held) and not is_storage_failing
-            if not is_merging_last_deltas and (is_overdue or not rounds.calls or rounds.hopeless()):
+            is_merging_last_deltas = bool(rounds.open.last_deltas) and not is_storage_failing
+            if not is_merging_last_deltas and (is_overdue or not rounds.open.calls or rounds.open.is_hopeless()):
                 self._end()
 
     def _end(self, error: DilocoError | None = None) -> None:
@@ -617,7 +615,7 @@ class SyncerCore:
     def save(self, now: float) -> None:
         """Write a checkpoint."""
         if self.coordinator is not None:
-            self._saved_step = self.coordinator.rounds.t
+            self._saved_step = self.coordinator.rounds.clock.t
             self.wal.note_checkpoint(now)
             digests = [self.store.model.version_digest(p) for p in range(self.store.model.plan.P)]
             bookkeeping = self._bookkeeping() | {"log_position": self.wal.position, "digests": digests}
@@ -631,7 +629,7 @@ class SyncerCore:
     def _bookkeeping(self, merges: Sequence[PendingMerge] = ()) -> dict[str, Any]:
         assert self.coordinator is not None  # noqa: S101 nothing is stored before version 0
         return {
-            "phase": (Phase.FINISHED if self.coordinator.rounds.state == "drained" else self.phase).value,
+            "phase": (Phase.FINISHED if self.coordinator.rounds.ending.state == "drained" else self.phase).value,
             "epoch": self.epoch,
             "weigher": self.store.weigher.to_json(),
             "outliers": self.outliers.to_json(),
@@ -652,8 +650,8 @@ class SyncerCore:
                 "fingerprint": self.store.model.plan.layout.fingerprint,
                 **self.store.payload_bytes,
                 "calls": coordinator.rounds.wire_calls(),
-                "starters": coordinator.rounds.starters,
-                "pacer": coordinator.rounds.pacer and coordinator.rounds.pacer.who,
+                "starters": coordinator.rounds.clock.pacing.starters,
+                "pacer": coordinator.rounds.clock.pacing.pacer and coordinator.rounds.clock.pacing.pacer.who,
                 "ended_early": self.wal.durable.ended_early,
                 "chosen_sync_every": self.wal.durable.sync_every if self.wal.durable.sync_choice else 0,
             }
@@ -674,8 +672,12 @@ class SyncerCore:
         """Return the state whose changes trigger an immediate heartbeat."""
         buffers, rounds = self.end_of_run.buffers, self.coordinator.rounds if self.coordinator else None
         # Learning-rate schedules stay at step 0 until a heartbeat says that the clock has started.
-        has_started = rounds is not None and rounds.slot > 0
-        counting = (rounds.pacer and rounds.pacer.who, self.wal.durable.state) if rounds and rounds.starters else None
+        has_started = rounds is not None and rounds.clock.slot > 0
+        counting = (
+            (rounds.clock.pacing.pacer and rounds.clock.pacing.pacer.who, self.wal.durable.state)
+            if rounds and rounds.clock.pacing.starters
+            else None
+        )
         return buffers.source, buffers.held, self.steps, has_started, counting, self.wal.durable.sync_choice
 
     def _publish_heartbeat(self, now: float, real: float) -> None:
@@ -692,7 +694,7 @@ class SyncerCore:
                 self._advise(now, real)
             if coordinator is not None:
                 self._choose_interval(coordinator, now)
-        forgotten = coordinator.handle(Forget()) if coordinator else ()
+        forgotten = coordinator.rounds.forget_oldest() if coordinator else ()
         for member in forgotten:
             self.logged_metrics.forget(member.name)
             self.outliers.forget(member.name)
@@ -705,10 +707,10 @@ class SyncerCore:
         if reason is None and self.spill_problem:
             reason = StallReason("storage", self.spill_problem, 0.0)
         if reason is None and rounds and self.wal.is_writing:
-            reason = storage_stall(self.storage_problem, now - self.wal.began_at, rounds.outage_seconds)
+            reason = storage_stall(self.storage_problem, now - self.wal.began_at, rounds.open.latencies.outage_seconds)
         if reason is None:
             reason = stall_reason(rounds, self.rejections, now) if rounds else seed_stall(self.admission.seeding, now)
-        if (change := self.stall_monitor.update(reason, rounds and sum(rounds.versions), real)) is not None:
+        if (change := self.stall_monitor.update(reason, rounds and sum(rounds.accounts.versions), real)) is not None:
             self.actions.append(change)
         if self.coordinator is None or rounds is None:
             return
@@ -722,7 +724,7 @@ class SyncerCore:
         for member, warning in self.outliers.update(rounds.members.live()):
             self.actions.warn("outlier", learner=member.name, message=warning)
             self.admission.welcome(member.who, Reply("outlier", warning))
-        senior = rounds.pace_limit and rounds.pace_limit.senior
+        senior = rounds.clock.pacing.limit and rounds.clock.pacing.limit.senior
         names = [member.name for member in rounds.members.live() if member.is_too_fast]
         if senior and names and senior.who != self._too_fast:
             self._too_fast = senior.who

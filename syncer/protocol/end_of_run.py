@@ -177,18 +177,18 @@ def describe_missing_work(rounds: Rounds) -> str:
 
     The count is a lower bound, since a learner that was cut off has not reported its latest steps.
     """
-    silent, P = rounds.missing_at_end(), rounds.schedule.P
+    silent, P = rounds.ending.missing(rounds.members), rounds.clock.schedule.P
     tokens = {}
     for member in (*rounds.members.live(), *silent):
-        missed = [p for p in range(P) if p in rounds.unmet or member.who not in rounds.contributors[p]]
-        tokens[member.name] = rounds.ledger.unmerged(member.who, missed)
-    total, reported = sum(tokens.values()), rounds.ledger.total().reported
+        missed = [p for p in range(P) if p in rounds.ending.unmet or member.who not in rounds.accounts.contributors[p]]
+        tokens[member.name] = rounds.accounts.ledger.unmerged(member.who, missed)
+    total, reported = sum(tokens.values()), rounds.accounts.ledger.total().reported
     parts = []
-    if untrained := [p for p, version in enumerate(rounds.versions) if not version]:
+    if untrained := [p for p, version in enumerate(rounds.accounts.versions) if not version]:
         share = sum(rounds.sizes[p] for p in untrained) / sum(rounds.sizes)
         parts.append(f"{len(untrained)} of {P} fragments ({share:.0%} of the parameters) were never trained")
-    elif rounds.unmet and (silent or total):
-        parts.append(f"the last round of {len(rounds.unmet)} of {P} fragments did not reach the quorum")
+    elif rounds.ending.unmet and (silent or total):
+        parts.append(f"the last round of {len(rounds.ending.unmet)} of {P} fragments did not reach the quorum")
     if total and (parts or total >= NOTABLE_SHARE * reported):
         names = first_names([name for name, count in tokens.items() if count])
         parts.append(f"at least {total:,} tokens of {names} ({total / reported:.1%} of the run's) were not merged")

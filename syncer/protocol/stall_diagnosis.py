@@ -10,9 +10,11 @@ from ...common.config import HEARTBEAT_SECONDS
 from ...common.errors import LOST_STORAGE_ADVICE
 from ...common.log import Repeats
 from ...common.printable import NAMES, first_names
+from ..rounds.clock import about_to_begin
+from ..rounds.grace import OUTAGE_SECONDS
 from ..rounds.length import RETURN_SECONDS
 from ..rounds.membership import Member
-from ..rounds.rounds import OUTAGE_SECONDS, Rounds, about_to_begin
+from ..rounds.rounds import Rounds
 from ..rounds.types import OpenCall
 from ..status.rejections import Rejections
 from .actions import Event
@@ -78,10 +80,12 @@ def seed_stall(seeding: SeedAssembly | None, now: float) -> StallReason | None:
 
 def stall_reason(rounds: Rounds, rejections: Rejections, now: float) -> StallReason | None:
     """What a seeded run is waiting for, other than time; None if nothing is wrong."""
-    if rounds.paused or rounds.state == "drained":
+    if rounds.ending.is_stopping or rounds.ending.state == "drained":
         return None
-    if rounds.returning:
-        return StallReason("quorum", f"waiting for {first_names(sorted(rounds.returning))} to reconnect", SURE_SECONDS)
+    if rounds.outage.returning:
+        return StallReason(
+            "quorum", f"waiting for {first_names(sorted(rounds.outage.returning))} to reconnect", SURE_SECONDS
+        )
     able, quorum = rounds.may_answer(), rounds.settings.quorum
     if able < quorum:
         live = rounds.members.live()
@@ -90,13 +94,13 @@ def stall_reason(rounds: Rounds, rejections: Rejections, now: float) -> StallRea
         stalled = sum(member.state == "stalled" for member in live)
         patience = STALL_SECONDS if able + stalled >= quorum else SURE_SECONDS
         return StallReason("quorum", _below_quorum(rounds, rejections, now), patience)
-    if rounds.state == "running" and all(member.is_idle for member in rounds.members.live()):
+    if rounds.is_running and all(member.is_idle for member in rounds.members.live()):
         text = f"all learners are out of data; the run finishes unless another one returns within {RETURN_SECONDS:g} s"
         return StallReason("answers", text, SURE_SECONDS)
-    calls = sorted(rounds.calls.values(), key=lambda call: call.slot)
+    calls = sorted(rounds.open.calls.values(), key=lambda call: call.slot)
     if not calls or any(call.closes_at is not None for call in calls):
         return None
-    usual = rounds.schedule.steps_between * rounds.members.typical_step_seconds() + rounds.attempt_seconds()
+    usual = rounds.clock.schedule.steps_between * rounds.members.typical_step_seconds() + rounds.open.attempt_seconds()
     patience = max(PATIENCE_SECONDS, PATIENCE_ROUNDS * usual)
     return StallReason("answers", _unanswered(rounds, rejections, calls[0]), patience)
 
@@ -127,7 +131,7 @@ def _absence(member: Member, rejections: Rejections, now: float) -> str:
 
 def _unanswered(rounds: Rounds, rejections: Rejections, call: OpenCall) -> str:
     """The state of the answers to this call."""
-    counted = {who for who, answer in call.answers.items() if rounds.counts(answer)}
+    counted = {who for who, answer in call.answers.items() if rounds.open.is_credible(answer)}
     count = (
         f"fragment {call.fragment} has {len(counted)} of the {rounds.settings.quorum} answers that --quorum requires, "
         f"at attempt {call.attempt}"

@@ -136,7 +136,7 @@ class Weigher:
             scale = 1.0 if has_all_sites else math.fsum(weights)
             # RDA normalizes each delta, so shortening one would leave its pull on the direction unchanged.
             weights = [weight * clip for weight, clip in zip(weights, clips, strict=True)]
-        if self._settings.max_lead and not is_averaged:
+        if self._settings.weighting != "paper" and not is_averaged:
             scale *= step_scale([answer.steps for answer in answers], weights)
         total = math.fsum(weights)
         return Weighting(tuple(weight / total for weight in weights), tuple(clips), scale)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
-from operator import attrgetter
 from typing import NamedTuple
 
 from ...common.errors import LOST_STORAGE_ADVICE, Malformed, SettingError
@@ -86,7 +85,13 @@ class Milestone(NamedTuple):
             (m.incarnation, "live" if m.state == "stalled" else m.state) for m in rounds.members.by_name.values()
         )
         return cls(
-            rounds.t, rounds.state, rounds.ended_early, rounds.starters, members, rounds.schedule.H, rounds.sync_choice
+            rounds.clock.t,
+            rounds.ending.state,
+            rounds.ending.ended_early,
+            rounds.clock.pacing.starters,
+            members,
+            rounds.clock.schedule.H,
+            rounds.clock.sync_choice,
         )
 
     def is_outdated(self, rounds: Rounds) -> bool:
@@ -118,8 +123,9 @@ class WriteAhead:
         return self._in_flight is not None
 
     def is_due(self, rounds: Rounds, now: float) -> bool:
-        urgent = attrgetter("state", "starters", "sync_choice")
-        has_changed = urgent(rounds) != urgent(self.durable)
+        # Heartbeats announce these only once they are durable, so they do not wait for the next merge.
+        announced = (rounds.ending.state, rounds.clock.pacing.starters, rounds.clock.sync_choice)
+        has_changed = announced != (self.durable.state, self.durable.starters, self.durable.sync_choice)
         is_request_due = self.is_requested and now - self.began_at >= REQUEST_SECONDS
         return not self.is_writing and (bool(self.waiting) or is_request_due or has_changed)
 

@@ -18,7 +18,8 @@ from ...common.net.capacity import HEADROOM, LOW_MERGED_SHARE, MIN_CYCLES, UPLIN
 from ...common.printable import first_names
 from .lead_times import covering
 from .membership import Member, compute_weights
-from .rounds import MAX_LOG_SHARE, Rounds
+from .open_rounds import MAX_LOG_SHARE
+from .rounds import Rounds
 
 STALENESS = 0.2
 """Merged work is valued in proportion to H to the power of minus this, so doubling H must merge 15% more work to pay
@@ -184,7 +185,7 @@ class IntervalController:
             settings: The run's settings, with its length and an adaptive `sync_every`.
             now: The time in seconds.
         """
-        H, choice = rounds.schedule.H, _measured_choice(rounds, settings)
+        H, choice = rounds.clock.schedule.H, _measured_choice(rounds, settings)
         if choice is None:
             self._request = None
             return None
@@ -192,13 +193,13 @@ class IntervalController:
         request = (H, direction, "" if direction else choice.reason)
         if request != self._request:
             self._request, self._since, self._smallest = request, now, choice
-        is_change_planned = rounds.next_interval is not None and rounds.next_interval[0] != H
+        is_change_planned = rounds.clock.next_interval is not None and rounds.clock.next_interval[0] != H
         if direction > 0:
             patience = RAISE_SECONDS
         elif direction < 0:  # the learner that H was raised for may only have been preempted
             patience = max(LOWER_SECONDS, (H - USUAL_SYNC_EVERY) * rounds.step_seconds)
         else:
-            patience = 0.0 if is_change_planned or not rounds.sync_choice else LOWER_SECONDS
+            patience = 0.0 if is_change_planned or not rounds.clock.sync_choice else LOWER_SECONDS
         if now - self._since < patience:
             self._smallest = min(choice, self._smallest, key=lambda each: abs(each.sync_every - H))
             return None
@@ -210,19 +211,19 @@ class IntervalController:
 
 def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
     """Apply the rule to the learners that train or wait for a longer H. Returns None below the quorum."""
-    step, P = rounds.step_seconds, rounds.schedule.P
-    if rounds.state != "running" or rounds.returning or not step:
+    step, P = rounds.step_seconds, rounds.clock.schedule.P
+    if not rounds.is_running or rounds.outage.returning or not step:
         return None
     present = [member for member in rounds.members.live() if not (member.leaving or member.is_idle)]
     measured = [member for member in present if member.step_seconds or _is_thin(member, settings.min_sync_every * step)]
     if len(measured) < settings.quorum:
         return None
-    merge_seconds, log_seconds = rounds.xi_sync.value or 0.0, rounds.log_seconds
+    merge_seconds, log_seconds = rounds.open.latencies.sync.value or 0.0, rounds.open.latencies.log_seconds
     choice = choose_sync_every(
         _costs(rounds, measured, merge_seconds + log_seconds),
         settings,
         fragments=P,
-        current=rounds.schedule.H,
+        current=rounds.clock.schedule.H,
         syncer_steps=syncer_steps(P, merge_seconds, log_seconds, step),
     )
     return choice._replace(sync_every=min(choice.sync_every, max(settings.steps, USUAL_SYNC_EVERY)))

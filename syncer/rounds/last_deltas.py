@@ -54,7 +54,9 @@ class LastDeltas:
 
     def prune(self, fragment: int) -> None:
         """After a merge, keep only the deltas that arrived too late for it but can be part of the next one."""
-        self._held[fragment] = {name: delta for name, delta in self._held[fragment].items() if self._is_mergeable(delta)}
+        self._held[fragment] = {
+            name: delta for name, delta in self._held[fragment].items() if self._is_mergeable(delta)
+        }
 
     def discard(self, fragment: int) -> None:
         self._held[fragment].clear()

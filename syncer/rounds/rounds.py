@@ -147,7 +147,7 @@ class Rounds:
 
     # --- deltas and merges -------------------------------------------------------------------------------------------
     @recorded
-    def upload(self, who: Who, slot: int, share: float, size: int, waited_seconds: float, now: float) -> None:
+    def upload(self, who: Who, slot: int, now: float, *, share: float, size: int, waited_seconds: float) -> None:
         """Time a learner's link: the first `share` of a delta (`size` bytes) has arrived, in time or not."""
         if (member := self.members.get(who)) is not None:
             member.link.record_upload(slot, share, size, waited_seconds, now)

@@ -68,7 +68,7 @@ class LostTokenCauses:
     def resume(self, rounds: Rounds, now: float, *, was_stopped: bool) -> None:
         """Continue after a previous syncer. If it was stopped, only learners that kept training had an outage."""
         self._outage_at = now
-        for name, tokens in rounds.ledger.lost_by_name().items():
+        for name, tokens in rounds.accounts.ledger.lost_by_name().items():
             member = rounds.members.by_name.get(name)
             losses = self._names[name] = _Losses(member.who if member else None, tokens, tokens, now)
             if was_stopped:
@@ -87,12 +87,12 @@ class LostTokenCauses:
         weight = rounds.sizes[fragment] / sum(rounds.sizes)
         for name, losses in self._names.items():
             member = rounds.members.by_name.get(name)
-            if member is not None and member.who not in contributors and rounds.ledger.reported(member.who):
-                losses.missed += weight * rounds.ledger.pending(member.who, fragment)
+            if member is not None and member.who not in contributors and rounds.accounts.ledger.reported(member.who):
+                losses.missed += weight * rounds.accounts.ledger.pending(member.who, fragment)
 
     def update(self, rounds: Rounds, known: dict[str, int], now: float, *, is_outage: bool) -> dict[str, int]:
         """Return `known`, the lost tokens by cause, with the newest ones added."""
-        lost, totals = rounds.ledger.lost_by_name(), dict(known)
+        lost, totals = rounds.accounts.ledger.lost_by_name(), dict(known)
         until_slot = _end_of_aftermath(rounds)
         if is_outage:
             self._outage_at = now
@@ -105,9 +105,9 @@ class LostTokenCauses:
                 losses.cause, losses.until_slot = fault, until_slot
             elif member is not None and member.heard_at <= losses.seen_at:
                 continue  # it may have died, which takes a few seconds to detect
-            elif rounds.slot > losses.until_slot:
+            elif rounds.clock.slot > losses.until_slot:
                 losses.cause = "late"
-            cause = "outage" if rounds.slot <= losses.outage_until_slot else losses.cause
+            cause = "outage" if rounds.clock.slot <= losses.outage_until_slot else losses.cause
             settled = lost[name] if fault else min(losses.seen, lost[name])
             increase = settled - losses.attributed
             explained = min(increase, math.ceil(losses.missed)) if cause == "late" else increase
@@ -133,7 +133,7 @@ class LostTokenCauses:
 
 
 def _end_of_aftermath(rounds: Rounds) -> int:
-    return rounds.slot + AFTERMATH_CYCLES * rounds.schedule.P
+    return rounds.clock.slot + AFTERMATH_CYCLES * rounds.clock.schedule.P
 
 
 def _fault(member: Member | None, losses: _Losses) -> str:
@@ -165,9 +165,9 @@ class LostWorkMonitor:
 
     def update(self, rounds: Rounds, now: float) -> Iterator[tuple[Who, str]]:
         """Close the windows that are over, and yield the warnings that are new to their learners."""
-        if rounds.state != "running" or rounds.slot < self._next_slot or not rounds.step_seconds:
+        if not rounds.is_running or rounds.clock.slot < self._next_slot or not rounds.step_seconds:
             return
-        self._next_slot = rounds.slot + rounds.schedule.P / CHECKS_PER_CYCLE
+        self._next_slot = rounds.clock.slot + rounds.clock.schedule.P / CHECKS_PER_CYCLE
         members = rounds.members.by_name
         self._windows = {name: window for name, window in self._windows.items() if name in members}
         self.warnings = {name: warning for name, warning in self.warnings.items() if name in members}
@@ -186,8 +186,8 @@ class LostWorkMonitor:
     def _check(self, rounds: Rounds, member: Member, now: float) -> str | None:
         """Return the warning for a window that closes now ('' if none is needed), or None if it stays open."""
         name = member.name
-        account, steps = rounds.ledger.account(name), rounds.members.counters.of(name)["local_steps"]
-        fresh = _Window(now, rounds.slot, account, steps, member.who, member)
+        account, steps = rounds.accounts.ledger.account(name), rounds.members.counters.of(name)["local_steps"]
+        fresh = _Window(now, rounds.clock.slot, account, steps, member.who, member)
         window = self._windows.setdefault(name, fresh)
         if account.reported == window.account.reported:  # a window begins when the learner works
             self._windows[name] = fresh
@@ -198,7 +198,7 @@ class LostWorkMonitor:
         share = merged / (merged + lost) if lost > 0 else 1.0
         is_clear = share < WARN_EARLY_BELOW and lost >= MIN_EARLY_LOSS * (account.reported - window.account.reported)
         cycles = 1 if is_clear else WINDOW_CYCLES
-        if now - window.at < WINDOW_SECONDS or rounds.slot - window.slot < cycles * rounds.schedule.P:
+        if now - window.at < WINDOW_SECONDS or rounds.clock.slot - window.slot < cycles * rounds.clock.schedule.P:
             return None
         self._windows[name] = fresh
         has_left = member.who != window.who or member.state in ("left", "lost")

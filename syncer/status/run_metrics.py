@@ -129,13 +129,13 @@ def learner_rows(rounds: Rounds) -> list[LearnerMetrics]:
     members = rounds.members.by_name
     return [
         learner_metrics(rounds, members.get(name) or Member(name, 0, joined_at=0.0, heard_at=0.0, state="gone"))
-        for name in sorted({*rounds.ledger.names(), *members})
+        for name in sorted({*rounds.accounts.ledger.names(), *members})
     ]
 
 
 def learner_metrics(rounds: Rounds, member: Member) -> LearnerMetrics:
     """Tokens and counters are sums over all incarnations of the member's name."""
-    account = rounds.ledger.account(member.name)
+    account = rounds.accounts.ledger.account(member.name)
     settled = account.merged + account.lost
     return LearnerMetrics(
         name=member.name,
@@ -158,7 +158,12 @@ def learner_metrics(rounds: Rounds, member: Member) -> LearnerMetrics:
 
 def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str, now: float) -> RunMetrics:
     """Return the run's metrics for summary.json. `publish_status` adds those that only apply to a live run."""
-    total, settings, members, able = rounds.ledger.total(), rounds.settings, rounds.members, rounds.may_answer()
+    total, settings, members, able = (
+        rounds.accounts.ledger.total(),
+        rounds.settings,
+        rounds.members,
+        rounds.may_answer(),
+    )
     counters = members.counters.total()
     return RunMetrics(
         run=settings.run,
@@ -166,16 +171,16 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str, now: float)
         epoch=rounds.epoch,
         step=rounds.step(now),
         steps_total=settings.steps,
-        passes_total=round(settings.steps * rounds.passes_per_step, 4) or None,
-        ended_early=rounds.ended_early,
-        sync_every=rounds.schedule.H,
-        sync_choice=rounds.sync_choice,
-        cycles=rounds.slot // rounds.schedule.P,
+        passes_total=round(settings.steps * rounds.clock.pacing.passes_per_step, 4) or None,
+        ended_early=rounds.ending.ended_early,
+        sync_every=rounds.clock.schedule.H,
+        sync_choice=rounds.clock.sync_choice,
+        cycles=rounds.clock.slot // rounds.clock.schedule.P,
         quorum=settings.quorum,
         quorum_state=f"{able} of {settings.quorum}" if able < settings.quorum else "met",
         learners_live=len(members.live()),
         typical_step_seconds=round(rounds.step_seconds, 6),
-        calls_open=len(rounds.calls),
+        calls_open=len(rounds.open.calls),
         useful_share=round(total.merged / total.reported, 4) if total.reported else 0.0,
         bytes_up=counters["bytes_up"],
         bytes_down=counters["bytes_down"],

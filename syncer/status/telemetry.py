@@ -204,7 +204,7 @@ class Telemetry:
             log_error=core.storage_problem or stall.storage_problem,
             merged_at=self._merged_at,
             merge_interval_seconds=round(
-                max(1.0, coordinator.rounds.schedule.steps_between) * coordinator.rounds.step_seconds, 6
+                max(1.0, coordinator.rounds.clock.schedule.steps_between) * coordinator.rounds.step_seconds, 6
             ),
             **more,
         )

@@ -235,7 +235,7 @@ def test_early_stopping_finishes_the_run(run: SyncerRun, library: str) -> None:
 @both
 def test_a_stopped_trainer_can_leave_without_ending_the_run(run: SyncerRun, library: str) -> None:
     script = Script(library, run.address, during_step=lambda script: script.stop_after(1), stop_run=False).train()
-    assert (script.session.finished, run.coordinator.rounds.state) == (False, "running")
+    assert (script.session.finished, run.coordinator.rounds.ending.state) == (False, "running")
 
 
 def test_a_second_training_under_up_is_refused(run: SyncerRun, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -251,7 +251,7 @@ def test_a_time_limit_does_not_end_the_run(run: SyncerRun) -> None:
     timer = pl.callbacks.Timer({"hours": 1})
     script = Script("lightning", run.address, during_step=lambda _: setattr(timer, "_offset", 3600)).train(timer)
     assert (len(script.rates), script.session.finished) == (1, False)
-    assert run.coordinator.rounds.state == "running"
+    assert run.coordinator.rounds.is_running
 
 
 def test_the_best_checkpoint_is_loaded_and_reported(run: SyncerRun, tmp_path: Path) -> None:

@@ -27,12 +27,13 @@ from decoupled_diloco.learner.protocol.public_model import MOST_PATIENCE, RETRY_
 from decoupled_diloco.recipes.task import Batch, DataSet, Task
 from decoupled_diloco.syncer.model.global_model import MergeResult
 from decoupled_diloco.syncer.protocol.end_of_run import LINGER_SECONDS
-from decoupled_diloco.syncer.rounds.journal import ReplayedRounds, open_tape
+from decoupled_diloco.syncer.rounds.recording import open_tape
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.types import ClosedRound
 from diloco_lab.simulator.learner_lifetimes import VirtualMember
 from diloco_lab.simulator.learners import Population, Trainee, incarnation_of
 from diloco_lab.simulator.network import VirtualCore, VirtualLink, VirtualNetwork, VirtualStorage
+from diloco_lab.simulator.replay import ReplayedRounds
 from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, training_run
 from fault_schedules import Schedule, TroubledPath
 from torch import Tensor, nn
@@ -176,13 +177,15 @@ class CheckedNetwork(VirtualNetwork):
         model, rounds = self.store.model, self.coordinator.rounds
         P = model.plan.P
         is_late = self.now > self._ends_by and not self.syncer.end_of_run.model_hash
-        assert not is_late, f"a run ends once the network is calm: not after {self._ends_by:.0f} s, at step {rounds.t}"
+        assert not is_late, (
+            f"a run ends once the network is calm: not after {self._ends_by:.0f} s, at step {rounds.clock.t}"
+        )
         self._check_model("syncer", model.versions, model.public)
-        if rounds.state == "running" and not rounds.settings.max_lead:
-            assert len(rounds.calls) <= rounds.tau, "the published schedule has at most tau open calls"
+        if rounds.is_running and not rounds.settings.max_lead:
+            assert len(rounds.open.calls) <= rounds.open.tau, "the published schedule has at most tau open calls"
         assert len(self.store.deltas._assemblies) <= P * len(rounds.members.by_name), "few deltas are being assembled"
         assert len(self.store.deltas._last) <= len(rounds.members.by_name), "few last deltas are being assembled"
-        assert rounds.state != "drained" or not any(rounds.held), "no last delta is held after the end"
+        assert rounds.ending.state != "drained" or not rounds.open.last_deltas, "no last delta is held after the end"
         for link in self.links:
             core, public = link._core, link.mailbox.public
             self._check_model(link.me.who, [each.version for each in public], [each.vector for each in public])
@@ -271,7 +274,7 @@ def _check_ledger(rounds: Rounds, network: CheckedNetwork, merged: Intervals) ->
     for (who, fragment), intervals in merged.items():
         once = all(earlier[1] <= later[0] for earlier, later in pairwise(intervals))
         assert once, f"no progress is merged twice: {intervals} of fragment {fragment} of {who}"
-    ledger, sizes = rounds.ledger, rounds.ledger._parameters
+    ledger, sizes = rounds.accounts.ledger, rounds.accounts.ledger._parameters
     for who, counters in ledger._open.items():
         for fragment in range(len(sizes)):
             intervals = merged.get((who, fragment), ())

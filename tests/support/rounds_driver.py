@@ -79,7 +79,7 @@ class RoundsDriver:
     actions: list[Action] = field(default_factory=list)
 
     def join(self, name: str, incarnation: int, step_seconds: float = 1.0) -> Worker:
-        worker = Worker(name, incarnation, versions=list(self.rounds.versions))
+        worker = Worker(name, incarnation, versions=list(self.rounds.accounts.versions))
         self.rounds.join(name, incarnation, self.now)
         self.workers[name] = worker
         worker.step_seconds = step_seconds
@@ -106,20 +106,20 @@ class RoundsDriver:
         return done
 
     def answer(self, worker: Worker, fragment: int) -> str:
-        call = self.rounds.calls[fragment]
+        call = self.rounds.open.calls[fragment]
         return self.rounds.answer(worker.answer(call.slot, call.attempt, fragment))
 
     def adopt_all(self) -> None:
         for worker in self.workers.values():
-            for p, version in enumerate(self.rounds.versions):
+            for p, version in enumerate(self.rounds.accounts.versions):
                 if worker.versions[p] != version:
                     worker.adopt(p, version)
 
     def open_one(self) -> int:
         """Tick until a call is open; its fragment."""
         for _ in range(100):
-            if self.rounds.calls:
-                return next(iter(self.rounds.calls))
+            if self.rounds.open.calls:
+                return next(iter(self.rounds.open.calls))
             self.tick(1.0)
             for worker in self.workers.values():
                 self.step(worker)

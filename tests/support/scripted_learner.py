@@ -198,7 +198,7 @@ class ScriptedLearner:
             calls = [m for m in self.heard if isinstance(m, Call)]
             calls += [c for m in self.heard if isinstance(m, SyncerHeartbeat) for c in m.calls]
             # An earlier call that is still open would hold up the schedule.
-            still_open = {c.slot for c in list(self.run.coordinator.rounds.calls.values())} - {after}
+            still_open = {c.slot for c in list(self.run.coordinator.rounds.open.calls.values())} - {after}
             calls = [c for c in calls if (c.slot > after or c.slot in still_open) and c.epoch == self.epoch]
             fits = [c for c in calls if c.slot > after and fragment in (None, c.fragment)]
             for other in calls:

@@ -96,7 +96,7 @@ def test_one_of_three_with_invalid_deltas_blocks_a_quorum_of_three_and_is_named_
         def seen() -> dict[str, Any]:
             return read_status(store, "run")
 
-        wait_for(trains(learners, wild, lambda: sum(run.coordinator.rounds.versions) >= 1), "it merges")
+        wait_for(trains(learners, wild, lambda: sum(run.coordinator.rounds.accounts.versions) >= 1), "it merges")
         wild.add("c")
 
         def told() -> Any:

@@ -14,7 +14,9 @@ from decoupled_diloco import join
 from decoupled_diloco.common.net import sockets
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.syncer.protocol import end_of_run
-from decoupled_diloco.syncer.rounds import rounds
+from decoupled_diloco.syncer.rounds import ending, last_deltas
+from decoupled_diloco.syncer.rounds.rounds import Rounds
+from decoupled_diloco.syncer.rounds.types import Action
 from decoupled_diloco.syncer.status import lost_work
 from decoupled_diloco.syncer.status.telemetry import Telemetry
 from logged import logged
@@ -59,20 +61,21 @@ def is_lost(run: SyncerRun, name: str) -> bool:
 
 def cut_off_at_the_end(run: SyncerRun, router: Router, until: Callable[[], object]) -> Session:
     """The link fails when the syncer begins its last rounds, before the learner hears their calls."""
-    begin = rounds.Rounds.end
+    tick = Rounds.tick
 
     def restore() -> None:
         wait_for(until, "the outage ends", 60)
         router.is_up.set()
 
-    def end(self: rounds.Rounds, now: float, early_because: str = "") -> None:
-        if self.state == "running":
+    def tick_and_cut(self: Rounds, now: float) -> list[Action]:
+        was_running, actions = self.is_running, tick(self, now)
+        if was_running and not self.is_running:
             router.is_up.clear()
             threading.Thread(target=restore).start()
-        begin(self, now, early_because)
+        return actions
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rounds.Rounds, "end", end)
+        patch.setattr(Rounds, "tick", tick_and_cut)
         session = train(router.address, "a", lambda _: None)
     wait_for((run.directory / "summary.json").exists, "the results are saved")
     return session
@@ -88,7 +91,7 @@ def test_the_last_rounds_wait_for_a_learner_whose_link_pauses(tmp_path: Path) ->
 def test_work_that_never_arrives_is_reported_by_the_syncer_and_the_learner(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rounds, "DRAIN_SECONDS", 3.5)
+    monkeypatch.setattr(ending, "DRAIN_SECONDS", 3.5)
     with (
         logged(tmp_path) as events,
         syncer_run(tmp_path, open_length=True, sync_every=48, fragments=12) as run,
@@ -110,7 +113,9 @@ def test_a_live_learner_that_misses_the_last_rounds_is_reported(tmp_path: Path) 
 
         def evaluate_at_the_end(session: Session) -> None:
             if session.local_steps == STEPS // 2:
-                wait_for(lambda: run.syncer.finished or run.coordinator.rounds.state == "drained", "the run ends", 90)
+                wait_for(
+                    lambda: run.syncer.finished or run.coordinator.rounds.ending.state == "drained", "the run ends", 90
+                )
 
         def keep_ahead(_session: Session) -> None:
             wait_for(lambda: "busy" in run.coordinator.members.by_name, "both have joined")
@@ -189,14 +194,14 @@ def test_heartbeats_write_no_log_entries(tmp_path: Path) -> None:
 
         def has_advanced() -> bool:
             learner.step()
-            return run.coordinator.rounds.t > 30
+            return run.coordinator.rounds.clock.t > 30
 
         wait_for(has_advanced, "the run is 30 steps, or 3 s, further")
         assert run.core.wal.position <= position + 1  # the join may still be logged
 
 
 def test_a_discarded_last_delta_is_not_called_delivered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rounds, "MAX_HELD", 2)
+    monkeypatch.setattr(last_deltas, "MAX_HELD", 2)
     with logged(tmp_path) as events, syncer_run(tmp_path, quorum=2, codec_up="int8") as run:
         for name in "abc":
             with join(run.address, network(), None, name=name) as session:

@@ -48,14 +48,14 @@ def test_the_length_and_an_early_end_survive_restarts(
             assert "60 global steps and started with 1 learner: 3 passes" in events("run_length")[-1]["message"]
             train(session, model, 20)
             assert not session.stop_run()
-        wait_for(lambda: run.coordinator.rounds.t == 20, "the last report has arrived")
+        wait_for(lambda: run.coordinator.rounds.clock.t == 20, "the last report has arrived")
         assert not events("length_differs")
 
         restart(run, folder)
         with join(run.address, model, None, run="run", steps=999) as session:
             assert "implies 999 global steps, but the run has 60" in events("length_differs")[0]["message"]
             train(session, model, 10)
-        wait_for(lambda: run.coordinator.rounds.t == 30, "the last report has arrived")
+        wait_for(lambda: run.coordinator.rounds.clock.t == 30, "the last report has arrived")
         assert run_command(["stop", str(folder), "--broker", run.address]) == 0
         assert "finished at step 30 of 60" in capsys.readouterr().out
 

@@ -36,7 +36,7 @@ def intervals_of(run: VirtualRun) -> list[int]:
     def checked_size(message: Message) -> int:
         if isinstance(message, SyncerHeartbeat) and (H := message.chosen_sync_every) and intervals[-1:] != [H]:
             intervals.append(H)
-            schedule = run.coordinator.rounds.schedule
+            schedule = run.coordinator.rounds.clock.schedule
             assert schedule.first_slot % schedule.P == schedule.P - 1, "H changes at a cycle boundary"
             if run.storage is not None:
                 logged = (bytes(records[0]) for records in run.storage.entries.values())
@@ -109,7 +109,7 @@ def test_a_change_is_cancelled_if_its_cause_is_gone_before_the_cycle_ends() -> N
     run = cluster(1000, step_seconds=2, learners=2, machines="2:down_mbit=1")
     run.members = [run.members[0], VirtualMember("learner-2", [(steady(2, begins=146), 166.0)])]
     intervals, was_planned = intervals_of(run), list[bool]()
-    run.on_progress = lambda _: was_planned.append((run.coordinator.rounds.next_interval or (0,))[0] > 24)
+    run.on_progress = lambda _: was_planned.append((run.coordinator.rounds.clock.next_interval or (0,))[0] > 24)
     run.run()
     assert any(was_planned)
     assert intervals == [24]

@@ -81,5 +81,5 @@ def test_last_deltas_replay_bit_for_bit(tmp_path: Path) -> None:
     plan, settings = ClusterPlan(machines="2:life_steps=7"), RunSettings(steps=20, sync_every=4)
     results = run(plan, settings, task, FailureModel(), data=corpus, tape=tmp_path / "tape")
     tape = read_journal(tmp_path / "tape")
-    assert sum(row.get("attempt") == LAST_DELTA for row in tape.syncer.rows) >= 4
+    assert sum(row["delta"]["attempt"] == LAST_DELTA for row in tape.syncer.rows if row["what"] == "answer") >= 4
     assert replay(tape, corpus).model_hash == results["model_hash"]

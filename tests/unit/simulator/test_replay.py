@@ -77,8 +77,8 @@ def test_an_answer_whose_counters_were_changed_is_reported(
     changed: Callable[..., Path], what: str, change: int
 ) -> None:
     def other(row: dict[str, Any]) -> None:
-        if row["what"] == "answer" and not row["refused"]:
-            row[what] += change
+        if row["what"] == "answer" and not row["result"]:
+            row["delta"][what] += change
 
     with pytest.raises(TapeError, match=rf"syncer-1\.jsonl, line \d+: .*{what}|decision|covers different work"):
         replay(read_journal(changed("syncer", other)), None)
@@ -89,8 +89,8 @@ def test_a_good_merge_that_is_said_to_have_failed_is_reported(changed: Callable[
     path = place / "syncer-1.jsonl"
     for line in path.read_text().splitlines():
         row = json.loads(line)
-        if row["what"] == "merged":
-            said.append(json.dumps({"what": "failed", "at": 1e9, "slot": row["slot"]}))
+        if row["what"] == "version":
+            said.append(json.dumps({"what": "failed", "now": 1e9, "slot": row["slot"]}))
             break
         said.append(line)
     path.write_text("\n".join(said) + "\n")
@@ -117,8 +117,8 @@ def test_every_kind_of_run_gives_the_same_bits_again(tmp_path: Path, changes: di
 
 def test_another_decision_is_named_by_its_line(changed: Callable[..., Path]) -> None:
     def other(row: dict[str, Any]) -> None:
-        if row["what"] == "alive" and row["tokens"] > 100:
-            row["step_seconds"] *= 3
+        if row["what"] == "heartbeat" and row["heartbeat"]["tokens"] > 100:
+            row["heartbeat"]["step_seconds"] *= 3
 
     with pytest.raises(TapeError, match=r"syncer-1\.jsonl, line \d+: .* differ"):
         replay_decisions(read_journal(changed("syncer", other)))
@@ -177,10 +177,10 @@ def test_a_tape_whose_writer_was_killed_is_read_up_to_its_last_whole_line(change
     ("content", "said"),
     [
         ("no json\n", "line 1: not an event"),
-        ('{"what": "tape", "version": 4, "of": "syncer"}\n', "has no 'epoch'"),
+        ('{"what": "tape", "version": 5, "of": "syncer"}\n', "has no 'epoch'"),
         (
             '{"what": "tape", "version": 1, "of": "syncer", "epoch": 1}\n',
-            "a tape of version 1, but this program reads version 4",
+            "a tape of version 1, but this program reads version 5",
         ),
         ('["what"]\n', "line 1: not an event"),
     ],
@@ -203,10 +203,16 @@ def test_what_is_no_file_is_no_tape(tmp_path: Path) -> None:
         read_journal(tmp_path)
 
 
+def test_a_tape_cannot_call_anything_but_the_inputs_of_the_rounds(changed: Callable[..., Path]) -> None:
+    place = changed("syncer", lambda row: row.update(what="__init__") if row["what"] == "join" else None)
+    with pytest.raises(TapeError, match="not an input"):
+        replay_decisions(read_journal(place))
+
+
 def test_rows_that_make_no_sense_are_named(changed: Callable[..., Path]) -> None:
     def other(row: dict[str, Any]) -> None:
         if row["what"] == "answer":
-            row["tokens_to"] = "many"
+            row["delta"]["tokens_to"] = "many"
 
     with pytest.raises(TapeError, match=r"line \d+: the event cannot be replayed"):
         replay_decisions(read_journal(changed("syncer", other)))

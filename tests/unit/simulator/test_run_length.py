@@ -29,7 +29,7 @@ from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for
 from decoupled_diloco.syncer.protocol.coordinator import Coordinator
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
-from decoupled_diloco.syncer.rounds.journal import open_tape
+from decoupled_diloco.syncer.rounds.recording import open_tape
 from diloco_lab.simulator.network import EPOCH, NetworkPath, VirtualLink, VirtualNetwork, VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
 from torch import nn
@@ -145,7 +145,7 @@ def test_a_lone_learner_takes_exactly_its_steps(steps: int, seconds: float, paus
     assert run.finish(learner) == pytest.approx([steps] * 4)
     assert learner.progress == list(range(steps))
     assert learner.session.progress.step == learner.session.settings.steps == steps
-    assert not run.rounds.ended_early
+    assert not run.rounds.ending.ended_early
     assert run.network.now < 1.1 * steps * (seconds + pause / 10) + 5
 
 
@@ -163,7 +163,7 @@ def test_epochs_over_shared_data_are_divided(options: dict[str, Any], shared: bo
     for at, name in enumerate("abcd"):
         run.add(name, length, lambda me: me.train(0.05, pause=1.0), at)
     run.finish(*run.learners)
-    assert (run.rounds.t, run.rounds.passes_per_step) == (steps, (4 if shared else 1) / 80)
+    assert (run.rounds.clock.t, run.rounds.clock.pacing.passes_per_step) == (steps, (4 if shared else 1) / 80)
     for learner in run.learners:
         assert learner.session.local_steps == pytest.approx(steps, abs=2)
         assert learner.progress == pytest.approx(range(len(learner.progress)), abs=2)
@@ -178,7 +178,7 @@ def test_the_largest_private_site_sets_the_length(sizes: tuple[int, int], announ
         length = script_length(None, 2, size / 20, shared_data=False, dataset_size=size)
         run.add(f"site-{size}", length, lambda me: me.train(0.05), at)
     run.finish(*run.learners)
-    assert run.rounds.t == 80
+    assert run.rounds.clock.t == 80
 
 
 def test_slow_far_and_late_learners_do_not_change_the_pace() -> None:
@@ -190,7 +190,7 @@ def test_slow_far_and_late_learners_do_not_change_the_pace() -> None:
         near = run.add("near", length, Learner.train)
         run.add("late", length, Learner.train, at=8)
         run.finish(*run.learners)
-        results.append((run.rounds.slot - 4) / run.rounds.t)
+        results.append((run.rounds.clock.slot - 4) / run.rounds.clock.t)
     assert near.session.local_steps == pytest.approx(150, rel=0.05)
     assert results[1] == pytest.approx(results[0], rel=0.15)
 
@@ -232,7 +232,7 @@ def test_a_run_ends_when_all_are_out_of_data(length: ScriptLength, quorum: int, 
     run.add("b", length, lambda me: me.train(data=range(60)).finish())
     run.add("c", length, lambda me: me.train(data=range(1)).finish(), at=0.5)
     assert min(run.finish(*run.learners)) > 30
-    assert run.rounds.ended_early == "all learners ran out of data"
+    assert run.rounds.ending.ended_early == "all learners ran out of data"
     assert run.learners[1].session.local_steps == 60
     assert run.network.now < 25
 
@@ -245,8 +245,12 @@ def test_only_a_learner_with_the_right_stops_the_run(length: ScriptLength) -> No
     other = run.add("c", length, Learner.train)
     owner.link.mailbox.allow_stop(allowed=True)
     run.finish(owner, other)
-    assert (guest.outcome.result(), owner.outcome.result(), run.rounds.ended_early) == (False, True, "stopped by b")
-    assert 15 < other.session.progress.step == run.rounds.t <= 31
+    assert (guest.outcome.result(), owner.outcome.result(), run.rounds.ending.ended_early) == (
+        False,
+        True,
+        "stopped by b",
+    )
+    assert 15 < other.session.progress.step == run.rounds.clock.t <= 31
 
 
 def preempted(me: Learner) -> None:
@@ -271,7 +275,7 @@ def test_a_learner_that_is_out_of_data_waits_for_a_preempted_one() -> None:
     run.add("a", ScriptLength(50), preempted)
     idle = run.add("b", ScriptLength(50), lambda me: me.train(data=range(5)).finish())
     run.finish(idle, run.add("a", ScriptLength(50), Learner.train, at=90))
-    assert run.rounds.t == 50
+    assert run.rounds.clock.t == 50
 
 
 def test_steps_below_the_quorum_do_not_count() -> None:
@@ -326,7 +330,7 @@ def test_steps_during_a_syncer_outage_are_counted_and_merged_once(away_seconds: 
     run.network.at(4, partial(run.network.kill_syncer, away_seconds))
     assert run.finish(learner) == [100] * 4
     assert learner.progress == list(range(100))
-    assert run.network.coordinator.rounds.ledger.total().merged == 100
+    assert run.network.coordinator.rounds.accounts.ledger.total().merged == 100
 
 
 @pytest.mark.parametrize("is_killed", [False, True], ids=["storage outage", "killed before publishing"])
@@ -346,7 +350,7 @@ def test_a_delayed_update_does_not_overwrite_the_work_of_an_outage(is_killed: bo
     final = run.finish(*learners)
     assert run.network.now > 23
     assert 95 <= final[0] <= final[-1] <= 100
-    assert run.network.coordinator.rounds.ledger.total().merged == pytest.approx(sum(final) / 2, abs=2)
+    assert run.network.coordinator.rounds.accounts.ledger.total().merged == pytest.approx(sum(final) / 2, abs=2)
 
 
 @pytest.mark.parametrize("pacer_steps", [100, 60], ids=["the pacer finishes", "the pacer leaves"])

@@ -172,7 +172,7 @@ def test_a_pause_between_two_steps_passes_for_a_long_step_as_in_a_real_loop(tmp_
 
     outcome = counted([VirtualMember("l0", [(with_a_pause(), math.inf)])], tmp_path)
     assert outcome.goodput == pytest.approx(1 - 3.0 / outcome.virtual_seconds, abs=0.02)
-    reports = [row for row in read_journal(tmp_path).syncer.rows if row["what"] == "alive"]
+    reports = [row["heartbeat"] for row in read_journal(tmp_path).syncer.rows if row["what"] == "heartbeat"]
     assert {row["session_seconds"] for row in reports} == {0.0}
     assert max(row["step_seconds"] for row in reports) == pytest.approx(1.0 + 0.2 * 3.0)
 

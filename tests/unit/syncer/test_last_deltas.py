@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.net.messages import LAST_DELTA
-from decoupled_diloco.syncer.rounds.journal import Pause
+from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.types import ClosedRound
-from rounds_driver import TOKENS, P, driven, of
+from rounds_driver import TOKENS, P, RoundsDriver, driven, of
 
 
 def test_a_last_delta_is_merged_once_and_outside_the_quorum() -> None:
@@ -22,7 +22,7 @@ def test_a_last_delta_is_merged_once_and_outside_the_quorum() -> None:
     assert not of(h.tick(), ClosedRound)
     h.answer(stays, p)
     assert [a.who for a in of(h.tick(), ClosedRound)[0].answers] == [stays.who, leaver.who]
-    account = h.rounds.ledger.account(leaver.name)
+    account = h.rounds.accounts.ledger.account(leaver.name)
     assert (account.reported, account.merged, account.pending, account.lost) == (30, 20, 0, 10)
     h.rounds.join(*leaver.who, h.now)  # a delayed Hello, after its account was closed
     assert h.rounds.answer(last) == "unwanted"
@@ -38,7 +38,7 @@ def test_a_last_delta_is_dropped_if_an_answer_covers_its_work(*, during_merge: b
     (closed,) = of(actions + h.rounds.tick(h.now), ClosedRound)
     assert [a.is_last for a in closed.answers] == [False]
     h.rounds.merged(closed.call.slot, 0.01)
-    assert not any(h.rounds.held)
+    assert not h.rounds.open.last_deltas
 
 
 def test_a_last_delta_cannot_fail_a_merge_twice() -> None:
@@ -49,7 +49,7 @@ def test_a_last_delta_cannot_fail_a_merge_twice() -> None:
     (closed,) = of(h.rounds.tick(h.now), ClosedRound)
     assert len(closed.answers) == 2
     h.rounds.failed(closed.call.slot, h.now)
-    assert not any(h.rounds.held)
+    assert not h.rounds.open.last_deltas
 
 
 @pytest.mark.parametrize(
@@ -57,12 +57,11 @@ def test_a_last_delta_cannot_fail_a_merge_twice() -> None:
     [("int4", 10**9, 40, 16), ("f32", 10**9, 40, 2), ("int8", 10**6, 40, 16), ("int4", 10**6, 1, 1)],
 )
 def test_a_flood_of_leavers_takes_bounded_memory(codec: str, parameters: int, names: int, held: int) -> None:
-    h = driven(0, codec_up=codec)
-    h.rounds.sizes = [parameters // P] * P
+    h = RoundsDriver(Rounds(driven(0, codec_up=codec).rounds.settings, [parameters // P] * P, epoch=1))
     for number in range(1, 41):
         h.step(leaver := h.join(f"w{number % names}", number))
         h.rounds.answer(leaver.answer(0, LAST_DELTA, 0))
-    assert len(h.rounds.held[0]) == held
+    assert len(h.rounds.open.last_deltas.of(0)) == held
 
 
 @pytest.mark.parametrize(
@@ -76,28 +75,28 @@ def test_a_flood_of_leavers_takes_bounded_memory(codec: str, parameters: int, na
 )
 def test_an_impossible_last_delta_changes_nothing(forged: dict[str, Any], reason: str) -> None:
     h = driven()
-    before = h.rounds.ledger.total()
+    before = h.rounds.accounts.ledger.total()
     assert h.rounds.answer(replace(h.workers["w0"].answer(0, LAST_DELTA, 0), **forged)) == reason
-    assert (h.rounds.ledger.total(), any(h.rounds.held)) == (before, False)
+    assert (h.rounds.accounts.ledger.total(), bool(h.rounds.open.last_deltas)) == (before, False)
 
 
 @pytest.mark.parametrize("stays", [0, 1], ids=["all leave", "one keeps training"])
 def test_a_stop_merges_the_last_deltas_and_uses_up_no_steps(stays: int) -> None:
     h = driven(2 + stays, quorum=2)
     h.open_one()
-    next_step, workers = h.rounds.schedule.step_of(h.rounds.slot), list(h.workers.values())
+    next_step, workers = h.rounds.clock.schedule.step_of(h.rounds.clock.slot), list(h.workers.values())
     for leaver in workers[:2]:
         assert [h.rounds.answer(leaver.answer(p, LAST_DELTA, p)) for p in range(P)] == [""] * P
         h.rounds.left(leaver.who, leaver.steps, leaver.steps * TOKENS)
-    Pause().apply(h.rounds)
+    h.rounds.stop()
     for _ in range(P):
         h.tick()
-        for p in list(h.rounds.calls):
+        for p in list(h.rounds.open.calls):
             h.answer(workers[2], p)
     h.tick()
-    total = h.rounds.ledger.total()
-    assert (total.merged, h.rounds.versions, h.rounds.calls) == (total.reported, [1] * P, {})
-    assert h.rounds.schedule.step_of(h.rounds.slot) == next_step
+    total = h.rounds.accounts.ledger.total()
+    assert (total.merged, h.rounds.accounts.versions, h.rounds.open.calls) == (total.reported, [1] * P, {})
+    assert h.rounds.clock.schedule.step_of(h.rounds.clock.slot) == next_step
 
 
 def test_an_overdue_stop_merges_the_last_deltas_without_a_learner_that_does_not_answer() -> None:
@@ -105,7 +104,7 @@ def test_an_overdue_stop_merges_the_last_deltas_without_a_learner_that_does_not_
     leaver = h.workers["w1"]
     h.rounds.answer(leaver.answer(3, LAST_DELTA, 3))
     h.rounds.left(leaver.who, leaver.steps, leaver.steps * TOKENS)
-    Pause().apply(h.rounds)
+    h.rounds.stop()
     assert not of(h.tick(), ClosedRound)
-    Pause(is_overdue=True).apply(h.rounds)
+    h.rounds.stop(is_overdue=True)
     assert [[a.who for a in closed.answers] for closed in of(h.tick(), ClosedRound)] == [[leaver.who]]

@@ -26,7 +26,7 @@ class Observed:
             for name, worker in driver.workers.items():
                 if name == "w0" or "steps" in w1:
                     driver.step(worker)
-                for fragment in list(rounds.calls) if name == "w0" or "answers" in w1 else ():
+                for fragment in list(rounds.open.calls) if name == "w0" or "answers" in w1 else ():
                     driver.answer(worker, fragment)
             self.lost = self.causes.update(rounds, self.lost, driver.now, is_outage=is_outage)
             if is_outage:
@@ -37,7 +37,7 @@ class Observed:
         """Replace the syncer, and count the causes from zero."""
         driver, old = self.driver, self.driver.rounds
         driver.rounds, self.causes = Rounds(old.settings, SIZES, old.epoch + 1), LostTokenCauses()
-        driver.rounds.load_json(old.to_json(), driver.now)
+        driver.rounds.resume(old.to_json(), driver.now)
         self.causes.resume(driver.rounds, driver.now, was_stopped=was_stopped)
         self.lost = self.causes.update(driver.rounds, {}, driver.now, is_outage=True)  # the broker has not answered yet
         driver.now += 1
@@ -76,9 +76,9 @@ def test_a_learner_that_always_crashes_before_a_merge_is_warned() -> None:
 def test_the_work_of_a_learner_that_dies_is_not_called_late_while_its_death_is_undetected() -> None:
     run = Observed()
     run.run(3 * P)
-    before = run.driver.rounds.ledger.account("w1").lost
+    before = run.driver.rounds.accounts.ledger.account("w1").lost
     run.run(5 * P, w1=[])
-    assert run.lost["down"] == run.driver.rounds.ledger.account("w1").lost - before > 0
+    assert run.lost["down"] == run.driver.rounds.accounts.ledger.account("w1").lost - before > 0
 
 
 def test_no_learner_is_blamed_for_what_is_lost_in_an_outage() -> None:
@@ -86,14 +86,14 @@ def test_no_learner_is_blamed_for_what_is_lost_in_an_outage() -> None:
     run.run(3 * P)
     run.run(20 * P, w1=["steps"], is_outage=True)
     run.run(10 * P)
-    assert run.lost["outage"] > 0.95 * run.driver.rounds.ledger.total().lost
+    assert run.lost["outage"] > 0.95 * run.driver.rounds.accounts.ledger.total().lost
     assert run.warnings == []
 
 
 def test_a_run_that_is_stopped_and_resumed_has_had_no_outage() -> None:
     run = Observed()
     run.run(3 * P)
-    before = run.driver.rounds.ledger.total()
+    before = run.driver.rounds.accounts.ledger.total()
     run.restart(was_stopped=True, new_incarnations=True)
     run.run(5 * P)
     assert run.lost["left"] >= before.pending > 0
@@ -115,6 +115,6 @@ def test_a_learner_that_dies_soon_after_an_outage_is_counted_as_down() -> None:
     run.run(3 * P)
     run.restart(was_stopped=False)
     run.run(1)
-    pending = run.driver.rounds.ledger.account("w1").pending
+    pending = run.driver.rounds.accounts.ledger.account("w1").pending
     run.run(5 * P, w1=[])
     assert run.lost["down"] >= pending > 0

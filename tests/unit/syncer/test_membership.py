@@ -140,7 +140,7 @@ def test_no_report_that_the_wire_takes_stops_the_round_machine(
         rounds.tick(now)
         rounds.step(now)
         assert rounds.next_deadline(now) <= now + 1.0
-        for call in rounds.calls.values():
+        for call in rounds.open.calls.values():
             whole = Contribution(
                 who=("a", 1),
                 fragment=call.fragment,

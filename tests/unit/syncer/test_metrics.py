@@ -40,9 +40,9 @@ def test_a_loss_is_dated_by_the_global_step_at_which_it_was_reported() -> None:
     staying = driver.workers["w0"]
     for _ in range(10):
         driver.tick(1.0)
-        for fragment in list(driver.rounds.calls):
+        for fragment in list(driver.rounds.open.calls):
             driver.answer(staying, fragment)
         driver.adopt_all()
         driver.step(staying)
-    assert driver.rounds.t > 0
-    assert [row.loss_step for row in learner_rows(driver.rounds)] == [driver.rounds.t, 0]
+    assert driver.rounds.clock.t > 0
+    assert [row.loss_step for row in learner_rows(driver.rounds)] == [driver.rounds.clock.t, 0]

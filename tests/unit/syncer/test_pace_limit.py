@@ -21,9 +21,9 @@ def run_beside_four(step_seconds: float, steps_per_second: int, lead: int) -> Ro
     others = [h.join(f"key-{number}", 1, step_seconds) for number in range(4)]
     for _ in range(SECONDS):
         honest.steps += 1
-        is_pacer = h.rounds.pacer is not None and h.rounds.pacer.name == honest.name
-        h.rounds.heartbeat(replace(honest.heartbeat(), t=h.rounds.t + is_pacer), h.now)
-        claimed = h.rounds.t + lead
+        is_pacer = h.rounds.clock.pacing.pacer is not None and h.rounds.clock.pacing.pacer.name == honest.name
+        h.rounds.heartbeat(replace(honest.heartbeat(), t=h.rounds.clock.t + is_pacer), h.now)
+        claimed = h.rounds.clock.t + lead
         for other in others:
             other.steps += steps_per_second
             h.rounds.heartbeat(replace(other.heartbeat(), t=claimed), h.now)
@@ -36,18 +36,18 @@ def run_beside_four(step_seconds: float, steps_per_second: int, lead: int) -> Ro
 )
 def test_implausible_claims_do_not_count(step_seconds: float, steps_per_second: int, lead: int) -> None:
     h = run_beside_four(step_seconds, steps_per_second, lead)
-    assert h.rounds.state == "running"
-    assert SECONDS - 5 <= h.rounds.t <= SECONDS
+    assert h.rounds.is_running
+    assert SECONDS - 5 <= h.rounds.clock.t <= SECONDS
     assert h.rounds.step_seconds == 1.0
 
 
 def test_learners_that_are_really_faster_still_set_the_pace() -> None:
-    assert run_beside_four(0.05, 20, 20).rounds.t > 18 * SECONDS
+    assert run_beside_four(0.05, 20, 20).rounds.clock.t > 18 * SECONDS
 
 
 def test_the_most_that_false_claims_can_gain_is_bounded() -> None:
     for lead in (MAX_SPEEDUP, MAX_SPEEDUP + 2, 2 * MAX_SPEEDUP):
-        assert run_beside_four(1 / MAX_SPEEDUP, MAX_SPEEDUP, lead).rounds.t <= (MAX_SPEEDUP + 2) * SECONDS
+        assert run_beside_four(1 / MAX_SPEEDUP, MAX_SPEEDUP, lead).rounds.clock.t <= (MAX_SPEEDUP + 2) * SECONDS
 
 
 @pytest.mark.parametrize("has_reported", [False, True])
@@ -60,16 +60,16 @@ def test_a_learner_that_is_still_compiling_is_the_senior(*, has_reported: bool) 
         h.rounds.heartbeat(replace(others[0].heartbeat(), name="honest", incarnation=1, step_seconds=0.0), h.now)
     for other in others:
         h.rounds.heartbeat(replace(other.heartbeat(), t=STEPS), h.now)
-    assert h.rounds.t < 100
+    assert h.rounds.clock.t < 100
 
 
 def test_the_first_to_report_after_a_restart_is_not_the_senior() -> None:
     h = run_beside_four(0.5, 2, 2)
-    assert h.rounds.pacer is not None
-    before, pacer = h.rounds.t, h.workers[h.rounds.pacer.name]
+    assert h.rounds.clock.pacing.pacer is not None
+    before, pacer = h.rounds.clock.t, h.workers[h.rounds.clock.pacing.pacer.name]
     state, h.rounds = json.loads(json.dumps(h.rounds.to_json())), Rounds(h.rounds.settings, SIZES, epoch=2)
-    h.rounds.load_json(state, h.now)
+    h.rounds.resume(state, h.now)
     for worker, t in ((pacer, STEPS), (h.workers["honest"], before), (pacer, STEPS)):
         h.rounds.join(*worker.who, h.now)
         h.rounds.heartbeat(replace(worker.heartbeat(), t=t), h.now)
-    assert (pacer.name, h.rounds.t) == ("key-0", before)
+    assert (pacer.name, h.rounds.clock.t) == ("key-0", before)

@@ -7,9 +7,8 @@ from dataclasses import replace
 
 import pytest
 from decoupled_diloco.common.config import MAX_LAG
-from decoupled_diloco.syncer.rounds.journal import Reconnect
 from decoupled_diloco.syncer.rounds.membership import RESET_AFTER
-from decoupled_diloco.syncer.rounds.types import ClosedRound, Lost
+from decoupled_diloco.syncer.rounds.types import ClosedRound, Lost, OpenCall
 from rounds_driver import driven, of
 
 
@@ -17,33 +16,44 @@ def test_each_reason_of_refusal_is_given_and_changes_nothing() -> None:
     h = driven(2)
     w0 = h.workers["w0"]
     p = h.open_one()
-    call = h.rounds.calls[p]
+    call = h.rounds.open.calls[p]
     good = w0.answer(call.slot, call.attempt, p)
     before = json.dumps(h.rounds.to_json())
-    assert h.rounds.refusal(replace(good, who=("w0", 999))) == "stranger"
-    assert h.rounds.refusal(replace(good, slot=call.slot + 1)) == "late"
-    assert h.rounds.refusal(replace(good, attempt=2)) == "attempt"
-    assert h.rounds.refusal(replace(good, base_version=call.version + 1)) == "stale"
-    assert h.rounds.refusal(replace(good, tokens_to=good.tokens_from)) == "empty"
-    assert h.rounds.refusal(replace(good, steps_to=good.steps_from)) == "empty"
+    assert h.rounds.open.refusal(replace(good, who=("w0", 999))) == "stranger"
+    assert h.rounds.open.refusal(replace(good, slot=call.slot + 1)) == "late"
+    assert h.rounds.open.refusal(replace(good, attempt=2)) == "attempt"
+    assert h.rounds.open.refusal(replace(good, base_version=call.version + 1)) == "stale"
+    assert h.rounds.open.refusal(replace(good, tokens_to=good.tokens_from)) == "empty"
+    assert h.rounds.open.refusal(replace(good, steps_to=good.steps_from)) == "empty"
     assert json.dumps(h.rounds.to_json()) == before
     assert h.rounds.answer(good) == ""
     assert h.rounds.answer(good) == "duplicate"
     h.answer(h.workers["w1"], p)
     h.tick()
     assert h.rounds.answer(good) == "late"
-    h.rounds.slot = call.slot
-    h.rounds.state = "running"
-    again = h.rounds._open(p, 0, call.plan, h.now, h.now)
-    assert h.rounds.refusal(replace(good, slot=again.slot, base_version=again.version)) == "overlap"
-    far = replace(
-        good,
-        slot=again.slot,
-        base_version=again.version - MAX_LAG - 1,
-        tokens_from=good.tokens_to,
-        tokens_to=good.tokens_to + 1,
-    )
-    assert h.rounds.refusal(replace(far, base_version=max(0, again.version - MAX_LAG))) in ("", "stale")
+
+    def next_call_of_p() -> OpenCall:
+        while (fragment := h.open_one()) != p:
+            merge(fragment)
+        return h.rounds.open.calls[p]
+
+    def merge(fragment: int) -> None:
+        for worker in h.workers.values():
+            h.step(worker)
+            assert h.answer(worker, fragment) == ""
+        h.tick()
+        h.adopt_all()
+
+    h.adopt_all()
+    again = next_call_of_p()
+    assert h.rounds.open.refusal(replace(good, slot=again.slot, base_version=again.version)) == "overlap"
+    for _ in range(MAX_LAG):
+        merge(p)
+        again = next_call_of_p()
+    h.step(w0)
+    new_work = w0.answer(again.slot, 1, p)
+    assert h.rounds.open.refusal(replace(new_work, base_version=again.version - MAX_LAG)) == ""
+    assert h.rounds.open.refusal(replace(new_work, base_version=again.version - MAX_LAG - 1)) == "stale"
 
 
 def test_an_answer_beyond_what_its_learner_can_have_done_counts_once_it_has_been_reported() -> None:
@@ -62,12 +72,12 @@ def test_after_a_broker_outage_rounds_wait_for_a_late_heartbeat(broker_was_away:
     h = driven(2)
     p = h.open_one()
     if broker_was_away:
-        Reconnect().apply(h.rounds)
+        h.rounds.reconnected()
     early, late = h.workers.values()
     h.step(early, 30)
     late.steps += 30
     assert h.answer(early, p) == h.answer(late, p) == ""
-    h.rounds.xi_sync.take(0.01)
+    h.rounds.open.latencies.sync.take(0.01)
     h.tick()
     h.tick(2.5)
     h.hear(late)
@@ -91,7 +101,7 @@ def test_what_a_learner_did_since_its_last_report_counts() -> None:
 def test_a_learner_that_lies_about_its_tokens_is_left_out_and_named() -> None:
     h = driven(2, grace_seconds=0.5)
     p = h.open_one()
-    call = h.rounds.calls[p]
+    call = h.rounds.open.calls[p]
     liar = replace(h.workers["w0"].answer(call.slot, call.attempt, p), tokens_to=10**12)
     assert h.rounds.answer(liar) == ""
     h.answer(h.workers["w1"], p)
@@ -104,7 +114,7 @@ def test_a_learner_that_lies_about_its_tokens_is_left_out_and_named() -> None:
 def test_an_answer_in_somebodys_name_that_cannot_count_gives_way_to_the_genuine_one() -> None:
     h = driven(1)
     p = h.open_one()
-    call, worker = h.rounds.calls[p], h.workers["w0"]
+    call, worker = h.rounds.open.calls[p], h.workers["w0"]
     genuine = worker.answer(call.slot, call.attempt, p)
     assert h.rounds.answer(replace(genuine, tokens_to=10**12, outer_gradient="forged")) == ""
     assert not of(h.tick(), ClosedRound)
@@ -136,12 +146,12 @@ def test_a_dead_learner_s_complete_answer_is_used_once_and_the_others_are_still_
 def test_a_learner_at_a_stand_is_not_waited_for() -> None:
     h = driven(2, grace_seconds=1000.0)
     h.hear(h.workers["w1"], age=100.0)
-    p = h.open_one() if h.rounds.calls else None
+    p = h.open_one() if h.rounds.open.calls else None
     while p is None:
         h.tick(0.5)
         h.step(h.workers["w0"])
         h.hear(h.workers["w1"], age=100.0)
-        p = next(iter(h.rounds.calls), None)
+        p = next(iter(h.rounds.open.calls), None)
     h.hear(h.workers["w1"], age=100.0)
     h.answer(h.workers["w0"], p)
     assert len(of(h.tick(), ClosedRound)) == 1
@@ -152,7 +162,7 @@ def test_a_learner_at_a_stand_is_not_waited_for() -> None:
 )
 def test_a_storage_outage_is_relative_to_the_usual_latency(usual: float, last: float, is_outage: bool) -> None:
     h = driven(1)
-    for seconds in [*[usual] * 2 * h.rounds.schedule.P, last]:
+    for seconds in [*[usual] * 2 * h.rounds.clock.schedule.P, last]:
         p = h.open_one()
         h.adopt_all()
         h.step(h.workers["w0"])
@@ -160,4 +170,4 @@ def test_a_storage_outage_is_relative_to_the_usual_latency(usual: float, last: f
         h.now += 0.001
         (closed,) = of(h.rounds.tick(h.now), ClosedRound)
         h.rounds.merged(closed.call.slot, 0.01, seconds)
-    assert h.rounds.calls[h.open_one()].follows_outage == is_outage
+    assert h.rounds.open.calls[h.open_one()].follows_outage == is_outage

@@ -47,14 +47,14 @@ class AnyOrder(RuleBasedStateMachine):
         for _ in range(turns):
             for worker in list(self.h.workers.values()):
                 self.h.step(worker)
-                for p in list(self.h.rounds.calls):
+                for p in list(self.h.rounds.open.calls):
                     self.h.answer(worker, p)
             self._carry_out(0.5)
             if adopts:
                 self.h.adopt_all()
 
     def _carry_out(self, seconds: float) -> None:
-        was_drained = self.h.rounds.state == "drained"
+        was_drained = self.h.rounds.ending.state == "drained"
         actions = self.h.tick(seconds)
         assert not (was_drained and [a for a in actions if not isinstance(a, Lost)])
         for merge in self.h.merges[self.seen_merges :]:
@@ -96,8 +96,8 @@ class AnyOrder(RuleBasedStateMachine):
     @rule(pick=st.integers(0, 3))
     def everybody_answers_and_one_is_recorded(self, pick: int) -> None:
         for worker in self.h.workers.values():
-            for p in list(self.h.rounds.calls):
-                call = self.h.rounds.calls[p]
+            for p in list(self.h.rounds.open.calls):
+                call = self.h.rounds.open.calls[p]
                 answer = worker.answer(call.slot, call.attempt, p)
                 self.h.rounds.answer(answer)
                 if len(self.recorded) < 50 and worker is self._worker(pick):
@@ -112,7 +112,7 @@ class AnyOrder(RuleBasedStateMachine):
     @rule(pick=st.integers(0, 49), shift=st.integers(-20, 20))
     def forge_the_newest_slot_with_an_old_interval(self, pick: int, shift: int) -> None:
         old = self.recorded[pick % len(self.recorded)]
-        call = self.h.rounds.calls.get(old.fragment)
+        call = self.h.rounds.open.calls.get(old.fragment)
         if call is not None:
             begin = max(0, old.tokens_from + shift)
             forged = replace(
@@ -129,8 +129,8 @@ class AnyOrder(RuleBasedStateMachine):
     def adopt(self, pick: int) -> None:
         if worker := self._worker(pick):
             for p in range(P):
-                if worker.versions[p] != self.h.rounds.versions[p]:
-                    worker.adopt(p, self.h.rounds.versions[p])
+                if worker.versions[p] != self.h.rounds.accounts.versions[p]:
+                    worker.adopt(p, self.h.rounds.accounts.versions[p])
 
     @rule(pick=st.integers(0, 3))
     def die(self, pick: int) -> None:
@@ -152,7 +152,7 @@ class AnyOrder(RuleBasedStateMachine):
     def the_syncer_is_killed_and_resumed(self) -> None:
         saved = json.loads(json.dumps(self.h.rounds.to_json()))
         made = Rounds(self.h.rounds.settings, SIZES, self.h.rounds.epoch + 1)
-        made.load_json(saved, self.h.now)
+        made.resume(saved, self.h.now)
         self.h.rounds = made
         for worker in self.h.workers.values():
             made.join(*worker.who, self.h.now)
@@ -167,11 +167,11 @@ class AnyOrder(RuleBasedStateMachine):
         if not hasattr(self, "h"):
             return
         rounds = self.h.rounds
-        assert all(call.fragment == p for p, call in rounds.calls.items())
-        regular = [c for c in rounds.calls.values() if not c.drains]
-        assert rounds.settings.max_lead or len(regular) <= rounds.tau
-        assert all(new >= old for new, old in zip(rounds.versions, self.highest, strict=True))
-        self.highest = list(rounds.versions)
+        assert all(call.fragment == p for p, call in rounds.open.calls.items())
+        regular = [c for c in rounds.open.calls.values() if not c.drains]
+        assert rounds.settings.max_lead or len(regular) <= rounds.open.tau
+        assert all(new >= old for new, old in zip(rounds.accounts.versions, self.highest, strict=True))
+        self.highest = list(rounds.accounts.versions)
         assert rounds.step(self.h.now) <= rounds.settings.steps
         assert rounds.next_deadline(self.h.now) >= self.h.now
 
@@ -179,7 +179,7 @@ class AnyOrder(RuleBasedStateMachine):
     def the_ledger_agrees_to_the_token(self) -> None:
         if not hasattr(self, "h"):
             return
-        ledger = self.h.rounds.ledger
+        ledger = self.h.rounds.accounts.ledger
         for name in ledger.names():
             account = ledger.account(name)
             assert account.reported == account.merged + account.pending + account.lost

@@ -39,7 +39,7 @@ def test_slots_keep_the_pace_of_the_typical_learner_however_fast_answers_come() 
         opened += [h.now] * len(of(h.tick(0.1), Called))
         for worker in h.workers.values():
             h.step(worker, int(tenth % 10 == 0))
-            for p in list(h.rounds.calls):
+            for p in list(h.rounds.open.calls):
                 h.answer(worker, p)
         h.tick()
         h.adopt_all()
@@ -49,7 +49,7 @@ def test_slots_keep_the_pace_of_the_typical_learner_however_fast_answers_come() 
 
 
 def test_every_fragment_is_called_every_H_steps() -> None:
-    schedule = driven(sync_every=10).rounds.schedule
+    schedule = driven(sync_every=10).rounds.clock.schedule
     for fragment in range(P):
         steps = [schedule.step_of(slot) for slot in range(6 * P) if schedule.fragment_of(slot) == fragment]
         assert [later - earlier for earlier, later in pairwise(steps)] == [10] * 5
@@ -71,7 +71,7 @@ def test_work_that_a_merge_overwrites_is_lost_at_once() -> None:
     p = h.open_one()
     h.answer(h.workers["w0"], p)
     h.tick()
-    account = h.rounds.ledger.account("w1")
+    account = h.rounds.accounts.ledger.account("w1")
     assert account.lost == pytest.approx(account.reported * SIZES[p] / sum(SIZES), abs=1)
 
 
@@ -82,7 +82,7 @@ def test_no_more_than_tau_calls_are_open_and_the_clock_does_not_move_meanwhile()
         h.tick(1.0)
         for worker in h.workers.values():
             h.step(worker)
-    assert len(h.rounds.calls) == 2
+    assert len(h.rounds.open.calls) == 2
     assert h.rounds.step(h.now) <= 2
 
 
@@ -125,7 +125,7 @@ def test_below_the_quorum_nothing_is_merged_and_old_captures_are_dropped_at_each
     for _ in range(10):
         h.tick(1.0)
         h.step(h.workers["w0"])
-    call = h.rounds.calls[p]
+    call = h.rounds.open.calls[p]
     assert not h.merges
     assert call.attempt > 1
     assert not call.answers

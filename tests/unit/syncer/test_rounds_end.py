@@ -6,11 +6,11 @@ import json
 from dataclasses import replace
 
 import pytest
-from decoupled_diloco.syncer.rounds import rounds
+from decoupled_diloco.syncer.rounds import ending, open_rounds
 from decoupled_diloco.syncer.rounds.ledger import FORGOTTEN
 from decoupled_diloco.syncer.rounds.membership import REMEMBERED
 from decoupled_diloco.syncer.rounds.rounds import Rounds
-from decoupled_diloco.syncer.rounds.types import ClosedRound, Drained, Unmet
+from decoupled_diloco.syncer.rounds.types import Abandoned, ClosedRound, Drained
 from rounds_driver import SIZES, TOKENS, P, RoundsDriver, driven, of
 
 
@@ -20,17 +20,17 @@ def test_the_end_calls_every_fragment_once_more_and_gives_up_what_nobody_answers
     for _ in range(60):
         h.tick(1.0)
         h.step(worker)
-        for p in list(h.rounds.calls):
+        for p in list(h.rounds.open.calls):
             if p != 2:
                 h.answer(worker, p)
         h.tick()
         h.adopt_all()
-        if h.rounds.state == "drained":
+        if h.rounds.ending.state == "drained":
             break
-    assert h.rounds.state == "drained"
-    assert [u.call.fragment for u in of(h.actions, Unmet)] == [2]
+    assert h.rounds.ending.state == "drained"
+    assert [u.call.fragment for u in of(h.actions, Abandoned)] == [2]
     assert len(of(h.actions, Drained)) == 1
-    assert all(v >= 1 for p, v in enumerate(h.rounds.versions) if p != 2)
+    assert all(v >= 1 for p, v in enumerate(h.rounds.accounts.versions) if p != 2)
     assert h.rounds.step(h.now) == 1
 
 
@@ -41,11 +41,11 @@ def draining_with_one_call_left_open() -> RoundsDriver:
         assert h.answer(worker, h.open_one()) == ""
     h.tick()
     left = h.open_one()
-    while h.rounds.state == "running":
+    while h.rounds.is_running:
         h.tick(0.5)
         for worker in h.workers.values():
             h.step(worker)
-    assert not h.rounds.calls[left].drains
+    assert not h.rounds.open.calls[left].drains
     return h
 
 
@@ -58,31 +58,31 @@ def test_the_end_also_gives_up_a_call_that_was_open_before_it_and_finds_no_quoru
         h.tick(1.0)
         for worker in h.workers.values():
             h.step(worker)
-            for p in list(h.rounds.calls):
+            for p in list(h.rounds.open.calls):
                 h.answer(worker, p)
-    assert h.rounds.state == "drained"
-    assert sorted(u.call.fragment for u in of(h.actions, Unmet)) == list(range(P))
-    assert not h.rounds.calls
+    assert h.rounds.ending.state == "drained"
+    assert sorted(u.call.fragment for u in of(h.actions, Abandoned)) == list(range(P))
+    assert not h.rounds.open.calls
 
 
 @pytest.mark.parametrize("answering", [True, False])
 def test_the_end_asks_for_no_more_fragments_at_once_than_a_heartbeat_can_name(
     answering: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rounds, "most_calls", lambda _fragments, _learners: 1)
-    monkeypatch.setattr(rounds, "DRAIN_SECONDS", 2.5)
-    monkeypatch.setattr(rounds, "DRAIN_ATTEMPTS", 0)
+    monkeypatch.setattr(open_rounds, "most_calls", lambda _fragments, _learners: 1)
+    monkeypatch.setattr(ending, "DRAIN_SECONDS", 2.5)
+    monkeypatch.setattr(ending, "DRAIN_ATTEMPTS", 0)
     h = driven(1, steps=1, overlap=1)
     for _ in range(40):
         h.tick(1.0)
         h.step(h.workers["w0"])
-        for p in list(h.rounds.calls) if answering or h.rounds.state == "running" else []:
+        for p in list(h.rounds.open.calls) if answering or h.rounds.is_running else []:
             h.answer(h.workers["w0"], p)
-        assert len(h.rounds.calls) <= 1
+        assert len(h.rounds.open.calls) <= 1
         h.tick()
         h.adopt_all()
-    assert h.rounds.state == "drained"
-    assert sorted(u.call.fragment for u in of(h.actions, Unmet)) == ([] if answering else list(range(P)))
+    assert h.rounds.ending.state == "drained"
+    assert sorted(u.call.fragment for u in of(h.actions, Abandoned)) == ([] if answering else list(range(P)))
 
 
 def test_memory_does_not_grow_with_the_names_that_come_and_go_and_no_total_changes() -> None:
@@ -98,11 +98,12 @@ def test_memory_does_not_grow_with_the_names_that_come_and_go_and_no_total_chang
         sizes.append(len(json.dumps(h.rounds.to_json())))
     assert max(sizes) <= 1.2 * sizes[REMEMBERED]
     steps = 2 * 3 * REMEMBERED
-    assert h.rounds.ledger.total().reported == steps * TOKENS
+    assert h.rounds.accounts.ledger.total().reported == steps * TOKENS
     assert h.rounds.members.counters.total()["local_steps"] == steps
-    assert h.rounds.ledger.account("passer-1").reported == 0
+    assert h.rounds.accounts.ledger.account("passer-1").reported == 0
     assert (
-        h.rounds.ledger.account(FORGOTTEN).reported == h.rounds.members.counters.of(FORGOTTEN)["local_steps"] * TOKENS
+        h.rounds.accounts.ledger.account(FORGOTTEN).reported
+        == h.rounds.members.counters.of(FORGOTTEN)["local_steps"] * TOKENS
     )
 
 
@@ -114,19 +115,19 @@ def test_a_resumed_machine_continues_with_books_and_versions() -> None:
     h.tick()
     saved = json.loads(json.dumps(h.rounds.to_json()))
     resumed = Rounds(h.rounds.settings, SIZES, epoch=2)
-    resumed.load_json(saved)
-    assert resumed.versions == h.rounds.versions
-    assert resumed.ledger.account("w0") == h.rounds.ledger.account("w0")
-    assert resumed.slot <= h.rounds.slot
+    resumed.resume(saved, h.now)
+    assert resumed.accounts.versions == h.rounds.accounts.versions
+    assert resumed.accounts.ledger.account("w0") == h.rounds.accounts.ledger.account("w0")
+    assert resumed.clock.slot <= h.rounds.clock.slot
 
 
 def test_a_finished_run_that_is_extended_trains_all_added_steps() -> None:
     def finish(h: RoundsDriver) -> int:
         """Return the number of inner steps up to the end."""
         worker = h.workers["w0"]
-        while h.rounds.state != "drained":
+        while h.rounds.ending.state != "drained":
             h.step(worker)
-            for p in list(h.rounds.calls):
+            for p in list(h.rounds.open.calls):
                 h.answer(worker, p)
             h.tick(1.0)
             h.adopt_all()
@@ -134,7 +135,7 @@ def test_a_finished_run_that_is_extended_trains_all_added_steps() -> None:
 
     def resumed(h: RoundsDriver) -> RoundsDriver:
         rounds = Rounds(replace(h.rounds.settings, steps=80), SIZES, epoch=h.rounds.epoch + 1)
-        rounds.load_json(json.loads(json.dumps(h.rounds.to_json())), h.now)
+        rounds.resume(json.loads(json.dumps(h.rounds.to_json())), h.now)
         return RoundsDriver(rounds, now=h.now)
 
     first = driven(1, steps=40, sync_every=20)
@@ -149,20 +150,22 @@ def test_a_learner_that_comes_back_under_its_name_after_a_resume_leaves_nothing_
     h = driven(2)
     h.step(h.workers["w0"], 3)
     resumed = RoundsDriver(Rounds(h.rounds.settings, SIZES, epoch=2), now=h.now)
-    resumed.rounds.load_json(json.loads(json.dumps(h.rounds.to_json())))
-    before = resumed.rounds.ledger.account("w0")
+    resumed.rounds.resume(json.loads(json.dumps(h.rounds.to_json())), h.now)
+    before = resumed.rounds.accounts.ledger.account("w0")
     assert before.pending > 0
     resumed.join("w0", 77)
     resumed.tick()
-    after = resumed.rounds.ledger.account("w0")
+    after = resumed.rounds.accounts.ledger.account("w0")
     assert (after.pending, after.lost) == (0, before.lost + before.pending)
-    assert resumed.rounds.ledger.account("w1") == h.rounds.ledger.account("w1"), "nobody else is touched"
+    assert resumed.rounds.accounts.ledger.account("w1") == h.rounds.accounts.ledger.account("w1"), (
+        "nobody else is touched"
+    )
 
 
 def test_a_syncer_that_stops_opens_no_new_slot() -> None:
     h = driven(2)
     p = h.open_one()
-    h.rounds.paused = True
+    h.rounds.stop()
     for worker in h.workers.values():
         h.step(worker)
         h.answer(worker, p)
@@ -171,13 +174,13 @@ def test_a_syncer_that_stops_opens_no_new_slot() -> None:
         h.tick(1.0)
         for worker in h.workers.values():
             h.step(worker)
-    assert not h.rounds.calls
+    assert not h.rounds.open.calls
 
 
 def test_a_syncer_that_stops_sleeps_until_something_is_due() -> None:
     h = driven(2, quorum=2)
     h.open_one()
-    h.rounds.paused = True
+    h.rounds.stop()
     for _ in range(30):
         h.tick(0.1)
         for worker in h.workers.values():
@@ -190,15 +193,15 @@ def test_a_step_that_is_said_to_take_no_time_at_all_moves_the_clock_to_the_next_
     h.open_one()
     h.workers["w0"].step_seconds = 5e-324
     h.hear(h.workers["w0"])
-    slot = h.rounds.slot
-    assert h.rounds.step(h.now + 1.0) < h.rounds.schedule.step_of(slot) + 1
+    slot = h.rounds.clock.slot
+    assert h.rounds.step(h.now + 1.0) < h.rounds.clock.schedule.step_of(slot) + 1
 
 
 @pytest.mark.parametrize("answers", [True, False])
 def test_the_first_round_after_a_restart_waits_briefly_for_a_stalled_learner(answers: bool) -> None:
     h = driven(2, grace_seconds=2.0)
     saved, h.rounds = h.rounds.to_json(), Rounds(h.rounds.settings, SIZES, 2)
-    h.rounds.load_json(saved, h.now)
+    h.rounds.resume(saved, h.now)
     busy, stalled = h.workers.values()
     for worker in (busy, stalled):
         h.rounds.join(*worker.who, h.now)

@@ -56,7 +56,7 @@ class StallScenario:
         self.rounds.heartbeat(LearnerHeartbeat(run="run", name=name, incarnation=1, epoch=1, **(rows | more)), self.now)
 
     def answer(self, name: str, **more: Any) -> str:
-        [call] = self.rounds.calls.values()
+        [call] = self.rounds.open.calls.values()
         rows: dict[str, Any] = {
             "fragment": call.fragment,
             "slot": call.slot,
@@ -88,7 +88,7 @@ class StallScenario:
 
 def test_present_and_missing_learners_are_named_below_the_quorum() -> None:
     scenario = StallScenario("abc", quorum=3)
-    assert scenario.rounds.calls
+    assert scenario.rounds.open.calls
     scenario.now += 30.0
     scenario.hear("a")
     scenario.hear("b", last_step_age_seconds=29.0)
@@ -140,7 +140,7 @@ def test_one_of_three_whose_answers_are_rejected_at_a_quorum_of_three_is_named_w
     scenario = StallScenario("abc", quorum=3)
     assert [scenario.answer(name) for name in "ab"] == ["", ""]
     scenario.reject("c", "delta", "scale: not finite", times=7)
-    fragment = next(iter(scenario.rounds.calls))
+    fragment = next(iter(scenario.rounds.open.calls))
     assert scenario.text() == (
         f"fragment {fragment} has 2 of the 3 answers that --quorum requires, at attempt 1; those of c are "
         "rejected, scale: not finite"
@@ -185,14 +185,14 @@ def test_a_round_that_only_waits_for_its_grace_or_the_next_slot_is_not_blocked()
     [merge] = [action for action in scenario.tick(1000.0) if isinstance(action, ClosedRound)]
     scenario.hear("a")
     scenario.rounds.merged(merge.call.slot, 0.1)
-    assert not scenario.rounds.calls
+    assert not scenario.rounds.open.calls
     assert scenario.reason() is None, "time"
 
 
 def test_a_syncer_that_stops_is_not_blocked() -> None:
     scenario = StallScenario("", quorum=1)
     assert scenario.reason() is not None
-    scenario.rounds.paused = True
+    scenario.rounds.ending.is_stopping = True
     assert scenario.reason() is None
 
 

@@ -33,7 +33,7 @@ def test_a_run_ends_with_one_last_round_of_every_fragment_and_books_without_pend
         wait_for(lambda: not run._thread.is_alive(), "the syncer goes when all have acknowledged")
         coordinator = run.coordinator
         assert coordinator is not None
-        total = coordinator.rounds.ledger.total()
+        total = coordinator.rounds.accounts.ledger.total()
         assert total.reported == a.steps * TOKENS
         assert total.pending == 0
         assert total.reported == total.merged + total.lost
@@ -52,7 +52,7 @@ def test_nobody_hears_that_the_run_is_over_before_its_end_is_on_the_disk(
         a.join()
 
         def drained() -> bool:
-            return run.core.coordinator is not None and run.coordinator.rounds.state == "drained"
+            return run.core.coordinator is not None and run.coordinator.rounds.ending.state == "drained"
 
         wait_for(answers_until(run, a, drained), "every fragment has had its last round")
         before = len(heartbeats(a))
@@ -160,7 +160,7 @@ def test_a_syncer_that_is_stopped_waits_for_no_answer_when_all_clients_have_left
         a.call()
         a.goodbye("left")
         wait_for(lambda: not run.coordinator.members.live(), "it has left")
-        assert run.coordinator.rounds.calls
+        assert run.coordinator.rounds.open.calls
         run.syncer.stop()
         wait_for(lambda: not run._thread.is_alive(), "the syncer ends")
         assert run.failure == []
@@ -220,7 +220,7 @@ def test_a_learner_that_never_confirms_the_final_model_is_named_and_the_syncer_e
         b.goodbye("finished", heartbeat.model_hash)
         wait_for(lambda: not lost(run, "b"), "it confirms to a restarted syncer")
         run.stop()
-        assert run.coordinator.rounds.ledger.account("b").reported == b.steps * TOKENS > 0
+        assert run.coordinator.rounds.accounts.ledger.account("b").reported == b.steps * TOKENS > 0
 
 
 @pytest.mark.parametrize("reason", ["failed", "other final model", "other process"])

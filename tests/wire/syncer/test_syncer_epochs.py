@@ -32,7 +32,7 @@ def test_a_killed_syncer_continues_with_the_published_model_and_ledger(tmp_path:
     with syncer_run(tmp_path, checkpoint_every=checkpoint_every) as run:
 
         def state() -> tuple[object, ...]:
-            model, merged = run.store.model, run.coordinator.rounds.ledger.total().merged
+            model, merged = run.store.model, run.coordinator.rounds.accounts.ledger.total().merged
             return versions(run), model.model_hash(), [model.version_digest(p) for p in range(run.plan.P)], merged
 
         a = run.learner("a")

@@ -10,7 +10,7 @@ import torch
 from decoupled_diloco.common.errors import Diverged
 from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import Welcome
-from decoupled_diloco.syncer.rounds.rounds import FAILED_MERGES
+from decoupled_diloco.syncer.rounds.open_rounds import FAILED_MERGES
 from scripted_learner import TOKENS, filled
 from states import reader
 from syncer_run import SyncerRun, syncer_run
@@ -81,7 +81,7 @@ def test_the_same_delta_again_at_once_after_the_merge_and_three_rounds_later_cou
     a.bulk.send(genuine)
     wait_for(lambda: run.rejected["duplicate"] + run.rejected["late"] >= 3, "the repeats are rejected")
     coordinator = run.coordinator
-    account = coordinator.rounds.ledger.account("a")
+    account = coordinator.rounds.accounts.ledger.account("a")
     assert account.merged <= account.reported
 
 
