@@ -23,6 +23,7 @@ import click
 
 from ..common.config import (
     DASHBOARD_PORT,
+    LAB_ONLY,
     BrokerConfig,
     LearnerConfig,
     LocalOptions,
@@ -103,7 +104,7 @@ def _open_log(context: click.Context, process: str, config: Any, **more: Any) ->
 
 @group.command(context_settings={"allow_interspersed_args": False})
 @click.argument("command", metavar="[-- COMMAND]", nargs=-1)
-@options_of(RunSettings, defaults={"run": "date and time"})
+@options_of(RunSettings, leave_out=LAB_ONLY, defaults={"run": "date and time"})
 @options_of(TaskSettings)
 @options_of(LocalOptions, leave_out=("model",))
 @options_of(UpConfig, leave_out=tuple(LocalOptions.types()))
@@ -157,7 +158,7 @@ def broker(context: click.Context, /, **options: Any) -> int:
     help="Train a custom model that the learners supply through join(). Defaults to the built-in language model.",
 )
 @click.option("--check", is_flag=True, help="Validate the settings, model and data of a new run, then exit.")
-@options_of(RunSettings)
+@options_of(RunSettings, leave_out=LAB_ONLY)
 @options_of(TaskSettings)
 @click.pass_context
 def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:
@@ -355,20 +356,27 @@ def stop(run: str, broker: str | None, key: Path | None, timeout_seconds: float)
 @click.option(
     "--storage", default="", help="List the checkpoints in this storage. Defaults to that of the run's folder."
 )
+@click.option("--watch", is_flag=True, help="Show the live status until the run ends or you press Ctrl-C.")
 @AS_JSON
-def status(run: str, redis: str | None, storage: str, *, as_json: bool) -> None:
+def status(run: str, redis: str | None, storage: str, *, watch: bool, as_json: bool) -> None:
     """Show the state of a run, and its checkpoints with their losses.
 
     RUN is a run name or folder. Defaults to the active run on this machine, or else the most recent one.
 
     Example: diloco status my-run --json
+
+    Example: diloco status my-run --watch --redis redis://HOST:6379/0
     """
     from ..monitor import checkpoints
     from ..monitor.console_without_markup import PlainConsole
     from ..monitor.dashboard.view import RunView
     from ..monitor.read_status import find_source
-    from ..monitor.watch import table
+    from ..monitor.watch import follow, table
 
+    if watch:
+        reject_options(("storage", "as_json"), "cannot be combined with --watch")
+        follow(find_source(run, redis))
+        return
     view = RunView(find_source(run, redis))
     now, models = view.source.read(), []
     try:
@@ -386,22 +394,6 @@ def status(run: str, redis: str | None, storage: str, *, as_json: bool) -> None:
     view.read()
     if view.verdict.alert is not None:
         console.print(f"warning: {view.verdict.alert.message}", style="yellow", soft_wrap=True)
-
-
-@group.command()
-@_RUN_ARGUMENT
-@_REDIS_TO_READ
-def watch(run: str, redis: str | None) -> None:
-    """Show a run's live status until it ends or you press Ctrl-C.
-
-    RUN is a run name or folder. Defaults to the active run on this machine.
-
-    Example: diloco watch my-run --redis redis://HOST:6379/0
-    """
-    from ..monitor.read_status import find_source
-    from ..monitor.watch import follow
-
-    follow(find_source(run, redis))
 
 
 @group.command()

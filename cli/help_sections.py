@@ -14,7 +14,7 @@ Item = TypeVar("Item")
 
 COMMANDS = {
     "Train": "up learner stop",
-    "Monitor a run": "dashboard status watch report doctor",
+    "Monitor a run": "dashboard status report doctor",
     "Use the model": "export sample",
     "Deploy the services separately": "broker syncer evaluator keys",
     "Plan a run": "plan",
@@ -39,7 +39,7 @@ OPTIONS = {
     "Synchronization": """--preset --sync-every --quorum --grace-seconds --codec-up --codec-down --fragments --overlap
         --max-lead --gamma""",
     "Merge, outer optimizer and adoption": """--weighting --flatten-gain --outer-lr --outer-momentum --outer-optimizer
-        --adopt --mix-alpha""",
+        --adopt""",
     "Checkpoints and failures": """--dir --storage --checkpoint-every --keep-gb --save-state --lease-seconds
         --keep-serving --join-timeout --orphan-timeout --notice-seconds""",
     "Services and resources": "--broker-port --redis --redis-port --stop-redis --threads --memory-gb",

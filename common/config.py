@@ -56,6 +56,8 @@ SILENT_HEARTBEATS = 3
 """A peer is considered lost after this many heartbeat intervals of silence."""
 DERIVED = ("model_commit", "model_signature", "start_step")
 """Settings without an option: they are derived from --model or --init when a run is created."""
+LAB_ONLY = ("gamma", "weighting")
+"""Settings that are options only in `diloco-lab`. `--preset paper` selects the paper's weighting."""
 MODEL_SETTINGS = (
     "model",
     "revision",
@@ -82,11 +84,11 @@ FLAGS = {
 }
 """Settings whose option is not just their name with dashes."""
 
-CODEC_NAMES = ["f32", "bf16", "int8", "int4", "int2"]
+CODEC_NAMES = ["f32", "bf16", "int8", "int4"]
 """Names of the codecs in common/tensors/codec.py, listed here so that this module needs no torch. `register` adds to
 the list."""
 CodecName = Annotated[str, CODEC_NAMES]
-AdoptName = Literal["overwrite", "rebase", "hybrid", "mix"]
+AdoptName = Literal["overwrite", "rebase", "hybrid"]
 HYBRID_STEPS = 4
 """--adopt hybrid keeps at most this many steps. Rebasing lowered the loss after one step, and raised it after 16."""
 InnerOptimizerName = Literal["adamw", "muon"]
@@ -266,7 +268,7 @@ class RunSettings(Settings):
     """Maximum head start for a distant or slow learner, which is called before the others, as a fraction of
     --sync-every. 0 = the published method: all learners are called together, and --overlap is fixed."""
     codec_up: CodecName = "int4"
-    """Encoding of the deltas that learners send. Bytes per parameter: f32 4, bf16 2, int8 1, int4 0.52, int2 0.27."""
+    """Encoding of the deltas that learners send. Bytes per parameter: f32 4, bf16 2, int8 1, int4 0.52."""
     codec_down: CodecName = "int4"
     """Encoding of the merged fragments that the syncer sends, with the same sizes as --codec-up."""
     weighting: Literal["clipped", "paper"] = "clipped"
@@ -287,9 +289,7 @@ class RunSettings(Settings):
     adopt: AdoptName = "overwrite"
     """How a learner adopts a merged fragment. overwrite: replace its parameters. rebase: replace them, but a
     contributor keeps its steps since the merged delta. hybrid: rebase if those are at most 4 steps, otherwise
-    overwrite. mix: blend both by --mix-alpha, as in Streaming DiLoCo."""
-    mix_alpha: float = setting(0.5, at_least=0, at_most=1)
-    """With --adopt mix: fraction of its own parameters that a learner keeps, from 0 to 1."""
+    overwrite."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
     """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,
     and adds one whenever its log grows long. 0 = only those, and the final one."""

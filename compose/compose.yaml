@@ -27,11 +27,11 @@ x-torch: &torch
 
 # Settings of the run. A name without a value is passed through from the shell or compose/.env, if set.
 x-settings: &settings
+  DILOCO_PRESET:
   DILOCO_SEED:
   DILOCO_STEPS:
   DILOCO_QUORUM:
   DILOCO_GRACE_SECONDS:
-  DILOCO_GAMMA:
   DILOCO_SYNC_EVERY:
   DILOCO_FRAGMENTS:
   DILOCO_OVERLAP:
@@ -42,9 +42,7 @@ x-settings: &settings
   DILOCO_OUTER_LR:
   DILOCO_OUTER_MOMENTUM:
   DILOCO_FLATTEN_GAIN:
-  DILOCO_WEIGHTING:
   DILOCO_ADOPT:
-  DILOCO_MIX_ALPHA:
   DILOCO_CHECKPOINT_EVERY:
   DILOCO_TASK:
   DILOCO_LAYERS:

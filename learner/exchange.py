@@ -89,10 +89,7 @@ class ModelExchange:
         ):
             self.local_model.rebase(fragment, vector, capture.theta)
             return capture.until
-        if how == "mix":
-            self.local_model.mix(fragment, vector, self.settings.mix_alpha)
-        else:
-            self.local_model.overwrite(fragment, vector)
+        self.local_model.overwrite(fragment, vector)
         return None
 
     def _capture(self, call: Call) -> Capture:

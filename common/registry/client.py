@@ -270,7 +270,7 @@ def redis_advice(url: str) -> list[str]:
         return []
     message = (
         f"Redis at {redact_url(url)} evicts keys, including those of the run, once it holds {limit:,} bytes "
-        f"(maxmemory-policy {policy}), and then status and watch are incomplete; set the policy to noeviction, or use "
+        f"(maxmemory-policy {policy}), and then `diloco status` is incomplete; set the policy to noeviction, or use "
         "a different Redis"
     )
     return [message]

@@ -1,4 +1,4 @@
-"""Registry: a run's status in Redis, written by the syncer and read by status and watch.
+"""Registry: a run's status in Redis, written by the syncer and read by `diloco status`.
 
 The registry is a view. The syncer's files and memory are the authority, so nothing waits for Redis: callers queue new
 values, and a thread (writer.py) writes them. docs/redis.md explains each field.

@@ -1,4 +1,4 @@
-"""The f32, bf16, int8, int4 and int2 codecs for flat f32 vectors. Results are bit-identical across devices.
+"""The f32, bf16, int8 and int4 codecs for flat f32 vectors. Results are bit-identical across devices.
 
 Each codec is an entry in `CODECS`; see docs/adding-a-codec.md to add one. A payload begins with one bf16 scale (little
 endian) for each block of 128 elements, followed by the codes:
@@ -8,7 +8,6 @@ endian) for each block of 128 elements, followed by the codes:
     int8   codes -127..127, one byte each
     int4   codes -7..7, two per byte: the low nibbles carry the first half of the blocks (the larger half, if their
            number is odd), the high nibbles the second half; both in two's complement
-    int2   codes -2..1 and signed scales, four codes per byte; see `Int2`
 
 Scales are bf16, so that `code * scale` is exact in f32: eager, compiled and fused kernels on any device then agree
 exactly. For the same reason no element is divided, and inexact values are computed once for each block, in f64. A block
@@ -25,7 +24,6 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from functools import partial
 
 import numpy as np
 import torch
@@ -386,73 +384,7 @@ class Int4(BlockQuantized):
             raise ValueError(f"{len(payload)} bytes for vectors of {len(start)} and {len(end)} elements")
 
 
-class Int2(Codec):
-    """Differences as codes from -2 to 1, with one signed scale for each block of ALIGN elements.
-
-    Zero is a level, so padding and unchanged parameters stay exact. The scale's sign puts the extra level on the side
-    of the block's largest magnitude. Levels that span the largest magnitude, as in int4, would round most elements to
-    zero, and error feedback would then accumulate. So the spacing may also follow the root mean square, whichever keeps
-    the block's direction better, and the scale preserves the block's norm, which is what RDA averages.
-
-    Byte j of a block's 32 holds its elements j, j + 32, j + 64 and j + 96, from the low bits up, in two's complement.
-    """
-
-    name, block_bytes = "int2", (2, ALIGN // 4)
-
-    def most_bytes(self, length: int) -> int:
-        return _blocks(length) * (2 + ALIGN // 4)
-
-    def encode(self, start: Tensor, end: Tensor, payload: Tensor) -> int:
-        for part, scales, packed in self._slabs(payload, end):
-            values = (end[part] - start[part]).view(-1, ALIGN)
-            units = block_scales(values.abs().amax(1, keepdim=True), 127)
-            if not float(units.amax()) < SCALE_LIMIT / 128:
-                raise Malformed("nonfinite", "a value is NaN, infinite, or too large to encode")
-            # Sums of small integers are exact in any order, so every device chooses the same codes and scales.
-            codes, factors = self._quantize(block_codes(values, inverse_scales(units)).float())
-            scales.copy_((units.double() * factors).float().add_(0.0))  # the sum turns -0 into 0
-            quarters = codes.to(torch.int8).bitwise_and_(3).view(-1, 4, ALIGN // 4).unbind(1)
-            packed.copy_(quarters[0] | quarters[1] << 2 | quarters[2] << 4 | quarters[3] << 6)
-        return len(payload)
-
-    def decode(self, payload: Tensor, start: Tensor | None, out: Tensor) -> None:
-        _check_size(payload, self.most_bytes(len(out)))
-        for part, scales, packed in self._slabs(payload, out):
-            _check_scales(scales.view(torch.int16).flatten() & 0x7FFF)
-            codes = torch.cat([(packed << shift) >> 6 for shift in (6, 4, 2, 0)], dim=1)
-            out[part].view(-1, ALIGN).copy_(codes).mul_(scales)
-            if start is not None:
-                check_finite(out[part].add_(start[part]))
-
-    @staticmethod
-    def _quantize(blocks: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the codes [blocks, ALIGN] and f64 scales [blocks, 1] for f32 blocks of integers from -127 to 127."""
-        highest, lowest = blocks.amax(1, keepdim=True), blocks.amin(1, keepdim=True)
-        signs = torch.where(highest > -lowest, -1.0, 1.0)
-        blocks = blocks * signs
-        norm_of = partial(torch.linalg.vector_norm, dim=1, keepdim=True, dtype=torch.float64)  # sqrt() starts threads
-        length = norm_of(blocks)
-        found = []
-        for spacing in ((length * ALIGN**-0.5).float(), torch.maximum(highest, -lowest) / 2):
-            codes = (blocks > spacing / 2).float() - (blocks < -spacing / 2).float() - (blocks < -1.5 * spacing).float()
-            norm = norm_of(codes).clamp_(min=1)
-            found.append((codes, norm, (codes * blocks).sum(1, keepdim=True).double() / norm))
-        (codes, norm, fit), (other_codes, other_norm, other_fit) = found
-        is_better = fit >= other_fit
-        scales = signs * length / torch.where(is_better, norm, other_norm)
-        return torch.where(is_better, codes, other_codes), scales
-
-    @staticmethod
-    def _slabs(payload: Tensor, vector: Tensor) -> Iterator[tuple[slice, Tensor, Tensor]]:
-        """Yield slices of `vector`, with views of their scales (bf16 [blocks, 1]) and codes (int8 [blocks, 32])."""
-        blocks = len(vector) // ALIGN
-        for part in slabs(vector):
-            own = slice(part.start // ALIGN, part.stop // ALIGN)
-            scales, packed = payload[: 2 * blocks].view(torch.bfloat16), payload[2 * blocks :].view(torch.int8)
-            yield part, scales[own, None], packed.view(blocks, ALIGN // 4)[own]
-
-
-CODECS: dict[str, Codec] = {codec.name: codec for codec in (F32(), BF16(), BlockQuantized("int8", 127), Int4(), Int2())}
+CODECS: dict[str, Codec] = {codec.name: codec for codec in (F32(), BF16(), BlockQuantized("int8", 127), Int4())}
 """All codecs by name. The names are also listed in `CODEC_NAMES`."""
 
 

@@ -197,7 +197,6 @@ def _defaults(name: str) -> Suite:
         "Nesterov instead of flattening": NESTEROV,
         "H=24": H_24,
         "auto": {"sync_every": AUTO, "adopt": "hybrid"},
-        "int2": {"codec_up": "int2", "codec_down": "int2"},
         "f32": {"codec_up": "f32", "codec_down": "f32"},
         "rebase": {"adopt": "rebase"},
     }

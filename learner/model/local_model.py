@@ -159,11 +159,6 @@ class LocalModel:
             fragment, [(now.float() - old).add_(new) for now, old, new in zip(sources, olds, news, strict=True)]
         )
 
-    def mix(self, fragment: Fragment, public: Tensor, alpha: float) -> None:
-        """theta <- alpha theta + (1 - alpha) Theta (arXiv 2604.21428, D.1; Streaming DiLoCo's blend)."""
-        pairs = zip(self.sources(fragment), self._incoming(fragment, public), strict=True)
-        self._write(fragment, [now.float() * alpha + new * (1 - alpha) for now, new in pairs])
-
     def _incoming(self, fragment: Fragment, public: Tensor) -> list[Tensor]:
         """Return the tensors of a public vector, each on the device of the model's tensor."""
         if self.devices == {public.device}:

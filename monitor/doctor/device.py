@@ -190,10 +190,8 @@ class _Learner:
         if public is None or not torch.equal(public.vector.cpu(), merged):
             return "decoded update"
         exchange.adopt([Arrival(index, EPOCH, public, own=capture.until)], reset=False)
-        alpha = self.settings.mix_alpha
-        adopted = {"overwrite": merged, "rebase": later - theta + merged, "mix": later * alpha + merged * (1 - alpha)}
-        how = "rebase" if self.settings.rebases(1) else self.settings.adopt
-        return "" if self._holds(fragment, adopted[how]) else "adopted fragment"
+        adopted = later - theta + merged if self.settings.rebases(1) else merged
+        return "" if self._holds(fragment, adopted) else "adopted fragment"
 
     def _random(self, fragment: Fragment) -> Tensor:
         vector = torch.randn(fragment.length, generator=self.generator, dtype=torch.float32, device="cpu")

@@ -9,7 +9,7 @@ from typing import Any
 import click
 import pytest
 from decoupled_diloco.cli.commands import group
-from decoupled_diloco.common.config import DERIVED, RunSettings, TaskSettings
+from decoupled_diloco.common.config import DERIVED, LAB_ONLY, RunSettings, TaskSettings
 from kubernetes_cluster import CHART, execute
 
 pytestmark = pytest.mark.helm
@@ -66,7 +66,7 @@ def test_a_misspelled_or_contradictory_value_is_rejected(setting: str, message: 
 def test_every_setting_of_a_run_reaches_the_syncer() -> None:
     schema = json.loads((CHART / "values.schema.json").read_text())["properties"]["settings"]["properties"]
     names = {re.sub("[A-Z]", lambda match: f"_{match[0].lower()}", name): name for name in schema}
-    assert names.keys() >= {*RunSettings.types(), *TaskSettings.types()} - {"run", *DERIVED}
+    assert names.keys() >= {*RunSettings.types(), *TaskSettings.types()} - {"run", *DERIVED, *LAB_ONLY}
     defaults = {option.name: option.default for option in group.commands["syncer"].params}
     given = {name: default for name in names if isinstance(default := defaults[name], int | float | str)}
     given |= {name: not value for name, value in given.items() if isinstance(value, bool)}

@@ -23,7 +23,7 @@ VIRTUAL = {
     "--machines '2:rtt_ms=3000 3:slowdown=6 4:up_mbit=1 5:life_steps=30'",
     "virtual-absent": f"{TRAINED} --steps 60 --learners 3 --quorum 2 --absent 0.25 --adopt rebase --codec-up int8",
     "virtual-late": f"{TRAINED} --steps 72 --learners 3 --slowest 2 --late 1 --late-seconds 20",
-    "virtual-mix": f"{TRAINED} --steps 48 --adopt mix --codec-up f32 --codec-down f32",
+    "virtual-hybrid": f"{TRAINED} --steps 48 --adopt hybrid --codec-up f32 --codec-down f32",
 }
 
 

@@ -381,9 +381,9 @@ def test_without_a_name_the_newest_run_is_meant(
         assert "first" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("command", ["sample", "export", "report", "watch"])
+@pytest.mark.parametrize("command", ["sample", "export", "report", "status --watch"])
 def test_where_no_run_is_a_look_says_what_to_do(refuse: Refuse, command: str) -> None:
-    assert "diloco up" in refuse(command)
+    assert "diloco up" in refuse(*command.split())
 
 
 @pytest.mark.parametrize("command", ["sample", "export", "report"])

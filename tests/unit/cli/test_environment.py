@@ -59,7 +59,7 @@ def test_every_option_has_a_variable_and_the_help_gives_the_rule(name: str) -> N
 
 
 def test_every_setting_of_a_run_is_taken_from_its_variable(monkeypatch: pytest.MonkeyPatch) -> None:
-    given = {"steps": "48", "quorum": "2", "gamma": "0.5", "codec_up": "int8", "adopt": "mix", "width": "64"}
+    given = {"steps": "48", "quorum": "2", "outer_lr": "0.5", "codec_up": "int8", "adopt": "rebase", "width": "64"}
     for name, text in given.items():
         monkeypatch.setenv(f"DILOCO_{name.upper()}", text)
     context = group.commands["up"].make_context("up", [])

@@ -84,5 +84,5 @@ def test_tensors_of_any_shape_come_through_and_the_holes_between_them_stay_zero(
     for span in plan.fragments[0].spans:
         holes[span.offset : span.stop] = False
         back, sent = new[span.offset : span.stop].view(span.tensor.shape), tensors[span.tensor.name]
-        assert torch.allclose(back, sent, rtol=0, atol=float(sent.abs().max()) / (1 if codec.name == "int2" else 13))
+        assert torch.allclose(back, sent, rtol=0, atol=float(sent.abs().max()) / 13)
     assert not new[holes].any()

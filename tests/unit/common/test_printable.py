@@ -88,7 +88,7 @@ def test_text_of_several_lines_is_echoed_as_such(capsys: pytest.CaptureFixture[s
 # --- commands --------------------------------------------------------------------------------------------------------
 COMMANDS = [
     ["status", "{}"],
-    ["watch", "{}"],
+    ["status", "--watch", "{}"],
     ["report", "{}"],
     ["export", "{}"],
     ["sample", "{}"],
@@ -261,7 +261,7 @@ def odd_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
     return folder
 
 
-@pytest.mark.parametrize("command", [["status"], ["status", "--json"], ["watch"], ["report"]], ids=" ".join)
+@pytest.mark.parametrize("command", [["status"], ["status", "--json"], ["status", "--watch"], ["report"]], ids=" ".join)
 def test_hostile_text_in_a_run_s_files_is_shown_printable(
     command: list[str], odd_folder: RunFolder, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -40,9 +40,8 @@ def test_an_embedding_that_is_cut_is_captured_and_written_by_its_rows(kind: str)
         assert torch.equal(held, local_model.vector(fragment))
         local_model.overwrite(fragment, held + 1)
         local_model.rebase(fragment, held + 2, held)
-        local_model.mix(fragment, held + 4, alpha=0.5)
         expected = before.float()
-        expected[rows.start : rows.stop] += 3.5
+        expected[rows.start : rows.stop] += 3
         assert torch.allclose(embedding.float(), expected, atol=0.05), "its own rows and no others"
         assert torch.equal(model.embedding.weight[rows.start], embedding[rows.start].to(model.embedding.weight.dtype))
         embedding.copy_(before)

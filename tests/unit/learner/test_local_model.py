@@ -129,13 +129,6 @@ def test_a_rebase_keeps_what_was_done_since_the_capture() -> None:
     assert torch.allclose(model.prime.detach(), public[span.offset : span.stop] + 0.25, atol=1e-6)
 
 
-def test_mixing_keeps_a_share_of_the_own_parameters() -> None:
-    model = Odd()
-    local_model = local_model_of(model)
-    local_model.mix(local_model.plan.fragments[0], torch.full((local_model.plan.fragments[0].length,), 1.0), alpha=0.25)
-    assert model.scalar.item() == pytest.approx(0.25 * 0.5 + 0.75)
-
-
 def test_masters_hold_the_state_and_the_parameters_follow() -> None:
     model = nn.Linear(4, 4).bfloat16()
     masters = {name: p.detach().float().clone() for name, p in model.named_parameters()}

@@ -124,7 +124,7 @@ def mesh_of(shapes: dict[str, tuple[int, ...]], layout: str, dtype: str = "float
             keeper.end(10)
 
 
-@pytest.mark.parametrize("codec", ["f32", "bf16", "int8", "int4", "int2"])
+@pytest.mark.parametrize("codec", ["f32", "bf16", "int8", "int4"])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_payloads_and_shards_are_those_of_one_process(layout: str, codec: str) -> None:
     with mesh_of(ODD, layout, "bfloat16") as mesh:

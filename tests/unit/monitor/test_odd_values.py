@@ -241,7 +241,7 @@ FILES: dict[str, dict[str, Any]] = {
 WHERE = [(name, field) for name, row in FILES.items() for field in row] + [(name, "") for name in FILES]
 
 
-@example(place=("summary.json", "state"), value="odd")  # `diloco watch` must not wait for such a run
+@example(place=("summary.json", "state"), value="odd")  # `diloco status --watch` must not wait for such a run
 @example(place=("summary.json", "learners"), value=[{"name": "a", "tokens_reported": 10**400, "inner_seconds": 1.0}])
 @given(place=st.sampled_from(WHERE), value=JSON | st.just([[[]]]))
 @settings(max_examples=examples(40))
@@ -255,7 +255,7 @@ def test_whatever_is_in_a_run_s_files_is_shown_or_named_in_one_message(
     for name, row in FILES.items():
         whole = value if place == (name, "") else row | ({place[1]: value} if place[0] == name else {})
         (folder.path / name).write_text(json.dumps(whole) + "\n")
-    for command in (["status", "--json"], ["watch"], ["report"]):
+    for command in (["status", "--json"], ["status", "--watch"], ["report"]):
         code, output = shown_by(*command, str(folder.path))
         error = output.splitlines()[-1]
         assert code == 0 or (code == 2 and error.startswith("diloco: ") and place[0] in error), output

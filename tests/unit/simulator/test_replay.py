@@ -102,7 +102,7 @@ def test_a_good_merge_that_is_said_to_have_failed_is_reported(changed: Callable[
     "changes",
     [
         {"adopt": "rebase"},
-        {"adopt": "mix"},
+        {"adopt": "hybrid"},
         {"codec_up": "f32", "codec_down": "f32"},
         {"codec_up": "int8"},
         {"outer_momentum": 0.9, "outer_lr": 0.5},

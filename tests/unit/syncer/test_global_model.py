@@ -68,10 +68,7 @@ def test_what_the_code_could_not_carry_is_carried_later(codec: str, generator: t
     for p in range(PLAN.P):
         assert torch.allclose(state.public[p].double() + state.residual[p].double(), exact[p], rtol=0, atol=1e-5)
         error = state.public[p].double() - exact[p]
-        if codec == "int2":  # a step's RMS is 0.02, so 30 rounding errors of 0.38 times that would add up to 0.04
-            assert error.square().mean().sqrt() < 0.012, "the residual must not add up"
-        else:
-            assert error.abs().max() < 0.02, "the residual must not add up"
+        assert error.abs().max() < 0.02, "the residual must not add up"
 
 
 def test_with_one_learner_and_f32_both_ways_the_global_model_is_the_learners(generator: torch.Generator) -> None:

@@ -44,7 +44,7 @@ def test_replay_restores_the_published_bits_and_estimates_the_momentum(codec: st
     assert torch.equal(restored.residual[2], model.residual[2])
     for ours, true in zip(restored.optimizer_state, model.optimizer_state, strict=True):
         error = (ours["momentum"] - true["momentum"]).norm() / true["momentum"].norm()
-        assert error < {"int2": 0.4, "int4": 0.12, "f32": 1e-5}.get(codec, 0.01)
+        assert error < {"int4": 0.12, "f32": 1e-5}.get(codec, 0.01)
 
 
 def test_an_entry_that_does_not_continue_the_model_is_refused() -> None:
