@@ -16,8 +16,10 @@ import pytest
 from decoupled_diloco.cli.commands import group, run_command
 from decoupled_diloco.common.config import DERIVED, RunSettings, TaskSettings
 from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.common.run.orphan_file import orphan_metadata
 from decoupled_diloco.launcher.ports import broker_port
 from decoupled_diloco.launcher.preflight import new_name, prepare
+from safetensors.numpy import save_file
 from transport import free_port
 
 UP_OPTIONS = [
@@ -115,10 +117,7 @@ def test_up_takes_every_setting_of_a_run() -> None:
 
 def test_defaults_are_those_of_the_settings() -> None:
     context = group.commands["up"].make_context("up", [])
-    assert (
-        RunSettings(**{name: context.params[name] for name in vars(RunSettings()) if name not in DERIVED})
-        == RunSettings()
-    )
+    assert RunSettings.of(context.params) == RunSettings()
     options = set(vars(TaskSettings())) - set(DERIVED)
     assert TaskSettings(**{name: context.params[name] for name in options}) == TaskSettings()
 
@@ -414,3 +413,15 @@ def test_an_odd_folder_name_can_be_written_and_shown(tmp_path: Path) -> None:
     folder = RunFolder.create(odd, Setup(settings=RunSettings(), task=None))
     assert folder.setup().task is None
     assert folder.name.isprintable()
+
+
+def test_up_continues_from_an_orphans_file_only_with_the_runs_data(refuse: Refuse) -> None:
+    Path("book.txt").write_text("A book of some length. " * 2000)
+    task = TaskSettings(layers=1, width=32)
+    old = Setup(settings=RunSettings(run="old", steps=500), task=task, data_hash="a" * 64)
+    save_file({}, "orphan.safetensors", orphan_metadata(old, 120))
+    assert "--data" in refuse("up", "--init", "orphan.safetensors")
+
+    prepared = prepare({"init": Path("orphan.safetensors"), "data": Path("book.txt"), "run": "old"})
+    prepared.lock.close()
+    assert (prepared.setup.settings, prepared.setup.task) == (RunSettings(run="old", steps=500, start_step=120), task)
