@@ -3,6 +3,9 @@
 A learner's response time is its transit time (round trip and upload) plus one step, the longest wait for a boundary.
 A round begins when the quickest learner is called. Every other learner is called earlier, by the difference in response
 times. This is an addition to arXiv 2604.21428, whose learners are all within the grace window.
+
+Example: steps take 0.2 s. A near learner has a response time of 0.21 s. A far one, with a round trip of 0.2 s and an
+upload of 0.3 s, has 0.71 s. The far one is called 0.5 s before the round begins, so both deltas are due 0.21 s after.
 """
 
 from __future__ import annotations
@@ -67,40 +70,50 @@ def plan_round(
         step: Seconds per global step.
         begins_at: When the round begins.
     """
-    P, size = len(sizes), sizes[slot % len(sizes)]
-    cycle = settings.sync_every * step
     if not settings.max_lead:
         return RoundPlan()
-    weights, total, largest = compute_weights(members), sum(sizes), max(sizes)
-    uploads = [member.link.upload_seconds(total) / UTILIZATION for member in members]
-    # If every round needs every learner, the limit on open rounds already paces the run.
-    has_spares = len(members) > settings.quorum
+    P, size, largest = len(sizes), sizes[slot % len(sizes)], max(sizes)
+    cycle = settings.sync_every * step
     longest, resolution = settings.max_lead * cycle, RESOLUTION_STEPS * step
+
+    def rounded(seconds: float) -> float:
+        return round(seconds / resolution) * resolution
+
+    # The round waits for the quickest learner, or longer if the learners that it needs exceed the longest lead.
     responses = [member.link.transit_seconds(size) + STEP_MARGIN * member.credible_step_seconds for member in members]
     quickest = members[responses.index(min(responses))]
-    response = max(min(responses), covering(responses, weights, settings.quorum) - longest)
+    response = max(min(responses), covering(responses, compute_weights(members), settings.quorum) - longest)
     plan = RoundPlan(transit=response - STEP_MARGIN * quickest.credible_step_seconds, response=response)
 
-    for member, upload, own_response in zip(members, uploads, responses, strict=True):
+    # If every round needs every learner, none can skip a fragment, and the limit on open rounds paces the run.
+    may_skip = len(members) > settings.quorum
+    for member, own_response in zip(members, responses, strict=True):
         link, lead = member.link, own_response - response
-        share = cycle / upload if has_spares and upload > cycle else 1.0
         is_unresponsive = link.unanswered_calls(before=member.heard_at - own_response) >= MISSED_CALLS
-        if lead > longest + resolution or (is_unresponsive and slot % MISSED_CALLS):
+        is_given_a_chance = slot % MISSED_CALLS == 0
+        if lead > longest + resolution or (is_unresponsive and not is_given_a_chance):
             plan.optional.add(member.who)
+
+        # An uplink that needs three cycles for the whole model is called for a third of the fragments.
+        upload = link.upload_seconds(sum(sizes)) / UTILIZATION
+        share = cycle / upload if may_skip and upload > cycle else 1.0
         if link.transit_seconds(size) > response + longest:
-            # An occasional probe notices when the link recovers.
-            sends = begins_at - link.last_call_at > max(cycle, 4 * link.upload_seconds(size))
+            # It cannot be in time. An occasional call notices when its link recovers.
+            is_called = begins_at - link.last_call_at > max(cycle, 4 * link.upload_seconds(size))
         else:
-            in_time = link.busy_until() + link.upload_seconds(size) <= begins_at + response + resolution
-            sends = in_time and _in_subset(slot, P, share)
-        if not sends:
+            is_uplink_free = link.busy_until() + link.upload_seconds(size) <= begins_at + response + resolution
+            is_called = is_uplink_free and _in_subset(slot, P, share)
+        if not is_called:
             plan.skipped.add(member.who)
-        if has_spares and link.upload_seconds(largest) > cycle / P:
+
+        if may_skip and link.upload_seconds(largest) > cycle / P:
             lead += _backlog(member, sizes, slot, share, interval=cycle / P, longest=longest)
-        if (lead := min(longest, round(lead / resolution) * resolution)) > 0:
+        lead = min(longest, rounded(lead))
+        if lead > 0:
             plan.leads[member.who] = lead
+        # The next round may be for the largest fragment, which needs a longer lead.
         extra = link.upload_seconds(largest - size) - quickest.link.upload_seconds(largest - size)
-        plan.horizon = max(plan.horizon, lead, min(longest, lead + round(extra / resolution) * resolution))
+        plan.horizon = max(plan.horizon, lead, min(longest, lead + rounded(extra)))
 
     # If the subsets leave this round short of its quorum, call the uplinks that can deliver first. Calling all of them
     # would keep the slower ones busy with deltas that come too late.
@@ -148,6 +161,7 @@ def _backlog(
     backlog, P = 0.0, len(sizes)
     for later in range(slot + math.ceil(longest / interval), slot, -1):
         upload = member.link.upload_seconds(sizes[later % P])
-        is_sent = upload <= longest and _in_subset(later, P, share)
-        backlog = max(0.0, backlog + is_sent * upload - interval)
+        if upload <= longest and _in_subset(later, P, share):
+            backlog += upload
+        backlog = max(0.0, backlog - interval)
     return backlog

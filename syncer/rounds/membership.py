@@ -118,7 +118,7 @@ CONTENT_REASONS = frozenset({"nonfinite", "scale", "code", "size", "stale"})
 
 @dataclass
 class Member:
-    """One learner as the syncer sees it; `learner_heartbeat` is its last report."""
+    """One learner as the syncer sees it."""
 
     name: str
     incarnation: int
@@ -133,6 +133,7 @@ class Member:
     dataset_size: int = 0
     """As passed to join(); 0 if unknown."""
     heartbeat: LearnerHeartbeat | None = None
+    """Its last heartbeat."""
     heard_step: int | None = None
     """Global step at its last report."""
     rejected: int = 0
@@ -163,18 +164,27 @@ class Member:
 
     def is_done_with(self, fragment: int) -> bool:
         """Whether it is idle and has no unmerged work on this fragment."""
-        return (
-            self.heartbeat is not None
-            and self.heartbeat.remaining is not None
-            and fragment not in self.heartbeat.remaining
-        )
+        remaining = None if self.heartbeat is None else self.heartbeat.remaining
+        return remaining is not None and fragment not in remaining
+
+    def is_gone(self, now: float) -> bool:
+        """Whether it has left or fallen silent, so that another process may take its name."""
+        return self.state in ("left", "lost") or now - self.heard_at >= SILENCE_SECONDS
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether rounds wait for it. Before its first timed step, they could not know for how long."""
+        has_begun = self.step_seconds > 0 or self.is_idle
+        return self.state == "live" and has_begun and not self.leaving
 
     def reject(self, kind: str, reason: str) -> bool:
         """Count a rejected message. Returns whether too many answers in a row were rejected for their content."""
         self.rejected += 1
         is_faulty = kind == Delta.KIND and reason in CONTENT_REASONS
-        self.rejected_in_a_row += is_faulty
-        return is_faulty and self.rejected_in_a_row >= RESET_AFTER
+        if not is_faulty:
+            return False
+        self.rejected_in_a_row += 1
+        return self.rejected_in_a_row >= RESET_AFTER
 
     def order_reset(self, now: float) -> bool:
         """Whether to send a reset now: False if the last one was a moment ago."""
@@ -233,8 +243,8 @@ class Membership:
         return sorted((m for m in self.by_name.values() if m.state in ("live", "stalled")), key=attrgetter("name"))
 
     def awaited(self) -> list[Member]:
-        """Members that a round waits for: live, neither stalled nor leaving, and idle or with a timed step."""
-        return [m for m in self.live() if m.state == "live" and (m.step_seconds > 0 or m.is_idle) and not m.leaving]
+        """Return the members that rounds wait for, sorted by name."""
+        return [member for member in self.live() if member.is_awaited]
 
     def admit(self, name: str, incarnation: int, now: float) -> Literal["welcome", "wait", "refused"]:
         """Decide whether this incarnation may use `name`, which becomes free after 3 missed heartbeats.
@@ -243,8 +253,7 @@ class Membership:
         earlier messages may be delayed ones from a dead learner. The successor of a leaving holder waits instead.
         """
         holder = self.by_name.get(name)
-        free = holder is None or holder.incarnation == incarnation or holder.state in ("left", "lost")
-        if holder is None or free or now - holder.heard_at >= SILENCE_SECONDS:
+        if holder is None or holder.incarnation == incarnation or holder.is_gone(now):
             self._waiting.pop(name, None)
             return "welcome"
         if len(self._waiting) > REMEMBERED:
@@ -253,7 +262,8 @@ class Membership:
         if waiting != incarnation:
             since = now
         self._waiting[name] = (incarnation, since)
-        return "refused" if holder.heard_at - since >= SILENCE_SECONDS and not holder.leaving else "wait"
+        is_holder_staying = holder.heard_at - since >= SILENCE_SECONDS and not holder.leaving
+        return "refused" if is_holder_staying else "wait"
 
     def join(self, name: str, incarnation: int, now: float) -> Member:
         """Add a member or return the existing one, replacing any other incarnation of the name."""
@@ -271,21 +281,22 @@ class Membership:
         member = self.get(heartbeat.who)
         if member is None or member.state == "left":
             return None
-        last = member.heartbeat
-        if last is not None and (heartbeat.tokens < last.tokens or heartbeat.local_steps < last.local_steps):
-            return member  # an older report, overtaken by a newer one: counters never decrease
+        last, was_idle = member.heartbeat or heartbeat, member.is_idle
+        if heartbeat.tokens < last.tokens or heartbeat.local_steps < last.local_steps:
+            return member  # counters never decrease, so a newer heartbeat has overtaken this one
         member.heartbeat, member.heard_at = heartbeat, now
         member.leaving |= heartbeat.leaving
         self.counters.report(heartbeat)
         ema = heartbeat.step_seconds
         if ema:  # the first step may include compilation
             member.step_rate.record(heartbeat.local_steps, now)
-        if not (member.is_idle and last is not None and last.remaining is not None):  # waiting is not slowness
+        if not (member.is_idle and was_idle):  # waiting is not slowness
             member.credible_step_seconds = max(STEP_SECONDS_FLOOR, member.step_rate.credible(ema, now))
         if heartbeat.echo is not None and 0 <= now - heartbeat.echo <= MAX_RTT_SECONDS:
             member.link.record_rtt(now - heartbeat.echo)
-        stalled = ema > 0 and heartbeat.last_step_age_seconds > max(STALL_FACTOR * ema, SILENCE_SECONDS)
-        member.state = "stalled" if stalled and not member.is_idle else "live"
+        is_training = ema > 0 and not member.is_idle
+        is_step_overdue = heartbeat.last_step_age_seconds > max(STALL_FACTOR * ema, SILENCE_SECONDS)
+        member.state = "stalled" if is_training and is_step_overdue else "live"
         return member
 
     def leave(self, who: Who, local_steps: int = 0, tokens: int = 0) -> None:
