@@ -19,7 +19,7 @@ SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Without bytecode caches, each of the hundreds of test processes would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-slow check setup test-storage test-tools test-extras test-transformers test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
+.PHONY: help run test test-fast test-slow test-slow-part check setup test-storage test-tools test-extras test-transformers test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -43,6 +43,9 @@ test-fast: setup ## run only the unit and wire tests
 
 test-slow: setup ## run the remaining end-to-end tests: faults, insiders, meshes and commands
 	$(BIN)/pytest $(SHARED) -m 'slow and not tools'
+
+test-slow-part: setup ## like test-slow, but only a third of it, which changes with every commit
+	$(BIN)/pytest $(SHARED) -m 'slow and not tools' --part $$((0x$$(git rev-parse HEAD | cut -c1-7)))
 
 check: setup     ## check lint, format, import rules and types
 	$(BIN)/ruff check .

@@ -7,6 +7,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import zlib
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
@@ -19,6 +20,20 @@ from decoupled_diloco.common.tensors import kernels
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 if "SIMULATED_GPU" not in os.environ and "TEST_ON_GPU" not in os.environ:  # see `make test-gpu`
     os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the default device would depend on the machine
+
+PARTS = 3
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--part", type=int, help=f"run only one of {PARTS} parts of the files: this number modulo {PARTS}")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Apply --part. Files stay whole, because their tests share expensive fixtures."""
+    if (part := config.getoption("part")) is not None:
+        others = {item for item in items if zlib.crc32(item.path.name.encode()) % PARTS != part % PARTS}
+        config.hook.pytest_deselected(items=list(others))
+        items[:] = [item for item in items if item not in others]
 
 
 @pytest.fixture(autouse=True)
