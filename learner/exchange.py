@@ -23,6 +23,11 @@ class ModelExchange:
         self._captures: dict[int, Capture] = {}
         """The last capture of each fragment, kept where a rebase needs it."""
 
+    @property
+    def versions(self) -> tuple[int, ...]:
+        """The version of each fragment that was written last, including those of the final model."""
+        return tuple(public.version for public in self.public)
+
     def begin(self, joined: Joined, keep: Collection[str] = ()) -> list[str]:
         """Load the run's model: every fragment, and the static tensors except those named in `keep`.
 
@@ -49,6 +54,10 @@ class ModelExchange:
         for fragment, public in zip(self.plan.fragments, final, strict=True):
             self.local_model.overwrite(fragment, public.vector)
         self.public = list(final)
+
+    def restore_final(self) -> None:
+        """Undo any training since `conclude`."""
+        self.conclude(self.public)
 
     def answer(self, calls: Sequence[Call], *, is_idle: bool = False) -> list[Call]:
         """Capture the fragment of each call that may be answered now. Returns these calls."""

@@ -18,7 +18,13 @@ from .state.mailbox import PublicFragment
 
 
 def save_global_model(
-    failure: Orphaned, link: SessionLink, local_model: LocalModel, setup: Setup, group: distributed.ProcessGroup | None
+    failure: Orphaned,
+    public: Sequence[PublicFragment],
+    *,
+    link: SessionLink,
+    local_model: LocalModel,
+    setup: Setup,
+    group: distributed.ProcessGroup | None,
 ) -> Orphaned:
     """Save the last published model with its global step, and return the error that says how to continue from it.
 
@@ -26,12 +32,13 @@ def save_global_model(
 
     Args:
         failure: The error that the network thread reported.
+        public: The global model, by fragment.
         link: The learner's link to the run.
         local_model: The model that the learner trains.
         setup: The run's settings and task, as of the join.
         group: The ranks of this learner, or None for a single process.
     """
-    public, heartbeat = link.mailbox.newest(), link.mailbox.heartbeat
+    heartbeat = link.mailbox.heartbeat
     step = _global_step(public, setup.settings.start_step)
     if heartbeat is not None:  # only the first rank has one
         setup = replace(setup.with_length(heartbeat.steps), data_hash=heartbeat.data_hash)

@@ -1,68 +1,73 @@
 """Public API of a training script: join(), and the Session whose step() is called after each optimizer step.
 
-At each step boundary, the training thread counts the step, adopts the fragments that have arrived, and captures the
-fragments that the syncer has called for. It waits for the network only after its last step.
+A learner has two threads. The training thread is the script's own: in step(), it counts the step, adopts the fragments
+that have arrived, and captures the fragments that the syncer has called for. The network thread (net/link.py) does all
+encoding and I/O. They share only the mailbox (state/mailbox.py), so training waits for the network only after its last
+step.
+
+Training ends in one of these ways, and close() then tells the syncer:
+
+    ending     cause                                 step()                the model holds   close() uploads its work
+    finished   the final model has arrived           returns False         final weights     no
+    left       SIGTERM (see sigterm.py)              returns False         local weights     yes
+               the script leaves its loop                                  local weights     yes
+    orphaned   the syncer stays silent               raises Orphaned       local weights     no (see orphan.py)
+    diverged   non-finite values after a reset       raises Diverged       local weights     no
+    failed     any other error                       raises it, if ours    local weights     no
+    stopped    Ctrl-C, sys.exit() or a new join()                          local weights     no
 """
 
 from __future__ import annotations
 
-import os
 import signal
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from statistics import fmean
-from typing import Any, Self, cast
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
 
-from ..common.config import COPY_VARIABLE, RunSettings, TaskSettings
-from ..common.errors import DilocoError, Diverged, LimitReached, Orphaned, SettingError
+from ..common.config import RunSettings, TaskSettings
+from ..common.errors import DilocoError, Diverged, LimitReached, SettingError
 from ..common.log import get_logger
-from ..common.net.messages import FINGERPRINTED_BATCHES, Call
 from ..common.process import outcome
-from ..common.process.signals import is_killed_by_sigterm, on_first_sigterm
 from ..common.run.folder import Setup
 from ..common.tensors.device import LeadLimit
 from ..common.tensors.fragments import MergeKind, Plan
 from .arguments import resolve_target, with_leading_address
+from .boundaries import BoundaryHandler
+from .checks.call_guard import CallGuard
 from .checks.loaded_weights import LoadedWeights
-from .checks.owner import Owner
 from .checks.step_checks import StepChecks
-from .checks.training_checks import AdoptionCheck, LossWatch, heal_moments, moments_of
+from .checks.training_checks import AdoptionCheck, moments_of
 from .exchange import ModelExchange
 from .journal import LearnerJournal
-from .length import announce_length, fingerprint, script_length
+from .length import announce_length, script_length
+from .local_state import LocalState
 from .mesh.join import Mesh
-from .mesh.mailboxes import MeshMailbox
-from .mesh.topology import DataSplit, data_split, learner_group, name_in_job
+from .mesh.topology import data_split, learner_group, name_in_job
 from .mesh.uneven_inputs import leave_join_blocks, on_inputs_exhausted
 from .model.base import provenance_of, with_base
 from .model.layout import BufferChoice, inventory, live_buffers
 from .model.local_model import LocalModel, outside_inference_mode
 from .model.optimizer_groups import Optimizers, as_list
-from .model.static_tensor_changes import StaticTensorWatch, own_statistics
-from .model.training_state import OptimizerState, rng_state, set_rng_state, unwrapped
+from .model.static_tensor_changes import own_statistics
 from .net.connect import connect
 from .net.link import SessionLink
 from .open_sessions import open_sessions
-from .orphan import save_global_model
 from .protocol.heartbeat import HURRY_SECONDS
-from .state.counters import Counters, token_count
-from .state.mailbox import Boundary, Joined, TrainingStatus
-from .state.timing import Progress, StepTimer
+from .sigterm import SigtermHandler
+from .state.counters import Counters
+from .state.lockstep import Lockstep
+from .state.mailbox import Joined
+from .state.timing import Progress
+from .step_recorder import StepRecorder
 
 log = get_logger("learner")
 
-RAMP_STEPS = 20
-"""Inner steps over which a learner that joined without optimizer moments warms up its learning rate."""
-FORGIVEN_AFTER_STEPS = 100
-"""A learner has diverged if it produces non-finite values again within this many steps of a reset."""
-STALE_STEPS, STALE_SHARE = 1000, 0.1
-"""A saved state is stale once its age, minus one checkpoint interval, exceeds both this many steps and this fraction of
-the run."""
 _REPLACED = (
     "these frozen parameters and buffers differed from the run's and were overwritten; load learner-specific values, "
     "such as an EMA teacher, after join()"
@@ -79,16 +84,10 @@ _OUT_OF_MEMORY = (
     "{} ran out of device memory while exchanging a fragment, which takes {:,.0f} MB; it has left, and the run "
     "continues. Lower the batch size, or start a run with more --fragments"
 )
-_EARLY = (
-    "left before the run finished, so the model holds local weights; to get the final model, train until "
-    "session.step() returns False, or call session.finish() when the data runs out"
-)
 _NO_RIGHT = (
     "this learner may not end the run, so the run continues; end it with `diloco stop {run}`, or grant the permission "
     "with `diloco keys new --may-stop` (on a broker without keys, set DILOCO_MAY_STOP=1 for this learner)"
 )
-IDLE_SECONDS = 0.02
-"""Interval at which a learner answers calls while it waits for the final model."""
 GRACE_SECONDS = 3.0
 """Extra time that close() may take after its upload deadline, to let the sockets linger."""
 
@@ -233,10 +232,13 @@ def join(
         directory=None if directory is None else Path(directory),
         tape=None if tape is None else Path(tape),
     )
+    lockstep = Lockstep(link.mailbox) if mesh is None else mesh.lockstep(link, joined, split)
+    sigterm = SigtermHandler()
     try:
-        session = Session(link, joined, LocalModel(model, joined.plan, masters, link.me.public_device), optimizer)
+        local_model = LocalModel(model, joined.plan, masters, link.me.public_device)
+        session = Session(link, joined, local_model, optimizer, lockstep=lockstep, sigterm=sigterm)
     except BaseException as error:
-        common = link.mailbox.refuse(error) if isinstance(error, DilocoError) else None
+        common = lockstep.share_error(error) if isinstance(error, DilocoError) else None
         link.leave("failed", HURRY_SECONDS)
         if common is not None:
             raise common from error.__cause__
@@ -244,19 +246,14 @@ def join(
     open_sessions.add(session, session._abandon, model, target)  # noqa: SLF001
     # No warning for a late joiner that loaded the run's initial checkpoint: it loses nothing.
     is_superseded = any(session.versions) and loaded.id == joined.weights_id
-    if (mesh is None or mesh.rank == 0) and not is_superseded and (first := loaded.first_replaced()):
+    is_first_rank = mesh is None or mesh.rank == 0
+    if is_first_rank and not is_superseded and (first := loaded.first_replaced()):
         log.warning("weights_replaced", learner=session.name, first=first, message=_DISCARDED)
-    if group is not None:
-        session._span(group, split)  # noqa: SLF001
-    if (live := live_buffers(entries)) and (mesh is None or mesh.rank == 0):
+    if is_first_rank and (live := live_buffers(entries)):
         log.info("buffers_stay_local", buffers=len(live), first=live[0], message=_LOCAL_BUFFERS)
     if link.mailbox.heartbeat is not None:  # in a mesh, only on rank 0
         announce_length(session.name, length, link.mailbox.heartbeat)
-    # Under our own launchers, SIGTERM would kill the script and its unmerged work. It still exits, but uploads first.
-    is_launched = COPY_VARIABLE in os.environ or outcome.VARIABLE in os.environ
-    session._exits_if_preempted = is_launched and not leave_on_sigterm and is_killed_by_sigterm()  # noqa: SLF001
-    if leave_on_sigterm or session._exits_if_preempted:  # noqa: SLF001
-        session._restore_sigterm = on_first_sigterm(lambda: link.mailbox.preempt(link.now()))  # noqa: SLF001
+    sigterm.install(lambda: link.mailbox.preempt(link.now()), leave_on_sigterm=leave_on_sigterm)
     return session
 
 
@@ -269,66 +266,65 @@ class Session:
         name: The learner's name.
         run: The run's name.
         settings: The run's settings, as sent by the syncer.
-        data_seed: A seed from 0 to 2^32 - 1 for the order of this learner's training data. Random at each join,
-            and the same on all ranks of the learner.
-        data_rank: This process's data-parallel rank within the learner. Tensor-parallel ranks share one value.
-        data_world_size: The number of distinct batches that the learner's ranks train on in each step.
-        may_stop: Whether this learner is permitted to end the run (see stop_run()).
-        preempted: Whether step() returned False because of SIGTERM (see `leave_on_sigterm`).
-        finished: Whether the run has finished and the model holds the final global weights.
     """
 
-    def __init__(self, link: SessionLink, joined: Joined, local_model: LocalModel, optimizer: Optimizers) -> None:
+    def __init__(
+        self,
+        link: SessionLink,
+        joined: Joined,
+        local_model: LocalModel,
+        optimizer: Optimizers,
+        *,
+        lockstep: Lockstep | None = None,
+        sigterm: SigtermHandler | None = None,
+    ) -> None:
         self.name, self.incarnation, self.run = link.me.name, link.me.incarnation, link.me.run
-        self.plan: Plan = joined.plan
         self.settings: RunSettings = joined.settings
         self.task: TaskSettings | None = joined.task
-        self.data_seed = link.me.incarnation % 2**32
-        self.data_rank, self.data_world_size = 0, 1
-        self._group: torch.distributed.ProcessGroup | None = None
-        self.finished = self.preempted = False
         outcome.record(outcome.UNFINISHED)
-        self._restore_sigterm: Callable[[], None] = lambda: None
-        self._owner = Owner(f"session of {self.name}")
-        self._link, self._mailbox, self._local_model = link, link.mailbox, local_model
+        self._link = link
+        self._lockstep = lockstep or Lockstep(link.mailbox)
+        self._sigterm = sigterm or SigtermHandler()
+        self._guard = CallGuard(self.name)
+        self._lead = LeadLimit(local_model.devices)
         self._journal = LearnerJournal(link.config.tape, link.me, joined)
-        self._counters = Counters(link.me.who, joined.plan.P)
-        self._exchange = ModelExchange(link.mailbox, joined, local_model, self._counters)
-        self._losses, self._lead = LossWatch(), LeadLimit(local_model.devices)
-        self._batches: tuple[int, ...] = ()
-        self._without_moments = joined.t > 0 and not any(moments_of(o) for o in as_list(optimizer))
-        self._closed = self._swapped = self._resetting = False
-        self._restored_steps, self._checkpoint_step, self._has_idle_ranks = 0, joined.t, False
-        self._abandoned_because = ""
-        self._reset_at: int | None = None
+        self._checkpoint_step = joined.t
+        """The global step at which should_checkpoint() last returned True."""
         self._shown: tuple[int, tuple[int, ...]] | None = None
         """Global step and versions of the last global_weights(), until the next step."""
-        self._exits_if_preempted = False
-        adoption = AdoptionCheck(max(local_model.sources(self.plan.fragments[0]), key=Tensor.numel))
-        own = () if self._mailbox.final else own_statistics(local_model)
-        if own:
-            log.info("statistics_kept", learner=self.name, buffers=len(own), first=own[0])
-        if replaced := self._exchange.begin(joined, own):
-            # With a pretrained base, the other frozen parameters were loaded too. Without one, they may be random.
-            frozen = {spec.name for spec in self.plan.layout.static if spec.kind == "frozen"}
-            is_pretrained = self.plan.layout.base or link.me.layout.provenance.base
-            report = log.warning if is_pretrained and replaced[0] in frozen else log.info
-            report("static_from_run", learner=self.name, tensors=len(replaced), first=replaced[0], message=_REPLACED)
-        self._static_tensors = StaticTensorWatch(local_model)
-        self._checks = StepChecks(
-            self.name, local_model, optimizer, self._link.now(), in_mid_run=joined.t > 0, adoption=adoption
-        )
-        pending = self._mailbox.boundary()  # merges since the welcome
-        self.may_stop = pending.may_stop
-        if not self._conclude(pending):
-            self._adopt(pending)
-            self._journal.boundary(self._counters.now, pending.arrivals, reset=pending.reset)
-        adoption.adopted()
-        self._checks.steps.end_call()
-        self._timer = StepTimer(self._link.now())
-        self._report_status()
 
-    # --- public ---------------------------------------------------------------------------------------------------
+        # The adoption check compares the weights from before and after this block. The other checks start from after.
+        adoption = AdoptionCheck(max(local_model.sources(joined.plan.fragments[0]), key=Tensor.numel))
+        self._exchange = ModelExchange(link.mailbox, joined, local_model, Counters(link.me.who, joined.plan.P))
+        self._load_global_model(joined)
+
+        in_mid_run, group = joined.t > 0, self._lockstep.group
+        self._checks = StepChecks(
+            self.name, local_model, optimizer, link.now(), in_mid_run=in_mid_run, adoption=adoption
+        )
+        self._local_state = LocalState(
+            link.me,
+            self._exchange,
+            self._checks.optimizers,
+            rank=0 if group is None else group.rank(),
+            ramps=in_mid_run and not any(moments_of(each) for each in as_list(optimizer)),
+        )
+        self._recorder = StepRecorder(link, self._exchange.counters, self._checks)
+        self._boundaries = BoundaryHandler(
+            link,
+            self._lockstep,
+            exchange=self._exchange,
+            checks=self._checks,
+            recorder=self._recorder,
+            journal=self._journal,
+            setup=Setup(settings=self.settings, task=self.task),
+        )
+        self._boundaries.start()
+        adoption.adopted()
+        self._recorder.start()
+        if group is not None:
+            on_inputs_exhausted(self, group, Session._mirror_steps)
+
     @outcome.records_errors
     @outside_inference_mode
     def step(self, tokens: int, loss: float | Tensor | None = None, *, batch: Tensor | None = None) -> bool:
@@ -360,36 +356,35 @@ class Session:
             DilocoError: The session is closed, its network thread failed, or the caller is a different process or
                 thread.
         """
-        self._check_open("step()")
-        if self.finished:  # the run finished before join() or before this call: undo any training since then
-            self._exchange.conclude(self._exchange.public)
+        self._guard.check_may_train("step()")
+        if self.finished:  # the script did not stop, or it joined a finished run
+            self._exchange.restore_final()
             self._checks.called_after_end()
             return False
-        self._lead.wait()  # before the clock is read: this is part of the inner step
-        now = self._link.now()
+
+        # 1. Record the step. The wait for the device comes first, because it is part of the step's time.
+        self._lead.wait()
         try:
-            self._owner.check_thread("step()")
-            if batch is not None and len(self._batches) < FINGERPRINTED_BATCHES:
-                self._batches += (fingerprint(batch),)
-            before = self._counters.now.tokens + self._checks.steps.pending.count
-            counted = self._checks.begin_call(token_count(tokens, before), now)
-            finite = self._losses.take(loss)
+            self._guard.check_thread("step()")
+            step = self._recorder.begin_call(tokens, loss, batch)
         except DilocoError as error:
-            raise self._mailbox.refuse(error) from None
-        self._timer.enter(now, stepped=counted is not None)
-        pending = self._mailbox.boundary(counted, finite=finite)
+            raise self._lockstep.share_error(error) from None
+
+        # 2. Adopt the fragments that have arrived, and capture those that the syncer has called for.
+        pending = self._lockstep.boundary(step.tokens, finite=step.is_finite)
+        self._shown = None
         try:
-            self._take(pending)
+            self._boundaries.handle(pending)
         except torch.OutOfMemoryError as error:
             self.close("failed")  # a fragment may be half written, so this learner must not upload anything more
             megabytes = 4e-6 * max(fragment.length for fragment in self.plan.fragments)
             raise LimitReached(_OUT_OF_MEMORY.format(self.name, megabytes)) from error
-        if self.local_steps == 2 and self._link.me.length and self._link.me.length.steps:
-            self._link.wake()  # report the first step time now: a short run may be over before the next heartbeat
-        self._timer.leave(self._link.now())
+        self._recorder.end_call()
+
+        # 3. After the run's last step, wait for the final model.
         if pending.is_over:
-            self._await_end(has_data=True)
-        self._exit_if_preempted()
+            self._boundaries.wait_for_end(has_data=True)
+        self._settle_sigterm()
         return not (self.finished or self.preempted)
 
     def log(self, metrics: Mapping[str, float | Tensor] | None = None, /, **values: float | Tensor) -> None:
@@ -417,13 +412,13 @@ class Session:
                 session.log(eval_loss=evaluate(model))
             ```
         """
-        if not self._owner.here:  # a lock may have been held at the fork
+        if not self._guard.here:  # a lock may have been held at the fork
             return
-        pending = self._mailbox.metrics
+        pending = self._link.mailbox.metrics
         if not isinstance(metrics, Mapping | None):
             pending.warn(type(metrics).__name__, "values need names, as in session.log(eval_loss=0.5)")
-        elif not self._closed:
-            step, versions = self._shown or (self._mailbox.progress(self._link.now()).step, self.versions)
+        elif not self._guard.is_closed:
+            step, versions = self._shown or (self._progress_now().step, self.versions)
             pending.put({**(metrics or {}), **values}, step, versions)
         else:
             for name in (*(metrics or ()), *values):
@@ -444,29 +439,11 @@ class Session:
         Raises:
             DilocoError: Any of the errors that step() raises.
         """
-        self._check_open("finish()")
-        self._owner.check_thread("finish()")
-        if self._group is not None:
+        self._guard.check_may_train("finish()")
+        self._guard.check_thread("finish()")
+        if self._lockstep.group is not None:
             leave_join_blocks()
         return self._finish()
-
-    def _finish(self) -> bool:
-        if self.finished:
-            self._exchange.conclude(self._exchange.public)
-        elif not self.preempted:
-            self._mailbox.agree_to_finish()
-            log.info("waiting_for_final_model", learner=self.name, local_steps=self.local_steps)
-            self._await_end(has_data=False)
-        self._exit_if_preempted()
-        return self.finished
-
-    def _exit_if_preempted(self) -> None:
-        """End a script that did not ask to handle SIGTERM. It would mistake a return from step() for the run's end."""
-        # `preempted` stays False if the run finished at the same time, but that signal must end the script too.
-        is_signalled_at_the_end = self.finished and self._mailbox.preempted_at is not None
-        if self._exits_if_preempted and (self.preempted or is_signalled_at_the_end):
-            self.close()
-            raise SystemExit(128 + signal.SIGTERM)
 
     @outcome.records_errors
     def stop_run(self) -> bool:
@@ -482,15 +459,52 @@ class Session:
         Raises:
             DilocoError: Any of the errors that step() raises.
         """
-        self._check_open("stop_run()")
-        self._owner.check_thread("stop_run()")
+        self._guard.check_may_train("stop_run()")
+        self._guard.check_thread("stop_run()")
         if not (self.finished or self.preempted):
             if not self.may_stop:
                 log.warning("stop_not_allowed", learner=self.name, message=_NO_RIGHT.format(run=self.run))
                 return False
-            if self._mailbox.preempted_at is None:
-                self._mailbox.request_stop()
+            if self._link.mailbox.preempted_at is None:
+                self._link.mailbox.request_stop()
         return self._finish()
+
+    @property
+    def finished(self) -> bool:
+        """Whether the run has finished and the model holds the final global weights."""
+        return self._boundaries.finished
+
+    @property
+    def preempted(self) -> bool:
+        """Whether step() returned False because of SIGTERM (see `leave_on_sigterm`)."""
+        return self._boundaries.preempted
+
+    @property
+    def may_stop(self) -> bool:
+        """Whether this learner is permitted to end the run (see stop_run())."""
+        return self._link.may_stop
+
+    @property
+    def data_seed(self) -> int:
+        """A seed from 0 to 2^32 - 1 for the order of this learner's training data.
+
+        Random at each join, and the same on all ranks of the learner.
+        """
+        return self.incarnation % 2**32
+
+    @property
+    def data_rank(self) -> int:
+        """This process's data-parallel rank within the learner. Tensor-parallel ranks share one value."""
+        return self._lockstep.data_rank
+
+    @property
+    def data_world_size(self) -> int:
+        """The number of distinct batches that the learner's ranks train on in each step."""
+        return self._lockstep.data_world_size
+
+    @property
+    def plan(self) -> Plan:
+        return self._exchange.plan
 
     @property
     def progress(self) -> Progress:
@@ -499,9 +513,9 @@ class Session:
         The value is extrapolated between the syncer's heartbeats. Compute the learning rate from it, so that all
         learners follow the same schedule.
         """
-        self._owner.check("progress")
+        self._guard.check("progress")
         self._checks.progress_read()
-        return self._journal.note_progress(self._mailbox.progress(self._link.now()))
+        return self._journal.note_progress(self._progress_now())
 
     @property
     def ramp(self) -> float:
@@ -509,27 +523,27 @@ class Session:
 
         It is below 1 only during the first 20 steps of a learner that joined mid-run without optimizer state.
         """
-        return min(1.0, (self.total_steps + 1) / RAMP_STEPS) if self._without_moments else 1.0
+        return self._local_state.ramp
 
     @property
     def local_steps(self) -> int:
         """The number of inner steps since join()."""
-        return self._counters.now.steps
+        return self._exchange.counters.now.steps
 
     @property
     def total_steps(self) -> int:
         """The number of inner steps since join(), plus the steps that load_state_dict() restored."""
-        return self._restored_steps + self.local_steps
+        return self._local_state.total_steps
 
     @property
     def tokens(self) -> int:
         """The number of tokens trained on since join()."""
-        return self._counters.now.tokens
+        return self._exchange.counters.now.tokens
 
     @property
     def versions(self) -> tuple[int, ...]:
         """The adopted version of each fragment."""
-        return tuple(public.version for public in self._exchange.public)
+        return self._exchange.versions
 
     @property
     def run_metrics(self) -> dict[str, float]:
@@ -539,8 +553,8 @@ class Session:
         has arrived, `diloco/contributors` is the mean number of learners in each fragment's last merge, and
         `diloco/participation` is the share of those merges that include this learner.
         """
-        self._owner.check("run_metrics")
-        step = self._mailbox.progress(self._link.now()).step
+        self._guard.check("run_metrics")
+        step = self._progress_now().step
         metrics: dict[str, float] = {"step": step, "merges": sum(self.versions), "tokens": self.tokens}
         if merges := [public for public in self._exchange.public if public.contributors]:
             metrics["contributors"] = fmean(len(each.contributors) for each in merges)
@@ -553,8 +567,10 @@ class Session:
         The syncer writes its checkpoints at the same global steps. Call this method after step(). All ranks of a
         learner get the same result.
         """
-        every, step = self.settings.checkpoint_every, self._mailbox.progress(self._link.now()).step
-        if not every or self._has_idle_ranks or step // every <= self._checkpoint_step // every:
+        every, step = self.settings.checkpoint_every, self._progress_now().step
+        if not every or self._boundaries.has_idle_ranks:  # an idle rank would not take part in the save
+            return False
+        if step // every <= self._checkpoint_step // every:
             return False
         self._checkpoint_step = step
         return True
@@ -570,17 +586,7 @@ class Session:
         Raises:
             SettingError: An optimizer wraps another one, as ZeroRedundancyOptimizer does.
         """
-        optimizers = self._optimizer_states()
-        return {
-            "run": self.run,
-            "model": self._link.me.layout.fingerprint,
-            "step": self._mailbox.progress(self._link.now()).step,
-            "merges": sum(self.versions),
-            "total_steps": self.total_steps,
-            "ramps": self._without_moments,
-            "optimizers": {str(index): each.state_dict() for index, each in enumerate(optimizers)},
-            "rng": {self._rank_key: rng_state(self._device)},
-        }
+        return self._local_state.save(self._progress_now())
 
     @outside_inference_mode
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> bool:
@@ -598,20 +604,7 @@ class Session:
         Raises:
             SettingError: `state_dict` is not a session state.
         """
-        if missing := {"run", "model", "step", "merges", "total_steps", "ramps", "optimizers", "rng"} - {*state_dict}:
-            raise SettingError(f"this state has no {min(missing)!r}; pass the result of session.state_dict()")
-        if problem := self._problem_with(state_dict):
-            log.warning("state_ignored", learner=self.name, message=f"starting without the saved state: {problem}")
-            return False
-        for index, optimizer in enumerate(self._optimizer_states()):
-            optimizer.load_state_dict(state_dict["optimizers"][str(index)])
-        if self._rank_key in state_dict["rng"]:
-            set_rng_state(state_dict["rng"][self._rank_key], self._device)
-        self._restored_steps = state_dict["total_steps"] - self.local_steps
-        if self.total_steps:
-            self._without_moments = state_dict["ramps"]
-        log.info("state_restored", learner=self.name, step=state_dict["step"], total_steps=self.total_steps)
-        return True
+        return self._local_state.restore(state_dict, self._progress_now())
 
     @contextmanager
     def global_weights(self) -> Iterator[tuple[int, ...]]:
@@ -626,32 +619,28 @@ class Session:
         Raises:
             DilocoError: The call is nested, follows close(), or comes from a different process or thread.
         """
-        self._owner.check("global_weights()")
-        self._owner.check_thread("global_weights()")
-        if self._closed or self._swapped:
-            raise DilocoError(
-                f"session of {self.name}: global_weights() {'twice' if self._swapped else 'after close()'}"
-            )
-        entered = self._link.now()
-        public = self._mailbox.newest()
-        kept = self._local_model.keep_parameters()
-        self._swapped = True
-        self._shown = self._mailbox.progress(entered).step, tuple(fragment.version for fragment in public)
+        self._guard.check_may_swap()
+        local_model, entered_at = self._exchange.local_model, self._link.now()
+        public = self._lockstep.newest(self._exchange.public)
+        versions = tuple(fragment.version for fragment in public)
+        kept = local_model.keep_parameters()
+        self._guard.is_swapped = True
+        self._shown = self._lockstep.progress(entered_at).step, versions
         self._checks.steps.before_swap()
-        shown = self._link.now()
+        saving_seconds = self._link.now() - entered_at
         try:
-            self._local_model.show([fragment.vector for fragment in public])
-            yield tuple(fragment.version for fragment in public)
+            local_model.show([fragment.vector for fragment in public])
+            yield versions
         finally:
             # A process forked inside the block may share the parameters' memory. The block of an abandoned session
             # may exit as late as its garbage collection, when the model belongs to a new session.
-            if self._owner.here and not self._abandoned_because:
-                hiding = self._link.now()
-                self._local_model.put_back(kept)
+            if self._guard.here and not self._guard.abandoned_because:
+                restoring_at = self._link.now()
+                local_model.put_back(kept)
                 self._checks.steps.disregard_writes()
-                self._swapped = False
-                left = self._link.now()
-                self._timer.leave_out(left - entered, ours=shown - entered + left - hiding)
+                self._guard.is_swapped = False
+                now = self._link.now()
+                self._recorder.timer.leave_out(now - entered_at, ours=saving_seconds + now - restoring_at)
 
     @outside_inference_mode
     def close(self, reason: str = "left") -> None:
@@ -665,32 +654,22 @@ class Session:
         Args:
             reason: "left", "stopped", "diverged" or "failed". Only "left" uploads the unmerged work.
         """
-        if self._closed or not self._owner.here:
+        if self._guard.is_closed or not self._guard.here:
             return
-        self._closed = True
+        self._guard.is_closed = True
         open_sessions.discard(self)
         self._checks.optimizers.close()
-        now = self._link.now()
-        deadline = now + HURRY_SECONDS
-        if reason == "left" and not self.finished:
-            pending = self._mailbox.boundary(leaves=True)
-            if pending.failure is not None:
-                log.warning("left_without_answers", learner=self.name, message=str(pending.failure))
-            elif pending.final is None and not self._swapped:
-                overwritten = {arrival.fragment for arrival in pending.arrivals}
-                calls = tuple(call for call in pending.calls if call.fragment not in overwritten)
-                self._journal.boundary(self._counters.now, (), answered=self._answer(calls))
-                deadline = (self._mailbox.preempted_at or now) + self._link.config.notice_seconds
-                if not (self._resetting or pending.nonfinite):
-                    self._exchange.hand_in(deadline, overwritten)
-            if self._mailbox.preempted_at is None:
-                log.warning("left_before_the_end", learner=self.name, message=_EARLY)
-        reason = "finished" if self.finished else reason
+        now, upload_deadline = self._link.now(), None
+        if self.finished:
+            reason = "finished"
+        elif reason == "left":
+            upload_deadline = self._boundaries.offer_unmerged_work(now, has_local_weights=not self._guard.is_swapped)
+        patience_seconds = HURRY_SECONDS if upload_deadline is None else max(0.0, upload_deadline - now)
         self._journal.close(finished=self.finished)  # first, because the process may be killed while it uploads
         try:
-            self._link.leave(reason, max(0.0, deadline - now) + GRACE_SECONDS)
+            self._link.leave(reason, patience_seconds + GRACE_SECONDS)
         finally:
-            self._restore_sigterm()
+            self._sigterm.uninstall()
         log.info("left", learner=self.name, reason=reason, local_steps=self.local_steps, tokens=self.tokens)
 
     def __enter__(self) -> Self:
@@ -705,159 +684,53 @@ class Session:
             self.close("diverged")
         else:
             # After SIGTERM, the cause is usually a DataLoader whose workers got the signal too. The weights are sound.
-            self.close("failed" if self._mailbox.preempted_at is None else "left")
+            self.close("failed" if self._link.mailbox.preempted_at is None else "left")
 
-    # --- saved state -------------------------------------------------------------------------------------------------
-    @property
-    def _rank_key(self) -> str:
-        return f"rank-{0 if self._group is None else self._group.rank()}"
+    def _load_global_model(self, joined: Joined) -> None:
+        own = () if self._link.mailbox.final else own_statistics(self._exchange.local_model)
+        if own:
+            log.info("statistics_kept", learner=self.name, buffers=len(own), first=own[0])
+        if replaced := self._exchange.begin(joined, own):
+            # With a pretrained base, the other frozen parameters were loaded too. Without one, they may be random.
+            frozen = {spec.name for spec in self.plan.layout.static if spec.kind == "frozen"}
+            is_pretrained = self.plan.layout.base or self._link.me.layout.provenance.base
+            report = log.warning if is_pretrained and replaced[0] in frozen else log.info
+            report("static_from_run", learner=self.name, tensors=len(replaced), first=replaced[0], message=_REPLACED)
 
-    @property
-    def _device(self) -> torch.device:
-        return next(entry.tensor.device for entry in self._local_model.all_entries if entry.kind == "trainable")
+    def _progress_now(self) -> Progress:
+        """Like `progress`, but not recorded as a read by the script."""
+        return self._lockstep.progress(self._link.now())
 
-    def _optimizer_states(self) -> list[OptimizerState]:
-        optimizers = dict.fromkeys(map(unwrapped, self._checks.optimizers.all))
-        return [OptimizerState(each, self._local_model.all_entries) for each in optimizers]
-
-    def _problem_with(self, state: Mapping[str, Any]) -> str:
-        """Return why a saved state must not be restored, or an empty string."""
-        now, optimizers = self._mailbox.progress(self._link.now()), self._optimizer_states()
-        if state["run"] != self.run:
-            return f"it belongs to run {state['run']}"
-        if state["model"] != self._link.me.layout.fingerprint:
-            return "it belongs to a different model"
-        if state["merges"] > sum(self.versions):  # unlike steps, versions are not extrapolated
-            return "it is ahead of the run, so it probably belongs to an earlier run with the same name"
-        if now.step - state["step"] - self.settings.checkpoint_every > max(STALE_STEPS, STALE_SHARE * now.steps):
-            return f"it is stale (saved at step {state['step']}, and the run is at step {now.step})"
-        if len(state["optimizers"]) != len(optimizers):
-            return "it has a different number of optimizers"
-        problems = (each.problem_with(state["optimizers"][str(index)]) for index, each in enumerate(optimizers))
-        return next(filter(None, problems), "")
-
-    # --- at a step boundary ------------------------------------------------------------------------------------------
-    def _check_open(self, call: str) -> None:
-        self._owner.check(call)
-        if self._abandoned_because:
-            raise DilocoError(
-                f"session of {self.name} was closed, because {self._abandoned_because}; call join() again"
-            )
-        if self._closed:
-            raise DilocoError(f"session of {self.name}: {call} after close(); call join() again to continue")
-        if self._swapped:
-            raise DilocoError(f"session of {self.name}: {call} inside global_weights(); leave that block first")
-
-    def _take(self, pending: Boundary, *, is_idle: bool = False) -> None:
-        """Count the step, adopt the fragments that have arrived, and answer the syncer's calls."""
-        was_resetting, self._has_idle_ranks, self._shown = self._resetting, bool(pending.exhausted), None
-        if pending.tokens is not None:
-            self._counters.count(pending.tokens)
-        if pending.failure is not None:
-            self._fail(pending.failure)
-        if not self._conclude(pending):
-            self._adopt(pending)
-            if pending.nonfinite and not was_resetting:
-                self._on_nonfinite()
-            self._report_status(is_idle=is_idle)
-            answered = self._answer(pending.calls, is_idle=is_idle)
-            if pending.tokens is not None or pending.arrivals or answered:
-                self._journal.boundary(self._counters.now, pending.arrivals, reset=pending.reset, answered=answered)
-        self._checks.steps.end_call()
-        self.preempted = pending.preempted and not self.finished
-
-    def _await_end(self, *, has_data: bool) -> None:
-        """Answer calls without training. With `has_data`, return if the run needs more steps after all."""
-        began, is_idle = self._link.now(), True
-        try:
-            while is_idle and not (self.finished or self.preempted):
-                pending = self._mailbox.boundary()
-                is_idle = (pending.is_over or not has_data) and not pending.preempted
-                self._take(pending, is_idle=is_idle and pending.tokens is None)
-                self._link.wake()
-                self._mailbox.idle(IDLE_SECONDS)
-        finally:
-            self._timer.leave_out(self._link.now() - began)
-
-    def _conclude(self, pending: Boundary) -> bool:
-        """Load the final model if it has arrived, and return whether the run has finished."""
-        if pending.final is not None:
-            self._exchange.conclude(pending.final)
-            self.finished = True
-            outcome.record(outcome.FINISHED)
-            self._restore_sigterm()
-            self._checks.check_base()
-            self._mailbox.offer_static(self._static_tensors.changes())
-            self._link.wake()
+    def _finish(self) -> bool:
+        """Wait for the final model without training. Returns whether the model holds it."""
+        if self.finished:
+            self._exchange.restore_final()
+        elif not self.preempted:
+            self._lockstep.agree_to_finish()
+            log.info("waiting_for_final_model", learner=self.name, local_steps=self.local_steps)
+            self._shown = None
+            self._boundaries.wait_for_end(has_data=False)
+        self._settle_sigterm()
         return self.finished
 
-    def _adopt(self, pending: Boundary) -> None:
-        if not pending.arrivals:
-            return
-        with self._checks.low_precision.adoption({arrival.fragment for arrival in pending.arrivals}):
-            self._exchange.adopt(pending.arrivals, reset=pending.reset)
-        if pending.reset and self._resetting:
-            self._resetting, self._reset_at = False, self.local_steps
-            healed = heal_moments(self._checks.optimizers.all)
-            self._losses.forget_pending()
-            log.warning("reset", learner=self.name, local_steps=self.local_steps, moments_cleared=healed)
-
-    def _answer(self, calls: tuple[Call, ...], *, is_idle: bool = False) -> list[Call]:
-        answered = self._exchange.answer(calls, is_idle=is_idle) if calls and not self._resetting else []
-        if answered:
-            self._link.wake()
-        return answered
-
-    # --- in a mesh ---------------------------------------------------------------------------------------------------
-    def _span(self, group: torch.distributed.ProcessGroup, split: DataSplit) -> None:
-        self._group, (self.data_rank, self.data_world_size) = group, split
-        cast("MeshMailbox", self._mailbox).ranks_per_batch = sharing = group.size() // split.size
-        if sharing > 1 and group.rank() == 0:
-            log.info("tensor_parallel", learner=self.name, batches=split.size, ranks_per_batch=sharing)
-        on_inputs_exhausted(self, group, Session._mirror_steps)
+    def _settle_sigterm(self) -> None:
+        """Stop delaying SIGTERM once the run has finished, and exit if a delayed signal must end the script."""
+        is_signaled = self.preempted
+        if self.finished:
+            self._sigterm.uninstall()
+            # `preempted` stays False if the signal came together with the final model, but the script must still exit.
+            is_signaled = self._link.mailbox.preempted_at is not None
+        if is_signaled and self._sigterm.exits_script:
+            self.close()
+            raise SystemExit(128 + signal.SIGTERM)
 
     def _mirror_steps(self) -> None:
-        """Count the steps of the ranks that still have data. The training thread waits in model.join() meanwhile."""
-        if self._closed or self.finished or self._group is None:
-            return
-        for tokens in cast("MeshMailbox", self._mailbox).mirror(self._group.size()):
-            if tokens is not None:
-                self._timer.enter(self._link.now())
-                self._counters.count(tokens)
-                self._report_status()
-                self._journal.boundary(self._counters.now, ())
+        """Called when this rank runs out of data under DDP's model.join() (see mesh/uneven_inputs.py)."""
+        if not (self._guard.is_closed or self.finished):
+            self._boundaries.mirror_steps()
 
-    # --- failures ----------------------------------------------------------------------------------------------------
     def _abandon(self, why: str) -> None:
         """Leave without an upload, because the program may have stopped mid-step or changed the model since."""
         log.info("session_closed", learner=self.name, message=why)
-        self._abandoned_because = why
+        self._guard.abandoned_because = why
         self.close("stopped")
-
-    def _on_nonfinite(self) -> None:
-        """Request a reset to the global model. Raise Diverged if the previous reset was recent."""
-        now = self._counters.now.steps
-        if self._reset_at is not None and now - self._reset_at <= FORGIVEN_AFTER_STEPS:
-            raise Diverged(
-                f"{self.name} has diverged: loss or parameters are not finite at its step {now}, "
-                f"{now - self._reset_at} steps after a reset to the global model; lower the inner learning rate"
-            )
-        log.warning("not_finite", learner=self.name, local_steps=now, loss=self._losses.value)
-        self._resetting = True
-        self._mailbox.request_reset()
-        self._link.wake()
-
-    def _fail(self, failure: DilocoError) -> None:
-        if isinstance(failure, Orphaned):
-            setup = Setup(settings=self.settings, task=self.task)
-            raise save_global_model(failure, self._link, self._local_model, setup, self._group)
-        raise failure
-
-    def _report_status(self, *, is_idle: bool = False) -> None:
-        counters = self._counters
-        remaining = counters.unmerged() if is_idle else None
-        self._mailbox.post_status(
-            TrainingStatus(
-                counters.now, self._timer.times, self._losses.value, counters.versions, remaining, self._batches
-            )
-        )

@@ -107,6 +107,7 @@ class DetachedLink:
 
     me: Identity
     mailbox: Mailbox = field(default_factory=Mailbox)
+    may_stop: bool = False
     config: LearnerConfig = field(default_factory=lambda: LearnerConfig(broker="tcp://nowhere:1", name="detached"))
     clock: Callable[[], float] = lambda: 0.0
 

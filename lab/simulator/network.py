@@ -342,6 +342,7 @@ class VirtualLink:
 
     def __init__(self, network: VirtualNetwork, config: LearnerConfig, me: Identity) -> None:
         self.config, self.me, self.mailbox = config, me, Mailbox()
+        self.may_stop = False
         self.name, self.ended_at = me.name, math.inf
         self.on_joined: Callable[[VirtualLink, Joined], object] = lambda link, joined: None  # noqa: ARG005
         """Called once, when the whole model has arrived."""

@@ -14,6 +14,7 @@ import torch
 
 from ...common.config import LearnerConfig, RunSettings, TaskSettings
 from ...common.errors import DilocoError, PeerLost, SettingError
+from ...common.log import get_logger
 from ...common.net.frames import pack_layout, unpack_layout
 from ...common.tensors.fragments import Plan, Provenance
 from ...common.tensors.kernels import load_kernels
@@ -25,11 +26,15 @@ from ..net.link import SessionLink
 from ..state.identity import Identity, identify, layout_to_send
 from ..state.mailbox import Joined
 from .links import OtherRankLink, RankZeroLink
-from .mailboxes import OtherRankMailbox
+from .lockstep import MeshLockstep, OtherRankLockstep, RankZeroLockstep
+from .mailboxes import OtherRankMailbox, RankZeroMailbox
 from .other_shards import LocalModelOf, OtherShards, ShardedInitialModel
 from .rendezvous import rendezvous
 from .shard_keeper import ShardKeeper
 from .shared_errors import common_error, packed, unpacked
+from .topology import DataSplit
+
+log = get_logger("learner")
 
 
 class Mesh:
@@ -38,6 +43,7 @@ class Mesh:
     def __init__(self, group: torch.distributed.ProcessGroup, timeout_seconds: float) -> None:
         """Connect the ranks of `group`. Raises PeerLost unless all of them call this within `timeout_seconds`."""
         self.rank, self._leader = group.rank(), torch.distributed.get_global_rank(group, 0)
+        self._group = group
         self._training, self._background = rendezvous(group, timeout_seconds)
 
     def refuse(self, error: DilocoError) -> DilocoError:
@@ -92,6 +98,15 @@ class Mesh:
             self._close()
             raise
 
+    def lockstep(self, link: SessionLink, joined: Joined, split: DataSplit) -> MeshLockstep:
+        """Return this rank's side of the agreement at each step boundary, given the results of `connect`."""
+        if self.rank:
+            return OtherRankLockstep(cast("OtherRankMailbox", link.mailbox), self._training[0], self._group, split)
+        if (ranks_per_batch := self._group.size() // split.size) > 1:
+            log.info("tensor_parallel", learner=link.me.name, batches=split.size, ranks_per_batch=ranks_per_batch)
+        mailbox = cast("RankZeroMailbox", link.mailbox)
+        return RankZeroLockstep(mailbox, self._training, self._group, split, joined.settings.initial_sync_every)
+
     def _close(self) -> None:
         for stream in (*self._training, *self._background):
             stream.close()
@@ -136,6 +151,7 @@ class Mesh:
         self._tell(
             {
                 "me": [link.me.run, link.me.name, link.me.incarnation],
+                "may_stop": link.may_stop,
                 "epoch": joined.epoch,
                 "t": joined.t,
                 "settings": joined.settings.to_map(),
@@ -151,7 +167,7 @@ class Mesh:
         self, me: Identity, shards: Shards, own: LocalModelOf, config: LearnerConfig
     ) -> tuple[SessionLink, Joined]:
         keeper = ShardKeeper(self._background[0], me, shards, own)
-        mailbox = OtherRankMailbox(self._training[0], keeper.part, keeper.sends)
+        mailbox = OtherRankMailbox(keeper.part, keeper.sends)
         keeper.start(mailbox)
         load_kernels(me.layout.parameters)
         answer = self._training[0].receive()
@@ -164,11 +180,12 @@ class Mesh:
             task=answer["task"] and TaskSettings.from_map(answer["task"]),
             epoch=answer["epoch"],
             t=answer["t"],
-            public=mailbox.begin(answer["public"]),
+            public=mailbox.shards(answer["public"]),
             static=keeper.take_static(),
         )
         me = replace(me, run=run, name=name, incarnation=incarnation)
-        return OtherRankLink(replace(config, run=run, name=name), me, mailbox, keeper, self._training[0]), joined
+        config = replace(config, run=run, name=name)
+        return OtherRankLink(config, me, mailbox, answer["may_stop"], keeper, self._training[0]), joined
 
 
 def _difference(reports: Sequence[Mapping[str, Any]]) -> SettingError | None:

@@ -50,7 +50,7 @@ class RankZeroLink(Link):
         super().__init__(config, me, initial_model)
 
     def new_core(self, initial_model: InitialModelOf | None) -> tuple[Mailbox, LearnerCore]:
-        mailbox = RankZeroMailbox(self._training, self._others)
+        mailbox = RankZeroMailbox(self._others)
         self._others.note_refusal = mailbox.note_refusal
         return mailbox, MeshCore(self.config, self.me, mailbox, initial_model, self._others)
 
@@ -80,7 +80,8 @@ class MeshCore(LearnerCore):
         self._silence = Silence()
 
     def tick(self, now: float, **more: Any) -> Iterator[Message]:
-        rank, seconds = self.mailbox.awaited_rank, now - self.mailbox.awaited_since
+        rank, since = self.mailbox.awaited_rank
+        seconds = now - since
         if not rank:
             self._silence.end()
         elif self._silence.report_due(seconds):
@@ -143,6 +144,7 @@ class OtherRankLink:
     config: LearnerConfig
     me: Identity
     mailbox: Mailbox
+    may_stop: bool
     _keeper: ShardKeeper
     _rank_zero: Stream
 

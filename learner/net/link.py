@@ -76,6 +76,8 @@ class SessionLink(Protocol):
     config: LearnerConfig
     me: Identity
     mailbox: Mailbox
+    may_stop: bool
+    """Whether this learner is permitted to end the run."""
 
     def now(self) -> float:
         """Return the time in seconds, on the clock that timestamps incoming messages."""
@@ -103,7 +105,7 @@ class Link:
         """Traffic through previously used brokers."""
         self._problems: list[str] = []
         self.mailbox, self.core = self.new_core(initial_model)
-        self.mailbox.allow_stop(allowed=may_stop(self._key))
+        self.may_stop = may_stop(self._key)
         self._waker = Waker()
         self._abandoned = False
         self._control_lock = threading.Lock()

@@ -1,6 +1,13 @@
 """The mailbox between the training thread and the network thread.
 
-Only `wait_joined` and `idle` block. In a mesh, a boundary also waits for the other ranks (mesh/mailboxes.py).
+Everything that passes between the two threads is here:
+
+    network thread -> training thread    the result of the join, arrivals, open calls, the final model, a failure,
+                                         and the syncer's heartbeats, from which the run's progress is estimated
+    training thread -> network thread    captures, the status for heartbeats, logged metrics, requests for a reset
+                                         or a stop, and at the end the unmerged work and the reason for leaving
+
+Only `wait_joined` and `idle` block. In a mesh, the ranks also agree on each boundary (mesh/lockstep.py).
 """
 
 from __future__ import annotations
@@ -119,15 +126,15 @@ class TrainingStatus(NamedTuple):
 class Boundary(NamedTuple):
     """Everything that is pending for the training thread at a step boundary."""
 
-    arrivals: tuple[Arrival, ...]
-    calls: tuple[Call, ...]
-    reset: bool
+    arrivals: tuple[Arrival, ...] = ()
+    calls: tuple[Call, ...] = ()
+    reset: bool = False
     """The arrivals are the whole model and overwrite all of the learner's own progress."""
-    nonfinite: bool
+    nonfinite: bool = False
     """Whether a loss or a capture had non-finite values."""
-    final: tuple[PublicFragment, ...] | None
+    final: tuple[PublicFragment, ...] | None = None
     """The final model, once the run is over and its hash was verified."""
-    failure: DilocoError | None
+    failure: DilocoError | None = None
     tokens: int | None = None
     """Tokens of the inner step that just completed, or None if there was no step."""
     preempted: bool = False
@@ -136,8 +143,6 @@ class Boundary(NamedTuple):
     """Ranks that have run out of data under DDP's model.join(). Their weights are stale, so nothing is exchanged."""
     is_over: bool = False
     """Whether the run has taken its last step, so that the learner waits for the final model."""
-    may_stop: bool = False
-    """Whether this learner is permitted to end the run."""
 
 
 class Mailbox:
@@ -163,8 +168,6 @@ class Mailbox:
         """The final model, once it has arrived."""
         self.failure: DilocoError | None = None
         """Why the network thread cannot continue."""
-        self.heartbeat: SyncerHeartbeat | None = None
-        """The latest heartbeat."""
         self.waits_for = "a connection to the broker"
         """What a join is waiting for, for log lines and errors."""
         self.refusal = ""
@@ -182,10 +185,30 @@ class Mailbox:
         """The static tensors that training has changed; None before the session holds the final model."""
         self.preempted_at: float | None = None
         """When this process received a preemption notice."""
-        self.may_stop = self.wants_stop = False
+        self.wants_stop = False
         self.unmerged: UnmergedWork | None = None
         self.leaving = ""
         """The reason why the session is leaving; '' until it does."""
+
+    # --- for both threads --------------------------------------------------------------------------------------------
+    @property
+    def heartbeat(self) -> SyncerHeartbeat | None:
+        """The syncer's latest heartbeat."""
+        return self._clock.heartbeat
+
+    def peek(self) -> Boundary:
+        """Return what is pending for the training thread, without taking it."""
+        with self._changed:
+            return Boundary(
+                arrivals=tuple(self._arrivals.values()),
+                calls=self._calls,
+                reset=self._reset,
+                nonfinite=self._nonfinite,
+                final=self.final,
+                failure=self.failure,
+                preempted=self.preempted_at is not None,
+                is_over=self._clock.is_over or self._clock.is_probably_over,
+            )
 
     # --- for the network thread --------------------------------------------------------------------------------------
     def post_joined(self, joined: Joined) -> None:
@@ -201,7 +224,6 @@ class Mailbox:
 
     def post_heartbeat(self, heartbeat: SyncerHeartbeat, now: float, *, is_pacer: bool = False) -> None:
         with self._changed:
-            self.heartbeat = heartbeat
             self._clock.receive(heartbeat, now, is_pacer=is_pacer)
 
     def note_merge(self, t: int, now: float) -> None:
@@ -279,51 +301,36 @@ class Mailbox:
             joined, self._joined = self._joined, None  # or the whole model of the join would stay in memory
             return joined
 
-    def refuse(self, error: DilocoError) -> DilocoError:
-        """Report that this process cannot take a step. Returns the error to raise, which all ranks of a mesh share."""
-        return error
-
-    def boundary(self, tokens: int | None = None, *, finite: bool = True, leaves: bool = False) -> Boundary:  # noqa: ARG002
-        """Take everything that is pending.
+    def boundary(self, tokens: int | None = None, *, finite: bool = True) -> Boundary:
+        """Count a step and take everything that is pending. Open calls stay until the network thread closes them.
 
         Args:
-            tokens: Tokens of the inner step that this process has taken, or None if there was no step.
-            finite: Whether this process's losses are finite.
-            leaves: Whether the session is closing. In a mesh, all ranks must close together.
+            tokens: Tokens of the inner step that the learner has taken, or None if there was no step.
+            finite: Whether its losses are finite.
         """
         with self._changed:
-            arrivals, nonfinite = tuple(self._arrivals.values()), self._nonfinite or not finite
-            preempted = self.preempted_at is not None
-            taken = Boundary(arrivals, self._calls, self._reset, nonfinite, self.final, self.failure, tokens, preempted)
+            if tokens is not None:
+                self.count_step()
+            if not finite:
+                self._nonfinite = True
+            pending = self.peek()._replace(tokens=tokens)
             self._arrivals = {}
             self._reset = self._nonfinite = False
-            return self._counted(taken)
+            return pending
 
-    def _counted(self, boundary: Boundary) -> Boundary:
-        """Count the boundary's step, if any, and fill in `is_over` and `may_stop`."""
+    def count_step(self) -> None:
+        """Advance the estimate of the global step by one step of this learner."""
         with self._changed:
-            if boundary.tokens is not None and (status := self.status) and self.heartbeat:
-                self._clock.count_step(status.times.step_seconds)
-            is_over = self._clock.is_over or self._clock.is_probably_over
-            return boundary._replace(is_over=is_over and not boundary.exhausted, may_stop=self.may_stop)
-
-    def agree_to_finish(self) -> None:
-        """In a mesh, wait until all ranks have stopped training. Raises SettingError if one takes another step."""
+            if self.status is not None and self.heartbeat is not None:
+                self._clock.count_step(self.status.times.step_seconds)
 
     def idle(self, seconds: float) -> None:
         """Sleep between two boundaries that have no step."""
         time.sleep(seconds)
 
-    def allow_stop(self, *, allowed: bool) -> None:
-        self.may_stop = allowed
-
     def request_stop(self) -> None:
         """Ask the syncer to end the run."""
         self.wants_stop = True
-
-    def newest(self) -> tuple[PublicFragment, ...]:
-        """The newest public model, by fragment."""
-        return self.public
 
     def progress(self, now: float) -> Progress:
         with self._changed:

@@ -45,7 +45,7 @@ class RunClock:
     """
 
     def __init__(self) -> None:
-        self._heartbeat: SyncerHeartbeat | None = None
+        self.heartbeat: SyncerHeartbeat | None = None
         self._is_pacer = False
         self._t, self._received_at, self._trained = 0, 0.0, 0.0
         """The newest global step from the syncer, its arrival, and this learner's training since, in global steps."""
@@ -58,15 +58,15 @@ class RunClock:
 
     def receive(self, heartbeat: SyncerHeartbeat, now: float, *, is_pacer: bool = False) -> None:
         if (
-            self._heartbeat is not None
-            and heartbeat.epoch != self._heartbeat.epoch
-            and any(map(lt, heartbeat.versions, self._heartbeat.versions))
+            self.heartbeat is not None
+            and heartbeat.epoch != self.heartbeat.epoch
+            and any(map(lt, heartbeat.versions, self.heartbeat.versions))
         ):
             self._t, self._reported = -1, 0.0  # for example, the storage was restored from a backup
             self._merges.clear()
-        if self._heartbeat is None or self._heartbeat.pacer is None or heartbeat.t > self._t + self._trained:
+        if self.heartbeat is None or self.heartbeat.pacer is None or heartbeat.t > self._t + self._trained:
             self._t, self._received_at, self._trained = heartbeat.t, now, 0.0
-        last, self._heartbeat, self._is_pacer = self._heartbeat or heartbeat, heartbeat, is_pacer
+        last, self.heartbeat, self._is_pacer = self.heartbeat or heartbeat, heartbeat, is_pacer
         # After an outage, the syncer's step is outdated until the pacer has reported or has been replaced.
         if (
             not self._is_cut_off
@@ -88,7 +88,7 @@ class RunClock:
         self._steps += 1
         if self._is_pacer:
             self._reported += 1
-        elif (heartbeat := self._heartbeat) is not None and heartbeat.pacer is not None:
+        elif (heartbeat := self.heartbeat) is not None and heartbeat.pacer is not None:
             spans = [(b[0] - a[0], b[1] - a[1]) for a, b in pairwise(self._merges)]
             # Unlike step times, merges are not distorted by a pause of all learners. Skip those during an own pause.
             ratio = step_seconds / heartbeat.step_seconds if heartbeat.step_seconds else 1.0
@@ -104,25 +104,25 @@ class RunClock:
 
     @property
     def is_counted(self) -> bool:
-        return self._heartbeat is not None and self._heartbeat.starters > 0
+        return self.heartbeat is not None and self.heartbeat.starters > 0
 
     @property
     def is_over(self) -> bool:
         """Whether a run that counts steps wants no more of them."""
-        if self._heartbeat is None or not self.is_counted:
+        if self.heartbeat is None or not self.is_counted:
             return False
         # After the last step, heartbeats have no pacer but still say "running" until the end is in the syncer's log.
-        reached = self._reported if self._is_pacer else self._heartbeat.t
-        return self._heartbeat.state in ("draining", "finished") or reached >= self._heartbeat.steps
+        reached = self._reported if self._is_pacer else self.heartbeat.t
+        return self.heartbeat.state in ("draining", "finished") or reached >= self.heartbeat.steps
 
     @property
     def is_probably_over(self) -> bool:
         """Whether the pacer should have taken the last step by now, although no syncer is reachable to confirm it."""
-        heartbeat = self._heartbeat
+        heartbeat = self.heartbeat
         return heartbeat is not None and self._is_cut_off and self._t + self._trained >= heartbeat.steps
 
     def progress(self, now: float) -> Progress:
-        heartbeat = self._heartbeat
+        heartbeat = self.heartbeat
         if heartbeat is None:
             return Progress(0.0, 0)
         if heartbeat.state == "finished" or self.is_over:

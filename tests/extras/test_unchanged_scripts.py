@@ -20,6 +20,7 @@ from decoupled_diloco.learner.session import Session
 from logged import logged
 from safetensors.torch import load_file
 from scripted_syncer import ScriptedSyncer
+from session_mailbox import pending
 from syncer_run import SyncerRun, syncer_run
 from torch import Tensor, nn
 from torch.optim import lr_scheduler
@@ -181,7 +182,7 @@ def test_a_fast_learner_trains_until_the_run_ends(
     def finish_late(script: Script) -> None:
         if len(script.rates) == 35:
             syncer.finish()
-            wait_for(lambda: script.session._mailbox.final, "the final model has arrived")
+            wait_for(lambda: pending(script.session).final, "the final model has arrived")
 
     more: dict[str, Any] = {"enable_progress_bar": True, "min_steps": 1000} if bar else {"disable_tqdm": False}
     more |= {"max_steps": -1, "max_epochs" if bar else "num_train_epochs": 1} if in_epochs else {"max_steps": 8}

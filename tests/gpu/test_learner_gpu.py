@@ -20,6 +20,7 @@ from decoupled_diloco.learner.session import join
 from decoupled_diloco.monitor.doctor.device import check_device
 from ranks import results, run_ranks
 from scripted_syncer import ScriptedSyncer, running_broker
+from session_mailbox import mailbox_of, pending
 from simulated_gpu.controls import MODE
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
@@ -153,14 +154,14 @@ def train_in_a_run(model: nn.Module, public_device: str) -> None:
 
             step()
             syncer.call(0, slot=0)
-            wait_for(lambda: session._mailbox._calls, "the call is heard")
+            wait_for(lambda: pending(session).calls, "the call is heard")
             step()
             _, delta = syncer.delta(slot=0, name="me")
             assert delta.any()
-            assert session._exchange.public[0].vector.device.type == public_device
+            assert mailbox_of(session).public[0].vector.device.type == public_device
             new = syncer.merge(0, syncer.public[0] - delta)
             syncer.close_call(0)
-            wait_for(lambda: session._mailbox._arrivals, "the update waits")
+            wait_for(lambda: pending(session).arrivals, "the update waits")
             step()
             assert torch.equal(weight(), new[:4096])
             syncer.finish()

@@ -20,6 +20,7 @@ from decoupled_diloco.learner.net.link import Link
 from decoupled_diloco.learner.protocol import core
 from decoupled_diloco.learner.session import Session, join
 from scripted_syncer import ScriptedSyncer
+from session_mailbox import pending
 from torch import Tensor, nn
 from waiting import wait_for
 
@@ -52,13 +53,13 @@ class Trainer:
 
     def hears_call(self, slot: int, attempt: int = 1) -> None:
         wait_for(
-            lambda: any((c.slot, c.attempt) == (slot, attempt) for c in self.session._mailbox._calls),
+            lambda: any((c.slot, c.attempt) == (slot, attempt) for c in pending(self.session).calls),
             f"the learner hears call {slot}, attempt {attempt}",
         )
 
     def gets(self, fragment: int, version: int) -> None:
         wait_for(
-            lambda: fragment in (a := self.session._mailbox._arrivals) and a[fragment].public.version == version,
+            lambda: (fragment, version) in [(a.fragment, a.public.version) for a in pending(self.session).arrivals],
             f"version {version} of fragment {fragment} waits for the learner",
         )
 

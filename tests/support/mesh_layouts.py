@@ -20,6 +20,7 @@ import decoupled_diloco
 import torch
 import torch.distributed as dist
 from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
 from mesh_training import batches, error_of, refused, several_hosts, state_of, step_on, train_model
 from safetensors.torch import load_file
 from syncer_run import syncer_run
@@ -154,7 +155,7 @@ def three_learners() -> dict[str, Any]:
             session.finish()
     found = {"name": session.name, "tokens": session.tokens / session.local_steps, "before": before}
     if rank >= 4:  # as an orphaned learner does
-        session._local_model.save(Path(sys.argv[1]) / "saved", {}, session._group)
+        LocalModel(wrapped, session.plan).save(Path(sys.argv[1]) / "saved", {}, group)
         found["saved"] = load_file(Path(sys.argv[1]) / "saved")
     return found | {"model": gathered(model)}
 

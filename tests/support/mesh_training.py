@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
-from tempfile import mkdtemp
+from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
 
 import decoupled_diloco
@@ -286,8 +286,9 @@ def unreachable() -> str:
 
 
 def nonfinite(session: decoupled_diloco.Session) -> None:
-    session.step(1, loss=float("nan") if RANK else 1.0)
-    raise DilocoError(f"resetting: {session._resetting}")
+    with TemporaryDirectory() as folder, logged(Path(folder)) as events:
+        session.step(1, loss=float("nan") if RANK else 1.0)
+        raise DilocoError(f"resetting: {bool(events('not_finite'))}")
 
 
 def another_epoch() -> list[bool]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from decoupled_diloco.learner.session import Session
 from link_trainer import Model, Trainer
 from scripted_syncer import ScriptedSyncer
+from session_mailbox import pending
 from torch import Tensor
 from torch.optim import SGD
 from waiting import wait_for
@@ -28,7 +29,7 @@ class Rounds:
         learner = Trainer(model, SGD(model.parameters()), session)  # only to wait for what the session hears
         if self.steps == self._last:
             syncer.finish()
-            wait_for(lambda: session._mailbox.final, "the final model waits for the learner")
+            wait_for(lambda: pending(session).final, "the final model waits for the learner")
         elif self.steps % 2 == 0:
             syncer.call(fragment, slot)
             learner.hears_call(slot)

@@ -24,6 +24,7 @@ from decoupled_diloco.common.net.sockets import Address, PublishSocket
 from decoupled_diloco.monitor.doctor.checks import Check
 from decoupled_diloco.monitor.doctor.diagnose import diagnose, exit_code
 from run import DILOCO
+from session_mailbox import mailbox_of
 from syncer_run import syncer_run
 from torch import nn
 from transport import context, free_port
@@ -181,7 +182,7 @@ def test_a_run_is_judged_by_its_size_and_not_joined(tmp_path: Path, capsys: pyte
     with syncer_run(tmp_path, codec_up="bf16", sync_every=3000) as run, join(run.address, model, None) as session:
         wait_for(lambda: session.step(1) and run.coordinator.rounds.step_seconds, "a step is timed")
         heartbeat = wait_for(
-            lambda: (heartbeat := session._mailbox.heartbeat) and heartbeat.step_seconds and heartbeat,
+            lambda: (heartbeat := mailbox_of(session).heartbeat) and heartbeat.step_seconds and heartbeat,
             "it is announced",
         )
         assert isinstance(heartbeat, SyncerHeartbeat)

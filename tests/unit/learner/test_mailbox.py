@@ -18,12 +18,12 @@ def test_a_report_that_comes_while_the_boundary_is_taken_is_not_lost(monkeypatch
     mailbox = Mailbox()
     network_thread = Thread(target=mailbox.report_nonfinite, daemon=True)
 
-    def take(*read: Any) -> Boundary:
+    def take(**read: Any) -> Boundary:
         """Called when the flags are read and not cleared yet."""
         if network_thread.ident is None:
             network_thread.start()
             network_thread.join(0.2)  # it has reported by now, or waits for the lock
-        return Boundary(*read)
+        return Boundary(**read)
 
     monkeypatch.setattr(module, "Boundary", take)
     first = mailbox.boundary()

@@ -80,8 +80,8 @@ class Mesh:
         for shards in self.shards[1:]:
             near, far = socket.socketpair()
             self.sockets.append(CountingSocket(fileno=near.detach()))
-            keeper = ShardKeeper(stream := Stream(far, 0), me, shards, lambda _: pytest.fail("no training"))
-            keeper.start(OtherRankMailbox(stream, keeper.part, keeper.sends))
+            keeper = ShardKeeper(Stream(far, 0), me, shards, lambda _: pytest.fail("no training"))
+            keeper.start(OtherRankMailbox(keeper.part, keeper.sends))
             self.keepers.append(keeper)
         self.others = OtherShards([Stream(each, rank) for rank, each in enumerate(self.sockets, 1)], self.shards)
         self.others.begin(plan)

@@ -1,4 +1,4 @@
-"""The mailboxes of a mesh, with a socket between two processes."""
+"""The lockstep and the mailboxes of a mesh, with a socket between two processes."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import DilocoError, PeerLost, SettingError
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
+from decoupled_diloco.learner.mesh.lockstep import OtherRankLockstep, RankZeroLockstep
 from decoupled_diloco.learner.mesh.mailboxes import OtherRankMailbox, RankZeroMailbox
 from decoupled_diloco.learner.mesh.other_shards import OtherShards
 from decoupled_diloco.learner.mesh.shard_keeper import ShardKeeper
 from decoupled_diloco.learner.mesh.shared_errors import packed
 from decoupled_diloco.learner.mesh.streams import Stream
+from decoupled_diloco.learner.mesh.topology import DataSplit
 from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Arrival, Joined, PublicFragment
+from torch.distributed import HashStore, ProcessGroup
 
 
 @pytest.fixture
@@ -31,9 +34,14 @@ def streams() -> Iterator[tuple[Stream, Stream]]:
         end.close()
 
 
+def rank_zero(mailbox: RankZeroMailbox, stream: Stream) -> RankZeroLockstep:
+    return RankZeroLockstep(mailbox, [stream], ProcessGroup(HashStore(), 0, 2), DataSplit(0, 2), sync_every=24)
+
+
 def test_what_has_arrived_waits_on_if_a_process_reports_an_error(streams: tuple[Stream, Stream]) -> None:
     own, other = streams
-    mailbox = RankZeroMailbox([own], OtherShards([], [{}]))
+    mailbox = RankZeroMailbox(OtherShards([], [{}]))
+    lockstep = rank_zero(mailbox, own)
     plan = balanced_plan(Layout((TensorSpec(name="w", shape=(4,), dtype="float32"),)), 1)
     settings = RunSettings(run="r", fragments=1, overlap=1, codec_up="f32", codec_down="f32")
     first, second, third = (PublicFragment(version, torch.zeros(1), f"digest {version}") for version in (1, 2, 3))
@@ -42,11 +50,11 @@ def test_what_has_arrived_waits_on_if_a_process_reports_an_error(streams: tuple[
     mailbox.deliver([Arrival(0, 1, second)])
     other.send({"error": packed(SettingError("wrong"))})
     with pytest.raises(SettingError, match="rank 1 of this learner: wrong"):
-        mailbox.boundary(5)
+        lockstep.boundary(5)
     assert other.receive() == {"error": ("SettingError", "rank 1 of this learner: wrong")}
 
     other.send({"tokens": 7, "finite": True, "leaves": False})
-    boundary = mailbox.boundary(5)
+    boundary = lockstep.boundary(5)
     assert [arrival.public for arrival in boundary.arrivals] == [second]
     assert boundary.tokens == 12
     assert mailbox.awaited(0) == ["digest 2"], "the other process may be adopting it"
@@ -57,7 +65,7 @@ def test_what_has_arrived_waits_on_if_a_process_reports_an_error(streams: tuple[
 def test_a_call_that_is_interrupted_ends_the_learner_in_all_processes(streams: tuple[Stream, Stream]) -> None:
     """Its answer is on its way, and the next call would take it for its own."""
     own, other = streams
-    mailbox = RankZeroMailbox([own], OtherShards([], [{}]))
+    lockstep = rank_zero(RankZeroMailbox(OtherShards([], [{}])), own)
 
     def interrupt(*_: object) -> None:
         raise KeyError
@@ -66,11 +74,11 @@ def test_a_call_that_is_interrupted_ends_the_learner_in_all_processes(streams: t
     try:
         signal.setitimer(signal.ITIMER_REAL, 0.05)
         with pytest.raises(KeyError):
-            mailbox.boundary(1)
+            lockstep.boundary(1)
     finally:
         signal.signal(signal.SIGALRM, before)
     with pytest.raises(DilocoError, match=r"was interrupted, .* join again in all of them"):
-        mailbox.boundary(1)
+        lockstep.boundary(1)
     with pytest.raises(PeerLost, match="has exited"):
         other.receive()
 
@@ -84,7 +92,7 @@ def test_a_version_that_comes_again_does_not_replace_those_in_between(streams: t
         ShardKeeper(streams[1], me, {}, lambda _: pytest.fail("no training")),
         OtherShards(streams[:1], [{}, {}]),
     )
-    keeper.start(OtherRankMailbox(streams[1], keeper.part, keeper.sends))
+    keeper.start(OtherRankMailbox(keeper.part, keeper.sends))
     others.begin(plan)
     versions = {name: torch.full((plan.fragments[0].length,), float(value)) for value, name in enumerate("ab")}
     for name, awaited in (("a", ""), ("b", "a"), ("a", "ab")):
@@ -115,8 +123,9 @@ def test_a_process_reads_why_the_first_one_has_ended(streams: tuple[Stream, Stre
     first, own = streams
     first.send({"error": packed(PeerLost("rank 2 of this learner has exited"))})
     first.close()
+    mailbox = OtherRankMailbox(lambda *_: torch.zeros(0), lambda _: False)
     with pytest.raises(PeerLost, match="rank 2 of this learner has exited"):
-        OtherRankMailbox(own, lambda *_: torch.zeros(0), lambda _: False).boundary(1)
+        OtherRankLockstep(mailbox, own, ProcessGroup(HashStore(), 1, 2), DataSplit(1, 2)).boundary(1)
 
 
 def test_a_closed_stream_says_that_the_process_is_lost(streams: tuple[Stream, Stream]) -> None:

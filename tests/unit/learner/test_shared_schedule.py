@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from broker_clients import HEARTBEAT
-from decoupled_diloco.learner.session import RAMP_STEPS
+from decoupled_diloco.learner.local_state import RAMP_STEPS
 from lone_session import Lone, train
 from torch import nn
 from torch.optim.lr_scheduler import LambdaLR

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import torch
 from own_learners import OwnLearner, run_of
+from session_mailbox import mailbox_of
 from torch import Tensor, nn
 
 ROWS = 4
@@ -43,7 +44,7 @@ class Regression(OwnLearner):
 
     def end_step(self) -> bool:
         goes_on = super().end_step()
-        (public,) = self.session._exchange.public
+        (public,) = mailbox_of(self.session).public
         if self.first_merge is None and public.contributors:
             merged = public.part_of((self.session.name, self.session.incarnation))
             assert merged is not None

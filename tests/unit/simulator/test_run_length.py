@@ -243,7 +243,7 @@ def test_only_a_learner_with_the_right_stops_the_run(length: ScriptLength) -> No
     guest = run.add("a", length, lambda me: me.train(data=range(10)).stop_run())
     owner = run.add("b", length, lambda me: me.train(data=range(30)).stop_run())
     other = run.add("c", length, Learner.train)
-    owner.link.mailbox.allow_stop(allowed=True)
+    owner.link.may_stop = True
     run.finish(owner, other)
     assert (guest.outcome.result(), owner.outcome.result(), run.rounds.ending.ended_early) == (
         False,
@@ -255,7 +255,7 @@ def test_only_a_learner_with_the_right_stops_the_run(length: ScriptLength) -> No
 
 def preempted(me: Learner) -> None:
     me.train(data=range(20))
-    me.link.mailbox.allow_stop(allowed=True)
+    me.link.may_stop = True
     me.link.mailbox.preempt(me.network.now)
     assert not me.session.finish()
     assert not me.session.stop_run()

@@ -11,6 +11,7 @@ from decoupled_diloco.common.net.frames import chunk_count
 from decoupled_diloco.common.net.messages import Delta, LearnerHeartbeat, Update
 from link_trainer import WIDTH, Trainer, talk_of, vectors
 from scripted_syncer import ScriptedSyncer
+from session_mailbox import mailbox_of
 from waiting import wait_for
 
 
@@ -38,7 +39,7 @@ def test_no_answer_is_given_to_a_call_right_after_an_adoption(syncer: ScriptedSy
     me.hears_call(0)
     me.step()
     assert (me.model.narrow == 9).all()
-    assert not me.session._mailbox._captures
+    assert not mailbox_of(me.session)._captures
     me.step()
     first, delta = syncer.delta(slot=0, name="me")
     assert (first.base_version, first.steps_from, first.steps_to) == (2, 2, 3)

@@ -12,6 +12,7 @@ from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
 from link_trainer import WIDTH, Trainer, in_thread, link_of, syncer_at, talk_of, trainer, vectors
 from logged import logged
 from scripted_syncer import ScriptedSyncer, running_broker
+from session_mailbox import mailbox_of
 from waiting import wait_for
 
 
@@ -105,7 +106,8 @@ def test_closing_uploads_last_deltas_unless_the_run_stops(
     me.step()
     syncer.state = state
     wait_for(
-        lambda: (heartbeat := me.session._mailbox.heartbeat) and heartbeat.state == state, "the learner knows the state"
+        lambda: (heartbeat := mailbox_of(me.session).heartbeat) and heartbeat.state == state,
+        "the learner knows the state",
     )
     me.session.close()
     assert {delta.fragment for delta in syncer.all_of(Delta, attempt=LAST_DELTA)} == uploaded

@@ -11,6 +11,7 @@ from decoupled_diloco.monitor.doctor.diagnose import diagnose, exit_code
 from decoupled_diloco.monitor.stop_run import stop_run
 from link_trainer import Trainer, in_thread, syncer_at, talk_of, trainer, vectors
 from scripted_syncer import ScriptedSyncer, running_broker
+from session_mailbox import mailbox_of
 from waiting import wait_for
 
 UNREACHABLE = "tcp://nowhere.invalid:5550,tcp://127.0.0.1:1"
@@ -79,7 +80,7 @@ def test_only_a_fragment_with_a_different_history_is_replaced(
 
 def test_a_learner_that_leaves_while_it_rejoins_hands_in_its_work(syncer: ScriptedSyncer, me: Trainer) -> None:
     me.step()
-    syncer.verdict = lambda _: {"verdict": "welcome" if me.session._mailbox.leaving else "wait"}
+    syncer.verdict = lambda _: {"verdict": "welcome" if mailbox_of(me.session).leaving else "wait"}
     syncer.new_epoch(2)
     wait_for(lambda: talk_of(me.session).epoch == 2, "the learner hears the new syncer")
     me.session.close()

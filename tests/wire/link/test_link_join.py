@@ -188,7 +188,10 @@ def test_a_merge_between_the_download_and_the_first_step_is_not_lost(
     def joined_late(link: Link) -> Joined:
         joined = await_joined(link)
         syncer.merge(1, vectors(6.0)[1])
-        wait_for(lambda: 1 in link.mailbox._arrivals, "version 2 of fragment 1 is here already")
+        wait_for(
+            lambda: any(a.fragment == 1 for a in link.mailbox.peek().arrivals),
+            "version 2 of fragment 1 is here already",
+        )
         return joined
 
     monkeypatch.setattr(joining, "await_joined", joined_late)

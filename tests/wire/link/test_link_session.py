@@ -13,6 +13,7 @@ from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.session import join
 from link_trainer import Model, Trainer, settings, talk_of, trainer, vectors
 from scripted_syncer import ScriptedSyncer, running_broker
+from session_mailbox import pending
 from torch import nn
 from waiting import wait_for
 
@@ -34,7 +35,7 @@ def test_a_loss_that_is_not_finite_resets_the_learner_once_and_then_it_has_diver
     syncer: ScriptedSyncer, me: Trainer
 ) -> None:
     me.step(by=float("nan"), loss=float("nan"))
-    wait_for(lambda: me.session._mailbox._reset, "the whole model waits")
+    wait_for(lambda: pending(me.session).reset, "the whole model waits")
     me.step(by=0.0, loss=float("nan"))
     assert (me.model.wide == 5).all()
     me.step(loss=1.0)
@@ -46,9 +47,9 @@ def test_parameters_that_are_not_finite_are_never_sent(syncer: ScriptedSyncer, m
     syncer.call(1, slot=0)
     me.hears_call(0)
     me.step(by=float("nan"))
-    wait_for(lambda: me.session._mailbox._nonfinite, "the link finds it")
+    wait_for(lambda: pending(me.session).nonfinite, "the link finds it")
     me.step(by=0.0)
-    wait_for(lambda: me.session._mailbox._reset, "the whole model waits")
+    wait_for(lambda: pending(me.session).reset, "the whole model waits")
     me.step(by=0.0)
     assert (me.model.narrow == 5).all()
     assert not syncer.all_of(Delta)
@@ -102,12 +103,12 @@ def test_the_answers_of_a_bf16_model_are_measured_from_what_it_holds(broker: str
             target = syncer.public[0].clone()
             target[:600] += 0.1234
             new = syncer.merge(0, target)
-            wait_for(lambda: session._mailbox._arrivals, "the update waits")
+            wait_for(lambda: pending(session).arrivals, "the update waits")
             session.step(tokens=1)
             assert model.weight.dtype == torch.bfloat16
             assert torch.equal(model.weight.detach().view(-1), new[:600].bfloat16())
             syncer.call(0, slot=0)
-            wait_for(lambda: session._mailbox._calls, "the call is heard")
+            wait_for(lambda: pending(session).calls, "the call is heard")
             optimizer.step()
             session.step(tokens=1)
             _, delta = syncer.delta(slot=0, name="me")

@@ -8,6 +8,7 @@ import torch
 from decoupled_diloco.common.net.messages import Call, Fetch, Hello, LearnerHeartbeat, Message, Update
 from link_trainer import WIDTH, Trainer, syncer_at, talk_of, trainer, vectors
 from scripted_syncer import ScriptedSyncer
+from session_mailbox import pending
 from waiting import wait_for
 
 
@@ -64,7 +65,7 @@ def test_messages_under_a_lower_epoch_are_ignored(syncer: ScriptedSyncer, me: Tr
     syncer.say(old)
     syncer.call(1, slot=3)
     me.hears_call(3)
-    assert 70 not in [call.slot for call in me.session._mailbox._calls]
+    assert 70 not in [call.slot for call in pending(me.session).calls]
 
 
 def test_a_reset_takes_the_whole_model_at_once_and_drops_the_answers(syncer: ScriptedSyncer, me: Trainer) -> None:
@@ -73,7 +74,7 @@ def test_a_reset_takes_the_whole_model_at_once_and_drops_the_answers(syncer: Scr
     me.step()
     syncer.delta(slot=0, name="me")
     syncer.tell(syncer.all_of(Hello)[0], "reset", reason="three rejected answers")
-    wait_for(lambda: me.session._mailbox._reset, "the whole model waits")
+    wait_for(lambda: pending(me.session).reset, "the whole model waits")
     me.step()
     assert (me.model.wide == 5).all()
     assert (me.model.narrow == 5).all()

@@ -18,6 +18,7 @@ from decoupled_diloco.learner.net.link import Link
 from decoupled_diloco.learner.observer import Observer
 from decoupled_diloco.learner.session import join
 from odd_scripts import member, model_of, move, syncer_at, trained, trained_of
+from session_mailbox import mailbox_of, pending
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 from waiting import wait_for
@@ -189,14 +190,14 @@ def test_what_was_not_stepped_is_not_sent(broker: str) -> None:
     optimizer = torch.optim.SGD(trained_of(model), lr=0.25)
     with syncer_at(broker) as syncer, join(broker, model, optimizer, name="me", run="r") as session:
         syncer.call(0, 0)
-        wait_for(lambda: session._mailbox._calls, "the call is heard")
+        wait_for(lambda: pending(session).calls, "the call is heard")
         for _ in range(3):
             trained(model, optimizer, float("inf"))
             assert session.step(tokens=10)
             optimizer.zero_grad()
         sum(p.float().sum() for p in trained_of(model)).backward()  # type: ignore[union-attr]
         assert session.step(tokens=10)
-        assert not session._mailbox._captures
+        assert not mailbox_of(session)._captures
         trained(model, optimizer)
         assert session.step(tokens=10)
         answer, _ = syncer.delta(slot=0, name="me")

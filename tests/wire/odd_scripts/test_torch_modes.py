@@ -18,6 +18,7 @@ from decoupled_diloco.learner.protocol import core
 from decoupled_diloco.learner.session import Session
 from odd_scripts import member, model_of, move, syncer_at, trained_of
 from scripted_syncer import ScriptedSyncer
+from session_mailbox import pending
 from torch import nn
 from waiting import wait_for
 
@@ -89,7 +90,7 @@ def one_round(syncer: ScriptedSyncer, session: Session, model: nn.Module, slot: 
     anchor = cast_through(fragment, syncer.public[0])
     loss = torch.full((), 1.0, dtype=torch.float32, device="cpu")
     syncer.call(0, slot)
-    wait_for(lambda: any(call.slot == slot for call in session._mailbox._calls), "the call is heard")
+    wait_for(lambda: any(call.slot == slot for call in pending(session).calls), "the call is heard")
     move(model, -0.25)
     wanted = CODECS["int8"].decode_delta(anchor, CODECS["int8"].encode_delta(anchor, local_model.vector(fragment)))
     with mode():
@@ -98,7 +99,7 @@ def one_round(syncer: ScriptedSyncer, session: Session, model: nn.Module, slot: 
     assert torch.equal(delta, wanted)
     syncer.close_call(slot)
     syncer.merge(0, syncer.public[0] - delta, slot=slot)
-    wait_for(lambda: session._mailbox._arrivals, "the merge waits to be adopted")
+    wait_for(lambda: pending(session).arrivals, "the merge waits to be adopted")
     with mode():
         assert session.step(tokens=1)
     adopted = local_model.vector(fragment)

@@ -12,7 +12,7 @@ import pytest
 import torch
 from checked_model import Model, Optimizer, step
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.learner.checks import optimizer_watch, step_checks
+from decoupled_diloco.learner.checks import step_checks
 from lone_session import Lone, backward, train
 from torch import Tensor, nn
 
@@ -104,7 +104,9 @@ def test_an_optimizer_made_anew_is_taken_over_with_its_moments(lone: Lone, model
     anew = torch.optim.Adam(model.body.parameters(), lr=0.1)
     assert step(lone, model, anew)
     assert lone.session.local_steps == 2
-    assert lone.session._checks.optimizers.all == [optimizer, anew]
+    saved = lone.session.state_dict()["optimizers"]
+    assert len(saved) == 2
+    assert all("exp_avg" in state for state in saved["1"]["state"].values())
     add_group(anew, nn.Parameter(torch.ones(3)))
     with pytest.raises(SettingError, match="group 1 of Adam holds"):
         lone.session.step(tokens=10)
@@ -123,7 +125,7 @@ def test_optimizers_of_other_models_are_nobodys_business(lone: Lone, model: Mode
     backward(model)
     lone.session.step(tokens=10)
     assert lone.session.local_steps == 0
-    assert lone.session._checks.optimizers.all == [optimizer]
+    assert len(lone.session.state_dict()["optimizers"]) == 1
     stranger.add_param_group({"params": [model.body[0].weight]})
     train(other, stranger)
     with pytest.raises(SettingError, match="of SGD holds"):
@@ -314,6 +316,6 @@ def test_sessions_in_one_process_count_their_own_steps_and_leave_nothing_behind(
     del lone, model, optimizer, lones[2], models[2], made[2]  # dropped without a close
     gc.collect()
     assert gone() is None
-    assert [ref() for ref in optimizer_watch._watches._refs] == [lones[1].session._checks.optimizers]
+    step(lones[1], models[1], made[1])
+    assert lones[1].session.local_steps == 2
     lones[1].session.close("stopped")
-    assert not optimizer_watch._watches._refs

@@ -1,0 +1,216 @@
+"""What the training thread does at a step boundary, the only time at which a session reads or writes the model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ..common.errors import Diverged, Orphaned
+from ..common.log import get_logger
+from ..common.net.messages import Call
+from ..common.process import outcome
+from ..common.run.folder import Setup
+from .checks.step_checks import StepChecks
+from .checks.training_checks import heal_moments
+from .exchange import ModelExchange
+from .journal import LearnerJournal
+from .model.static_tensor_changes import StaticTensorWatch
+from .net.link import SessionLink
+from .orphan import save_global_model
+from .state.lockstep import Lockstep
+from .state.mailbox import Arrival, Boundary, PublicFragment
+from .step_recorder import StepRecorder
+
+log = get_logger("learner")
+
+FORGIVEN_AFTER_STEPS = 100
+"""A learner has diverged if it produces non-finite values again within this many steps of a reset."""
+IDLE_SECONDS = 0.02
+"""Interval at which a learner answers calls while it waits for the final model."""
+_EARLY = (
+    "left before the run finished, so the model holds local weights; to get the final model, train until "
+    "session.step() returns False, or call session.finish() when the data runs out"
+)
+
+
+class BoundaryHandler:
+    """Applies each `Boundary` to the model, and knows whether training is over. Only the training thread uses it.
+
+    After a non-finite loss or capture, the learner is *resetting*: it answers no calls until the network thread has
+    fetched the whole global model again, which then replaces all local progress.
+
+    Attributes:
+        finished: Whether the model holds the final global weights.
+        preempted: Whether a preemption notice ended training before that.
+        has_idle_ranks: Whether some ranks of a mesh had run out of data at the last boundary.
+    """
+
+    def __init__(
+        self,
+        link: SessionLink,
+        lockstep: Lockstep,
+        *,
+        exchange: ModelExchange,
+        checks: StepChecks,
+        recorder: StepRecorder,
+        journal: LearnerJournal,
+        setup: Setup,
+    ) -> None:
+        self._link, self._lockstep, self._setup = link, lockstep, setup
+        self._exchange, self._counters = exchange, exchange.counters
+        self._checks, self._recorder, self._journal = checks, recorder, journal
+        self._static_tensors = StaticTensorWatch(exchange.local_model)
+        self.finished = self.preempted = self.has_idle_ranks = False
+        self._is_resetting = False
+        self._last_reset_step: int | None = None
+
+    def start(self) -> None:
+        """Adopt what has arrived since the join. There is no work to capture yet."""
+        pending = self._lockstep.boundary()
+        if pending.final is not None:
+            self._load_final_model(pending.final)
+        else:
+            self._adopt(pending)
+            self._journal.boundary(self._counters.now, pending.arrivals, reset=pending.reset)
+        self._checks.steps.end_call()
+
+    def handle(self, pending: Boundary, *, is_idle: bool = False) -> None:
+        """Count the step, and then raise the failure, load the final model, or exchange fragments.
+
+        `is_idle` says that no further step will follow, so that calls must not wait for one.
+        """
+        self.has_idle_ranks = bool(pending.exhausted)
+        if pending.tokens is not None:
+            self._counters.count(pending.tokens)
+        if isinstance(pending.failure, Orphaned):
+            raise self._save_global_model(pending.failure, pending.arrivals)
+        if pending.failure is not None:
+            raise pending.failure
+        if pending.final is not None:
+            self._load_final_model(pending.final)
+        else:
+            self._exchange_fragments(pending, is_idle=is_idle)
+        self._checks.steps.end_call()
+        self.preempted = pending.preempted and not self.finished
+
+    def wait_for_end(self, *, has_data: bool) -> None:
+        """Answer calls without training, until the run finishes or the learner is preempted.
+
+        A learner that `has_data` also returns if the run needs more steps after all. That happens if it assumed during
+        an outage that the run was over (see `RunClock.is_probably_over`).
+        """
+        began = self._link.now()
+        try:
+            while not (self.finished or self.preempted):
+                pending = self._lockstep.boundary()
+                resumes_training = has_data and not pending.is_over
+                keeps_waiting = not (resumes_training or pending.preempted)
+                # In a mesh, a boundary has tokens if another rank has taken a step.
+                self.handle(pending, is_idle=keeps_waiting and pending.tokens is None)
+                self._link.wake()
+                self._link.mailbox.idle(IDLE_SECONDS)
+                if not keeps_waiting:
+                    return
+        finally:
+            self._recorder.timer.leave_out(self._link.now() - began)
+
+    def mirror_steps(self) -> None:
+        """Count the steps of the ranks that still have data. The training thread waits in model.join() meanwhile."""
+        for tokens in self._lockstep.mirror():
+            self._recorder.timer.enter(self._link.now())
+            self._counters.count(tokens)
+            self._recorder.publish()
+            self._journal.boundary(self._counters.now, ())
+
+    def offer_unmerged_work(self, now: float, *, has_local_weights: bool) -> float | None:
+        """Hand the work since the last merges to the network thread, because the session is closing early.
+
+        Returns:
+            The time by which the upload must end, or None if there is nothing to upload.
+        """
+        pending, preempted_at = self._lockstep.last_boundary(), self._link.mailbox.preempted_at
+        if pending.failure is not None:
+            log.warning("left_without_answers", learner=self._link.me.name, message=str(pending.failure))
+        if preempted_at is None:
+            log.warning("left_before_the_end", learner=self._link.me.name, message=_EARLY)
+        accepts_work = pending.failure is None and pending.final is None
+        if not (accepts_work and has_local_weights):
+            return None
+        # The weights are left as they are. An arrival would have overwritten its fragment, so that work is dropped.
+        overwritten = {arrival.fragment for arrival in pending.arrivals}
+        calls = tuple(call for call in pending.calls if call.fragment not in overwritten)
+        self._journal.boundary(self._counters.now, (), answered=self._answer(calls))
+        deadline = (preempted_at or now) + self._link.config.notice_seconds
+        if not (self._is_resetting or pending.nonfinite):
+            self._exchange.hand_in(deadline, overwritten)
+        return deadline
+
+    # --- exchanging fragments ----------------------------------------------------------------------------------------
+    def _exchange_fragments(self, pending: Boundary, *, is_idle: bool) -> None:
+        # Non-finite values that appear during a reset come from the weights that it replaces.
+        is_newly_nonfinite = pending.nonfinite and not self._is_resetting
+        self._adopt(pending)
+        if is_newly_nonfinite:
+            self._begin_reset()
+        self._recorder.publish(is_idle=is_idle)
+        answered = self._answer(pending.calls, is_idle=is_idle)
+        if pending.tokens is not None or pending.arrivals or answered:
+            self._journal.boundary(self._counters.now, pending.arrivals, reset=pending.reset, answered=answered)
+
+    def _adopt(self, pending: Boundary) -> None:
+        if not pending.arrivals:
+            return
+        with self._checks.low_precision.adoption({arrival.fragment for arrival in pending.arrivals}):
+            self._exchange.adopt(pending.arrivals, reset=pending.reset)
+        if pending.reset and self._is_resetting:
+            self._end_reset()
+
+    def _answer(self, calls: tuple[Call, ...], *, is_idle: bool = False) -> list[Call]:
+        if not calls or self._is_resetting:
+            return []
+        answered = self._exchange.answer(calls, is_idle=is_idle)
+        if answered:
+            self._link.wake()
+        return answered
+
+    # --- recovering from non-finite values ---------------------------------------------------------------------------
+    def _begin_reset(self) -> None:
+        """Request a reset to the global model. Raises Diverged if the previous reset was recent."""
+        name, step = self._link.me.name, self._counters.now.steps
+        if self._last_reset_step is not None and step - self._last_reset_step <= FORGIVEN_AFTER_STEPS:
+            raise Diverged(
+                f"{name} has diverged: loss or parameters are not finite at its step {step}, "
+                f"{step - self._last_reset_step} steps after a reset to the global model; lower the inner learning rate"
+            )
+        log.warning("not_finite", learner=name, local_steps=step, loss=self._recorder.losses.value)
+        self._is_resetting = True
+        self._link.mailbox.request_reset()
+        self._link.wake()
+
+    def _end_reset(self) -> None:
+        self._is_resetting, self._last_reset_step = False, self._counters.now.steps
+        healed = heal_moments(self._checks.optimizers.all)
+        self._recorder.losses.forget_pending()
+        log.warning("reset", learner=self._link.me.name, local_steps=self._last_reset_step, moments_cleared=healed)
+
+    # --- endings -----------------------------------------------------------------------------------------------------
+    def _load_final_model(self, final: Sequence[PublicFragment]) -> None:
+        self._exchange.conclude(final)
+        self.finished = True
+        outcome.record(outcome.FINISHED)
+        self._checks.check_base()
+        self._link.mailbox.offer_static(self._static_tensors.changes())
+        self._link.wake()
+
+    def _save_global_model(self, failure: Orphaned, arrivals: Sequence[Arrival]) -> Orphaned:
+        """Save the newest global model, including `arrivals`, and return the error that says where it is."""
+        public = list(self._exchange.public)
+        for arrival in arrivals:
+            public[arrival.fragment] = arrival.public
+        return save_global_model(
+            failure,
+            self._lockstep.newest(public),
+            link=self._link,
+            local_model=self._exchange.local_model,
+            setup=self._setup,
+            group=self._lockstep.group,
+        )

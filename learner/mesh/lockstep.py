@@ -1,0 +1,272 @@
+"""Keeps a mesh in lockstep: at each step boundary, every rank reports to rank 0 and applies rank 0's decision.
+
+All ranks therefore count, adopt, capture and finish together, and an error on one rank is raised on all. This takes one
+round trip to rank 0. Like an optimizer step, a boundary waits for the slowest rank, but never for the network: rank 0
+reads its decision from its mailbox.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from torch import distributed
+
+from ...common.errors import DilocoError, PeerLost
+from ...common.log import get_logger
+from ...common.net.messages import Call
+from ..protocol.heartbeat import LEAVE_SECONDS
+from ..state.counters import Counts
+from ..state.lockstep import Lockstep
+from ..state.mailbox import Arrival, Boundary, Mailbox, PublicFragment
+from ..state.timing import Progress
+from .mailboxes import OtherRankMailbox, RankZeroMailbox
+from .shared_errors import common_error, packed, unpacked
+from .streams import Stream
+from .topology import DataSplit
+
+log = get_logger("learner")
+
+STEP_SECONDS = 1800.0
+"""Maximum time to wait for the other ranks at a boundary. Matches the default of torch's collectives."""
+NOTICE_SECONDS = 30.0
+_FINISHES_ALONE = (
+    "this rank has called finish() or stop_run() and waits for the others, which may be blocked in a collective; all "
+    "ranks must take the same number of steps, or train under DDP's model.join()"
+)
+Report = Mapping[str, Any]
+"""What a rank sends to rank 0 at a boundary, in msgpack's types."""
+Decision = dict[str, Any]
+"""What rank 0 sends back."""
+
+
+class MeshLockstep(Lockstep):
+    """The part that rank 0 and the other ranks have in common."""
+
+    group: distributed.ProcessGroup
+
+    def __init__(
+        self, mailbox: Mailbox, streams: Sequence[Stream], group: distributed.ProcessGroup, split: DataSplit
+    ) -> None:
+        """`streams` lead to the other ranks' training threads or, on one of those ranks, to rank 0's."""
+        super().__init__(mailbox)
+        self.group = group
+        self.data_rank, self.data_world_size = split
+        self._streams = streams
+        self._in_exchange = False
+        self._progress = Progress(0.0, 0)
+        """As of the last boundary, so that all ranks compute the same learning rate."""
+
+    def boundary(self, tokens: int | None = None, *, finite: bool = True) -> Boundary:
+        return self._exchange(self._report(tokens, finite=finite), STEP_SECONDS)
+
+    def last_boundary(self) -> Boundary:
+        try:
+            return self._exchange(self._report(None, leaves=True), LEAVE_SECONDS)
+        except DilocoError as error:
+            return Boundary(failure=error)
+
+    def share_error(self, error: DilocoError) -> DilocoError:
+        try:
+            self._exchange({"error": packed(error)}, STEP_SECONDS)
+        except PeerLost:
+            return error
+        except DilocoError as common:
+            return common
+        return error
+
+    def agree_to_finish(self) -> None:
+        # Only a warning, because another rank may be saving a checkpoint.
+        fields = {"global_rank": distributed.get_rank(), "message": _FINISHES_ALONE}
+        notice = threading.Timer(NOTICE_SECONDS, log.warning, ["rank_finishes_alone"], fields)
+        notice.start()
+        try:
+            self._exchange({"tokens": None, "finite": True, "exhausted": True, "finishes": True}, STEP_SECONDS)
+        finally:
+            notice.cancel()
+
+    def mirror(self) -> Iterator[int]:
+        try:
+            while True:
+                boundary = self._exchange({"tokens": None, "finite": True, "exhausted": True}, STEP_SECONDS)
+                if len(boundary.exhausted) == self.group.size():
+                    return
+                if boundary.tokens is not None:
+                    yield boundary.tokens
+        except BaseException:
+            self._close_streams()  # otherwise ranks that handle the error would wait for this one
+            raise
+
+    def progress(self, now: float) -> Progress:  # noqa: ARG002
+        return self._progress
+
+    def newest(self, adopted: Sequence[PublicFragment]) -> tuple[PublicFragment, ...]:
+        return tuple(adopted)  # the ranks learn of newer versions only at a boundary
+
+    def _report(self, tokens: int | None, *, finite: bool = True, leaves: bool = False) -> Report:
+        preempted = self._mailbox.preempted_at is not None
+        return {"tokens": tokens, "finite": finite, "leaves": leaves, "preempted": preempted}
+
+    def _exchange(self, report: Report, timeout_seconds: float) -> Boundary:
+        if self._in_exchange:  # a signal handler calls the session, or has raised an exception
+            raise DilocoError(
+                "a call of this session was interrupted, so the processes of this learner may hold different weights; "
+                "join again in all of them"
+            )
+        self._in_exchange = True
+        try:
+            boundary = self._agree(report, timeout_seconds)
+        except DilocoError:
+            self._in_exchange = False
+            raise
+        except BaseException:
+            self._close_streams()  # the next message would be mistaken for the reply to a different request
+            raise
+        self._in_exchange = False
+        return boundary
+
+    def _agree(self, report: Report, timeout_seconds: float) -> Boundary:
+        """Send this rank's report and return the shared decision."""
+        raise NotImplementedError
+
+    def _close_streams(self) -> None:
+        for stream in self._streams:
+            stream.close()
+
+
+class RankZeroLockstep(MeshLockstep):
+    """Collects the reports of all ranks, reads the mailbox, and sends the decision."""
+
+    _mailbox: RankZeroMailbox
+
+    def __init__(
+        self,
+        mailbox: RankZeroMailbox,
+        streams: Sequence[Stream],
+        group: distributed.ProcessGroup,
+        split: DataSplit,
+        sync_every: int,
+    ) -> None:
+        super().__init__(mailbox, streams, group, split)
+        self._sync_every = sync_every
+        self._calls_sent: tuple[Call, ...] = ()
+        self._uneven_steps = 0
+        """Consecutive steps in which some rank had no data."""
+
+    def _agree(self, report: Report, timeout_seconds: float) -> Boundary:
+        try:
+            boundary = self._decide([report, *self._receive_reports(timeout_seconds)])
+            self._progress = self._mailbox.progress(time.monotonic())
+            decision = self._encode(boundary)
+            for other in self._streams:
+                other.send(decision)
+        except DilocoError as error:
+            for other in self._streams:
+                with suppress(PeerLost):
+                    other.send({"error": packed(error)})
+            raise
+        self._calls_sent = boundary.calls
+        self._mailbox.release_older_versions(boundary.arrivals)
+        return boundary
+
+    def _receive_reports(self, timeout_seconds: float) -> list[Report]:
+        reports, since = [], time.monotonic()
+        try:
+            for rank, other in enumerate(self._streams, 1):
+                self._mailbox.note_awaited_rank(rank, since)
+                reports.append(other.receive(timeout_seconds))
+        finally:
+            self._mailbox.note_awaited_rank(0, since)
+        return reports
+
+    def _decide(self, reports: Sequence[Report]) -> Boundary:
+        if (error := common_error(reports)) is not None:
+            raise error
+        if not all(report["finite"] for report in reports):
+            self._mailbox.report_nonfinite()
+        # Tensor-parallel ranks train on the same batch, and each of them reports all of its tokens.
+        ranks_per_batch = self.group.size() // self.data_world_size
+        counts = [report["tokens"] for report in reports if report["tokens"] is not None]
+        tokens = -(-sum(counts) // ranks_per_batch) if counts else None  # rounded up
+        if exhausted := tuple(rank for rank, report in enumerate(reports) if report.get("exhausted")):
+            return self._postpone(tokens, exhausted)
+        self._uneven_steps = 0
+        return self._mailbox.boundary(tokens)._replace(preempted=any(report.get("preempted") for report in reports))
+
+    def _postpone(self, tokens: int | None, exhausted: tuple[int, ...]) -> Boundary:
+        """Leave everything in the mailbox until DDP has given the exhausted ranks the current weights."""
+        if tokens is not None:
+            self._mailbox.count_step()
+            self._uneven_steps += 1
+            if self._uneven_steps == self._sync_every:
+                message = (
+                    f"rank {', '.join(map(str, exhausted))} of this learner ran out of data {self._uneven_steps} steps "
+                    "ago; nothing is merged until all ranks leave model.join(), so split the data more evenly"
+                )
+                log.warning("uneven_inputs", message=message)
+        return Boundary(tokens=tokens, exhausted=exhausted)
+
+    def _encode(self, boundary: Boundary) -> Decision:
+        decision: Decision = {"progress": [self._progress.exact, self._progress.steps]}
+        for name in ("tokens", "nonfinite", "preempted", "exhausted", "is_over"):
+            decision[name] = getattr(boundary, name)
+        if boundary.arrivals:
+            decision["arrivals"] = [
+                [a.fragment, a.epoch, a.public.version, a.public.digest, a.own, a.is_delayed] for a in boundary.arrivals
+            ]
+            decision["reset"] = boundary.reset
+        if boundary.calls != self._calls_sent:
+            decision["calls"] = [vars(call) for call in boundary.calls]
+        if boundary.final is not None:
+            decision["final"] = [[public.version, public.digest] for public in boundary.final]
+        if boundary.failure is not None:
+            decision["failure"] = packed(boundary.failure)
+        return decision
+
+
+class OtherRankLockstep(MeshLockstep):
+    """Reports to rank 0, and turns its decision into a boundary with this rank's shards."""
+
+    _mailbox: OtherRankMailbox
+
+    def __init__(
+        self, mailbox: OtherRankMailbox, rank_zero: Stream, group: distributed.ProcessGroup, split: DataSplit
+    ) -> None:
+        super().__init__(mailbox, [rank_zero], group, split)
+        self._open_calls: tuple[Call, ...] = ()
+        """Rank 0 sends the calls only when they change."""
+
+    def _agree(self, report: Report, timeout_seconds: float) -> Boundary:
+        (rank_zero,) = self._streams
+        if self._mailbox.failure is not None and "error" not in report:
+            report = {"error": packed(self._mailbox.failure)}
+        with suppress(PeerLost):  # rank 0's reason for exiting may still be waiting to be read
+            rank_zero.send(report)
+        decision = rank_zero.receive(timeout_seconds)
+        if "error" in decision:
+            raise unpacked(decision["error"])
+        self._progress = Progress(*decision["progress"])
+        if "calls" in decision:
+            self._open_calls = tuple(Call(**fields) for fields in decision["calls"])
+        return self._decode(decision)
+
+    def _decode(self, decision: Decision) -> Boundary:
+        arrivals = []
+        for fragment, epoch, version, digest, own, is_delayed in decision.get("arrivals", ()):
+            public = self._mailbox.shard(fragment, version, digest)
+            arrivals.append(Arrival(fragment, epoch, public, None if own is None else Counts(*own), is_delayed))
+        return Boundary(
+            arrivals=tuple(arrivals),
+            calls=self._open_calls,
+            reset=decision.get("reset", False),
+            nonfinite=decision["nonfinite"],
+            final=self._mailbox.shards(decision["final"]) if "final" in decision else None,
+            failure=unpacked(decision["failure"]) if "failure" in decision else None,
+            tokens=decision["tokens"],
+            preempted=decision["preempted"],
+            exhausted=decision["exhausted"],
+            is_over=decision["is_over"],
+        )

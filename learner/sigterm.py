@@ -1,0 +1,37 @@
+"""A session's response to SIGTERM, which schedulers send some seconds before they stop a machine."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from ..common.config import COPY_VARIABLE
+from ..common.process import outcome
+from ..common.process.signals import is_killed_by_sigterm, on_first_sigterm
+
+
+class SigtermHandler:
+    """Delays SIGTERM until the next step boundary, so that the learner can upload its unmerged work.
+
+    There are three cases:
+
+    * The script passed `leave_on_sigterm=True`. step() returns False, and the script closes the session.
+    * It did not, one of our launchers started it, and it has no handler of its own. It would mistake False for the end
+      of the run, so step() closes the session and raises SystemExit (`exits_script`).
+    * Otherwise, no handler is installed.
+    """
+
+    def __init__(self) -> None:
+        self.exits_script = False
+        self._restore: Callable[[], None] | None = None
+
+    def install(self, on_signal: Callable[[], None], *, leave_on_sigterm: bool) -> None:
+        is_launched = COPY_VARIABLE in os.environ or outcome.VARIABLE in os.environ
+        self.exits_script = is_launched and not leave_on_sigterm and is_killed_by_sigterm()
+        if leave_on_sigterm or self.exits_script:
+            self._restore = on_first_sigterm(on_signal)
+
+    def uninstall(self) -> None:
+        """Restore the previous handler, once there is no work left to upload."""
+        if self._restore is not None:
+            self._restore()

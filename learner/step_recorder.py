@@ -1,0 +1,70 @@
+"""Turns the arguments of Session.step() into a step, and publishes the training thread's status."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from torch import Tensor
+
+from ..common.net.messages import FINGERPRINTED_BATCHES
+from .checks.step_checks import StepChecks
+from .checks.training_checks import LossWatch
+from .length import fingerprint
+from .net.link import SessionLink
+from .state.counters import Counters, token_count
+from .state.mailbox import TrainingStatus
+from .state.timing import StepTimer
+
+
+class Step(NamedTuple):
+    """What this process has done since the previous call to Session.step()."""
+
+    tokens: int | None
+    """Tokens of the optimizer step, or None if the optimizer has not stepped."""
+    is_finite: bool
+    """False if a loss was NaN or infinite."""
+
+
+class StepRecorder:
+    """Records the times, losses and batches that the learner's heartbeats report. Only the training thread uses it."""
+
+    def __init__(self, link: SessionLink, counters: Counters, checks: StepChecks) -> None:
+        self._link, self._counters, self._checks = link, counters, checks
+        self.timer = StepTimer(link.now())
+        self.losses = LossWatch()
+        self._batches: tuple[int, ...] = ()
+        """Checksums of the first batches."""
+
+    def start(self) -> None:
+        """Start timing the first step. Call it when the session is ready, so that the setup is not counted."""
+        self.timer = StepTimer(self._link.now())
+        self.publish()
+
+    def begin_call(self, tokens: int, loss: float | Tensor | None, batch: Tensor | None) -> Step:
+        """Check and record a call to Session.step(). Raises SettingError if an argument or the model is invalid."""
+        now = self._link.now()
+        if batch is not None and len(self._batches) < FINGERPRINTED_BATCHES:
+            self._batches += (fingerprint(batch),)
+        earlier_tokens = self._counters.now.tokens + self._checks.steps.pending.count
+        counted = self._checks.begin_call(token_count(tokens, earlier_tokens), now)
+        is_finite = self.losses.take(loss)
+        self.timer.enter(now, stepped=counted is not None)
+        return Step(counted, is_finite)
+
+    def end_call(self) -> None:
+        """Start timing the next step."""
+        # The second step is the first that is timed. A short run may be over before the next heartbeat would report it.
+        length = self._link.me.length
+        if self._counters.now.steps == 2 and length and length.steps:
+            self._link.wake()
+        self.timer.leave(self._link.now())
+
+    def publish(self, *, is_idle: bool = False) -> None:
+        """Post the status for the next heartbeat. An idle learner adds the fragments that still have unmerged work."""
+        counters = self._counters
+        remaining = counters.unmerged() if is_idle else None
+        self._link.mailbox.post_status(
+            TrainingStatus(
+                counters.now, self.timer.times, self.losses.value, counters.versions, remaining, self._batches
+            )
+        )
