@@ -232,7 +232,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         control = self._trainer.control
         if self.session.preempted:
             control.should_evaluate = False
-        if not (self._training.active and (control.should_evaluate or control.should_save)):
+        reads_weights = control.should_evaluate or control.should_save
+        if not (self._training.active and reads_weights):
             log_save_evaluate(*args, **kwargs)
             return
         with self.session.global_weights():

@@ -51,7 +51,10 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
         nonlocal step
         groups, ramp = scheduler.optimizer.param_groups, session.ramp
         if advance:
-            step = int(min(round(session.progress.fraction * steps), steps - 1) // period)
+            # Halfway through the run, a script of 1,000 steps is at its step 500. If it steps the scheduler once per
+            # epoch of 100 steps, that is the scheduler's step 5.
+            script_step = min(round(session.progress.fraction * steps), steps - 1)
+            step = int(script_step // period)
         if isinstance(scheduler, OneCycleLR):
             step = min(step, scheduler.total_steps - 1)
         if isinstance(scheduler, OneCycleLR | LambdaLR):  # it may raise if a fast learner steps it past its end

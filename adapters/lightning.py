@@ -136,9 +136,9 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         self._continue_or_stop(trainer)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if (self._epoch_is_empty or self._limits.is_last_pass) and not (
-            trainer.should_stop or trainer.received_sigterm
-        ):
+        is_out_of_data = self._epoch_is_empty or self._limits.is_last_pass
+        is_stopping = trainer.should_stop or trainer.received_sigterm
+        if is_out_of_data and not is_stopping:
             self._conclude(stopped_early=False)  # now, so that the epoch's checkpoint holds the final model
         self._continue_or_stop(trainer)
 
@@ -222,7 +222,10 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         """Reseed the data loaders if they are new. Returns whether their order has changed."""
         known, self._loaders = self._loaders, trainer.fit_loop._combined_loader  # noqa: SLF001
         seed = self._training.session.data_seed
-        return known is not self._loaders and sum(reseed_loader(each, seed) for each in self._loaders.flattened) > 0
+        if known is self._loaders:
+            return False
+        changes = [reseed_loader(each, seed) for each in self._loaders.flattened]
+        return any(changes)
 
     def _claim_directories(self, trainer: Trainer) -> None:
         savers = [each for each in _callbacks(trainer, "ModelCheckpoint") if "://" not in str(each.dirpath)]
@@ -296,7 +299,8 @@ class _Limits:
 
 def _has_fresh_workers(loader: Any, trainer: Trainer) -> bool:
     """Whether the loader has workers that can restart without losing a position restored from a checkpoint."""
-    return bool(getattr(loader, "num_workers", 0)) and not (trainer.ckpt_path and hasattr(loader, "state_dict"))
+    has_restored_position = trainer.ckpt_path and hasattr(loader, "state_dict")
+    return bool(getattr(loader, "num_workers", 0)) and not has_restored_position
 
 
 def _length(trainer: Trainer, epoch_steps: float) -> dict[str, Any]:

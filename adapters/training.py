@@ -110,8 +110,11 @@ class Training:
         """Get the final model after the trainer's last step: end the run, or wait for its end. Leave if that fails."""
         if not self.active:
             return
-        has_final_model = (self._stops_run and self.session.stop_run()) if stopped_early else self.session.finish()
-        if not has_final_model:
+        if not stopped_early:
+            self.session.finish()
+        elif self._stops_run:
+            self.session.stop_run()
+        if not self.session.finished:
             self.leave()
 
     def leave(self) -> None:
@@ -144,7 +147,8 @@ class Training:
         own = list(self._model.parameters())
         for callback in callbacks:
             held = (list(each.parameters()) for each in vars(callback).values() if isinstance(each, nn.Module))
-            if any([p.shape for p in other] == [p.shape for p in own] and other[0] is not own[0] for other in held):
+            same_shapes = (other for other in held if [p.shape for p in other] == [p.shape for p in own])
+            if any(other[0] is not own[0] for other in same_shapes):
                 self.warn("callback_copies_weights", _COPY.format(type(callback).__name__))
 
     def claim_directory(self, wanted: str) -> str:
@@ -153,7 +157,8 @@ class Training:
         Under `diloco up`, `wanted` belongs to the first copy: the others may stop early and save their local weights.
         """
         is_own = f"learner-{self._copy}" in wanted  # through {learner} in the command
-        for number in itertools.count(1 if is_own else self._copy or 1):
+        first = 1 if is_own else max(1, self._copy)
+        for number in itertools.count(first):
             directory = Path(wanted, f"learner-{number}" if number > 1 else "")
             directory.mkdir(parents=True, exist_ok=True)
             lock = self.cleanup.enter_context((directory / ".diloco.lock").open("a"))

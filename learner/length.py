@@ -40,9 +40,19 @@ def script_length(
             f"dataset_size must be a number from 1 to 2^53, such as len(dataset), not {dataset_size!r}; pass None if "
             "it is unknown"
         )
-    total = math.ceil(steps or (epochs or 0) * (steps_per_epoch or 0))
-    per_step = epochs / total if epochs and total else 1 / steps_per_epoch if steps_per_epoch else 0.0
-    return ScriptLength(total, float(per_step), epochs is not None, bool(shared_data), round(dataset_size or 0))
+    if steps:
+        total = math.ceil(steps)
+    elif epochs and steps_per_epoch:
+        total = math.ceil(epochs * steps_per_epoch)
+    else:
+        total = 0  # unknown
+    if epochs and total:
+        epochs_per_step = epochs / total
+    elif steps_per_epoch:
+        epochs_per_step = 1 / steps_per_epoch
+    else:
+        epochs_per_step = 0.0
+    return ScriptLength(total, float(epochs_per_step), epochs is not None, bool(shared_data), round(dataset_size or 0))
 
 
 def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbeat) -> None:
@@ -56,8 +66,7 @@ def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbe
         if own < heartbeat.steps and not length.shared_data:
             message = (
                 f"this script implies {own} global steps, but the run has {heartbeat.steps}, usually because a site "
-                "with "
-                "more data set its length; this learner should repeat its data until the end, and a schedule that "
+                "with more data set its length; this learner should repeat its data until the end, and a schedule that "
                 "follows the run's progress is stretched"
             )
             log.info("schedule_scaled", learner=learner, message=message)
@@ -72,8 +81,8 @@ def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbe
     elif length.in_epochs:
         message = (
             f"the number of steps in an epoch is unknown, so the run ends after {heartbeat.steps} global steps, or "
-            "earlier "
-            "if all learners are out of data; to change that, give the script or the run (--steps) a length in steps"
+            "earlier if all learners are out of data; to change that, give the script or the run (--steps) a length "
+            "in steps"
         )
         log.warning("length_unknown", learner=learner, message=message)
 

@@ -192,6 +192,10 @@ class LeadLimit:
     So the host waits for the previous step, and then for most of the latest one. It finds out how long that is as TCP
     finds a link's rate: it waits a little longer each time, and backs off when the device has finished first. The time
     between two steps on the host is then the device's step time.
+
+    For example, with steps of 100 ms and a share of 0.9: the device finishes step 7 at 700 ms, the host returns at
+    790 ms, and has 10 ms to exchange fragments and start launching step 9 before the device finishes step 8. The next
+    wait takes 92 ms. Once the device finishes during a wait, the share drops by 0.25 and starts to grow again.
     """
 
     GROWTH, BACKOFF = 0.02, 0.25

@@ -22,13 +22,12 @@ class OptimizerWatch:
 
     def __init__(self, trained: TrainedTensors, optimizer: Optimizers) -> None:
         self.watches = optimizer is not None
-        self.stepped = False
-        """Whether any of the optimizers has stepped. The reader resets this flag."""
+        self._stepped = False
         self.after_step: Callable[[torch.optim.Optimizer], None] | None = None
         """Called right after the next step, while the gradients exist."""
         self._trained = trained
         self._ours = {id(each): weakref.ref(each) for each in as_list(optimizer)}
-        self._strangers: dict[int, weakref.ref[torch.optim.Optimizer]] = {}
+        self._unrelated: dict[int, weakref.ref[torch.optim.Optimizer]] = {}
         """Optimizers of other models that were seen since the last check, by id."""
         self.problem: str | None = None
         """An error message, set once a group contains a tensor that the run does not train."""
@@ -41,6 +40,11 @@ class OptimizerWatch:
         """The live optimizers: those passed to join(), and those created later for the same tensors."""
         return [optimizer for ref in self._ours.values() if (optimizer := ref()) is not None]
 
+    def take_stepped(self) -> bool:
+        """Return whether any of the optimizers has stepped since the previous call."""
+        stepped, self._stepped = self._stepped, False
+        return stepped or not self.watches
+
     def close(self) -> None:
         """Stop watching."""
         _watches.discard(self)
@@ -50,19 +54,19 @@ class OptimizerWatch:
         key = id(optimizer)
         if (ours := self._ours.get(key)) is not None and ours() is optimizer:
             self._note(optimizer)
-        elif (stranger := self._strangers.get(key)) is None or stranger() is not optimizer:
+        elif (unrelated := self._unrelated.get(key)) is None or unrelated() is not optimizer:
             self._classify(optimizer)
 
     def look(self) -> None:
         """Examine the groups again if they have changed."""
-        self._strangers = {}
+        self._unrelated = {}
         if self._held() != self._known:
             self._examine(self.all)
 
     def _classify(self, optimizer: torch.optim.Optimizer) -> None:
         """Watch a new optimizer if it updates the run's tensors, and report it if it also updates other tensors."""
         if not self._trained.any_in(optimizer):
-            self._strangers[id(optimizer)] = weakref.ref(optimizer)
+            self._unrelated[id(optimizer)] = weakref.ref(optimizer)
             return
         self._ours = {key: ref for key, ref in self._ours.items() if ref() is not None}
         self._ours[id(optimizer)] = weakref.ref(optimizer)
@@ -79,7 +83,7 @@ class OptimizerWatch:
         has_gradients = any(each.grad is not None for group in optimizer.param_groups for each in group["params"])
         if not has_gradients and type(optimizer).__module__.startswith("torch.optim."):
             return
-        self.stepped = True
+        self._stepped = True
         if self.after_step is not None:
             self.after_step(optimizer)
 

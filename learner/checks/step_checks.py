@@ -96,8 +96,7 @@ class StepChecks:
         if self.optimizers.problem is not None:
             self._model.compare()  # if the unknown tensor was added to the model, this error names it
             raise SettingError(self.optimizers.problem)
-        stepped, self.optimizers.stepped = self.optimizers.stepped or not self.optimizers.watches, False
-        counted = self.steps.begin_call(tokens, stepped=stepped)
+        counted = self.steps.begin_call(tokens, stepped=self.optimizers.take_stepped())
         for event, message in self.steps.warnings():
             self._warn(event, message)
         if counted is not None:
@@ -127,17 +126,10 @@ class StepChecks:
         """Raises SettingError if the optimizer undoes what was adopted."""
         verdict, optimizers = adoption.stepped(), self.optimizers.all
         dropped = [entry.name for entry in unstepped(self._trained, optimizers) if entry.tensor.requires_grad]
-        if verdict is False or (optimizers and dropped):
-            raise SettingError(
-                f"{self._learner}: the model did not keep the values it adopted: "
-                + (
-                    f"the optimizer no longer steps {dropped[0]}"
-                    if optimizers and dropped
-                    else "one step later the old values were back, so the optimizer updates its own copies of the "
-                    "weights"
-                )
-                + "; pass those f32 tensors by name to join(masters=...)"
-            )
+        if optimizers and dropped:
+            raise SettingError(_NOT_KEPT.format(self._learner, f"the optimizer no longer steps {dropped[0]}"))
+        if verdict is False:
+            raise SettingError(_NOT_KEPT.format(self._learner, _UNDONE))
         if verdict is not None:
             self._adoption = None
 
@@ -176,6 +168,8 @@ _BASE_CHANGED = (
     "the frozen tensor {} changed after join(), but the run's model file will lack the new values; save them in your "
     "script or, unless the tensor is sharded, start a new run with join(send_frozen=True)"
 )
+_NOT_KEPT = "{}: the model did not keep the values it adopted: {}; pass those f32 tensors by name to join(masters=...)"
+_UNDONE = "one step later the old values were back, so the optimizer updates its own copies of the weights"
 _OVER = "the run has finished, so each further step is undone; exit the loop when session.step() returns False"
 _COPY = (
     "the optimizer keeps a copy of the weights in its state {!r}, which merges do not update, so it may pull this "

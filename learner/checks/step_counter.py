@@ -1,4 +1,15 @@
-"""Counts inner steps: a call to session.step() counts only if the optimizer has stepped since the previous call."""
+"""Counts inner steps: a call to session.step() counts only if the optimizer has stepped since the previous call.
+
+A step is detected in the first of three ways that applies:
+
+1. torch's optimizer hook reported it (see optimizer_watch.py).
+2. A parameter's version counter advanced, as in a manual update, or when torch.compile has removed the hook.
+3. A sample of the values changed, as in an update through `.data` or a replayed CUDA graph. This waits for the device,
+   so it is used only while the first two have seen no recent step.
+
+For example, a loop that accumulates gradients over 4 micro-batches of 100 tokens and calls session.step() after each
+gets no step from the first three calls, and one step of 400 tokens from the fourth.
+"""
 
 from __future__ import annotations
 
@@ -90,14 +101,15 @@ class StepCounter:
         """Record a call with `tokens` tokens. Return the completed step's tokens, or None if there was no step."""
         written, self._written = self._was_written(), False
         self._writes = None if stepped else 0
-        self._since_seen = 0 if stepped or written else self._since_seen + 1
+        is_seen = stepped or written
+        self._since_seen = 0 if is_seen else self._since_seen + 1
         if self._calls == WINDOW_CALLS:
             self._calls = self._unstepped = self._without_gradients = 0
         self._calls += 1
         self.pending.count += tokens
-        if stepped or written or self._moved():
+        if is_seen or self._moved():
             counted = self.pending.take()
-            self._empty = self._empty + 1 if not counted else 0
+            self._empty = 0 if counted else self._empty + 1
             return counted
         self._unstepped += 1
         if not self.pending.watch_gradients():
@@ -149,7 +161,6 @@ class StepCounter:
         Once it has changed WINDOW_CALLS times in a row, each call counts as a step: comparing waits for the device.
         """
         if self._since_seen < TRUSTED_CALLS:
-            self._moving = self._moving if self._since_seen else 0
             return False
         if self._moving == WINDOW_CALLS:
             return True

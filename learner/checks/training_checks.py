@@ -45,7 +45,9 @@ class LossWatch:
                     host.copy_(own_part(loss), non_blocking=True)
                     self._pending.append((record_events([loss.device]), host))
                 return finite
-        return finite if loss is None else self._note(_number(loss)) and finite
+        if loss is not None:
+            finite &= self._note(_number(loss))
+        return finite
 
     def forget_pending(self) -> None:
         """Drop losses that have not arrived: they belong to a model that was reset."""
@@ -144,7 +146,7 @@ class LowPrecisionCheck:
     def __init__(self, tensors: Sequence[tuple[str, Tensor, AbstractSet[int]]]) -> None:
         """`tensors` has (name, parameter, fragments) for each parameter that is updated in 16 bits."""
         self._suspects = [_Suspect(name, tensor, held_in, sample_of(tensor)) for name, tensor, held_in in tensors]
-        self._of = len(self._suspects)
+        self._total = len(self._suspects)
         self._steps = self._looks = 0
         self._rate: float | None = None
 
@@ -174,8 +176,9 @@ class LowPrecisionCheck:
         """
         if not self.wants_rate:
             return False
-        rises, self._rate = rate is not None and self._rate is not None and rate > self._rate, rate
-        self._steps = 0 if rises else self._steps + 1
+        previous, self._rate = self._rate, rate
+        is_warming_up = rate is not None and previous is not None and rate > previous
+        self._steps = 0 if is_warming_up else self._steps + 1
         if self._steps == self.STEPS:
             self._suspects = [s for s in self._suspects if s.unmoved]
         return self._steps == self.STEPS and bool(self._suspects)
@@ -183,23 +186,22 @@ class LowPrecisionCheck:
     def verdict(self, optimizer: torch.optim.Optimizer) -> str:
         """Call right after a step of `optimizer`, while its gradients exist. Returns a warning, or ''."""
         self._looks += 1
-        pushed = {
+        gradients = {
             id(tensor): tensor.grad
             for group in optimizer.param_groups
             if float(group.get("lr", 1.0)) != 0
             for tensor in group["params"]
             if tensor.grad is not None
         }
-        still = [
-            s for s in self._suspects if (g := pushed.get(id(s.tensor))) is not None and own_part(g).any() and s.unmoved
-        ]
+        with_gradient = [s for s in self._suspects if id(s.tensor) in gradients]
+        still = [s for s in with_gradient if own_part(gradients[id(s.tensor)]).any() and s.unmoved]
         if still or self._looks >= self.LOOKS:
             self._suspects = []
         if not still:
             return ""
         first, dtype = still[0], str(still[0].tensor.dtype).removeprefix("torch.")
         return (
-            f"{len(still)} of {self._of} 16-bit parameters, starting with {first.name} ({dtype}), have not changed in "
+            f"{len(still)} of {self._total} 16-bit parameters, starting with {first.name} ({dtype}), have not changed in "
             f"{self.STEPS} steps despite non-zero gradients: the updates are below the resolution of {dtype}; load "
             "the model in float32 and train it under autocast (bf16=True in a Trainer), or let the optimizer update "
             "float32 copies and pass them to join(masters=...)"
@@ -252,9 +254,10 @@ def state_copying(tensor: Tensor, optimizer: torch.optim.Optimizer) -> str | Non
     weights = sample_of(tensor).float().cpu()
     spread = (weights - weights.mean()).norm()
     for key, value in moments_of(optimizer).get(tensor, {}).items():
-        # A few values can be close by chance.
-        comparable = isinstance(value, Tensor) and own_part(value).numel() == own_part(tensor).numel() >= 64
-        if comparable and not value.is_sparse and (sample_of(value).float().cpu() - weights).norm() < spread / 2:
+        if not isinstance(value, Tensor) or value.is_sparse:
+            continue
+        is_comparable = own_part(value).numel() == own_part(tensor).numel() >= 64  # a few values may be close by chance
+        if is_comparable and (sample_of(value).float().cpu() - weights).norm() < spread / 2:
             return str(key)
     return None
 

@@ -1,7 +1,4 @@
-"""A learner's counters: inner steps, tokens, adopted versions, and which calls it may answer. No I/O.
-
-Pure.
-"""
+"""A learner's counters: inner steps, tokens, adopted versions, and which calls it may answer. No I/O."""
 
 from __future__ import annotations
 
@@ -58,11 +55,16 @@ class Counters:
         self.versions = tuple(each.version for each in self.fragments)
 
     def has_outrun(self, fragment: int, version: int, own: Counts | None) -> bool:
-        """Whether `version` comes next, and more steps have followed its capture `own` than that capture covered."""
+        """Whether adopting `version` would discard more of this learner's steps than were merged into it.
+
+        `own` is the capture that was merged. If it covered steps 100 to 124, and an outage delayed the result until
+        step 200, then 76 steps would be lost for the sake of 24.
+        """
         state = self.fragments[fragment]
         if own is None or version != state.version + 1:
             return False
-        return self.now.steps - own.steps > own.steps - state.since.steps > 0
+        merged_steps, later_steps = own.steps - state.since.steps, self.now.steps - own.steps
+        return 0 < merged_steps < later_steps
 
     def reset(self) -> None:
         """Allow the open calls to be answered again, because the unmerged deltas were dropped."""
@@ -74,14 +76,16 @@ class Counters:
         if call.fragment >= len(self.fragments):
             return False
         state = self.fragments[call.fragment]
+        if (call.epoch, call.slot, call.attempt) <= state.answered:
+            return False
         lag = call.version - state.version
-        return (
-            (call.epoch, call.slot, call.attempt) > state.answered
-            and (is_idle or self.now.steps > state.captured_steps)
-            and self.now.tokens > state.since.tokens  # its weight in the merge
-            and 0 <= lag <= MAX_LAG
-            and not (lag and self.who in call.contributors)  # its own merged work would be counted twice
-        )
+        if not 0 <= lag <= MAX_LAG:
+            return False
+        if lag and self.who in call.contributors:
+            return False  # it has not adopted the merge of its last delta, so that work would be counted twice
+        has_stepped = self.now.steps > state.captured_steps
+        has_weight = self.now.tokens > state.since.tokens  # deltas are weighted by their tokens
+        return has_weight and (has_stepped or is_idle)
 
     def unmerged(self) -> tuple[int, ...]:
         """The fragments that have been trained since their last merge."""
@@ -93,9 +97,8 @@ class Counters:
         The network thread fills in the epoch, which may change during the upload.
         """
         return [
-            Call(run=run, epoch=0, slot=p, t=0, fragment=p, version=state.version, attempt=LAST_DELTA)
-            for p, state in sorted(enumerate(self.fragments), key=lambda item: item[1].captured_steps)
-            if self.now.tokens > state.since.tokens
+            Call(run=run, epoch=0, slot=p, t=0, fragment=p, version=self.versions[p], attempt=LAST_DELTA)
+            for p in sorted(self.unmerged(), key=lambda p: self.fragments[p].captured_steps)
         ]
 
     def captured(self, call: Call) -> tuple[Counts, Counts]:

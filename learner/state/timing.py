@@ -40,67 +40,77 @@ class Progress:
 class RunClock:
     """Estimates the global step between the syncer's messages. It decreases only if the model is rolled back.
 
-    The run's pacer counts its own steps. The other learners scale theirs by their speed relative to the pacer. In a run
-    that does not count steps, all learners extrapolate by time.
+    There are three cases (see docs/run-length.md):
+
+    * In a *timed* run, the estimate advances with the clock. If the last heartbeat said step 100 at 0.5 s per step,
+      then one second later the estimate is 102.
+    * In a *counted* run, a global step is a step of one learner, the pacer, which simply counts its own.
+    * The other learners of a counted run scale their own steps. If the recent merges were 24 global steps and 12 local
+      steps apart, a local step is worth 2 global steps, and three of them after a merge at step 100 make about 106.
+      Time alone adds nothing: while this learner evaluates, the pacer is probably evaluating too.
+
+    Attributes:
+        heartbeat: The syncer's latest heartbeat.
     """
 
     def __init__(self) -> None:
         self.heartbeat: SyncerHeartbeat | None = None
         self._is_pacer = False
-        self._t, self._received_at, self._trained = 0, 0.0, 0.0
-        """The newest global step from the syncer, its arrival, and this learner's training since, in global steps."""
-        self._reported = 0.0
-        self._steps, self._step_size = 0, 1.0
-        """Local steps, and global steps per local step."""
+        self._estimate = 0.0
+        """The highest global step that has been estimated."""
+        self._anchor, self._anchored_at = 0, 0.0
+        """The global step from which the estimate extrapolates, and when it arrived from the syncer."""
+        self._trained = 0.0
+        """This learner's training since then, in global steps."""
+        self._local_steps = 0
+        self._step_size = 1.0
+        """Global steps per local step."""
         self._merges: deque[tuple[int, int]] = deque(maxlen=MERGES)
         """Global and local step at each recent merge."""
-        self._steps_at_heartbeat, self._is_cut_off = 0, False
+        self._local_steps_at_heartbeat = 0
+        self._is_cut_off = False
+        """Whether this learner has trained for several heartbeat intervals without news of the pacer."""
 
     def receive(self, heartbeat: SyncerHeartbeat, now: float, *, is_pacer: bool = False) -> None:
-        if (
-            self.heartbeat is not None
-            and heartbeat.epoch != self.heartbeat.epoch
-            and any(map(lt, heartbeat.versions, self.heartbeat.versions))
-        ):
-            self._t, self._reported = -1, 0.0  # for example, the storage was restored from a backup
+        is_first, previous = self.heartbeat is None, self.heartbeat or heartbeat
+        self.heartbeat, self._is_pacer = heartbeat, is_pacer
+        is_same_syncer = heartbeat.epoch == previous.epoch
+        if not is_same_syncer and any(map(lt, heartbeat.versions, previous.versions)):
+            self._anchor, self._estimate = -1, 0.0  # a rollback: for example, the storage was restored from a backup
             self._merges.clear()
-        if self.heartbeat is None or self.heartbeat.pacer is None or heartbeat.t > self._t + self._trained:
-            self._t, self._received_at, self._trained = heartbeat.t, now, 0.0
-        last, self.heartbeat, self._is_pacer = self.heartbeat or heartbeat, heartbeat, is_pacer
+
+        # A heartbeat repeats the pacer's last report, which may be older than the anchor plus the training since.
+        is_ahead = heartbeat.t > self._anchor + self._trained
+        if is_first or previous.pacer is None or is_ahead:
+            self._set_anchor(heartbeat.t, now)
+
         # After an outage, the syncer's step is outdated until the pacer has reported or has been replaced.
-        if (
-            not self._is_cut_off
-            or heartbeat.pacer != last.pacer
-            or (heartbeat.epoch == last.epoch and heartbeat.t > last.t)
-        ):
-            self._steps_at_heartbeat, self._is_cut_off = self._steps, False
+        pacer_has_reported = is_same_syncer and heartbeat.t > previous.t
+        if pacer_has_reported or heartbeat.pacer != previous.pacer:
+            self._is_cut_off = False
+        if not self._is_cut_off:
+            self._local_steps_at_heartbeat = self._local_steps
+
         if is_pacer:
-            self._reported = max(self._reported, heartbeat.t)
+            self._estimate = max(self._estimate, heartbeat.t)
 
     def note_merge(self, t: int, now: float) -> None:
         """Use the global step of a merge, at which the syncer has just heard from the pacer."""
-        if self.is_counted and t >= self._t:
-            self._t, self._received_at, self._trained = t, now, 0.0
-            self._merges.append((t, self._steps))
+        if self.is_counted and t >= self._anchor:
+            self._set_anchor(t, now)
+            self._merges.append((t, self._local_steps))
 
     def count_step(self, step_seconds: float) -> None:
         """Count a step of this learner, whose steps usually take `step_seconds`."""
-        self._steps += 1
+        self._local_steps += 1
         if self._is_pacer:
-            self._reported += 1
-        elif (heartbeat := self.heartbeat) is not None and heartbeat.pacer is not None:
-            spans = [(b[0] - a[0], b[1] - a[1]) for a, b in pairwise(self._merges)]
-            # Unlike step times, merges are not distorted by a pause of all learners. Skip those during an own pause.
-            ratio = step_seconds / heartbeat.step_seconds if heartbeat.step_seconds else 1.0
-            spans = [(theirs, ours) for theirs, ours in spans if theirs <= ratio * ours + MEASURED_STEPS]
-            if (own := sum(ours for _, ours in spans)) >= MEASURED_STEPS:
-                self._step_size = sum(theirs for theirs, _ in spans) / own
-            elif step_seconds and heartbeat.step_seconds:
-                self._step_size = step_seconds / heartbeat.step_seconds
+            self._estimate += 1
+        elif self.heartbeat is not None and self.heartbeat.pacer is not None:
+            self._update_step_size(step_seconds, self.heartbeat.step_seconds)
             self._trained += self._step_size
-            self._is_cut_off = (
-                self._steps - self._steps_at_heartbeat - 1
-            ) * step_seconds >= SILENT_HEARTBEATS * HEARTBEAT_SECONDS
+            # The heartbeat arrived during a step, so only the later steps were entirely silent.
+            silent_steps = self._local_steps - self._local_steps_at_heartbeat - 1
+            self._is_cut_off = silent_steps * step_seconds >= SILENT_HEARTBEATS * HEARTBEAT_SECONDS
 
     @property
     def is_counted(self) -> bool:
@@ -108,18 +118,19 @@ class RunClock:
 
     @property
     def is_over(self) -> bool:
-        """Whether a run that counts steps wants no more of them."""
+        """Whether a counted run needs no more steps."""
         if self.heartbeat is None or not self.is_counted:
             return False
         # After the last step, heartbeats have no pacer but still say "running" until the end is in the syncer's log.
-        reached = self._reported if self._is_pacer else self.heartbeat.t
+        reached = self._estimate if self._is_pacer else self.heartbeat.t
         return self.heartbeat.state in ("draining", "finished") or reached >= self.heartbeat.steps
 
     @property
     def is_probably_over(self) -> bool:
         """Whether the pacer should have taken the last step by now, although no syncer is reachable to confirm it."""
-        heartbeat = self.heartbeat
-        return heartbeat is not None and self._is_cut_off and self._t + self._trained >= heartbeat.steps
+        if self.heartbeat is None or not self._is_cut_off:
+            return False
+        return self._anchor + self._trained >= self.heartbeat.steps
 
     def progress(self, now: float) -> Progress:
         heartbeat = self.heartbeat
@@ -127,18 +138,47 @@ class RunClock:
             return Progress(0.0, 0)
         if heartbeat.state == "finished" or self.is_over:
             return Progress(float(heartbeat.t if heartbeat.ended_early else heartbeat.steps), heartbeat.steps)
-        since = now - self._received_at if heartbeat.state == "running" else 0.0
+        elapsed = now - self._anchored_at if heartbeat.state == "running" else 0.0
         if not self.is_counted:
-            ahead = min(since, 2 * HEARTBEAT_SECONDS) / heartbeat.step_seconds if heartbeat.step_seconds else 0.0
-            self._reported = max(self._reported, min(heartbeat.t + ahead, float(heartbeat.steps)))
-        elif not self._is_pacer:  # time without training does not count, because the pacer may be evaluating too
-            ahead = self._trained
-            if (
-                heartbeat.step_seconds
-            ):  # the first of these steps began before the message, which was about one step old
-                ahead = max(ahead - max(0.0, self._step_size - 1), min(ahead, since / heartbeat.step_seconds))
-            self._reported = min(max(self._reported, self._t + ahead), heartbeat.steps - 1)
-        return Progress(float(self._reported), heartbeat.steps)
+            # A silent syncer's clock has probably stopped, so extrapolate over two heartbeat intervals at most.
+            ahead = min(elapsed, 2 * HEARTBEAT_SECONDS) / heartbeat.step_seconds if heartbeat.step_seconds else 0.0
+            self._estimate = max(self._estimate, min(heartbeat.t + ahead, float(heartbeat.steps)))
+        elif not self._is_pacer:
+            step = self._anchor + self._steps_since_anchor(elapsed, heartbeat.step_seconds)
+            self._estimate = min(max(self._estimate, step), heartbeat.steps - 1)  # only the pacer takes the last step
+        return Progress(float(self._estimate), heartbeat.steps)
+
+    def _set_anchor(self, t: int, now: float) -> None:
+        self._anchor, self._anchored_at, self._trained = t, now, 0.0
+
+    def _update_step_size(self, own_seconds: float, pacer_seconds: float) -> None:
+        """Measure global steps per local step between the recent merges or, until there are enough, from step times.
+
+        Merges are preferred, because a pause of all learners distorts step times but not step counts.
+        """
+        expected = own_seconds / pacer_seconds if pacer_seconds else 1.0
+        global_steps = local_steps = 0
+        for (t_before, local_before), (t, local) in pairwise(self._merges):
+            has_paused_alone = t - t_before > expected * (local - local_before) + MEASURED_STEPS
+            if not has_paused_alone:
+                global_steps += t - t_before
+                local_steps += local - local_before
+        if local_steps >= MEASURED_STEPS:
+            self._step_size = global_steps / local_steps
+        elif own_seconds and pacer_seconds:
+            self._step_size = expected
+
+    def _steps_since_anchor(self, elapsed: float, pacer_seconds: float) -> float:
+        """Estimate the pacer's steps since the anchor from this learner's training.
+
+        The first local step began before the anchor arrived, so only a part of it counts. Say that a local step is
+        worth 4 global steps and two have ended, which makes 8. The first counts for at least 1, because the anchor was
+        about one step old when it arrived. So the result is between 5 and 8, and the elapsed time decides where.
+        """
+        if not pacer_seconds:
+            return self._trained
+        at_least = self._trained - max(0.0, self._step_size - 1)
+        return max(at_least, min(self._trained, elapsed / pacer_seconds))
 
 
 class StepTimes(NamedTuple):
@@ -178,9 +218,10 @@ class StepTimer:
             return
         inner, self._unstepped_seconds = inner + self._unstepped_seconds, 0.0
         self._steps += 1
-        if self._steps > 1:
-            most = OUTLIER * self.step_seconds if self._steps > 2 else inner
-            self.step_seconds = self._average.take(min(inner, most))
+        if self._steps > 2:  # there is an average to compare with
+            inner = min(inner, OUTLIER * self.step_seconds)
+        if self._steps > 1:  # the first step may compile the model
+            self.step_seconds = self._average.take(inner)
         self.last_step_at = now
 
     def leave(self, now: float) -> None:

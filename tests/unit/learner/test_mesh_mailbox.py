@@ -21,7 +21,8 @@ from decoupled_diloco.learner.mesh.streams import Stream
 from decoupled_diloco.learner.mesh.topology import DataSplit
 from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Arrival, Joined, PublicFragment
-from torch.distributed import HashStore, ProcessGroup
+from torch.distributed import ProcessGroup
+from torch.testing._internal.distributed.fake_pg import FakeStore
 
 
 @pytest.fixture
@@ -35,7 +36,7 @@ def streams() -> Iterator[tuple[Stream, Stream]]:
 
 
 def rank_zero(mailbox: RankZeroMailbox, stream: Stream) -> RankZeroLockstep:
-    return RankZeroLockstep(mailbox, [stream], ProcessGroup(HashStore(), 0, 2), DataSplit(0, 2), sync_every=24)
+    return RankZeroLockstep(mailbox, [stream], ProcessGroup(FakeStore(), 0, 2), DataSplit(0, 2), sync_every=24)
 
 
 def test_what_has_arrived_waits_on_if_a_process_reports_an_error(streams: tuple[Stream, Stream]) -> None:
@@ -125,7 +126,7 @@ def test_a_process_reads_why_the_first_one_has_ended(streams: tuple[Stream, Stre
     first.close()
     mailbox = OtherRankMailbox(lambda *_: torch.zeros(0), lambda _: False)
     with pytest.raises(PeerLost, match="rank 2 of this learner has exited"):
-        OtherRankLockstep(mailbox, own, ProcessGroup(HashStore(), 1, 2), DataSplit(1, 2)).boundary(1)
+        OtherRankLockstep(mailbox, own, ProcessGroup(FakeStore(), 1, 2), DataSplit(1, 2)).boundary(1)
 
 
 def test_a_closed_stream_says_that_the_process_is_lost(streams: tuple[Stream, Stream]) -> None:
