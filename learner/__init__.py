@@ -1,7 +1,9 @@
 """The learner: a training script's session with a run, and its network thread.
 
-training thread    session.py, exchange.py, observer.py, journal.py, length.py, arguments.py, open_sessions.py,
-                   orphan.py, checks/
+public API         session.py, observer.py
+joining            arguments.py, length.py, open_sessions.py
+each step          step_recorder.py and checks/, then boundaries.py, exchange.py and journal.py
+saving and ending  local_state.py, sigterm.py, orphan.py
 the user's model   model/
 shared state       state/
 network thread     net/ (sockets) around protocol/ (decisions)

@@ -51,7 +51,7 @@ class RankZeroLink(Link):
 
     def new_core(self, initial_model: InitialModelOf | None) -> tuple[Mailbox, LearnerCore]:
         mailbox = RankZeroMailbox(self._others)
-        self._others.note_refusal = mailbox.note_refusal
+        self._others.note_refusal = mailbox.connection.note_refusal
         return mailbox, MeshCore(self.config, self.me, mailbox, initial_model, self._others)
 
     def leave(self, reason: str, patience_seconds: float) -> None:

@@ -43,7 +43,9 @@ def with_base(model: nn.Module, entries: Sequence[Entry], *, send_frozen: bool =
         if not (is_quantized or any(entry.is_base for entry in own.values())):
             continue
         state = _hidden_state(module, tensors)
-        if is_quantized and (has_opaque or state or not send_frozen):
+        can_be_sent = not (has_opaque or state)
+        is_sent = send_frozen and can_be_sent
+        if is_quantized and not is_sent:
             for entry in own.values():  # however small: one model's scales do not fit another's integers
                 entry.is_base = True
         if state:

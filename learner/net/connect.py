@@ -14,7 +14,6 @@ from typing import Any
 import torch
 
 from ...common.config import LearnerConfig
-from ...common.errors import PeerLost, Refused
 from ...common.log import get_logger
 from ...common.tensors.fragments import Provenance
 from ...common.tensors.kernels import load_kernels
@@ -23,7 +22,7 @@ from ..model.tensors import Entry
 from ..protocol.heartbeat import HURRY_SECONDS
 from ..protocol.join import InitialModelOf
 from ..state.identity import Identity, identify, layout_to_send
-from ..state.mailbox import Joined, Mailbox
+from ..state.mailbox import Joined
 from .discovery import SAY_SECONDS, discover, resolve_name
 from .link import Link
 
@@ -87,8 +86,8 @@ def await_joined(link: Link) -> Joined:
             joined = mailbox.wait_joined(LOOK_UP_SECONDS)
             now = time.monotonic()
             if joined is not None:
-                if mailbox.slow_downlink:
-                    raise _lost(config, mailbox)
+                if mailbox.connection.slow_downlink:
+                    raise mailbox.connection.join_error(config)
                 log.info(
                     "joined",
                     run=config.run,
@@ -99,28 +98,16 @@ def await_joined(link: Link) -> Joined:
                     seconds=round(now - start, 3),
                 )
                 return joined
-            if now - max(start, mailbox.progress_at) > config.join_timeout_seconds:
-                raise _lost(config, mailbox)
+            if now - max(start, mailbox.connection.progress_at) > config.join_timeout_seconds:
+                raise mailbox.connection.join_error(config)
             if now - logged_at >= SAY_SECONDS:
                 logged_at = now
                 log.info(
                     "waiting",
-                    reason=mailbox.refusal or f"needs {mailbox.waits_for}",
+                    reason=mailbox.connection.refusal or f"needs {mailbox.connection.waits_for}",
                     address=config.broker,
                     seconds=round(now - start),
                 )
     except BaseException:
         link.leave("left", HURRY_SECONDS)
         raise
-
-
-def _lost(config: LearnerConfig, mailbox: Mailbox) -> PeerLost | Refused:
-    if mailbox.refusal:
-        error = Refused if mailbox.broker_refuses else PeerLost
-        return error(f"{mailbox.refusal}; {config.name} waited {config.join_timeout_seconds:g} s")
-    if mailbox.slow_downlink:
-        return PeerLost(f"{config.name} cannot join run {config.run}: {mailbox.slow_downlink}")
-    return PeerLost(
-        f"{config.name} waited {config.join_timeout_seconds:g} s for {mailbox.waits_for} at {config.broker} "
-        f"(run {config.run}); are the broker and the syncer running?"
-    )

@@ -133,8 +133,10 @@ class Link:
         self._waker.wake()
         progress_at = -math.inf
         try:
-            while self._thread.is_alive() and self.mailbox.progress_at > progress_at:  # its buffers are being sent
-                progress_at = self.mailbox.progress_at
+            while (
+                self._thread.is_alive() and self.mailbox.connection.progress_at > progress_at
+            ):  # its buffers are being sent
+                progress_at = self.mailbox.connection.progress_at
                 self._thread.join(patience_seconds)
         finally:  # also after Ctrl-C: the thread must stop reading the model, which the script may now change
             self._abandoned = True
@@ -289,7 +291,7 @@ class Link:
             if problem and problem not in self._problems:
                 log.warning(event, learner=self.me.name, message=problem)
         self._problems = problems
-        self.mailbox.note_refusal("" if brokers.has_leader else "; ".join(problems), by_broker=is_refused)
+        self.mailbox.connection.note_refusal("" if brokers.has_leader else "; ".join(problems), by_broker=is_refused)
 
     def _receive(self, down: dict[Plane, SubscribeSocket]) -> None:
         for plane, downlink in down.items():

@@ -246,10 +246,10 @@ class LearnerCore:
             message = f"the syncer repeatedly rejects messages from {self.me.name}: {welcome.reason}"
             log.warning("messages_rejected", learner=self.me.name, message=message)
             if self.phase is Phase.JOINING:
-                self.mailbox.note_wait(f"its Hello to be accepted ({welcome.reason})")
+                self.mailbox.connection.note_wait(f"its Hello to be accepted ({welcome.reason})")
             return
         if not self.join_request.is_stalled(welcome):
-            self.mailbox.note_progress(now)
+            self.mailbox.connection.note_progress(now)
         heartbeat = self._contact.heartbeat
         if welcome.verdict == "reset":
             if self.phase is Phase.FOLLOWING:
@@ -272,7 +272,7 @@ class LearnerCore:
             static_bytes = 0 if self._joined else plan.layout.static_bytes
             self.public_model = self.new_model(plan, admitted.settings.codec_down, self.epoch, static_bytes)
             self._fetching_all = True
-            self.mailbox.note_wait("the public model")
+            self.mailbox.connection.note_wait("the public model")
         else:
             self._outdated = self.public_model.resume(self.epoch, welcome.versions, welcome.digests)
             log.info("rejoined", epoch=self.epoch, fragments=plan.P, fragments_kept=plan.P - len(self._outdated))
@@ -291,7 +291,7 @@ class LearnerCore:
     def _take_own_parts(self, now: float) -> None:
         if self._own_parts is None or self.public_model is None:
             return
-        self.mailbox.note_progress(now)
+        self.mailbox.connection.note_progress(now)
         for part in self._own_parts.compare():
             self.public_model.take_content(*part, now)
         if self.public_model.complete:
@@ -343,10 +343,10 @@ class LearnerCore:
             self._heartbeats.download_seconds = seconds_per_byte * sum(public_model.update_bytes)
         if not self._joined:
             is_slow = meter.is_slow and heartbeat.t >= meter.may_adapt_until
-            self.mailbox.note_slow_downlink(meter.problem if is_slow else "")
+            self.mailbox.connection.note_slow_downlink(meter.problem if is_slow else "")
             # Updates count as progress only while the fetched chunks are queued behind them.
             if not is_slow and (has_backlog or isinstance(chunk, Keyframe | Repair)):
-                self.mailbox.note_progress(now)
+                self.mailbox.connection.note_progress(now)
 
     @property
     def _is_falling_behind(self) -> bool:
@@ -371,7 +371,7 @@ class LearnerCore:
         elif heartbeat is not None and self._admitted is not None:
             self._joined = True
             if not (self.me.role == "learner" and self._downlink is not None and self._downlink.is_bottleneck):
-                self.mailbox.note_slow_downlink("")
+                self.mailbox.connection.note_slow_downlink("")
             t = (
                 self._welcomed_at_step if heartbeat.starters else heartbeat.t
             )  # a pacer does not wait for others' downloads
@@ -480,9 +480,9 @@ class LearnerCore:
     def _hellos(self, now: float, *, bulk_proven: bool) -> Iterator[Message]:
         heartbeat, bulk_heartbeat = self._contact.heartbeat, self._contact.bulk_heartbeat
         if heartbeat is None:
-            self.mailbox.note_wait("a heartbeat from the syncer" + other_version(self.rejected))
+            self.mailbox.connection.note_wait("a heartbeat from the syncer" + other_version(self.rejected))
         elif not (bulk_proven and bulk_heartbeat and bulk_heartbeat.epoch == heartbeat.epoch):
-            self.mailbox.note_wait("its bulk connections to the broker")
+            self.mailbox.connection.note_wait("its bulk connections to the broker")
         else:
             yield from self.join_request.hello(now)
 
@@ -540,6 +540,6 @@ class LearnerCore:
             if (last := self._departure.last_deltas) is not None:
                 last.note_activity(now)
         elif isinstance(message, Seed | Buffers):
-            self.mailbox.note_progress(now)
+            self.mailbox.connection.note_progress(now)
         elif isinstance(message, Goodbye) and self.mailbox.leaving:
             self.over = not (self._departure.awaits_buffers(now) or self._heartbeats.owes_metrics)

@@ -278,7 +278,7 @@ class Departure:
             self._contact.is_live(now) or heartbeat.state != "stopping"
         )  # a crashed syncer may get a successor
         if may_be_asked and now - self._leaving_since < BUFFERS_SECONDS:
-            self._mailbox.note_progress(now)
+            self._mailbox.connection.note_progress(now)
             return True
         if not self._has_warned:
             self._has_warned = True

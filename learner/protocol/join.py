@@ -178,7 +178,7 @@ class JoinRequest:
             self.round_trip_seconds = min(MAX_ROUND_TRIP_SECONDS, now - self._first_hello_at)
         if welcome.verdict == "wait":
             self._wait_reason = welcome.reason
-            self.mailbox.note_wait(f"its turn ({welcome.reason})" if welcome.reason else "its turn")
+            self.mailbox.connection.note_wait(f"its turn ({welcome.reason})" if welcome.reason else "its turn")
         elif welcome.verdict == "refused":
             error = Occupied if welcome.occupied else Refused
             raise error(f"run {self.me.run} rejects {self.me.name}: {welcome.reason}")
@@ -188,7 +188,7 @@ class JoinRequest:
                 "joined; restart the learner"
             )
         elif welcome.verdict == "seed":
-            self.mailbox.note_wait("its version 0 to be stored by the syncer")
+            self.mailbox.connection.note_wait("its version 0 to be stored by the syncer")
             if self.seed_sender.request(self._plan_of(welcome), welcome.missing, welcome.epoch):
                 log.info("seeding", parts=len(welcome.missing))
         elif welcome.verdict in ("welcome", "finished") and heartbeat.steps:  # else the length is not known yet

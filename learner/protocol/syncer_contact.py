@@ -80,8 +80,8 @@ class SyncerContact:
         message = (
             f"{config.name} received no heartbeat from run {heartbeat.run} for {config.orphan_timeout_seconds:g} s"
         )
-        if self._mailbox.refusal:
-            message += f": {self._mailbox.refusal}"
+        if self._mailbox.connection.refusal:
+            message += f": {self._mailbox.connection.refusal}"
         ahead = silent / heartbeat.step_seconds if heartbeat.step_seconds else 0.0
         if heartbeat.state in ("draining", "finished") or (
             heartbeat.state == "running" and heartbeat.t + ahead >= heartbeat.steps
@@ -106,7 +106,7 @@ class SyncerContact:
             log.warning("syncer_silent", learner=self._me.name, seconds=round(silent, 1), message=self._silence(silent))
         elif silent < FIRST_SECONDS and self._not_accepted.report_due(now - self._proven_at):
             seconds = now - self._proven_at
-            why = self._mailbox.refusal or "is one of its ports blocked?"
+            why = self._mailbox.connection.refusal or "is one of its ports blocked?"
             message = (
                 f"heartbeats of run {self._me.run} arrive, but the broker at {self._config.broker} has accepted no "
                 f"message from {self._me.name} for {seconds:.0f} s: {why}"
@@ -114,7 +114,7 @@ class SyncerContact:
             log.warning("broker_accepts_nothing", learner=self._me.name, seconds=round(seconds, 1), message=message)
 
     def _silence(self, seconds: float) -> str:
-        why = f" ({self._mailbox.refusal})" if self._mailbox.refusal else ""
+        why = f" ({self._mailbox.connection.refusal})" if self._mailbox.connection.refusal else ""
         silence = f"no heartbeat of run {self._me.run} has arrived from {self._config.broker} for {seconds:.0f} s{why}"
         if self._me.role != "learner":
             return f"{silence}; the observed model stays at its latest version until heartbeats resume"

@@ -3,7 +3,7 @@
 Everything that passes between the two threads is here:
 
     network thread -> training thread    the result of the join, arrivals, open calls, the final model, a failure,
-                                         and the syncer's heartbeats, from which the run's progress is estimated
+                                         the syncer's heartbeats (for the run's progress), and connection problems
     training thread -> network thread    captures, the status for heartbeats, logged metrics, requests for a reset
                                          or a stop, and at the end the unmerged work and the reason for leaving
 
@@ -26,6 +26,7 @@ from ...common.net.messages import Call, SyncerHeartbeat, Who
 from ...common.tensors.device import Events
 from ...common.tensors.fragments import Plan
 from ..model.static_tensor_changes import StaticChanges
+from .connection_report import ConnectionReport
 from .counters import Counts
 from .logged_metrics import PendingMetrics
 from .timing import Progress, RunClock, StepTimes
@@ -168,16 +169,7 @@ class Mailbox:
         """The final model, once it has arrived."""
         self.failure: DilocoError | None = None
         """Why the network thread cannot continue."""
-        self.waits_for = "a connection to the broker"
-        """What a join is waiting for, for log lines and errors."""
-        self.refusal = ""
-        """A message that says why the connection is rejected or who is not responding; '' if neither is known."""
-        self.broker_refuses = False
-        """The broker is reachable but rejects the connection, so a restart would not help."""
-        self.slow_downlink = ""
-        """Why the join cannot keep up with the run's updates; empty if it can."""
-        self.progress_at = 0.0
-        """When a join, or the sending of final buffers, last made progress."""
+        self.connection = ConnectionReport()
         # written by the training thread
         self.status: TrainingStatus | None = None
         """As of the last boundary; None before it has joined."""
@@ -234,18 +226,6 @@ class Mailbox:
         """The global step that this learner has reached; 0 if the run does not count steps."""
         with self._changed:
             return self._clock.progress(now).step if self._clock.is_counted else 0
-
-    def note_wait(self, what: str) -> None:
-        self.waits_for = what
-
-    def note_progress(self, now: float) -> None:
-        self.progress_at = now
-
-    def note_slow_downlink(self, problem: str) -> None:
-        self.slow_downlink = problem
-
-    def note_refusal(self, message: str, *, by_broker: bool = False) -> None:
-        self.broker_refuses, self.refusal = by_broker, message
 
     def deliver(self, arrivals: Sequence[Arrival], *, reset: bool = False) -> None:
         """Queue fragments to adopt. With `reset`, they are the whole model and replace all local progress."""

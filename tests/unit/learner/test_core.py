@@ -134,7 +134,7 @@ def test_a_pause_during_the_download_does_not_fail_the_join() -> None:
         talk.hear(heartbeat(sent_at=second, step_seconds=0.001), 110.0)
     talk.keyframe(4, 110.0)
     assert talk.mailbox.wait_joined(0) is not None
-    assert talk.mailbox.slow_downlink == ""
+    assert talk.mailbox.connection.slow_downlink == ""
 
 
 def test_a_learner_joins_the_syncer_that_wins_a_tie_of_epochs(joined: Talk) -> None:
@@ -316,7 +316,7 @@ def test_a_join_whose_hello_is_rejected_waits_for_that_in_words() -> None:
     talk.hear(heartbeat(), 100.0)
     reason = "hello layout: a tensor's name (3 in a row)"
     talk.hear(Welcome(run="r", name="me", incarnation=7, epoch=1, verdict="notice", reason=reason), 100.1)
-    assert talk.mailbox.waits_for == f"its Hello to be accepted ({reason})"
+    assert talk.mailbox.connection.waits_for == f"its Hello to be accepted ({reason})"
 
 
 # --- silence ---------------------------------------------------------------------------------------------------------
@@ -338,7 +338,7 @@ def test_the_silence_of_the_syncer_is_logged_soon_and_seldom_with_what_the_learn
         assert [row["seconds"] for row in said] == [8, 16, 32]
         assert said[0]["level"] == "warning"
         assert all(part in said[0]["message"] for part in ("tcp://127.0.0.1:5550", "60 s", "--init"))
-        joined.mailbox.note_refusal(
+        joined.mailbox.connection.note_refusal(
             "host name broker cannot be resolved (Name or service not known); is it spelled right?"
         )
         joined.hear(heartbeat(), 150.0)

@@ -72,7 +72,7 @@ def test_a_join_on_a_thin_downlink_fails_with_advice_that_works(monkeypatch: pyt
 
         def observe(link: VirtualLink) -> None:
             if link.has_joined:
-                results.append((link.now() - begins, link.mailbox.slow_downlink))
+                results.append((link.now() - begins, link.mailbox.connection.slow_downlink))
                 link.abandon()
 
         run, kinds = cluster(Machine(rtt_ms=200, down_mbit=0.6), steps=steps, sync_every=sync_every)

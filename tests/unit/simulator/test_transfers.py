@@ -13,7 +13,6 @@ import pytest
 import torch
 from decoupled_diloco.common.net import frames
 from decoupled_diloco.common.net.messages import Chunked, Delta, Fetch, Keyframe, Message, Repair, Update
-from decoupled_diloco.learner.net.connect import _lost
 from decoupled_diloco.learner.protocol import fragment_receiver, public_model
 from decoupled_diloco.monitor.plan.request import Machine
 from decoupled_diloco.syncer.protocol import coordinator
@@ -139,8 +138,8 @@ def test_a_join_progresses_only_if_the_downlink_is_faster_than_the_updates(
         if link.name == "b" and link.ended_at == math.inf:
             if link.has_joined:
                 joined_at.append(link.now())
-            elif link.now() - max(10.0, link.mailbox.progress_at) > 15:
-                errors.append((link.now(), str(_lost(link.config, link.mailbox))))
+            elif link.now() - max(10.0, link.mailbox.connection.progress_at) > 15:
+                errors.append((link.now(), str(link.mailbox.connection.join_error(link.config))))
             if errors or joined_at:
                 link.abandon()
         wake(link)
