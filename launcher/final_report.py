@@ -18,7 +18,7 @@ from ..common.log import get_logger
 from ..common.printable import printable
 from ..common.process.stdio import echo
 from ..common.run.folder import REPORTED_PART, RunFolder, display_path
-from ..monitor.alerts import outlier_alerts
+from ..monitor.alerts import advice_alerts
 from ..monitor.checkpoints import read_checkpoints
 from ..monitor.console_without_markup import PlainConsole
 from ..monitor.dashboard.report import write_report
@@ -73,7 +73,7 @@ def show_summary(status: RunStatus, console: PlainConsole) -> None:
         if known := [form.format(learner[name]) for name, form in forms.items() if learner[name] is not None]:
             rows.add_row(learner["name"], ", ".join(known))
     console.print(rows)
-    for alert in outlier_alerts(status.learners):
+    for alert in advice_alerts(status.metrics, status.learners):
         console.print(f"warning: {alert.message}", style="yellow", soft_wrap=True)
 
 

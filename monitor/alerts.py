@@ -1,13 +1,18 @@
-"""A run's current problems and their remedies, as the terminal, the dashboard and the report show them."""
+"""A run's problems, as the terminal, the dashboard and the report show them.
+
+Most are the syncer's advice with a title. The others need what only a reader knows, such as the age of the status.
+"""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 from ..common.printable import first_names, printable
 from ..common.run.metrics import LearnerMetrics, RunMetrics
+from ..syncer.status.advice import advise
 
 OVER = ("finished", "stopped")
 MAX_PER_KIND = 3
@@ -24,9 +29,19 @@ Kind = Literal[
     "outlier",
     "quorum",
     "rejected",
+    "pace",
     "down",
     "model",
 ]
+_TITLES: dict[str, tuple[Kind, str]] = {
+    "work_lost": ("work_lost", "Work from {} is lost"),
+    "duplicate_batches": ("work_lost", "Work from {} is duplicated"),
+    "zero_deltas": ("work_lost", "{} does not change the model"),
+    "messages_rejected": ("rejected", "Messages from {} are rejected"),
+    "outlier": ("outlier", "{} is unlike its peers"),
+    "pace_limited": ("pace", "Some steps are not counted"),
+}
+"""How each kind of advice is shown. `blocked` and `main_loss` have places of their own."""
 
 
 @dataclass(frozen=True)
@@ -63,10 +78,10 @@ def run_alerts(run: RunMetrics, trouble: str, blocked: str, saving: str) -> Iter
         yield Alert("quorum", level, "Waiting for learners", f"quorum: {printable(run.quorum_state or '')}")
 
 
-def learner_alerts(
+def down_alerts(
     learners: Sequence[LearnerMetrics], silent_seconds: Mapping[str, float], requested: Sequence[str]
 ) -> Iterator[Alert]:
-    """Yield the problems of single learners. `silent_seconds` is the time since each was last heard."""
+    """Yield an alert if learners are down. `silent_seconds` is the time since each was last heard."""
     down = [
         row
         for row in learners
@@ -85,17 +100,16 @@ def learner_alerts(
             f"no heartbeat from {names} for {seconds:.0f} s; check the process and the network"
             f"{hosts and f' on {hosts}'}. A restarted learner rejoins by itself",
         )
-    for row in [row for row in learners if row.lost_reason and row.state == "live"][:MAX_PER_KIND]:
-        yield lost_work_alert(row.name, row.lost_reason or "")
-    for row in [row for row in learners if row.rejected_reason][:MAX_PER_KIND]:
-        message = f"repeatedly rejected: {row.name}'s {printable(row.rejected_reason or '')}"
-        yield Alert("rejected", "warning", f"Messages from {row.name} are rejected", message)
 
 
-def outlier_alerts(learners: Sequence[LearnerMetrics]) -> Iterator[Alert]:
-    """Yield the learners that may have harmed the model. They stay listed after they have left or the run is over."""
-    for row in [row for row in learners if row.outlier_reason][:MAX_PER_KIND]:
-        yield Alert("outlier", "warning", f"{row.name} is unlike its peers", printable(row.outlier_reason or ""))
+def advice_alerts(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> Iterator[Alert]:
+    """Yield the advice about learners, with at most MAX_PER_KIND alerts of each kind."""
+    shown = Counter[str]()
+    for advice in advise(run, learners):
+        shown[advice.kind] += 1
+        if advice.kind in _TITLES and shown[advice.kind] <= MAX_PER_KIND:
+            kind, title = _TITLES[advice.kind]
+            yield Alert(kind, "warning", title.format(advice.learner), advice.message)
 
 
 def exit_alerts(error: str, *, is_saved: bool) -> Iterator[Alert]:
@@ -105,7 +119,3 @@ def exit_alerts(error: str, *, is_saved: bool) -> Iterator[Alert]:
     if not is_saved:
         message = "the syncer could not save its final state; repair the storage or free some space, and resume the run"
         yield Alert("storage", "critical", "The results are not saved", message)
-
-
-def lost_work_alert(learner: str, reason: str) -> Alert:
-    return Alert("work_lost", "warning", f"Work from {learner} is lost", printable(reason))

@@ -20,7 +20,8 @@ from ..common.registry.client import connect
 from ..common.registry.registry import list_runs, read_status
 from ..common.run.folder import REPORTED_PART, RunFolder, all_runs, find_run, parse_evaluations, saved_at
 from ..common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, newest_logged, perplexity, read_logged
-from .alerts import OVER, Alert, learner_alerts, outlier_alerts, run_alerts
+from ..syncer.status.advice import advise
+from .alerts import OVER, Alert, advice_alerts, down_alerts, run_alerts
 
 SYNCER_METRICS = (
     "run",
@@ -95,6 +96,11 @@ class RunStatus:
         return f"blocked for {seconds:.0f} s: {printable(why)}" if why else ""
 
     @property
+    def main_loss(self) -> str:
+        """The main cause of lost work and its remedy, if a notable share of all tokens was lost; otherwise ''."""
+        return next((advice.message for advice in advise(self.metrics, ()) if advice.kind == "main_loss"), "")
+
+    @property
     def rejected(self) -> dict[str, str]:
         """Learner -> why its messages are repeatedly rejected."""
         return {row.name: printable(row.rejected_reason) for row in self.learners if row.rejected_reason}
@@ -128,8 +134,8 @@ class RunStatus:
         is_current = self.metrics.state not in (*OVER, "unknown")
         return [
             *run_alerts(self.metrics, self.trouble, self.blocked, self.saving),
-            *outlier_alerts(self.learners),
-            *(learner_alerts(self.learners, self.silent_seconds, self.requested) if is_current else ()),
+            *advice_alerts(self.metrics, self.learners),
+            *(down_alerts(self.learners, self.silent_seconds, self.requested) if is_current else ()),
         ]
 
     @property

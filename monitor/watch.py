@@ -180,6 +180,8 @@ def efficiency_rows(status: RunStatus) -> Iterator[tuple[str, str]]:
     if trained := results["tokens_reported"]:
         shares = (f"{(results[f'tokens_{part}'] or 0) / trained:.1%} {part}" for part in ("merged", "pending", "lost"))
         yield "tokens", f"{trained:,} ({', '.join(shares)})"
+    if main_loss := status.main_loss:
+        yield "lost work", main_loss
     for name, meaning in SHARES.items():
         if results[name] is not None and results["merges"]:
             yield name.replace("_", " "), f"{results[name]:.1%} {meaning}"

@@ -11,7 +11,7 @@ from .protocol.coordinator import Coordinator
 from .protocol.core import Phase, SyncerCore
 from .protocol.end_of_run import describe_missing
 from .protocol.final_buffers import FinalBuffers
-from .status.run_metrics import learner_rows, run_metrics
+from .status.run_metrics import run_metrics
 from .status.telemetry import Telemetry
 from .storage.backend import patiently
 from .storage.checkpoint import Checkpoints
@@ -41,8 +41,8 @@ def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, tel
             "model_hash": model.model_hash(),
             "versions": model.versions,
             "missing_work": core.end_of_run.missing_work,
-            "learners": [row.lasting() | core.outliers.metrics(row.name) for row in learner_rows(rounds)],
-            "logged": core.logged_metrics.to_json(),
+            "learners": core.status.final_rows(rounds),
+            "logged": core.status.logged.to_json(),
             "rejected": telemetry.rejection_counts(),
             "messages_dropped": transport.dropped,
             "unconfirmed": core.end_of_run.unconfirmed,
@@ -73,7 +73,7 @@ def warn_unconfirmed(core: SyncerCore, telemetry: Telemetry) -> None:
 
 def warn_outliers(core: SyncerCore, telemetry: Telemetry) -> None:
     """Repeat the warnings about learners that may have harmed the model, since the first ones have scrolled away."""
-    for name, warning in sorted(core.outliers.warnings.items()):
+    for name, warning in sorted(core.status.outliers.warnings.items()):
         telemetry.log.warning("outlier", learner=name, message=warning)
 
 

@@ -34,16 +34,16 @@ from .protocol import actions
 from .protocol.coordinator import Coordinator
 from .protocol.core import Phase, SyncerCore
 from .protocol.fragment_store import FragmentStore
-from .protocol.stall_diagnosis import describe_storage_outage
 from .protocol.weighting import Weighting
 from .protocol.write_ahead import Records
 from .rounds.recording import open_tape
 from .rounds.types import ClosedRound
 from .startup import Startup
 from .status.telemetry import Telemetry
+from .status.tracker import describe_storage_outage
 from .storage.backend import PATIENCE_SECONDS, open_storage, patiently, reported
 from .storage.checkpoint import Checkpoints
-from .storage.lease import Lease
+from .storage.lease import Lease, process_name
 from .storage.log import Log
 from .storage.log_reader import LogReader
 from .storage.log_writer import MAX_RETRY_SECONDS, LogWriter
@@ -121,6 +121,7 @@ class Syncer:
         core.end_of_run.serves_until_stopped = self._results_are_saved and self.finished
         self._discovery.close()
         # The epoch comes last, so that Redis switches from the predecessor's state to this one's in one transaction.
+        core.update_status(self.clock.now(), time.monotonic())
         self._publish_status(core)
         self.telemetry.registry.write_epoch(log.epoch)
         self.transport.on_malformed = lambda topic, wrong: core.undecodable(topic, wrong, self.clock.now())
@@ -324,9 +325,14 @@ class Syncer:
                 self._publish_status(core)
                 self._take_evaluations(core)
 
-    def _publish_status(self, core: SyncerCore, state: str | None = None) -> None:
+    def _publish_status(self, core: SyncerCore) -> None:
+        """Publish the core's latest status, with what only this loop knows."""
+        if (status := core.status.latest) is None:
+            return
         with self.telemetry.optional("status"):
-            self.telemetry.publish_status(core, self.writer, self.clock.now(), state)
+            saved_at = self.writer.saved_at and round(self.writer.saved_at, 3)
+            run = replace(status.run, leader=process_name(), saved_at=saved_at, save_error=self.writer.last_error)
+            self.telemetry.publish_status(status._replace(run=run), self.config.directory.parent)
 
     def _take_evaluations(self, core: SyncerCore) -> None:
         """Read what an evaluator has added to the run's folder. After a restart, that is its whole file."""
@@ -440,7 +446,8 @@ class Syncer:
         warn_buffers(core, telemetry)
         cause = {"error": str(self._error)} if self._error else {}
         telemetry.event("syncer_stopped", state="finished" if self.finished else "stopped", saved=saved, **cause)
-        self._publish_status(core, None if self.finished else "stopped")
+        core.update_status(self.clock.now(), time.monotonic(), has_exited=True)
+        self._publish_status(core)
         if outage:
             raise SaveFailed(
                 f"the syncer stopped while its log could not be written ({outage}); every published update was stored "

@@ -142,6 +142,14 @@ class RunMetrics(_StoredMetrics):
     """Address of that syncer's broker."""
     durable_version: int | None = field(default=None, metadata=WHILE_UP)
     """Last durable version of the whole model: the sum of its fragments' versions."""
+    waiting_for: str | None = field(default=None, metadata=WHILE_UP)
+    """What the next merge needs: broker, storage, seed, learners, data or deltas; empty if it only needs time."""
+    waiting_seconds: float | None = field(default=None, metadata=WHILE_UP)
+    """Seconds for which the run has been waiting for that, without progress."""
+    seeder: str | None = field(default=None, metadata=WHILE_UP)
+    """The learner that is sending version 0, if any."""
+    broker_error: str | None = field(default=None, metadata=WHILE_UP)
+    """Why messages do not get through the broker; empty if they do."""
     blocked: str | None = field(default=None, metadata=WHILE_UP)
     """Why the run makes no progress, in a message; empty while it does."""
     blocked_seconds: int | None = field(default=None, metadata=WHILE_UP)
@@ -158,6 +166,11 @@ class RunMetrics(_StoredMetrics):
     """Expected time between two merges."""
     started_at: float | None = field(default=None, metadata=WHILE_UP)
     """Unix seconds of this syncer's start."""
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run has finished or was stopped."""
+        return self.state in ("finished", "stopped")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -184,6 +197,8 @@ class LearnerMetrics(_StoredMetrics):
     """Number of messages that it missed."""
     merged_share: float | None = None
     """tokens_merged / (tokens_merged + tokens_lost)."""
+    recent_merged_share: float | None = None
+    """The same over its last few cycles; None at first, and after a single crash."""
     weight_share: float | None = None
     """Its share of the weight in the merges of about the last two cycles, after clipping."""
     outlier_reason: str | None = None
@@ -194,6 +209,14 @@ class LearnerMetrics(_StoredMetrics):
     """Round-trip time to the syncer, through the broker."""
     uplink_mbit: float | None = None
     """Rate at which its deltas arrive in Mbit/s, including the time to encode them."""
+    upload_seconds: float | None = None
+    """Time in which its uplink carries one delta of every fragment."""
+    transit_seconds: float | None = None
+    """Time from a call to the arrival of its largest delta, without the wait for a step to end."""
+    downlink_rate: int | None = None
+    """Bytes per second that its downlink delivers while it is saturated; otherwise 0."""
+    downlink_needed: int | None = None
+    """Bytes per second that the run's updates need, while its downlink is saturated; otherwise 0."""
     host: str | None = field(default=None, metadata=WHILE_UP)
     """Name of its machine."""
     device: str | None = field(default=None, metadata=WHILE_UP)
@@ -202,6 +225,18 @@ class LearnerMetrics(_StoredMetrics):
     """Its process id on `host`."""
     joined_at: float | None = field(default=None, metadata=WHILE_UP)
     """Unix seconds at which it was welcomed."""
+    heard_at: float | None = field(default=None, metadata=WHILE_UP)
+    """Unix seconds of its last heartbeat."""
+    can_answer: bool | None = field(default=None, metadata=WHILE_UP)
+    """Whether it counts toward the quorum."""
+    has_answered: bool | None = field(default=None, metadata=WHILE_UP)
+    """Whether the oldest open round has its delta."""
+    duplicate_of: str | None = field(default=None, metadata=WHILE_UP)
+    """The learner whose batches it repeats, which is itself if it did so after a restart; otherwise empty."""
+    zero_deltas: bool | None = field(default=None, metadata=WHILE_UP)
+    """Whether its deltas were zero for a whole cycle."""
+    too_fast_for: str | None = field(default=None, metadata=WHILE_UP)
+    """The longest-serving learner, if this one claims to be implausibly faster; otherwise empty."""
     step_seconds: float | None = field(default=None, metadata=WHILE_UP)
     """Seconds of its inner step, as a moving average."""
     loss: float | None = None
@@ -225,8 +260,18 @@ class LearnerMetrics(_StoredMetrics):
         return super().read({**rows, "logged": logged})
 
     @property
+    def is_connected(self) -> bool:
+        """Whether its heartbeats arrive, even if it takes no steps."""
+        return self.state in ("live", "stalled")
+
+    @property
+    def usual_step_seconds(self) -> float:
+        """Its current step time, or its average once the run is over; 0 if unknown."""
+        return self.step_seconds or (self.inner_seconds or 0) / (self.local_steps or 1)
+
+    @property
     def activity(self) -> Activity:
-        if self.state not in ("live", "stalled"):
+        if not self.is_connected:
             return "down" if self.state == "lost" else "left"
         if not self.step_seconds:
             return "joining"

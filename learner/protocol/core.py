@@ -43,7 +43,12 @@ from .transfers import DownlinkMeter, DownloadTimer, TransferLog
 
 log = get_logger("learner")
 
-_WARNINGS = {"advice": "work_lost", "duplicate": "duplicate_batches", "outlier": "outlier"}
+_WARNINGS = {
+    "advice": "work_lost",
+    "duplicate": "duplicate_batches",
+    "outlier": "outlier",
+    "notice": "messages_rejected",
+}
 """Log event for each verdict that is only a warning."""
 FINAL_TRIES = 3
 """Number of times to fetch the final model before a hash mismatch becomes an error."""
@@ -241,12 +246,6 @@ class LearnerCore:
             return
         if welcome.verdict in _WARNINGS:
             log.warning(_WARNINGS[welcome.verdict], learner=self.me.name, message=welcome.reason)
-            return
-        if welcome.verdict == "notice":
-            message = f"the syncer repeatedly rejects messages from {self.me.name}: {welcome.reason}"
-            log.warning("messages_rejected", learner=self.me.name, message=message)
-            if self.phase is Phase.JOINING:
-                self.mailbox.connection.note_wait(f"its Hello to be accepted ({welcome.reason})")
             return
         if not self.join_request.is_stalled(welcome):
             self.mailbox.connection.note_progress(now)

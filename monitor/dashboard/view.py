@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from ...common.errors import DilocoError
-from ...common.net.capacity import LOW_MERGED_SHARE
 from ...common.run.folder import REPORTED_PART
 from ...common.run.history import MAX_LOSSES, SAMPLED, Record
 from ...common.run.metrics import LearnerMetrics, RunMetrics
 from ...common.version import __version__
-from ..alerts import MAX_PER_KIND, OVER, Alert, exit_alerts, lost_work_alert
+from ...syncer.status.advice import main_cause_of_loss
+from ..alerts import OVER, Alert, exit_alerts
 from ..history import History, finite
 from ..read_status import RunSource, RunStatus, loss_unit, tokens_per_second
 from ..verdict import Verdict, judge
@@ -88,6 +88,7 @@ def status_view(status: RunStatus, records: Sequence[Record]) -> dict[str, Any]:
         "loss_unit": loss_unit(status.evaluations),
         "learners": [_learner(row) for row in status.learners],
         "logged": status.logged,
+        "main_loss": {"cause": main_cause_of_loss(status.metrics), "message": status.main_loss},
         "alerts": [asdict(alert) for alert in (*status.alerts, *_past_alerts(status, records))],
     }
     plain: dict[str, Any] = _plain(view)
@@ -104,16 +105,11 @@ def _learner(row: LearnerMetrics) -> dict[str, Any]:
 
 
 def _past_alerts(status: RunStatus, records: Sequence[Record]) -> list[Alert]:
-    """Explain, for a run that is over, why it failed, and why a learner lost most of its work."""
+    """Explain, for a run that is over, why it failed."""
     if status.metrics.state not in OVER:
         return []
-    reasons = {str(row.get("learner")): str(row.get("message")) for row in records if row.get("event") == "work_lost"}
-    wasted = [row.name for row in status.learners if row.name in reasons and (row.merged_share or 0) < LOW_MERGED_SHARE]
     last = next((row for row in reversed(records) if row.get("event") in ("syncer_started", "syncer_stopped")), {})
-    return [
-        *exit_alerts(str(last.get("error", "")), is_saved=bool(last.get("saved", True))),
-        *(lost_work_alert(name, reasons[name]) for name in wasted[:MAX_PER_KIND]),
-    ]
+    return list(exit_alerts(str(last.get("error", "")), is_saved=bool(last.get("saved", True))))
 
 
 def history_view(records: Sequence[Record]) -> dict[str, Any]:

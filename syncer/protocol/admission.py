@@ -25,14 +25,13 @@ from ...common.tensors.fragments import Layout, Plan, Provenance
 from ..model import spill
 from ..model.global_model import GlobalModel
 from ..rounds.membership import PRIVATE_SITE, SHARED_SITE, SILENCE_SECONDS, Membership
-from ..status.rejections import SENDERS
 from .actions import Actions, ReadModel, StoreVersionZero
 from .coordinator import Coordinator
 from .start_gate import StartGate
 
 STUCK_SECONDS = 60.0
 """A chosen learner that sends Hellos but no chunk of version 0 for this long is replaced permanently."""
-STUCK_NAMES = 1000
+STUCK_NAMES = SENDERS = 1000
 COPIES = 2
 """Minimum number of f32 model copies in the syncer: Theta and the error feedback."""
 
@@ -121,7 +120,7 @@ class Admission:
         self._stuck: set[str] = set()
         """Names of learners that were chosen to send version 0 and stopped sending."""
         self.greeted: dict[str, int] = {}
-        """Name -> incarnation of the last 1,000 senders of a valid Hello. Only they get unsolicited replies."""
+        """Name -> incarnation of the last 1,000 senders of a valid Hello."""
 
     def hello(self, hello: Hello, coordinator: Coordinator | None, now: float, *, finished: bool) -> Reply | None:
         """Handle a Hello and return the reply, or None if a file must be read first."""

@@ -36,21 +36,16 @@ from ...common.net.messages import (
     Seed,
     Stop,
     SyncerHeartbeat,
-    Who,
 )
-from ...common.printable import first_names
 from ...common.run.evaluation import Evaluation
 from ...common.version import __version__
 from ..model.global_model import MergeResult
 from ..rounds.interval import IntervalController
-from ..rounds.length import MAX_SPEEDUP
 from ..rounds.membership import PRIVATE_SITE, RESET_AFTER, Member
 from ..rounds.types import Abandoned, Called, ClosedRound, Contribution, Drained, Lost
-from ..status.duplicate_work import DuplicateWork
-from ..status.logged_metrics import LoggedMetrics
-from ..status.lost_work import LostTokenCauses, LostWorkMonitor
-from ..status.outliers import OutlierMonitor
-from ..status.rejections import SETTLING_ROUND_TRIPS, Rejections, describe_rejection, sender_from_topic
+from ..status.advice import Advice
+from ..status.rejections import describe_rejection, sender_from_topic
+from ..status.tracker import StatusTracker, SyncerState
 from .actions import (
     Actions,
     AppendLog,
@@ -65,15 +60,24 @@ from .actions import (
     StoredBuffers,
     StoreLength,
 )
-from .admission import Admission, Reply
+from .admission import Admission, Reply, Verdict
 from .coordinator import Coordinator
 from .end_of_run import EndOfRun, describe_missing_work
 from .fragment_store import FragmentStore
-from .stall_diagnosis import StallMonitor, StallReason, broker_stall, seed_stall, stall_reason, storage_stall
 from .start_gate import run_length
+from .weighting import CLIP_RATIO
 from .write_ahead import REQUEST_SECONDS, Milestone, PendingMerge, Records, WriteAhead, encode_entry
 
 RECENT_LOSS_SECONDS = 30.0
+SETTLING_ROUND_TRIPS = 8
+"""For this many round trips after a join, late deltas are expected: the learner's lead time is still being measured."""
+_VERDICTS: dict[str, Verdict] = {
+    "work_lost": "advice",
+    "duplicate_batches": "duplicate",
+    "outlier": "outlier",
+    "messages_rejected": "notice",
+}
+"""The kinds of advice that are also sent to their learner."""
 
 
 class Phase(Enum):
@@ -106,15 +110,8 @@ class SyncerCore:
         self._store: FragmentStore | None = None
         self.wal = WriteAhead()
         self.end_of_run = EndOfRun(config, epoch, self.actions)
-        self.rejections = Rejections()
+        self.status = StatusTracker(config, epoch, real)
         self._interval = IntervalController()
-        self.lost_work = LostWorkMonitor()
-        self._lost_causes = LostTokenCauses()
-        self.duplicates = DuplicateWork()
-        self.outliers = OutlierMonitor(fragments=1)
-        """Empty until `serve` replaces it with one for the model's fragments."""
-        self.logged_metrics = LoggedMetrics()
-        self.stall_monitor = StallMonitor()
         self.broker_problem = "it has not responded yet"
         """Why the broker is not forwarding messages; '' while it is. Set by the caller."""
         self.storage_problem = ""
@@ -126,8 +123,6 @@ class SyncerCore:
         self.optional: Callable[[str], AbstractContextManager[object]] = nullcontext
         """Encloses work that merging does not depend on. A syncer logs its failures; a simulation raises them."""
         self._lacked_broker = False
-        self._too_fast: Who | None = None
-        """The senior learner at the last warning about the pace."""
         self.bulk_blocked = False
         """The bulk socket is full, so fetches wait and updates go first. Set by the caller."""
         self.ended = False
@@ -143,8 +138,8 @@ class SyncerCore:
         }
         """Heartbeat fields that never change."""
         self._number, self._heartbeat_seconds = number, heartbeat_seconds
-        self._echo_at = self._heartbeat_at = real
-        """When the syncer's own heartbeat last returned through the broker, and when the next one is due."""
+        self._heartbeat_at = real
+        """When the next heartbeat is due."""
         self._stop_at: float | None = None
         self._saved_step = 0
         self._published = self._announcements()
@@ -172,18 +167,19 @@ class SyncerCore:
         self.admission.gate.is_open = coordinator.rounds.clock.slot > 0 or coordinator.rounds.clock.pacing.starters > 0
         self.wal.durable = Milestone.of(coordinator.rounds)
         self.wal.start_clock(now)
-        self.outliers = OutlierMonitor(store.model.plan.P)
+        trained = [fragment.index for fragment in store.model.plan.fragments if not fragment.is_averaged]
+        self.status.start(store.model.plan.P, trained, CLIP_RATIO)
 
     def resume(self, bookkeeping: dict[str, Any], real: float) -> None:
         """After `serve`: continue from the bookkeeping that `wal.replay` returned."""
         assert self.coordinator is not None  # noqa: S101 `serve` comes first
         self.store.weigher.load_json(bookkeeping["weigher"])
-        self.outliers.load_json(bookkeeping["outliers"])
-        self.logged_metrics.restore(bookkeeping.get("logged", {}))
+        self.status.outliers.load_json(bookkeeping["outliers"])
+        self.status.logged.restore(bookkeeping.get("logged", {}))
         if not self.coordinator.rounds.is_running:
             self.end_of_run.missing_work = bookkeeping.get("missing_work", "")
         metrics, was_stopped = self.coordinator.metrics, bookkeeping["phase"] == Phase.STOPPING.value
-        self._lost_causes.resume(self.coordinator.rounds, metrics.now, was_stopped=was_stopped)
+        self.status.lost_causes.resume(self.coordinator.rounds, metrics.now, was_stopped=was_stopped)
         if was_stopped:
             metrics.pause()
         if bookkeeping["phase"] == Phase.FINISHED.value and self.phase is Phase.DRAINING:
@@ -220,7 +216,7 @@ class SyncerCore:
         else:
             if isinstance(message, Identified) and not isinstance(message, Delta):
                 # a delta counts as accepted only after its last chunk
-                self.rejections.accepted(message.who, message.KIND)
+                self.status.rejections.accepted(message.who, message.KIND)
 
     def _dispatch(self, message: Message, now: float, real: float) -> None:
         coordinator = self.coordinator
@@ -270,7 +266,7 @@ class SyncerCore:
         coordinator.check_header(delta)
         contribution = self.store.assemble(delta, {member.name for member in coordinator.members.live()})
         if contribution is not None and coordinator.accept(contribution):
-            self.rejections.accepted(delta.who, delta.KIND)
+            self.status.rejections.accepted(delta.who, delta.KIND)
         return contribution is not None
 
     def _last_delta(self, delta: Delta, coordinator: Coordinator) -> None:
@@ -351,16 +347,14 @@ class SyncerCore:
         if was_lost:
             self.actions.event("returned", learner=member.name)
         with self.optional("advice"):
-            if warning := self.duplicates.check(heartbeat):
-                self.actions.warn("duplicate_batches", learner=member.name, message=warning)
-                self.admission.welcome(member.who, Reply("duplicate", warning))
+            self.status.duplicates.record(heartbeat)
         if heartbeat.epoch == self.epoch and self.store.differs(heartbeat):
             self._reset(member, "its copy of the public model differs from the run's", now)
 
     def _metrics(self, message: Metrics, now: float) -> None:
         if self.coordinator is None or (member := self.coordinator.members.get(message.who)) is None:
             raise Malformed("stranger", "not a member")
-        values = self.logged_metrics.accept(message, self.steps or self.settings.steps, now)
+        values = self.status.logged.accept(message, self.steps or self.settings.steps, now)
         if values:
             self.actions.append(RecordMetrics(message.name, values))
         if message.evaluation is not None:
@@ -392,11 +386,11 @@ class SyncerCore:
             return  # a repeated Goodbye
         coordinator.rounds.left(goodbye.who, goodbye.local_steps, goodbye.tokens)
         with self.optional("metrics"):
-            self._lost_causes.note_departure(coordinator.rounds, goodbye.name)
+            self.status.lost_causes.note_departure(coordinator.rounds, goodbye.name)
         self.wal.is_requested = True  # nobody would repeat these counters to the next syncer
         self.actions.event("left", learner=goodbye.name, reason=goodbye.reason, tokens=goodbye.tokens)
         if goodbye.reason == "diverged":
-            self.outliers.record_divergence(goodbye.name)
+            self.status.outliers.record_divergence(goodbye.name)
         if goodbye.reason == "finished" and not confirms:
             self.actions.warn("model_hash_differs", learner=goodbye.name, theirs=goodbye.model_hash[:16])
 
@@ -406,7 +400,7 @@ class SyncerCore:
         Syncers that start at the same time can take the same epoch. Their random numbers break the tie.
         """
         if heartbeat.syncer == self._number:
-            self._echo_at = real
+            self.status.echo_at = real
         elif (heartbeat.epoch, heartbeat.syncer) > (self.epoch, self._number):
             where = (
                 f"another syncer serves run {heartbeat.run} under epoch {heartbeat.epoch}, this one has {self.epoch}"
@@ -423,25 +417,21 @@ class SyncerCore:
         who = message.who if isinstance(message, Identified) else ("?", 0)
         about = {"message": message.KIND, "fragment": getattr(message, "fragment", -1), "detail": str(wrong)[:200]}
         self._count_rejection(who, wrong.reason, about, now)
+        if isinstance(message, Hello) and message.run == self.settings.run:  # its sender is waiting for an answer
+            self.admission.welcome(message.who, Reply("refused", f"your model cannot be read: {wrong}"))
 
     def _count_rejection(self, who: tuple[str, int | None], reason: str, about: dict[str, Any], now: float) -> None:
-        """Reset a learner after too many invalid deltas in a row, and notify a sender that is rejected repeatedly."""
+        """Count a rejection, and reset a learner after too many invalid deltas in a row."""
         (name, incarnation), kind, detail = who, about["message"], about.get("detail", "")
-        known: int | None
         self.actions.append(Rejected(name, reason, about))
         member = self.coordinator.members.by_name.get(name) if self.coordinator else None
-        if member is not None and incarnation in (None, member.incarnation):
-            incarnation = known = member.incarnation
-            if member.reject(kind, reason):
-                self._reset(member, f"{RESET_AFTER} rejected answers in a row, the last one: {detail}", now)
-            if reason == "late" and now - member.joined_at < SETTLING_ROUND_TRIPS * member.link.rtt_seconds:
-                return
-        else:
-            known = self.admission.greeted.get(name)
-        if known is not None and incarnation in (None, known):
-            notice = self.rejections.rejected((name, known), kind, describe_rejection(reason, detail), now)
-            if notice:
-                self.admission.welcome((name, known), Reply("notice", notice))
+        if member is None or incarnation not in (None, member.incarnation):
+            return
+        if member.reject(kind, reason):
+            self._reset(member, f"{RESET_AFTER} rejected answers in a row, the last one: {detail}", now)
+        is_expected = reason == "late" and now - member.joined_at < SETTLING_ROUND_TRIPS * member.link.rtt_seconds
+        if not is_expected:
+            self.status.rejections.rejected(member.who, kind, describe_rejection(reason, detail), now)
 
     def _reset(self, member: Member, why: str, now: float) -> None:
         """Order a learner to drop its state and refetch every fragment, unless it was just reset."""
@@ -491,17 +481,16 @@ class SyncerCore:
         closed, fragment, log_seconds = merge.closed, merge.result.fragment, now - merge.computed_at
         was_outage = log_seconds >= coordinator.rounds.open.latencies.outage_seconds
         with self.optional("metrics"):
-            self._lost_causes.before_merge(coordinator.rounds, closed)
+            self.status.lost_causes.before_merge(coordinator.rounds, closed)
         coordinator.commit(closed, merge.result.digest, now, merge.seconds, log_seconds)
         first = replace(merge.update, delayed=was_outage, sent_at=now)
         for update in self.store.commit(first, merge.result, self.wal.position):
             self.actions.send(update)
         self.store.deltas.merged(closed)
+        if self.status.announcer.end_block():
+            self.actions.event("unblocked")
         for answer in closed.answers:
-            self.rejections.accepted(answer.who, Delta.KIND)
-            with self.optional("advice"):
-                if (watch := self.store.deltas.zero_watch).completes_cycle(answer):
-                    self.actions.warn("zero_deltas", learner=answer.who[0], message=watch.ADVICE)
+            self.status.rejections.accepted(answer.who, Delta.KIND)
         for answer in closed.unreported:
             self._count_rejection(answer.who, "unreported", {"message": Delta.KIND, "fragment": fragment}, now)
 
@@ -585,7 +574,7 @@ class SyncerCore:
         self.actions.append(StartMerge(closed, weighting))
         if not self.store.model.plan.fragments[closed.call.fragment].is_averaged:
             with self.optional("metrics"):
-                self.outliers.record_merge(closed.answers, weighting)
+                self.status.record_merge(closed.answers, weighting.shares, weighting.clips)
 
     def _end_if_over(self, now: float, real: float) -> None:
         """Exit if all learners know that the run has finished, or if a stop was requested and no round is open."""
@@ -620,7 +609,7 @@ class SyncerCore:
             digests = [self.store.model.version_digest(p) for p in range(self.store.model.plan.P)]
             bookkeeping = self._bookkeeping() | {"log_position": self.wal.position, "digests": digests}
             bookkeeping["log_index"] = self.store.retransmissions.log_index
-            bookkeeping["logged"] = self.logged_metrics.to_json()
+            bookkeeping["logged"] = self.status.logged.to_json()
             bookkeeping["log_bytes"] = self.wal.total_bytes
             with self.optional("metrics"):
                 bookkeeping["training_loss"] = _training_loss(self.coordinator, now)
@@ -632,7 +621,7 @@ class SyncerCore:
             "phase": (Phase.FINISHED if self.coordinator.rounds.ending.state == "drained" else self.phase).value,
             "epoch": self.epoch,
             "weigher": self.store.weigher.to_json(),
-            "outliers": self.outliers.to_json(),
+            "outliers": self.status.outliers.to_json(),
             "missing_work": self.end_of_run.missing_work,
             **self.coordinator.bookkeeping([(merge.closed, merge.computed_at, merge.seconds) for merge in merges]),
         }
@@ -687,53 +676,44 @@ class SyncerCore:
         self.actions.send(heartbeat, Plane.BULK)
         if coordinator is not None and not self.wal.is_writing:
             self.wal.is_requested |= self.wal.durable.is_outdated(coordinator.rounds)
-        if self.phase in (Phase.FINISHED, Phase.STOPPING):
-            self.stall_monitor = StallMonitor()
-        else:
-            with self.optional("advice"):
-                self._advise(now, real)
-            if coordinator is not None:
-                self._choose_interval(coordinator, now)
-        forgotten = coordinator.rounds.forget_oldest() if coordinator else ()
-        for member in forgotten:
-            self.logged_metrics.forget(member.name)
-            self.outliers.forget(member.name)
-        self.actions.append(PublishStatus(tuple(member.name for member in forgotten)))
+        forgotten = tuple(member.name for member in coordinator.rounds.forget_oldest()) if coordinator else ()
+        for name in forgotten:
+            self.status.forget(name)
+        if coordinator is not None and self.phase not in (Phase.FINISHED, Phase.STOPPING):
+            self._choose_interval(coordinator, now)
+        self.update_status(now, real)
+        self.actions.append(PublishStatus(forgotten))
 
-    def _advise(self, now: float, real: float) -> None:
-        """Explain stalls and lost work, and warn about learners. No decision depends on this."""
-        rounds = self.coordinator.rounds if self.coordinator else None
-        reason = broker_stall(self.config.broker, self.broker_problem, real - self._echo_at)
-        if reason is None and self.spill_problem:
-            reason = StallReason("storage", self.spill_problem, 0.0)
-        if reason is None and rounds and self.wal.is_writing:
-            reason = storage_stall(self.storage_problem, now - self.wal.began_at, rounds.open.latencies.outage_seconds)
-        if reason is None:
-            reason = stall_reason(rounds, self.rejections, now) if rounds else seed_stall(self.admission.seeding, now)
-        if (change := self.stall_monitor.update(reason, rounds and sum(rounds.accounts.versions), real)) is not None:
-            self.actions.append(change)
-        if self.coordinator is None or rounds is None:
+    # --- status ------------------------------------------------------------------------------------------------------
+    def update_status(self, now: float, real: float, *, has_exited: bool = False) -> None:
+        """Replace `status.latest`, and announce the advice that is due. No decision depends on either."""
+        coordinator, seeding = self.coordinator, self.admission.seeding
+        state = SyncerState(
+            phase="stopped" if has_exited and self.phase is not Phase.FINISHED else self.phase.value,
+            steps=self.steps,
+            missing_work=self.end_of_run.missing_work,
+            model_hash=self.end_of_run.model_hash,
+            sync_choice=self.wal.durable.sync_choice,
+            seeder=seeding.who[0] if seeding else "",
+            seed_progress_at=seeding.progress_at if seeding else 0.0,
+            broker_problem=self.broker_problem,
+            storage_problem=self.storage_problem,
+            spill_problem=self.spill_problem,
+            writing_seconds=now - self.wal.began_at if self.wal.is_writing else 0.0,
+        )
+        rounds, sums = (coordinator.rounds, coordinator.metrics) if coordinator else (None, None)
+        with self.optional("status"):
+            for advice in self.status.update(state, rounds, sums, now, real):
+                self._announce(advice)
+
+    def _announce(self, advice: Advice) -> None:
+        """Log advice, and send it to the learner that it concerns."""
+        if self.coordinator is None or not advice.learner:
+            self.actions.warn(advice.kind, message=advice.message)
             return
-        metrics, is_outage = self.coordinator.metrics, reason is not None and reason.kind in ("broker", "storage")
-        metrics.lost_by_cause = self._lost_causes.update(rounds, metrics.lost_by_cause, now, is_outage=is_outage)
-        if is_outage:
-            self.lost_work.skip_outage(rounds)
-        for who, warning in self.lost_work.update(rounds, now):
-            self.actions.warn("work_lost", learner=who[0], message=warning)
-            self.admission.welcome(who, Reply("advice", warning))
-        for member, warning in self.outliers.update(rounds.members.live()):
-            self.actions.warn("outlier", learner=member.name, message=warning)
-            self.admission.welcome(member.who, Reply("outlier", warning))
-        senior = rounds.clock.pacing.limit and rounds.clock.pacing.limit.senior
-        names = [member.name for member in rounds.members.live() if member.is_too_fast]
-        if senior and names and senior.who != self._too_fast:
-            self._too_fast = senior.who
-            message = (
-                f"the steps of {first_names(names)} do not count toward the run's length, because they claim over "
-                f"{MAX_SPEEDUP} times the speed of {senior.name}, which joined earlier; if that is true, stop "
-                f"{senior.name}, and otherwise revoke their key"
-            )
-            self.actions.warn("pace_limited", message=message)
+        self.actions.warn(advice.kind, learner=advice.learner, message=advice.message)
+        if verdict := _VERDICTS.get(advice.kind):
+            self.admission.welcome(self.coordinator.members.by_name[advice.learner].who, Reply(verdict, advice.message))
 
 
 def _training_loss(coordinator: Coordinator, now: float) -> float | None:

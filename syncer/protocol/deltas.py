@@ -24,34 +24,6 @@ from ..rounds.types import ClosedRound, Contribution
 Key = TypeVar("Key")
 
 
-class ZeroDeltaWatch:
-    """Finds learners whose deltas were zero for a whole cycle, that is, for every trained fragment in a row."""
-
-    ADVICE = (
-        "this learner's deltas were zero for a whole cycle, so its steps do not change the model; check that its "
-        "learning rate is not 0 and that its schedule is as long as the run"
-    )
-
-    def __init__(self, trained_fragments: Collection[int]) -> None:
-        self._trained = set(trained_fragments)
-        self._zero: dict[str, set[int]] = {}
-        """Learner -> fragments with a zero delta since its last nonzero one."""
-
-    def completes_cycle(self, answer: Contribution) -> bool:
-        """Record a merged answer. Returns True once per streak of zero deltas, when it has covered every fragment."""
-        if answer.fragment not in self._trained:
-            return False
-        before = self._zero.pop(answer.who[0], set())
-        if answer.norm:
-            return False
-        after = self._zero[answer.who[0]] = before | {answer.fragment}
-        return after == self._trained and after != before
-
-    def warning(self, name: str) -> str:
-        """Return the advice for as long as the learner's deltas stay zero, and otherwise ''."""
-        return self.ADVICE if self._zero.get(name) == self._trained else ""
-
-
 class _Payload(Assembly):
     """The chunks of one delta so far. `turn` tells it apart from its sender's other deltas."""
 
@@ -77,7 +49,6 @@ class DeltaAssembler:
 
     def __init__(self, model: GlobalModel) -> None:
         self._model = model
-        self.zero_watch = ZeroDeltaWatch([f.index for f in model.plan.fragments if not f.is_averaged])
         self._assemblies: dict[tuple[Who, int], _Payload] = {}
         """One assembly per learner and fragment, with its slot, attempt and size."""
         self._last: dict[str, _Payload] = {}

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from statistics import median, median_low
 from typing import Any
 
-from ..protocol.weighting import CLIP_RATIO, Weighting
 from ..rounds.membership import Member
 from ..rounds.types import Contribution
 
@@ -39,11 +38,11 @@ class _Record:
     peer_loss: float = 0.0
     """The peers' loss at the last comparison."""
 
-    def warning(self, name: str) -> str:
+    def warning(self, name: str, clip_ratio: float) -> str:
         """Return what is wrong with this learner and what to do, or ''."""
         if len(self.clips) == self.clips.maxlen and (clip := median_low(self.clips)) < HEAVY_CLIP:
             return (
-                f"the deltas of {name} are {CLIP_RATIO / clip:,.0f} times as large as its peers', so they are clipped "
+                f"the deltas of {name} are {clip_ratio / clip:,.0f} times as large as its peers', so they are clipped "
                 "and count for less; check that it has the same learning rate and optimizer as the others, and similar "
                 "data"
             )
@@ -65,7 +64,9 @@ class _Record:
 class OutlierMonitor:
     """Watches merges and heartbeats. It only reports, and never changes a merge."""
 
-    def __init__(self, fragments: int) -> None:
+    def __init__(self, fragments: int = 1, clip_ratio: float = 1.0) -> None:
+        """Deltas are clipped to `clip_ratio` times the size of their peers'."""
+        self._clip_ratio = clip_ratio
         self.shares: dict[str, float] = {}
         """Each learner's share of the weight in recent merges. The shares add up to 1."""
         self.warnings: dict[str, str] = {}
@@ -76,17 +77,17 @@ class OutlierMonitor:
         self._records: dict[str, _Record] = {}
         self._first_loss: float | None = None
 
-    def record_merge(self, answers: Sequence[Contribution], weighting: Weighting) -> None:
+    def record_merge(self, answers: Sequence[Contribution], shares: Sequence[float], clips: Sequence[float]) -> None:
         """Record the weights and clipping of one merge of trained parameters."""
         self._merges += 1
         newest = 1 / min(self._merges, SHARE_CYCLES * self._fragments)
         self.shares = {name: share * (1 - newest) for name, share in self.shares.items()}
-        for answer, share, clip in zip(answers, weighting.shares, weighting.clips, strict=True):
+        for answer, share, clip in zip(answers, shares, clips, strict=True):
             self.shares[answer.who[0]] = self.shares.get(answer.who[0], 0.0) + share * newest
             self._record(*answer.who).clips.append(clip)
 
-    def update(self, live: Sequence[Member]) -> Iterator[tuple[Member, str]]:
-        """Judge the live learners, once per heartbeat. Yields each one that has just become an outlier, and why."""
+    def update(self, live: Sequence[Member]) -> None:
+        """Judge the live learners, once per heartbeat."""
         training = [member for member in live if member.state == "live" and not member.is_idle]
         sites = defaultdict[str, list[Member]](list)
         for member in training:
@@ -94,14 +95,12 @@ class OutlierMonitor:
         for members in sites.values():
             self._compare_losses(members)
         for member in training:
-            record, was_named = self._record(*member.who), member.name in self.warnings
-            if warning := record.warning(member.name):
+            record = self._record(*member.who)
+            if warning := record.warning(member.name, self._clip_ratio):
                 self.warnings[member.name] = warning
                 self._diverged.discard(member.name)
-                if not was_named:
-                    yield member, warning
-            elif was_named and record.is_sound:
-                del self.warnings[member.name]
+            elif record.is_sound:
+                self.warnings.pop(member.name, None)
                 self._diverged.discard(member.name)
 
     def record_divergence(self, name: str) -> None:

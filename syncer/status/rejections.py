@@ -1,22 +1,16 @@
-"""Count rejected messages per sender, and decide when to notify a sender that is rejected repeatedly. No I/O."""
+"""Describes rejected messages, and finds the members whose messages are rejected again and again. No I/O."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Collection
+from dataclasses import dataclass
 
-from ...common.log import Repeats
 from ...common.net.messages import MESSAGES, Who
 
-REPEATED = 3
-"""Consecutive rejections of one message kind after which they are reported as repeated."""
-APART_SECONDS = 1.0
-"""Rejections closer together than this count once: the chunks of one answer, or a flood."""
-NOTICE_SECONDS, LONGEST_NOTICE_SECONDS = 10.0, 640.0
-"""Initial and maximum interval between notices to one sender. The interval doubles each time."""
-SETTLING_ROUND_TRIPS = 8
-"""For this many round trips after a join, late deltas are expected: the learner's lead time is still being measured."""
-SENDERS = 1000
-"""Maximum number of senders remembered; the one that was rejected first is dropped first."""
+REPEATED, REPEATED_SECONDS = 3, 2.0
+"""A streak is reported once it has this many rejections over this long. The chunks of one delta arrive faster."""
+FORGET_SECONDS = 600.0
+"""A streak also ends if its kind of message is no longer sent."""
 MEANINGS = {
     "attempt": "it arrived after the syncer had started a newer attempt",
     "duplicate": "the same answer was accepted before",
@@ -31,66 +25,43 @@ MEANINGS = {
 
 
 @dataclass
-class Streak:
-    """Consecutive rejections of one message kind from one sender."""
+class _Streak:
+    """Consecutive rejections of one kind of message from one member."""
 
-    kind: str
-    message: str = ""
-    """Why the last one was rejected."""
+    first_at: float
+    last_at: float = 0.0
+    last_reason: str = ""
     times: int = 0
-    _apart: int = 0
-    _counted_at: float = float("-inf")
-
-    @property
-    def repeated(self) -> bool:
-        """Whether the streak is long enough to report."""
-        return self._apart >= REPEATED
-
-    def add(self, message: str, now: float) -> None:
-        self.times, self.message = self.times + 1, message
-        if now - self._counted_at >= APART_SECONDS:
-            self._apart, self._counted_at = self._apart + 1, now
-
-    def __str__(self) -> str:
-        return f"{self.kind} {self.message} ({self.times} in a row)"
-
-
-@dataclass
-class _Sender:
-    streaks: dict[str, Streak] = field(default_factory=dict)
-    """By kind of message."""
-    notices: Repeats = field(default_factory=lambda: Repeats(NOTICE_SECONDS, LONGEST_NOTICE_SECONDS))
 
 
 class Rejections:
-    """Current streaks of rejections of each known sender. Memory is O(SENDERS)."""
+    """The current streaks of each member, by kind of message."""
 
     def __init__(self) -> None:
-        self._senders: dict[Who, _Sender] = {}
+        self._streaks: dict[Who, dict[str, _Streak]] = {}
 
-    def rejected(self, who: Who, kind: str, message: str, now: float) -> str:
-        """Count a rejection; returns the notice to send to its sender now, or ''."""
-        sender = self._senders.setdefault(who, _Sender())
-        streak = sender.streaks.setdefault(kind, Streak(kind))
-        streak.add(message, now)
-        while len(self._senders) > SENDERS:
-            del self._senders[next(iter(self._senders))]
-        return str(streak) if streak.repeated and sender.notices.due(now) else ""
+    def rejected(self, who: Who, kind: str, reason: str, now: float) -> None:
+        streak = self._streaks.setdefault(who, {}).setdefault(kind, _Streak(now))
+        streak.last_at, streak.last_reason, streak.times = now, reason, streak.times + 1
 
     def accepted(self, who: Who, kind: str) -> None:
-        """End the streak for this message kind."""
-        self._streaks(who).pop(kind, None)
+        self._streaks.get(who, {}).pop(kind, None)
 
-    def of(self, who: Who, kind: str) -> Streak | None:
-        """The current streak of this kind of message, if any."""
-        return self._streaks(who).get(kind)
+    def expire(self, members: Collection[Who], now: float) -> None:
+        """Forget old streaks, and those of senders other than `members`."""
+        self._streaks = {
+            who: {kind: streak for kind, streak in streaks.items() if now - streak.last_at < FORGET_SECONDS}
+            for who, streaks in self._streaks.items()
+            if who in members
+        }
 
     def repeated(self, who: Who) -> str:
-        """Describe this sender's repeated rejections, or return '' if there are none."""
-        return "; ".join(str(streak) for streak in self._streaks(who).values() if streak.repeated)
-
-    def _streaks(self, who: Who) -> dict[str, Streak]:
-        return self._senders[who].streaks if who in self._senders else {}
+        """Describe this member's repeated rejections, or return '' if there are none."""
+        return "; ".join(
+            f"{kind} {streak.last_reason} ({streak.times} in a row)"
+            for kind, streak in self._streaks.get(who, {}).items()
+            if streak.times >= REPEATED and streak.last_at - streak.first_at >= REPEATED_SECONDS
+        )
 
 
 def describe_rejection(reason: str, detail: str = "") -> str:

@@ -157,13 +157,9 @@ def learner_metrics(rounds: Rounds, member: Member) -> LearnerMetrics:
 
 
 def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str, now: float) -> RunMetrics:
-    """Return the run's metrics for summary.json. `publish_status` adds those that only apply to a live run."""
-    total, settings, members, able = (
-        rounds.accounts.ledger.total(),
-        rounds.settings,
-        rounds.members,
-        rounds.may_answer(),
-    )
+    """Return the run's metrics for summary.json. `StatusTracker` adds those of the syncer and its hub."""
+    total, able = rounds.accounts.ledger.total(), rounds.may_answer()
+    settings, members = rounds.settings, rounds.members
     counters = members.counters.total()
     return RunMetrics(
         run=settings.run,
@@ -181,6 +177,8 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str, now: float)
         learners_live=len(members.live()),
         typical_step_seconds=round(rounds.step_seconds, 6),
         calls_open=len(rounds.open.calls),
+        durable_version=sum(rounds.accounts.versions),
+        merge_interval_seconds=round(max(1.0, rounds.clock.schedule.steps_between) * rounds.step_seconds, 6),
         useful_share=round(total.merged / total.reported, 4) if total.reported else 0.0,
         bytes_up=counters["bytes_up"],
         bytes_down=counters["bytes_down"],

@@ -17,18 +17,12 @@ from ...common.registry.registry import Registry
 from ...common.run.folder import RunFolder
 from ...common.run.history import HistoryRecorder
 from ...common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics, Status, logged_fields
-from ..rounds.membership import Member
-from ..storage.lease import process_name
 from .exporters import Exporters
 from .rejections import MEANINGS
-from .run_metrics import learner_metrics, run_metrics
 
 if TYPE_CHECKING:  # the syncer reports events before it has loaded torch
     from ..model.global_model import GlobalModel, MergeResult
-    from ..protocol.core import SyncerCore
-    from ..rounds.rounds import Rounds
     from ..rounds.types import ClosedRound
-    from ..storage.writer import CheckpointWriter
 
 REJECT_LOG_SECONDS = 1.0
 """Initial interval between log lines on the same rejection of the same learner; it doubles. All are counted."""
@@ -166,83 +160,34 @@ class Telemetry:
                 parameters=f.parameters,
             )
 
-    def publish_status(self, core: SyncerCore, writer: CheckpointWriter, now: float, state: str | None = None) -> None:
-        """Write the run and its learners to Redis; `state` replaces the run's phase."""
-        coordinator, stall, state = core.coordinator, core.stall_monitor, state or core.phase.value
-        more: dict[str, Any] = {
-            "blocked": stall.text,
-            "blocked_seconds": round(stall.seconds) if stall.text else None,
-            "started_at": self._began_at,
-            "leader": process_name(),
-            "leader_broker": core.config.broker,
-            "durable_version": None if coordinator is None else sum(core.store.model.versions),
-        }
-        if coordinator is None:
-            settings = core.settings
-            metrics = RunMetrics(
-                run=settings.run,
-                state=state,
-                epoch=core.epoch,
-                step=settings.start_step,
-                steps_total=core.steps,
-                quorum=settings.quorum,
-                learners_live=0,
-                **more,
-            )
-            self._publish(metrics, [])
-            return
-        step = coordinator.rounds.step(now)
-        metrics = replace(
-            run_metrics(coordinator.rounds, coordinator.metrics, state, now),
-            step=max(step, self._published_step) if state == "running" else step,
-            missing_work=core.end_of_run.missing_work,
-            steps_total=core.steps,
-            sync_choice=core.wal.durable.sync_choice,
-            model_hash=core.end_of_run.model_hash,
-            saved_at=writer.saved_at and round(writer.saved_at, 3),
-            save_error=writer.last_error,
-            log_error=core.storage_problem or stall.storage_problem,
-            merged_at=self._merged_at,
-            merge_interval_seconds=round(
-                max(1.0, coordinator.rounds.clock.schedule.steps_between) * coordinator.rounds.step_seconds, 6
-            ),
-            **more,
-        )
-        learners = []
-        for member in coordinator.members.by_name.values():
-            reason = "" if member.state == "left" else core.rejections.repeated(member.who)
-            wasted = core.lost_work.warnings.get(member.name) or core.duplicates.warnings.get(member.who)
-            empty = core.store.deltas.zero_watch.warning(member.name) if member.state in ("live", "stalled") else ""
-            row = self.publish_learner(
-                member,
-                coordinator.rounds,
-                now,
-                logged=core.logged_metrics.of(member.name),
-                rejected_reason=reason,
-                lost_reason=wasted or empty,
-                **core.outliers.metrics(member.name),
-            )
-            learners.append(row)
-        self._publish(metrics, learners)
-        self._record_history(core.config.directory.parent, metrics, learners)
+    def publish_status(self, status: Status, folder: Path) -> None:
+        """Write a status to Redis, the exporters and the history in the run's `folder`.
 
-    def _publish(self, run: RunMetrics, learners: list[LearnerMetrics]) -> None:
+        The times in `status` are on the core's clock. They are published as Unix times.
+        """
+        run, now = replace(status.run, started_at=self._began_at), time.time()
+        has_model = run.durable_version is not None
+        if has_model:
+            run = replace(run, merged_at=self._merged_at)
+        if run.state == "running":
+            run = replace(run, step=max(run.step or 0, self._published_step))
+        learners = [self._publish_learner(learner, now - status.at) for learner in status.learners]
         self.registry.publish_run(**vars(run))
         if self._exporters is not None:
             with self.optional("exporters"):
-                self._exporters.publish(Status(time.time(), run, learners))
+                self._exporters.publish(Status(now, run, learners))
+        if has_model:
+            self._record_history(folder, run, learners)
 
     def rejection_counts(self) -> dict[str, int]:
         """Number of rejected messages, by `learner:reason`."""
         return {f"{name}:{reason}": times for (name, reason), times in sorted(self.rejected.items())}
 
-    def publish_learner(self, member: Member, rounds: Rounds, now: float, **more: Any) -> LearnerMetrics:
-        """Write one learner's hash and its entry in the sorted set of learners, and return its metrics."""
-        clock_began_at = time.time() - now
-        joined_at = round(clock_began_at + member.joined_at, 3)
-        metrics = replace(learner_metrics(rounds, member), joined_at=joined_at, **more)
-        row = vars(metrics) | {name: round(getattr(metrics, name), digits) for name, digits in SHORTENED.items()}
+    def _publish_learner(self, learner: LearnerMetrics, clock_began_at: float) -> LearnerMetrics:
+        """Write one learner's hash and its entry in the sorted set of learners. Returns it with Unix times."""
+        joined_at, heard_at = (round(clock_began_at + (at or 0), 3) for at in (learner.joined_at, learner.heard_at))
+        learner = replace(learner, joined_at=joined_at, heard_at=heard_at)
+        row = vars(learner) | {name: round(getattr(learner, name) or 0, digits) for name, digits in SHORTENED.items()}
         row |= logged_fields(row.pop("logged"))
-        seen = clock_began_at + member.heard_at
-        self.registry.publish_learner(last_seen_unix=seen, local_step=row.pop("local_steps"), **row)
-        return metrics
+        self.registry.publish_learner(last_seen_unix=heard_at, local_step=row.pop("local_steps"), **row)
+        return learner

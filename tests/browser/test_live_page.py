@@ -102,8 +102,8 @@ def test_a_full_disk_is_diagnosed_on_the_first_screen(run: Run, url: str, open_p
         return "No space" in run.redis_hash("dd:it:run").get("blocked", "")
 
     wait_for(is_blocked, "the run is blocked", 120, pause_seconds=0.2)
-    see(page, ".alert.critical", "The disk is full.*No space left.*merging resumes once")
-    see(page, "#answer-safety.critical", "Disk full")
+    see(page, ".alert.critical", "The storage fails.*No space left.*merging resumes once")
+    see(page, "#answer-safety.critical", "Not saving")
     (disk / "filler").unlink()
     see(page, "#answer-safety.ok", "Saved")
     advances(page)
@@ -116,7 +116,7 @@ def test_a_far_learner_whose_work_is_lost_is_diagnosed_on_the_first_screen(run: 
     options = ("--broker", f"tcp://127.0.0.1:{port}", "--name", "far", "--data", TEXT, "--threads", "1")
     with Process(run.place / "far", "learner", *options):
         page = open_page(url)
-        see(page, ".alert", r"Work from far is lost.*its round trip takes \d+ steps.*--sync-every \d+")
+        see(page, ".alert", r"Work from far is lost.*round trip.* \d+ steps.*--sync-every \d+")
         see(page, "#answer-learners.warning", "far losing work")
         see(page, "#answer-work.warning")
         see(page, "#work .share", "Late deltas")

@@ -18,10 +18,11 @@ import redis
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.log import get_logger
 from decoupled_diloco.common.registry.registry import Registry
+from decoupled_diloco.common.run.metrics import Status
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.syncer.rounds.membership import Member
 from decoupled_diloco.syncer.rounds.rounds import Rounds
-from decoupled_diloco.syncer.status.run_metrics import MetricsTracker, run_metrics
+from decoupled_diloco.syncer.status.run_metrics import MetricsTracker, learner_metrics, run_metrics
 from decoupled_diloco.syncer.status.telemetry import Telemetry
 from run import FRAGMENTS, Run
 from waiting import wait_for
@@ -186,8 +187,9 @@ def shown(tmp_path: Path) -> Iterator[Any]:
         teller.publish_fragments(
             cast("Any", SimpleNamespace(plan=SimpleNamespace(fragments=[fragment]), versions=[1])), t=4
         )
-        registry.publish_run(**vars(run_metrics(rounds, MetricsTracker(10, 1.0), "running", 0.0)))
-        teller.publish_learner(Member(name="learner-1", incarnation=3, joined_at=0.0, heard_at=0.0), rounds, 1.0)
+        learner = learner_metrics(rounds, Member(name="learner-1", incarnation=3, joined_at=0.0, heard_at=0.0))
+        run = run_metrics(rounds, MetricsTracker(10, 1.0), "running", 0.0)
+        teller.publish_status(Status(1.0, run, [learner]), tmp_path)
         teller.event("joined", learner="learner-1")
         registry.append_history("{}", 1.0)
         registry.write_epoch(1)

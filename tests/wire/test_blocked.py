@@ -15,9 +15,9 @@ from decoupled_diloco.common.net.messages import Call, SyncerHeartbeat, Welcome
 from decoupled_diloco.common.registry.registry import read_status
 from decoupled_diloco.common.tensors.fragments import Layout
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
-from decoupled_diloco.syncer.protocol import core, stall_diagnosis
+from decoupled_diloco.syncer.protocol import core
 from decoupled_diloco.syncer.rounds import membership
-from decoupled_diloco.syncer.status import rejections
+from decoupled_diloco.syncer.status import advice, rejections, tracker
 from scripted_learner import LAYOUT, ScriptedLearner
 from syncer_run import SyncerRun, settings, syncer_run
 from transport import BrokerChild, free_port
@@ -28,11 +28,10 @@ from waiting import wait_for
 def quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     """SyncerHeartbeats come fast, and patience is short, so that tests need not wait for them."""
     monkeypatch.setattr(core, "HEARTBEAT_SECONDS", 0.05)
-    monkeypatch.setattr(stall_diagnosis, "SURE_SECONDS", 0.3)
-    monkeypatch.setattr(stall_diagnosis, "SEED_SECONDS", 0.3)
-    monkeypatch.setattr(stall_diagnosis, "PATIENCE_SECONDS", 0.5)
-    monkeypatch.setattr(stall_diagnosis, "PATIENCE_ROUNDS", 0)
-    monkeypatch.setattr(rejections, "APART_SECONDS", 0.0)
+    monkeypatch.setattr(advice, "PATIENCE_SECONDS", 0.3)
+    monkeypatch.setattr(advice, "BUSY_SECONDS", 0.3)
+    monkeypatch.setattr(advice, "PATIENCE_ROUNDS", 0)
+    monkeypatch.setattr(rejections, "REPEATED_SECONDS", 0.0)
 
 
 @pytest.fixture
@@ -47,6 +46,11 @@ def store(tmp_path: Path) -> Iterator[str]:
 def run(tmp_path: Path) -> Iterator[SyncerRun]:
     with syncer_run(tmp_path) as made:
         yield made
+
+
+def blocked(run: SyncerRun) -> str:
+    status = run.core.status.latest
+    return (status and status.run.blocked) or ""
 
 
 def joined(run: SyncerRun, names: str) -> list[ScriptedLearner]:
@@ -101,7 +105,7 @@ def test_one_of_three_with_invalid_deltas_blocks_a_quorum_of_three_and_is_named_
 
         def told() -> Any:
             status = seen()  # 0 of 3 in the moment after an attempt began
-            named = "has 2 of the 3 answers that --quorum requires" in status["run"].get("blocked", "")
+            named = "has 2 of the 3 deltas that --quorum requires" in status["run"].get("blocked", "")
             return status if named and status["learners"]["c"]["rejected_reason"] else None
 
         status = wait_for(trains(learners, wild, told), "the run says that it is blocked")
@@ -123,11 +127,11 @@ def test_one_of_three_with_invalid_deltas_blocks_a_quorum_of_three_and_is_named_
 def test_a_run_whose_learners_report_no_tokens_reports_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scripted_learner, "TOKENS", 0)
     with syncer_run(tmp_path, fragments=1, overlap=1) as run:
-        learners, block = joined(run, "ab"), run.core.stall_monitor
+        learners = joined(run, "ab")
 
         def told() -> Any:
             notices = [m for m in learners[0].heard if isinstance(m, Welcome) and m.verdict == "notice"]
-            return notices if "those of a, b do not count, because 0 tokens are reported" in block.text else []
+            return notices if "those of a, b do not count, because 0 tokens are reported" in blocked(run) else []
 
         [notice] = wait_for(trains(learners, set(), told), "both hear why")
         assert "empty: it covers 0 tokens" in notice.reason
@@ -138,17 +142,17 @@ def test_a_learner_whose_reports_cannot_be_read_hears_it_and_the_run_names_it(
 ) -> None:
     monkeypatch.setattr(membership, "SILENCE_SECONDS", 0.5)
     with syncer_run(tmp_path) as run:
-        [a], block = joined(run, "a"), run.core.stall_monitor
+        [a] = joined(run, "a")
         what = "field: loss of a learner_heartbeat must be a finite number"
 
         def told() -> bool:
             a.heartbeat(loss=1e16)
-            return what in block.text
+            return what in blocked(run)
 
         wait_for(told, "the run says why it does not move")
-        assert "a has been silent for" in block.text
+        wait_for(lambda: told() and "a is silent" in blocked(run), "the learner counts as lost")
         assert what in a.wait(Welcome, lambda w: w.verdict == "notice").reason
-        wait_for(trains([a], set(), lambda: not block.text), "reports that can be read make it move")
+        wait_for(trains([a], set(), lambda: not blocked(run)), "reports that can be read make it move")
 
 
 def test_a_flood_is_answered_by_one_notice_and_who_never_said_hello_by_none(run: SyncerRun) -> None:
@@ -163,8 +167,9 @@ def test_a_flood_is_answered_by_one_notice_and_who_never_said_hello_by_none(run:
             return run.rejected["field"] >= before + 30
 
         wait_for(rejected, "thirty are rejected")
+    a.wait(Welcome, lambda w: w.verdict == "notice")
     assert a.hello().verdict == "welcome"
-    assert [w.verdict for w in a.heard if isinstance(w, Welcome)] == ["welcome"]
+    assert not [w for w in a.heard if isinstance(w, Welcome) and w.verdict == "notice"][1:]
     assert not [w for w in stranger.heard if isinstance(w, Welcome)]
     assert stranger.hello().verdict == "welcome", "this is the first that it hears"
 
@@ -175,17 +180,17 @@ def test_a_newcomer_whose_layout_is_none_hears_of_it(run: SyncerRun) -> None:
     newcomer = run.learner("b", 2)
     newcomer.wait(SyncerHeartbeat)
     welcome = newcomer.hello(Layout((tensor, *LAYOUT.tensors[1:])))
-    assert welcome.verdict == "notice"
-    assert "hello layout: a tensor's name" in welcome.reason
+    assert welcome.verdict == "refused"
+    assert "layout: a tensor's name" in welcome.reason
 
 
 def test_a_learner_that_was_chosen_to_begin_the_run_and_sends_nothing_is_named(run: SyncerRun) -> None:
-    a, block = run.learner("a"), run.core.stall_monitor
+    a = run.learner("a")
     a.wait(SyncerHeartbeat)
-    what = "a was chosen to send version 0 and has sent nothing for"
-    wait_for(lambda: a.hello().verdict == "seed" and what in block.text, "it is named")
+    what = "a was chosen to send version 0"
+    wait_for(lambda: a.hello().verdict == "seed" and what in blocked(run), "it is named")
     a.join()
-    wait_for(trains([a], set(), lambda: not block.text), "it moves")
+    wait_for(trains([a], set(), lambda: not blocked(run)), "it moves")
 
 
 def test_a_broker_that_is_away_is_reported_and_its_return(tmp_path: Path) -> None:
@@ -195,13 +200,13 @@ def test_a_broker_that_is_away_is_reported_and_its_return(tmp_path: Path) -> Non
     run = SyncerRun(tmp_path, port, settings())
     run.start()
     try:
-        [a], block = joined(run, "a"), run.core.stall_monitor
+        [a] = joined(run, "a")
         broker.stop()
         broker.join()
-        wait_for(lambda: f"the broker at tcp://127.0.0.1:{port} does not respond" in block.text, "it says so")
+        wait_for(lambda: f"the broker at tcp://127.0.0.1:{port} does not respond" in blocked(run), "it says so")
         broker = Broker(BrokerConfig(port=port))
         broker.start()
-        wait_for(trains([a], set(), lambda: not block.text), "it moves again")
+        wait_for(trains([a], set(), lambda: not blocked(run)), "it moves again")
     finally:
         run.close()
         broker.stop()
@@ -210,19 +215,20 @@ def test_a_broker_that_is_away_is_reported_and_its_return(tmp_path: Path) -> Non
 def test_a_broker_that_does_not_move_is_named_by_the_syncer_although_its_connections_are_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stall_diagnosis, "ECHO_SECONDS", 0.5)
+    monkeypatch.setattr(tracker, "ECHO_SECONDS", 0.5)
     with BrokerChild() as broker:
         run = SyncerRun(tmp_path, broker.address.port, settings())
         run.start()
         try:
             [learner] = joined(run, "a")
-            block = run.core.stall_monitor
             broker.stop_in_its_tracks()
-            wait_for(lambda: "not even this syncer's own heartbeats" in block.text, "the syncer says what it waits for")
+            wait_for(
+                lambda: "not even this syncer's own heartbeats" in blocked(run), "the syncer says what it waits for"
+            )
             assert run.syncer.transport.proven
-            assert f"nothing returns from the broker at {run.address}" in block.text
+            assert f"nothing returns from the broker at {run.address}" in blocked(run)
             broker.go_on()
-            wait_for(trains([learner], set(), lambda: not block.text), "it moves again")
+            wait_for(trains([learner], set(), lambda: not blocked(run)), "it moves again")
         finally:
             broker.go_on()
             run.close()

@@ -17,7 +17,7 @@ from decoupled_diloco.syncer.protocol import end_of_run
 from decoupled_diloco.syncer.rounds import ending, last_deltas
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.types import Action
-from decoupled_diloco.syncer.status import lost_work
+from decoupled_diloco.syncer.status import lost_tokens, tracker
 from decoupled_diloco.syncer.status.telemetry import Telemetry
 from logged import logged
 from router import Router
@@ -166,8 +166,8 @@ def test_a_syncer_whose_router_forgot_it_reconnects(tmp_path: Path, monkeypatch:
 @pytest.mark.parametrize(
     ("owner", "method"),
     [
-        (lost_work.LostWorkMonitor, "update"),
-        (lost_work.LostTokenCauses, "before_merge"),
+        (tracker.StatusTracker, "update"),
+        (lost_tokens.LostTokenCauses, "before_merge"),
         (Telemetry, "publish_status"),
         (Telemetry, "report_merge"),
     ],

@@ -70,6 +70,8 @@ def write_synthetic_run(path: Path, learners: int, merges: int, seconds: float) 
             bytes_down=traffic,
             bytes_f32_allreduce=traffic * 500,
             uptime=0.998,
+            sync_every=FRAGMENTS * STEPS_PER_MERGE,
+            typical_step_seconds=seconds / steps,
         )
         for fragment in range(FRAGMENTS):
             recorder.merged(fragment, FRAGMENTS, loss(done) * rng.uniform(0.08, 0.12))
@@ -94,6 +96,8 @@ def write_synthetic_run(path: Path, learners: int, merges: int, seconds: float) 
             since_first_step_seconds=seconds,
             merged_share=0.04 if row.lost_reason else rng.uniform(0.96, 1),
             rtt_ms=rng.uniform(2, 140),
+            recent_merged_share=0.04 if row.lost_reason else 1.0,
+            upload_seconds=(90 if row.lost_reason else 1) * seconds / steps,
             uplink_mbit=12 if row.lost_reason else rng.uniform(200, 2000),
         ).lasting()
         for row in rows

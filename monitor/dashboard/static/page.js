@@ -25,15 +25,13 @@
     unknown: ["No signal", "critical"],
   };
   const CAUSES = {
-    overwritten: ["Overlap with merges", "Use a larger `--sync-every`."],
-    late: ["Late deltas", "Use a faster link, a less busy machine or a larger `--sync-every`."],
-    down: ["Learner down or stalled", "Stop learners with SIGTERM, so that they upload their work first."],
-    left: ["Unmerged at exit", "Stop the run less often, and give learners more time to exit."],
-    rejected: ["Invalid deltas", "Check the learner's loss and learning rate."],
-    outage: ["Hub outage", "Check the syncer's storage and the broker, or add a spare syncer."],
+    overwritten: "Overlap with merges",
+    late: "Late deltas",
+    down: "Learner down or stalled",
+    left: "Unmerged at exit",
+    rejected: "Invalid deltas",
+    outage: "Hub outage",
   };
-  // The share of all tokens from which a cause gets its remedy. A healthy run loses a few percent to the overlap.
-  const worthFixing = (cause) => (cause === "overwritten" ? 0.1 : 0.03);
   const EVENTS = {
     syncer_started: ["Syncer started"],
     syncer_restarted: ["Syncer restarted", "warning"],
@@ -196,7 +194,7 @@
 
   const lostByCause = () =>
     Object.entries(CAUSES)
-      .map(([cause, [label, remedy]]) => ({ cause, label, remedy, tokens: view.run[`tokens_lost_${cause}`] }))
+      .map(([cause, label]) => ({ cause, label, tokens: view.run[`tokens_lost_${cause}`] }))
       .filter(({ tokens }) => tokens > 0)
       .sort((a, b) => b.tokens - a.tokens);
 
@@ -250,7 +248,7 @@
     if (share == null) return ["neutral", "–", "", "Nothing merged yet"];
     const [cause] = lostByCause();
     const isLosing = view.alerts.some((alert) => alert.kind === "work_lost");
-    const isNormal = cause?.cause === "overwritten" && share < worthFixing(cause.cause) && !isLosing;
+    const isNormal = cause?.cause === "overwritten" && !view.main_loss.cause && !isLosing;
     const explanation = cause ? `Main cause: ${cause.label.toLowerCase()}${isNormal ? " (normal)" : ""}` : share ? "Cause unknown" : "All finished work is in the model";
     // With the default --adopt, a healthy run loses the few steps that overlap with each merge.
     const avoidable = share && share * (1 - view.run.tokens_lost_overwritten / view.run.tokens_lost);
@@ -261,7 +259,7 @@
     const run = view.run;
     const storage = view.alerts.find((alert) => alert.kind === "storage");
     const checkpoint = `Last checkpoint: ${checkpointAge()}`;
-    if (storage) return ["critical", storage.title.includes("disk is full") ? "Disk full" : isOver() ? "Not saved" : "Not saving", "", checkpoint];
+    if (storage) return ["critical", isOver() ? "Not saved" : "Not saving", "", checkpoint];
     if (run.state === "unknown") return ["critical", "No syncer", "", checkpoint];
     if (run.state === "finished") return ["ok", "Saved", "final model", `After step ${whole(run.step)}`];
     if (run.state === "stopped") return ["neutral", "Stopped", `at step ${whole(run.step)}`, checkpoint];
@@ -473,9 +471,8 @@
     const parts = [["accent", "Merged", run.tokens_merged], ["idle", "Awaiting a merge", total - settled], ["amber", "Lost", run.tokens_lost]];
     const share = (label, tokens, note) =>
       el(".share", null, label, el("span", null, compact(tokens)), el("span", null, percent(tokens / total)), note);
-    const worst = lostByCause().find(({ cause, tokens }) => tokens >= worthFixing(cause) * total);
-    const causes = lostByCause().map(({ cause, label, remedy, tokens }) =>
-      share(key("amber", label), tokens, cause === worst?.cause && el("p.note.remedy", null, withCode(remedy))));
+    const causes = lostByCause().map(({ cause, label, tokens }) =>
+      share(key("amber", label), tokens, cause === view.main_loss.cause && el("p.note.remedy", null, withCode(`${view.main_loss.message}.`))));
     show("work-body",
       meter(parts.map(([fill, , tokens]) => [fill, tokens / total])),
       parts.map(([fill, label, tokens]) => share(key(fill, label), tokens)),

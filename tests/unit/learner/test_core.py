@@ -285,7 +285,7 @@ def test_a_learner_whose_messages_are_rejected_reports_it_in_one_message_and_con
     joined.hear(Welcome(**{**vars(welcome), "incarnation": 8}), 101.1)
     [line] = [line for line in capsys.readouterr().err.splitlines() if "messages_rejected" in line]
     assert "WARNING" in line
-    assert "the syncer repeatedly rejects messages from me: delta norm: 3 (5 in a row)" in line
+    assert welcome.reason in line
     assert joined.core.phase is Phase.FOLLOWING
     assert joined.mailbox.failure is None
 

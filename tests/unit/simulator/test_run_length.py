@@ -298,10 +298,8 @@ def test_repeated_batches_are_reported_but_not_other_orders_of_the_same_data() -
     for at, (name, seed) in enumerate([("a", 0), ("b", 1), ("c", 1), ("a", 0), ("d", 2)]):
         run.add(name, ScriptLength(60), partial(Learner.train, data=Random(seed).sample(range(12), 12)), 2 * at)
     run.finish()
-    copy, restart = run.network.syncer.duplicates.warnings.values()
-    assert copy.startswith("c trains on the same batches as b,")
-    assert restart.startswith("a trains on the same batches as before its restart,")
-    assert "session.data_seed" in copy
+    repeated = {name: other for (name, _), other in run.network.syncer.status.duplicates.duplicate_of.items()}
+    assert repeated == {"c": "b", "a": "a"}
 
 
 def test_any_tensor_has_a_fingerprint() -> None:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from pathlib import Path
 
 import pytest
+from decoupled_diloco.common.config import SyncerConfig
 from decoupled_diloco.syncer.rounds.rounds import Rounds
-from decoupled_diloco.syncer.status.lost_work import LostTokenCauses, LostWorkMonitor
+from decoupled_diloco.syncer.status.run_metrics import MetricsTracker
+from decoupled_diloco.syncer.status.tracker import StatusTracker, SyncerState
 from rounds_driver import SIZES, P, driven
 
 
@@ -14,8 +17,8 @@ class Observed:
     """Two learners. w0 always answers, and w1 does what a test says."""
 
     def __init__(self) -> None:
-        self.driver, self.causes, self.monitor = driven(2, steps=1000), LostTokenCauses(), LostWorkMonitor()
-        self.lost: dict[str, int] = {}
+        self.driver = driven(2, steps=1000)
+        self._start_tracking()
         self.warnings: list[str] = []
 
     def run(self, seconds: int, w1: Collection[str] = ("steps", "answers"), *, is_outage: bool = False) -> None:
@@ -28,18 +31,30 @@ class Observed:
                     driver.step(worker)
                 for fragment in list(rounds.open.calls) if name == "w0" or "answers" in w1 else ():
                     driver.answer(worker, fragment)
-            self.lost = self.causes.update(rounds, self.lost, driver.now, is_outage=is_outage)
-            if is_outage:
-                self.monitor.skip_outage(rounds)
-            self.warnings += [warning for _, warning in self.monitor.update(rounds, driver.now)]
+            self._update(is_outage=is_outage)
+
+    @property
+    def lost(self) -> dict[str, int]:
+        return self.sums.lost_by_cause
+
+    def _start_tracking(self) -> None:
+        config = SyncerConfig(settings=self.driver.rounds.settings, task=None, broker="tcp://a:1", directory=Path())
+        self.status, self.sums = StatusTracker(config, 1, self.driver.now), MetricsTracker(sum(SIZES), 1.0)
+
+    def _update(self, *, is_outage: bool) -> None:
+        now = self.status.echo_at = self.driver.now
+        state = SyncerState("running", broker_problem="it is down" if is_outage else "")
+        advice = self.status.update(state, self.driver.rounds, self.sums, now, now)
+        self.warnings += [each.learner for each in advice if each.kind == "work_lost"]
 
     def restart(self, *, was_stopped: bool, new_incarnations: bool = False) -> None:
         """Replace the syncer, and count the causes from zero."""
         driver, old = self.driver, self.driver.rounds
-        driver.rounds, self.causes = Rounds(old.settings, SIZES, old.epoch + 1), LostTokenCauses()
+        driver.rounds = Rounds(old.settings, SIZES, old.epoch + 1)
+        self._start_tracking()
         driver.rounds.resume(old.to_json(), driver.now)
-        self.causes.resume(driver.rounds, driver.now, was_stopped=was_stopped)
-        self.lost = self.causes.update(driver.rounds, {}, driver.now, is_outage=True)  # the broker has not answered yet
+        self.status.lost_causes.resume(driver.rounds, driver.now, was_stopped=was_stopped)
+        self._update(is_outage=True)  # the broker has not answered yet
         driver.now += 1
         for name, worker in list(driver.workers.items()):
             if new_incarnations:
@@ -51,7 +66,7 @@ class Observed:
 def test_a_learner_that_misses_merges_is_warned() -> None:
     run = Observed()
     run.run(20 * P, w1=["steps"])
-    assert run.warnings
+    assert set(run.warnings) == {"w1"}
 
 
 @pytest.mark.parametrize("age", range(4 * P, 8 * P))
@@ -70,7 +85,7 @@ def test_a_learner_that_always_crashes_before_a_merge_is_warned() -> None:
     for incarnation in range(10, 20):
         run.driver.join("w1", incarnation)
         run.run(P, w1=["steps"])
-    assert "it exits before its work is merged" in run.warnings[0]
+    assert run.warnings == ["w1"]
 
 
 def test_the_work_of_a_learner_that_dies_is_not_called_late_while_its_death_is_undetected() -> None:

@@ -1,18 +1,14 @@
-"""Repeated rejections, and when their sender is notified."""
+"""Repeated rejections, and how they are described."""
 
 from __future__ import annotations
 
-from itertools import pairwise
 from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.log import get_logger
 from decoupled_diloco.common.registry.registry import Registry
 from decoupled_diloco.syncer.status.rejections import (
-    LONGEST_NOTICE_SECONDS,
-    NOTICE_SECONDS,
-    REPEATED,
-    SENDERS,
+    FORGET_SECONDS,
     Rejections,
     describe_rejection,
     sender_from_topic,
@@ -23,19 +19,16 @@ from logged import logged
 WHO = ("a", 1)
 
 
-def test_the_third_in_a_row_is_reported_to_its_sender_and_then_at_growing_intervals() -> None:
+def test_a_burst_of_rejections_is_not_reported_but_a_lasting_streak_is() -> None:
     rejections = Rejections()
-    told = [t for t in range(4000) if rejections.rejected(WHO, "learner_heartbeat", "field: loss", float(t))]
-    pauses = [later - sooner for sooner, later in pairwise(told)]
-    assert told[0] == REPEATED - 1
-    assert pauses[0] == NOTICE_SECONDS
-    assert pauses == [min(LONGEST_NOTICE_SECONDS, NOTICE_SECONDS * 2**k) for k in range(len(pauses))]
-
-
-def test_a_flood_is_reported_as_seldom_as_single_ones() -> None:
-    rejections = Rejections()
-    told = [t / 1000 for t in range(60_000) if rejections.rejected(WHO, "delta", "size", t / 1000)]
-    assert told == [2.0, 12.0, 32.0]
+    for chunk in range(100):
+        rejections.rejected(WHO, "delta", "late", chunk / 1000)
+    assert not rejections.repeated(WHO)
+    rejections.rejected(WHO, "delta", "late", 5.0)
+    rejections.expire([WHO], 6.0)
+    assert rejections.repeated(WHO)
+    rejections.expire([WHO], 5.0 + FORGET_SECONDS)
+    assert not rejections.repeated(WHO)
 
 
 def test_a_complaint_that_comes_all_the_time_is_logged_at_growing_intervals_with_its_number(
@@ -64,20 +57,11 @@ def test_one_that_is_taken_ends_the_row_of_its_kind_and_of_no_other() -> None:
     rejections = Rejections()
     for t in range(10):
         rejections.rejected(WHO, "delta", "norm: 3", float(t))
-        assert not rejections.rejected(WHO, "fetch", "field", float(t)) or t < REPEATED
+        rejections.rejected(WHO, "fetch", "field", float(t))
         rejections.accepted(WHO, "fetch")
     assert rejections.repeated(WHO) == "delta norm: 3 (10 in a row)"
-    assert rejections.of(WHO, "fetch") is None
     rejections.accepted(WHO, "delta")
     assert rejections.repeated(WHO) == ""
-    assert not rejections.rejected(WHO, "delta", "late", 100.0), "it begins anew"
-
-
-def test_invented_senders_cost_bounded_memory() -> None:
-    rejections = Rejections()
-    for number in range(3 * SENDERS):
-        rejections.rejected((f"n{number}", 1), "delta", "size", 0.0)
-    assert len(rejections._senders) == SENDERS
 
 
 @pytest.mark.parametrize(

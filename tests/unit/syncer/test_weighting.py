@@ -13,7 +13,7 @@ from decoupled_diloco.common.config import RunSettings, preset
 from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
-from decoupled_diloco.syncer.protocol.weighting import Weigher, Weighting
+from decoupled_diloco.syncer.protocol.weighting import CLIP_RATIO, Weigher, Weighting
 from decoupled_diloco.syncer.rounds.membership import PRIVATE_SITE, SHARED_SITE, Member
 from decoupled_diloco.syncer.rounds.types import Contribution
 from decoupled_diloco.syncer.status.outliers import OutlierMonitor
@@ -36,7 +36,7 @@ class Run:
 
     def __init__(self, learners: int, **settings: Any) -> None:
         self.members = {name: Member(name, 1, 0.0, 0.0) for name in "abcdefgh"[:learners]}
-        self.weigher, self.monitor = Weigher(PLAN, RunSettings(**settings)), OutlierMonitor(PLAN.P)
+        self.weigher, self.monitor = Weigher(PLAN, RunSettings(**settings)), OutlierMonitor(PLAN.P, CLIP_RATIO)
         self.named: list[str] = []
 
     def round(
@@ -50,7 +50,7 @@ class Run:
             if norm is not None
         ]
         weighting = self.weigher.weigh(answers, self.members)
-        self.monitor.record_merge(answers, weighting)
+        self.monitor.record_merge(answers, weighting.shares, weighting.clips)
         self._judge()
         return weighting
 
@@ -75,7 +75,9 @@ class Run:
         return self
 
     def _judge(self) -> None:
-        self.named += [member.name for member, _ in self.monitor.update(list(self.members.values()))]
+        before = set(self.monitor.warnings)
+        self.monitor.update(list(self.members.values()))
+        self.named += sorted(self.monitor.warnings.keys() - before)
 
 
 # --- weights ----------------------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ import pytest
 from decoupled_diloco.common.errors import SaveFailed
 from decoupled_diloco.common.net.messages import SyncerHeartbeat, Update
 from decoupled_diloco.syncer import loop
-from decoupled_diloco.syncer.protocol import stall_diagnosis
+from decoupled_diloco.syncer.status import advice
 from logged import logged
 from scripted_learner import TOKENS
 from syncer_run import syncer_run
@@ -21,7 +21,7 @@ from waiting import wait_for
 def test_nothing_is_published_while_the_storage_is_away(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_stopped: bool
 ) -> None:
-    monkeypatch.setattr(stall_diagnosis, "OUTAGE_SECONDS", 0.0)
+    monkeypatch.setattr(advice, "PATIENCE_SECONDS", 1.5)
     with logged(tmp_path) as events, syncer_run(tmp_path / "run", checkpoint_every=0) as run:
         a = run.learner("a")
         a.join()

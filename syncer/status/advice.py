@@ -1,0 +1,250 @@
+"""Turns a run's status into warnings, each with a cause and a remedy.
+
+`advise` is a pure function of the published metrics. The syncer's log, the notices to learners, `diloco status`,
+`diloco up` and the dashboard all call it, so they say the same. To add a warning, publish its measurement in
+common/run/metrics.py, and add a rule here. A status may come from Redis or summary.json, so any metric can be None.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Literal, NamedTuple
+
+from ...common.net.capacity import LOW_MERGED_SHARE, downlink_advice, sync_every_for_uplink
+from ...common.printable import NAMES, first_names, printable
+from ...common.run.metrics import LearnerMetrics, RunMetrics
+
+Kind = Literal[
+    "blocked",
+    "work_lost",
+    "messages_rejected",
+    "outlier",
+    "duplicate_batches",
+    "zero_deltas",
+    "pace_limited",
+    "main_loss",
+]
+"""Each kind is also the name of a log event. `main_loss` is only displayed, because it varies early in a run."""
+
+PATIENCE_SECONDS = 5.0
+"""How long a run may wait before it counts as blocked. Learners never join simultaneously, for example."""
+BUSY_SECONDS = 60.0
+"""Patience for learners that are connected, but take no steps or send no model: they may be compiling or saving."""
+PATIENCE_ROUNDS = 4
+"""Patience for deltas, in usual rounds."""
+NOTABLE_SHARE, NOTABLE_OVERWRITTEN_SHARE = 0.03, 0.1
+"""Share of all tokens from which a cause of lost work gets advice. A healthy run overwrites a few percent."""
+_LOSSES = {
+    "overwritten": ("were trained during a merge, and overwritten by its result", "use a larger --sync-every"),
+    "late": ("were in deltas that arrived too late", "use a faster link, a less busy machine or a larger --sync-every"),
+    "rejected": ("were in invalid deltas", "check the learners' losses and learning rates"),
+    "down": (
+        "were lost when a learner crashed or stalled",
+        "stop learners with SIGTERM, so that they upload their work first",
+    ),
+    "left": (
+        "were not merged yet when a learner left or the run ended",
+        "give learners more time to exit, stop the run less often, or use a smaller --sync-every",
+    ),
+    "outage": (
+        "were lost in an outage of the hub",
+        "check the syncer's storage and the broker, or add a spare syncer",
+    ),
+}
+"""What happened to the tokens of each cause in LOST_CAUSES, and the remedy."""
+
+
+class Advice(NamedTuple):
+    """One warning. `learner` is empty if it concerns the whole run, and `message` is complete without it."""
+
+    kind: Kind
+    learner: str
+    message: str
+
+
+def advise(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> list[Advice]:
+    """Return what is wrong with a run, starting with what concerns all of it.
+
+    For a run that is over, the advice is limited to what has affected its model: outliers and lost work.
+    """
+    found = [
+        Advice("blocked", "", _why_blocked(run, learners)),
+        Advice("pace_limited", "", _pace_limit(run, learners)),
+        Advice("main_loss", "", _main_loss(run)),
+    ]
+    for learner in learners:
+        found += _about_learner(run, learner)
+    return [advice._replace(message=printable(advice.message)) for advice in found if advice.message]
+
+
+def main_cause_of_loss(run: RunMetrics) -> str:
+    """Return the largest of the LOST_CAUSES that has cost a notable share of all tokens, or ''."""
+    notable = {}
+    for cause in _LOSSES:
+        tokens = getattr(run, f"tokens_lost_{cause}") or 0
+        threshold = NOTABLE_OVERWRITTEN_SHARE if cause == "overwritten" else NOTABLE_SHARE
+        if run.tokens_reported and tokens / run.tokens_reported >= threshold:
+            notable[cause] = tokens
+    return max(notable, key=notable.__getitem__, default="")
+
+
+def _main_loss(run: RunMetrics) -> str:
+    if not (cause := main_cause_of_loss(run)):
+        return ""
+    what_happened, remedy = _LOSSES[cause]
+    return f"{getattr(run, f'tokens_lost_{cause}') / run.tokens_reported:.0%} of all tokens {what_happened}; {remedy}"
+
+
+def _pace_limit(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> str:
+    too_fast = [learner for learner in learners if learner.too_fast_for]
+    if run.is_over or not too_fast:
+        return ""
+    names, senior = first_names([learner.name for learner in too_fast]), too_fast[0].too_fast_for
+    return (
+        f"the steps of {names} do not count toward the run's length, because they claim to be implausibly faster "
+        f"than those of {senior}, which joined earlier; if that is true, stop {senior}, and otherwise revoke their key"
+    )
+
+
+# --- why nothing is merged -------------------------------------------------------------------------------------------
+def _why_blocked(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> str:
+    """Explain what the run is waiting for, if it has waited for longer than is normal."""
+    present = [learner for learner in learners if learner.state != "left"]
+    match run.waiting_for:
+        case "broker":
+            patience, message = PATIENCE_SECONDS, run.broker_error or ""
+        case "storage":
+            patience, message = PATIENCE_SECONDS, run.log_error or ""
+        case "seed":
+            patience, message = BUSY_SECONDS, f"{run.seeder} was chosen to send version 0, but has stopped sending"
+        case "learners":
+            are_enough_connected = (run.learners_live or 0) >= (run.quorum or 0)
+            patience = BUSY_SECONDS if are_enough_connected else PATIENCE_SECONDS
+            message = _below_quorum(run, present)
+        case "data":
+            patience, message = PATIENCE_SECONDS, "all learners are out of data; the run ends unless another one joins"
+        case "deltas":
+            able = [learner for learner in present if learner.can_answer]
+            patience = PATIENCE_SECONDS + PATIENCE_ROUNDS * _usual_round_seconds(run, able)
+            message = _missing_deltas(run, able)
+        case _:
+            return ""
+    return message if (run.waiting_seconds or 0) >= patience else ""
+
+
+def _usual_round_seconds(run: RunMetrics, able: Sequence[LearnerMetrics]) -> float:
+    """Return the interval between merges, plus the time in which the fastest `quorum` learners answer.
+
+    For example, with a merge every 3 s, a quorum of 2, and learners that answer in 1, 2 and 60 s, it is 3 + 2 s.
+    """
+    answer_seconds = sorted((learner.step_seconds or 0) + (learner.transit_seconds or 0) for learner in able)
+    return (run.merge_interval_seconds or 0) + max(answer_seconds[: int(run.quorum or 1)], default=0.0)
+
+
+def _below_quorum(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> str:
+    able = [learner.name for learner in learners if learner.can_answer]
+    count = f"{len(able)} of the {run.quorum} learners that --quorum requires can answer"
+    if able:
+        count += f" ({first_names(able)})"
+    return _listed(count, (_why_absent(learner) for learner in learners if not learner.can_answer))
+
+
+def _why_absent(learner: LearnerMetrics) -> str:
+    states = {"down": "is silent", "stalled": "takes no steps", "joining": "has not completed two steps yet"}
+    message = f"{learner.name} {states.get(learner.activity, 'is leaving')}"
+    if learner.rejected_reason:
+        message += f", and its messages are rejected: {learner.rejected_reason}"
+    return message
+
+
+def _missing_deltas(run: RunMetrics, able: Sequence[LearnerMetrics]) -> str:
+    names_by_problem = defaultdict[str, list[str]](list)
+    for learner in able:
+        if learner.has_answered:
+            continue
+        if learner.local_steps and not learner.tokens_reported:
+            problem = "do not count, because 0 tokens are reported: pass session.step() the number of tokens"
+        elif learner.rejected_reason:
+            problem = f"are rejected: {learner.rejected_reason}"
+        else:
+            problem = "are missing"
+        names_by_problem[problem].append(learner.name)
+    answers = sum(bool(learner.has_answered) for learner in able)
+    count = f"the oldest round has {answers} of the {run.quorum} deltas that --quorum requires"
+    return _listed(count, (f"those of {first_names(names)} {problem}" for problem, names in names_by_problem.items()))
+
+
+def _listed(summary: str, details: Iterable[str]) -> str:
+    listed = list(details)
+    if len(listed) > NAMES:
+        listed[NAMES:] = [f"and {len(listed) - NAMES} more"]
+    return "; ".join([summary, *listed])
+
+
+# --- single learners -------------------------------------------------------------------------------------------------
+def _about_learner(run: RunMetrics, learner: LearnerMetrics) -> Iterator[Advice]:
+    name = learner.name
+    # An outlier stays listed after it has left, because it may have harmed the model.
+    yield Advice("outlier", name, learner.outlier_reason or "")
+    if run.is_over:
+        if _is_low(learner.recent_merged_share) and _is_low(learner.merged_share):
+            message = f"only {learner.merged_share:.0%} of the work of {name} was merged: {_why_lost(run, learner)}"
+            yield Advice("work_lost", name, message)
+        return
+    if learner.rejected_reason:
+        message = f"the syncer repeatedly rejects messages from {name}: {learner.rejected_reason}"
+        yield Advice("messages_rejected", name, message)
+    if not learner.is_connected:
+        return
+    if _is_low(share := learner.recent_merged_share):
+        message = f"only {share:.0%} of the recent work of {name} was merged: {_why_lost(run, learner)}"
+        yield Advice("work_lost", name, message)
+    if learner.duplicate_of:
+        other = "before its restart" if learner.duplicate_of == name else learner.duplicate_of
+        message = (
+            f"{name} trains on the same batches as {other}, so the work is duplicated; seed the shuffle with "
+            "session.data_seed (or any seed that differs for each learner and restart), or give each learner its own "
+            "part of the data"
+        )
+        yield Advice("duplicate_batches", name, message)
+    if learner.zero_deltas:
+        message = (
+            f"the deltas of {name} were zero for a whole cycle, so its steps do not change the model; check that its "
+            "learning rate is not 0 and that its schedule is as long as the run"
+        )
+        yield Advice("zero_deltas", name, message)
+
+
+def _is_low(merged_share: float | None) -> bool:
+    return merged_share is not None and merged_share < LOW_MERGED_SHARE
+
+
+def _why_lost(run: RunMetrics, learner: LearnerMetrics) -> str:
+    """Name the learner's bottleneck, and the sync interval with which it would keep up."""
+    sync_every, global_step_seconds = round(_bounded(run.sync_every)), run.typical_step_seconds
+    rate, needed = _bounded(learner.downlink_rate), _bounded(learner.downlink_needed)
+    if 0 < rate < needed:
+        return downlink_advice(rate, needed, sync_every)
+    if global_step_seconds:
+        seconds = (learner.upload_seconds, learner.transit_seconds, learner.usual_step_seconds)
+        upload, transit, own_step = (_bounded((each or 0) / global_step_seconds) for each in seconds)  # in steps
+        if (enough := sync_every_for_uplink(upload, transit + own_step)) > sync_every:
+            if sync_every_for_uplink(upload, 0) > sync_every:
+                bottleneck = f"its uplink needs {upload:.0f} steps to carry the model once; use a faster link"
+            elif transit > own_step:
+                bottleneck = (
+                    f"its uplink and round trip delay each delta by {transit:.0f} steps; use a faster or closer link"
+                )
+            else:
+                bottleneck = f"each of its steps takes {own_step:.1f} global steps; reduce its batch size"
+            return f"{bottleneck}, or start the run with --sync-every {enough} or more"
+    return (
+        "its deltas are late or missing; see the syncer's `rejected` events, and check its uplink and load for pauses. "
+        "If it restarts often, stop it with SIGTERM and enough notice, or use a smaller --sync-every"
+    )
+
+
+def _bounded(value: float | None) -> float:
+    """Limit a metric, so that an absurd value in Redis cannot overflow a calculation."""
+    return max(0.0, min(value or 0.0, 1e12))

@@ -1,0 +1,121 @@
+"""Attributes lost tokens to their causes. No decision depends on it."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from ...common.net.messages import Who
+from ..rounds.membership import Member
+from ..rounds.rounds import Rounds
+from ..rounds.types import ClosedRound
+
+AFTERMATH_CYCLES = 2
+"""The work that a fault has cost is counted as lost within this many cycles after it."""
+
+
+@dataclass
+class _Losses:
+    """How far the lost tokens of one name have been attributed."""
+
+    who: Who | None
+    attributed: int
+    seen: int
+    seen_at: float
+    cause: str = "late"
+    until_slot: float = 0.0
+    """The slot up to which `cause` also explains new losses."""
+    missed: float = 0.0
+    """Tokens that were in no merge of their fragment, and are not attributed yet."""
+    outage_until_slot: float = -1.0
+    """The slot up to which an outage of the hub explains new losses, instead of `cause`."""
+    is_paused: bool = False
+    """The previous syncer was stopped on request, and this one has not heard from the learner yet."""
+
+
+class LostTokenCauses:
+    """Attributes each increase of a learner's lost tokens to its state at that time."""
+
+    def __init__(self) -> None:
+        self._names: dict[str, _Losses] = {}
+        self._outage_at = -math.inf
+
+    def resume(self, rounds: Rounds, now: float, *, was_stopped: bool) -> None:
+        """Continue after a previous syncer. If it was stopped, only learners that kept training had an outage."""
+        self._outage_at = now
+        for name, tokens in rounds.accounts.ledger.lost_by_name().items():
+            member = rounds.members.by_name.get(name)
+            losses = self._names[name] = _Losses(member.who if member else None, tokens, tokens, now)
+            if was_stopped:
+                losses.cause, losses.is_paused = "left", True
+            else:
+                losses.outage_until_slot = _end_of_aftermath(rounds)
+
+    def note_departure(self, rounds: Rounds, name: str) -> None:
+        """Remember that a learner said goodbye, since it may rejoin before the next `update`."""
+        if (losses := self._names.get(name)) is not None:
+            losses.cause, losses.until_slot = "left", _end_of_aftermath(rounds)
+
+    def before_merge(self, rounds: Rounds, closed: ClosedRound) -> None:
+        """Note the work that misses this merge. What its contributors lose is overwritten at adoption instead."""
+        contributors, fragment = {answer.who for answer in closed.answers}, closed.call.fragment
+        weight = rounds.sizes[fragment] / sum(rounds.sizes)
+        for name, losses in self._names.items():
+            member = rounds.members.by_name.get(name)
+            if member is not None and member.who not in contributors and rounds.accounts.ledger.reported(member.who):
+                losses.missed += weight * rounds.accounts.ledger.pending(member.who, fragment)
+
+    def update(self, rounds: Rounds, known: dict[str, int], now: float, *, is_outage: bool) -> dict[str, int]:
+        """Return `known`, the lost tokens by cause, with the newest ones added."""
+        lost, totals = rounds.accounts.ledger.lost_by_name(), dict(known)
+        until_slot = _end_of_aftermath(rounds)
+        if is_outage:
+            self._outage_at = now
+        self._names = {name: self._names.get(name) or _Losses(None, 0, 0, now) for name in lost}
+        for name, losses in self._names.items():
+            member = rounds.members.by_name.get(name)
+            fault = _fault(member, losses)
+            self._track_outage(member, losses, fault, until_slot, is_outage=is_outage)
+            if fault:
+                losses.cause, losses.until_slot = fault, until_slot
+            elif member is not None and member.heard_at <= losses.seen_at:
+                continue  # it may have died, which takes a few seconds to detect
+            elif rounds.clock.slot > losses.until_slot:
+                losses.cause = "late"
+            cause = "outage" if rounds.clock.slot <= losses.outage_until_slot else losses.cause
+            settled = lost[name] if fault else min(losses.seen, lost[name])
+            increase = settled - losses.attributed
+            explained = min(increase, math.ceil(losses.missed)) if cause == "late" else increase
+            totals[cause] = max(0, totals.get(cause, 0) + explained)
+            totals["overwritten"] = totals.get("overwritten", 0) + increase - explained
+            losses.missed = max(0.0, losses.missed - max(0, explained))
+            losses.who = member.who if member else None
+            losses.attributed, losses.seen, losses.seen_at = settled, lost[name], now
+        return totals
+
+    def _track_outage(
+        self, member: Member | None, losses: _Losses, fault: str, until_slot: float, *, is_outage: bool
+    ) -> None:
+        is_back = member is not None and not member.is_restored
+        if losses.is_paused:
+            losses.is_paused = not is_back
+            if member and is_back and member.who == losses.who:  # it kept training without the syncer
+                losses.outage_until_slot = until_slot
+        elif is_outage:
+            losses.outage_until_slot = until_slot
+        elif member and is_back and member.heard_at > self._outage_at and fault in ("down", "left"):
+            losses.outage_until_slot = -1.0  # it has reached the hub since the outage, so this is a separate fault
+
+
+def _end_of_aftermath(rounds: Rounds) -> int:
+    return rounds.clock.slot + AFTERMATH_CYCLES * rounds.clock.schedule.P
+
+
+def _fault(member: Member | None, losses: _Losses) -> str:
+    if member is None or member.state == "left" or member.leaving or losses.is_paused:
+        return "left"
+    if member.state != "live":
+        return "down"
+    if losses.who not in (None, member.who):
+        return "left" if losses.cause == "left" else "down"
+    return "rejected" if member.rejected_in_a_row or member.reset_at > losses.seen_at else ""

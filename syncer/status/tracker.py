@@ -1,0 +1,239 @@
+"""Builds the run's status from the rounds, and from the measurements that only the status needs. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS, SyncerConfig
+from ...common.errors import LOST_STORAGE_ADVICE
+from ...common.run.metrics import LearnerMetrics, RunMetrics, Status
+from ..rounds.membership import Member
+from ..rounds.rounds import Rounds
+from ..rounds.types import Contribution
+from .advice import Advice, advise
+from .announcer import Announcer
+from .logged_metrics import LoggedMetrics
+from .lost_tokens import LostTokenCauses
+from .outliers import OutlierMonitor
+from .recent_shares import RecentShares
+from .rejections import Rejections
+from .run_metrics import MetricsTracker, learner_metrics, learner_rows, run_metrics
+from .wasted_work import DuplicateWork, ZeroDeltas
+
+ECHO_SECONDS = SILENT_HEARTBEATS * HEARTBEAT_SECONDS
+"""Timeout for the syncer's own heartbeats to return through the broker."""
+
+
+class SyncerState(NamedTuple):
+    """What the status needs from the syncer, apart from its rounds."""
+
+    phase: str
+    steps: int = 0
+    missing_work: str = ""
+    model_hash: str = ""
+    sync_choice: str = ""
+    seeder: str = ""
+    """The learner that is sending version 0."""
+    seed_progress_at: float = 0.0
+    broker_problem: str = ""
+    storage_problem: str = ""
+    spill_problem: str = ""
+    writing_seconds: float = 0.0
+    """For how long the current log write has been in flight."""
+
+
+class StatusTracker:
+    """The syncer core reports events to the attributes, and calls `update` with each heartbeat."""
+
+    def __init__(self, config: SyncerConfig, epoch: int, real: float) -> None:
+        self._config, self._epoch = config, epoch
+        self.latest: Status | None = None
+        """The result of the last `update`. Its times are on the core's clock, and not Unix times."""
+        self.echo_at = real
+        """When the syncer's own heartbeat last returned through the broker."""
+        self.rejections = Rejections()
+        self.lost_causes = LostTokenCauses()
+        self.duplicates = DuplicateWork()
+        self.outliers = OutlierMonitor()
+        self.logged = LoggedMetrics()
+        self._zero_deltas = ZeroDeltas()
+        self._shares = RecentShares()
+        self._links: dict[str, dict[str, Any]] = {}
+        """Each name's last link measurements. A learner with short lives may not measure its link in every life."""
+        self._wait = _Wait(real)
+        self.announcer = Announcer()
+
+    def start(self, fragments: int, trained_fragments: Collection[int], clip_ratio: float) -> None:
+        """Start measuring merges, once the model is known."""
+        self.outliers = OutlierMonitor(fragments, clip_ratio)
+        self._zero_deltas = ZeroDeltas(trained_fragments)
+
+    def record_merge(self, deltas: Sequence[Contribution], shares: Sequence[float], clips: Sequence[float]) -> None:
+        """Record the weights and the clipping of one merge of trained parameters."""
+        self.outliers.record_merge(deltas, shares, clips)
+        for delta in deltas:
+            self._zero_deltas.record(delta)
+
+    def forget(self, name: str) -> None:
+        """Drop what is known about a learner that is no longer listed."""
+        for measurements in (self.logged, self.outliers, self._zero_deltas, self._shares):
+            measurements.forget(name)
+        self._links.pop(name, None)
+
+    def update(
+        self, syncer: SyncerState, rounds: Rounds | None, sums: MetricsTracker | None, now: float, real: float
+    ) -> list[Advice]:
+        """Replace `latest`, and return the advice that is due. `rounds` and `sums` are None before version 0."""
+        about_hub = self._hub_metrics(syncer, rounds, real)
+        waiting_for = _waiting_for(syncer, about_hub, rounds)
+        if rounds is None or sums is None:
+            settings, learners = self._config.settings, []
+            progress = syncer.seed_progress_at
+            run = RunMetrics(
+                run=settings.run,
+                state=syncer.phase,
+                epoch=self._epoch,
+                step=settings.start_step,
+                quorum=settings.quorum,
+                learners_live=0,
+            )
+        else:
+            progress = sum(rounds.accounts.versions)
+            if syncer.phase in ("running", "draining"):
+                self._measure(rounds, sums, now, is_outage=waiting_for in ("broker", "storage"))
+            run = run_metrics(rounds, sums, syncer.phase, now)
+            awaited = {member.name for member in rounds.members.awaited()}
+            learners = [self._learner(rounds, member, awaited) for _, member in sorted(rounds.members.by_name.items())]
+            if rounds.is_running:
+                self._shares.update(learners, rounds.clock.schedule.H, _cycle(rounds), now)
+            learners = [replace(row, **self._findings(row.name)) for row in learners]
+        waiting_seconds = self._wait.update(waiting_for, progress, real)
+        run = replace(run, **about_hub, waiting_for=waiting_for, waiting_seconds=round(waiting_seconds, 1))
+        advice = advise(run, learners)
+        self.latest = _with_advice(Status(now, run, learners), advice)
+        return [] if run.is_over else self.announcer.due(advice, learners, real)
+
+    def final_rows(self, rounds: Rounds) -> list[dict[str, Any]]:
+        """Return the metrics of each learner for summary.json."""
+        return [replace(row, **self._findings(row.name)).lasting() for row in learner_rows(rounds)]
+
+    def _hub_metrics(self, syncer: SyncerState, rounds: Rounds | None, real: float) -> dict[str, Any]:
+        broker_error = syncer.broker_problem
+        if not broker_error and real - self.echo_at > ECHO_SECONDS:
+            broker_error = (
+                f"nothing returns from the broker at {self._config.broker}, not even this syncer's own heartbeats: "
+                "the connection is down, or the broker is hung; the run continues once it responds"
+            )
+        storage_problem = syncer.storage_problem
+        is_hanging = rounds is not None and syncer.writing_seconds >= rounds.open.latencies.outage_seconds
+        if is_hanging and not storage_problem:
+            storage_problem = f"no answer for {syncer.writing_seconds:.0f} s"
+        return {
+            "steps_total": syncer.steps,
+            "missing_work": syncer.missing_work,
+            "model_hash": syncer.model_hash,
+            "sync_choice": syncer.sync_choice,
+            "seeder": syncer.seeder,
+            "leader_broker": self._config.broker,
+            "broker_error": broker_error,
+            "log_error": syncer.spill_problem or (describe_storage_outage(storage_problem) if storage_problem else ""),
+        }
+
+    def _measure(self, rounds: Rounds, sums: MetricsTracker, now: float, *, is_outage: bool) -> None:
+        members = rounds.members.by_name.values()
+        self.rejections.expire({member.who for member in members if member.state != "left"}, now)
+        self.outliers.update(rounds.members.live())
+        sums.lost_by_cause = self.lost_causes.update(rounds, sums.lost_by_cause, now, is_outage=is_outage)
+        if is_outage:
+            self._shares.skip_outage(_cycle(rounds))
+        for member in rounds.members.live():
+            link, measured = member.link, self._links.setdefault(member.name, {})
+            if link.seconds_per_parameter or not measured.get("upload_seconds"):
+                measured["upload_seconds"] = round(link.upload_seconds(sum(rounds.sizes)), 4)
+                measured["transit_seconds"] = round(link.transit_seconds(max(rounds.sizes)), 4)
+            if member.heartbeat is not None:
+                measured["downlink_rate"], measured["downlink_needed"] = member.heartbeat.downlink
+
+    def _learner(self, rounds: Rounds, member: Member, awaited: Collection[str]) -> LearnerMetrics:
+        oldest_call = min(rounds.open.calls.values(), key=lambda call: call.slot, default=None)
+        answer = oldest_call.answers.get(member.who) if oldest_call else None
+        senior = rounds.clock.pacing.limit.senior if rounds.clock.pacing.limit else None
+        is_too_fast = member.is_too_fast and member.state == "live"
+        return replace(
+            learner_metrics(rounds, member),
+            joined_at=member.joined_at,
+            heard_at=member.heard_at,
+            can_answer=member.name in awaited,
+            has_answered=answer is not None and rounds.open.is_credible(answer),
+            too_fast_for=senior.name if senior and is_too_fast else "",
+            rejected_reason="" if member.state == "left" else self.rejections.repeated(member.who),
+            duplicate_of=self.duplicates.duplicate_of.get(member.who, ""),
+            zero_deltas=self._zero_deltas.are_all_zero(member.name),
+            logged=self.logged.of(member.name),
+        )
+
+    def _findings(self, name: str) -> dict[str, Any]:
+        """Return the measurements that outlast a learner, and that summary.json stores."""
+        share = {"recent_merged_share": self._shares.by_name.get(name)}
+        return self.outliers.metrics(name) | self._links.get(name, {}) | share
+
+
+def describe_storage_outage(problem: str) -> str:
+    return (
+        f"the log cannot be written ({problem}); learners continue training, and merging resumes once the storage is "
+        f"reachable and has space. If it is lost, {LOST_STORAGE_ADVICE}"
+    )
+
+
+def _cycle(rounds: Rounds) -> float:
+    return rounds.clock.slot / rounds.clock.schedule.P
+
+
+def _waiting_for(syncer: SyncerState, about_hub: dict[str, Any], rounds: Rounds | None) -> str:
+    """Return what the next merge needs, other than time. The most basic need comes first."""
+    if syncer.phase in ("finished", "stopping", "stopped"):
+        return ""
+    if about_hub["broker_error"]:
+        return "broker"
+    if about_hub["log_error"]:
+        return "storage"
+    if rounds is None:
+        return "seed" if syncer.seeder else ""
+    if rounds.ending.state == "drained":
+        return ""
+    if len(rounds.members.awaited()) < rounds.settings.quorum:
+        return "learners"
+    if rounds.is_running and all(member.is_idle for member in rounds.members.live()):
+        return "data"
+    is_any_closing = any(call.closes_at is not None for call in rounds.open.calls.values())
+    return "deltas" if rounds.open.calls and not is_any_closing else ""
+
+
+class _Wait:
+    """Times how long the run has been waiting for the same thing without making progress."""
+
+    def __init__(self, real: float) -> None:
+        self._state: tuple[str, float] = ("", 0)
+        self._seconds, self._updated_at = 0.0, real
+
+    def update(self, waiting_for: str, progress: float, real: float) -> float:
+        # If this process was suspended, for example with its laptop, the run was not waiting for anybody else.
+        self._seconds += min(real - self._updated_at, 2 * HEARTBEAT_SECONDS)
+        if not waiting_for or (waiting_for, progress) != self._state:
+            self._seconds = 0.0
+        self._state, self._updated_at = (waiting_for, progress), real
+        return self._seconds
+
+
+def _with_advice(status: Status, advice: Sequence[Advice]) -> Status:
+    """Copy the main messages into the status, for programs that read Redis or Prometheus."""
+    run, wasted = status.run, {}
+    for kind, learner, message in advice:
+        if kind == "blocked":
+            run = replace(run, blocked=message, blocked_seconds=round(run.waiting_seconds or 0))
+        elif kind in ("work_lost", "duplicate_batches", "zero_deltas"):
+            wasted[learner] = message
+    learners = [replace(row, lost_reason=wasted[row.name]) if row.name in wasted else row for row in status.learners]
+    return Status(status.at, run, learners)

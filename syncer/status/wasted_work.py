@@ -1,0 +1,56 @@
+"""Detects work that is merged, but adds nothing: repeated batches, and deltas that are zero. No I/O."""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from collections.abc import Collection
+
+from ...common.net.messages import LearnerHeartbeat, Who
+from ..rounds.types import Contribution
+
+WINDOW = 6
+"""Consecutive batches that must be equal. Single batches of a small dataset also coincide in different shuffles."""
+REMEMBERED_WINDOWS = 30_000
+
+
+class DuplicateWork:
+    """Compares the fingerprints of each learner's first batches."""
+
+    def __init__(self) -> None:
+        self.duplicate_of: OrderedDict[Who, str] = OrderedDict()
+        """The name whose batches a learner repeats. After a restart, that can be its own."""
+        self._first_seen: OrderedDict[int, Who] = OrderedDict()
+
+    def record(self, heartbeat: LearnerHeartbeat) -> None:
+        if heartbeat.who in self.duplicate_of:
+            return
+        windows = [hash(heartbeat.batches[i : i + WINDOW]) for i in range(len(heartbeat.batches) - WINDOW + 1)]
+        owners = Counter(self._first_seen.setdefault(window, heartbeat.who) for window in windows)
+        del owners[heartbeat.who]
+        for (name, _), _count in owners.most_common(1):
+            self.duplicate_of[heartbeat.who] = name
+        for table in (self._first_seen, self.duplicate_of):
+            while len(table) > REMEMBERED_WINDOWS:
+                table.popitem(last=False)
+
+
+class ZeroDeltas:
+    """Finds learners whose deltas were zero for a whole cycle, that is, for every trained fragment in a row."""
+
+    def __init__(self, trained_fragments: Collection[int] = ()) -> None:
+        self._trained = set(trained_fragments)
+        self._zero: dict[str, set[int]] = {}
+        """Learner -> fragments with a zero delta since its last nonzero one."""
+
+    def record(self, delta: Contribution) -> None:
+        """Record a merged delta of a trained fragment."""
+        if delta.norm:
+            self.forget(delta.who[0])
+        else:
+            self._zero.setdefault(delta.who[0], set()).add(delta.fragment)
+
+    def are_all_zero(self, name: str) -> bool:
+        return self._zero.get(name) == self._trained
+
+    def forget(self, name: str) -> None:
+        self._zero.pop(name, None)
