@@ -24,7 +24,7 @@ unexport PYTHONDONTWRITEBYTECODE
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
 
-setup: $(DONE)   ## create .venv and install the package; reinstalls only when dependencies change
+setup: $(DONE)   ## create .venv and install the package and the lab; reinstalls only when dependencies change
 
 $(DONE): pyproject.toml lab/pyproject.toml constraints.txt
 	@test -x $(BIN)/python || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version)'
@@ -167,7 +167,7 @@ test-network: setup ## simulate 1,000 schedules of message loss, partitions, cra
 	$(BIN)/pytest -n 2 --hypothesis-profile=deep tests/unit/simulator/test_any_network.py
 
 test-bench: setup ## test the benchmarks that `make test` leaves out
-	$(BIN)/pytest -m bench tests/system/test_bench.py
+	$(BIN)/pytest -m bench tests/lab/test_bench.py
 
 # The tests mostly wait, so they run side by side. -rP prints their measured results.
 chaos: setup     ## kill and freeze real processes hundreds of times, and check the guarantees of docs/failures.md
@@ -183,7 +183,7 @@ test-wheel: setup ## build the sdist and a wheel, install the wheel into an empt
 	$(BIN)/python -m build --quiet --outdir "$$scratch/dist"; \
 	$(BIN)/python -m venv "$$scratch/venv"; \
 	"$$scratch"/venv/bin/$(INSTALL) "$$scratch"/dist/*.whl; \
-	cd "$$scratch"; venv/bin/diloco up --steps 48
+	cd "$$scratch"; venv/bin/diloco plan --params 1B --step-seconds 2; venv/bin/diloco up --steps 48
 
 # torch and the packages that only torch needs stay unpinned: the right build depends on the machine.
 # This target does not depend on `setup`, which fails while the pins conflict with pyproject.toml.

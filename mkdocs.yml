@@ -95,6 +95,7 @@ nav:
   - Results:
       - results.md
       - performance.md
+      - lab.md
   - Reference:
       - reference/api.md
       - reference/cli.md

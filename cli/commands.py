@@ -580,7 +580,7 @@ def main(arguments: list[str] | None = None, program: click.Group = group) -> No
     atexit._run_exitfuncs()  # noqa: SLF001 the only public way is the slow one
     sys.stdout.flush()
     if output.failure is not None and not (code or output.expendable or output.failure.errno == errno.EPIPE):
-        code = _fail(f"cannot write to standard output: {output.failure.strerror}", 1)
+        code = _fail(program, f"cannot write to standard output: {output.failure.strerror}", 1)
     sys.stderr.flush()
     os._exit(code)
 
@@ -607,9 +607,9 @@ def run_command(arguments: list[str] | None = None, program: click.Group = group
             file.write_text(f"{message}\n", "utf-8", "backslashreplace")
         except OSError as error:
             message += f" (cannot write --error-file: {error.strerror})"
-    return _fail(message, code)
+    return _fail(program, message, code)
 
 
-def _fail(message: str, code: int) -> int:
-    echo(f"diloco: {' '.join(message.split())}", err=True)
+def _fail(program: click.Group, message: str, code: int) -> int:
+    echo(f"{program.name}: {' '.join(message.split())}", err=True)
     return code

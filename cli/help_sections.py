@@ -6,7 +6,7 @@ A command or option that is not listed here appears in a final section.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import click
 
@@ -24,13 +24,9 @@ COMMON_OPTIONS = {
     "syncer": "--broker --run --steps --learners --own-model --key --storage --redis",
     "learner": "--broker --key --device --data --name --run",
     "plan": "--model --params --step-seconds --learners --machines --megabit --steps",
-    "goodput": "--chips --learners --table --sensitivity --simulated-steps --seed",
-    "run": "--learners --steps --step-seconds --machines --megabit --cost-only --params",
 }
 """By command name. The options of any other command fit on one screen, and are not grouped."""
 OPTIONS = {
-    "Simulated learners and network": """--slowest --stragglers --late --late-seconds --absent --absence-seconds
-        --latency-seconds --merge-ns --storage-seconds --kill-seconds --outage-seconds""",
     "Training": """--task --data --init --seed --batch-sequences --sequence-length --inner-lr --inner-optimizer
         --layers --width""",
     "Hugging Face models": """--model --revision --lora --lora-alpha --lora-targets --from-scratch --columns
@@ -43,9 +39,6 @@ OPTIONS = {
     "Checkpoints and failures": """--dir --storage --checkpoint-every --keep-gb --save-state --lease-seconds
         --keep-serving --join-timeout --orphan-timeout --notice-seconds""",
     "Services and resources": "--broker-port --redis --redis-port --stop-redis --threads --memory-gb",
-    "Chip failures": """--chips --mtbi-years --slice-chips --downscale-seconds --upscale-seconds --restart-seconds
-        --return-seconds --return-shape --return-power --speed-spread --slowdowns-a-chip-year --slowdown-seconds
-        --slowdown-factor --sites --site-failures-a-year --site-seconds --scavenged-share --night-hours""",
     "Monitoring and output": "--dashboard --dashboard-port --metrics-address --tensorboard --json --tape",
 }
 
@@ -61,9 +54,9 @@ def command_sections(group: click.Group) -> dict[str, list[click.Command]]:
 def option_sections(command: click.Command, context: click.Context) -> dict[str, list[click.Option]]:
     """Return the visible options by section title."""
     options = {p.opts[0]: p for p in command.get_params(context) if isinstance(p, click.Option) and not p.hidden}
-    if command.name not in COMMON_OPTIONS:
-        return {"Options": list(options.values())}
-    return _sections(options, {"Common options": COMMON_OPTIONS[command.name], **OPTIONS}, "Other options")
+    if isinstance(command, SectionedCommand) and command.sections:
+        return _sections(options, command.sections, "Other options")
+    return {"Options": list(options.values())}
 
 
 def _sections(items: Mapping[str, Item], titles: Mapping[str, str], rest: str) -> dict[str, list[Item]]:
@@ -75,7 +68,17 @@ def _sections(items: Mapping[str, Item], titles: Mapping[str, str], rest: str) -
 
 
 class SectionedCommand(click.Command):
-    """A command or group whose help lists subcommands and options in sections."""
+    """A command or group whose help lists subcommands and options in sections.
+
+    Args:
+        sections: Space-separated options by section title. By default, those of `COMMON_OPTIONS` and `OPTIONS`.
+    """
+
+    def __init__(self, *arguments: Any, sections: Mapping[str, str] | None = None, **keywords: Any) -> None:
+        super().__init__(*arguments, **keywords)
+        if sections is None and self.name in COMMON_OPTIONS:
+            sections = {"Common options": COMMON_OPTIONS[self.name], **OPTIONS}
+        self.sections = sections or {}
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         if isinstance(self, click.Group):

@@ -601,7 +601,7 @@ class SyncerConfig(Settings):
     """Memory budget of the syncer in GB. State that does not fit spills to temporary files in the run's folder. 0 =
     three quarters of the machine's or container's memory."""
     tape: Path | None = None
-    """Folder in which to record an event tape for `diloco-lab replay`. By default, no tape is recorded."""
+    """Folder in which to record an event tape, for debugging (docs/tapes.md). By default, no tape is recorded."""
     stop_redis: bool = False
     """Tell Redis to save and shut down once the run has finished and is saved."""
     keep_serving: bool = False
@@ -646,7 +646,7 @@ class LearnerConfig(Settings):
     key: Path | None = None
     """Key file from `diloco keys new`, if the broker requires keys. The key also determines the run's name."""
     tape: Path | None = None
-    """Folder in which to record this learner's event tape for `diloco-lab replay`. By default, no tape is recorded."""
+    """Folder in which to record this learner's event tape (docs/tapes.md). By default, none is recorded."""
     length: ScriptLength | None = None
     """The length that the script has passed to join()."""
 

@@ -17,6 +17,7 @@ from pathlib import Path
 import click
 from decoupled_diloco.cli.commands import group
 from decoupled_diloco.cli.help_sections import command_sections, option_sections
+from diloco_lab.cli.commands import group as lab
 
 ROOT = Path(__file__).parents[1]
 OUT = ROOT / "build" / "docs-source"
@@ -41,7 +42,8 @@ def main() -> None:
         else:
             text = f"# {path}\n\n````{Path(path).suffix.lstrip('.')}\n{text}````\n"
         if path == "docs/reference/cli.md":
-            text += "\n\n".join(["", *_reference(click.Context(group, info_name="diloco"))])
+            for program in (group, lab):
+                text += "\n\n".join(["", *_reference(click.Context(program, info_name=program.name))])
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_text(text, "utf-8")
 

@@ -31,6 +31,7 @@ from decoupled_diloco.common.process.stdio import echo
 from decoupled_diloco.launcher.config import UpConfig
 
 from ..simulator.settings import ClusterPlan, FailureModel, GoodputPlan, LinkModel
+from .help_sections import GOODPUT_SECTIONS, RUN_SECTIONS
 
 _DATA = options_of(UpConfig, "data")
 
@@ -43,7 +44,7 @@ def simulate() -> None:
     """
 
 
-@simulate.command()
+@simulate.command(sections=GOODPUT_SECTIONS)
 @options_of(GoodputPlan)
 @click.option("--table", is_flag=True, help="Print only Table 1 of arXiv 2604.21428, next to this simulator's results.")
 @click.option(
@@ -123,7 +124,7 @@ def bandwidth(*, table: bool, as_json: bool, **options: Any) -> None:
     echo(json_line({"published": published, "this_system": ours}) if as_json else tables.link(link, published, ours))
 
 
-@simulate.command("run")
+@simulate.command("run", sections=RUN_SECTIONS)
 @options_of(ClusterPlan)
 @_DATA
 @options_of(SyncerConfig, "tape")

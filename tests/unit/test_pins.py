@@ -11,6 +11,7 @@ from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+LAB = tomllib.loads((ROOT / "lab" / "pyproject.toml").read_text("utf-8"))["project"]
 PINS = [Requirement(line) for line in (ROOT / "constraints.txt").read_text("utf-8").splitlines() if line[0] != "#"]
 
 
@@ -21,6 +22,10 @@ def test_every_dependency_except_torch_has_one_pin_within_its_range(python: str)
         versions = [str(pin.specifier).removeprefix("==") for pin in pins if pin.name == declared.name]
         assert len(versions) == (declared.name != "torch"), declared
         assert all(version in declared.specifier for version in versions), declared
+
+
+def test_the_dependencies_of_the_lab_are_pinned_through_the_dev_extra() -> None:
+    assert set(LAB["dependencies"]) <= {PROJECT["name"], *PROJECT["optional-dependencies"]["dev"]}
 
 
 def test_packages_whose_version_torch_dictates_are_not_pinned() -> None:

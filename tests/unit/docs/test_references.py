@@ -13,6 +13,7 @@ from decoupled_diloco.cli.commands import group
 from decoupled_diloco.cli.help_sections import COMMANDS, COMMON_OPTIONS, OPTIONS
 from decoupled_diloco.common.registry.keys import RedisKeys
 from diloco_lab.cli.commands import group as lab
+from diloco_lab.cli.help_sections import GOODPUT_SECTIONS, RUN_SECTIONS
 
 ROOT = Path(__file__).parents[3]
 BESIDE = ("compose", "tests", "deploy", "docs", "examples")
@@ -196,7 +197,8 @@ def test_every_page_is_in_the_navigation() -> None:
 
 def test_the_sections_of_the_help_name_existing_commands_and_options() -> None:
     assert set(" ".join(COMMANDS.values()).split()) <= set(group.commands)
-    assert set(" ".join([*COMMON_OPTIONS.values(), *OPTIONS.values()]).split()) <= options()
+    for sections in (COMMON_OPTIONS, OPTIONS, GOODPUT_SECTIONS, RUN_SECTIONS):
+        assert set(" ".join(sections.values()).split()) <= options()
 
 
 def test_links_lead_somewhere() -> None:

@@ -1,4 +1,4 @@
-"""`diloco plan`. A real run is compared with its plan in tests/system/test_bench.py."""
+"""`diloco plan`. A real run is compared with its plan in tests/lab/test_bench.py."""
 
 from __future__ import annotations
 
