@@ -29,6 +29,7 @@ from decoupled_diloco.launcher.final_report import show_summary, show_unconfirme
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.read_status import RunSource, RunStatus, find_source, read_summary
 from decoupled_diloco.monitor.watch import dashboard, line, open_display, table
+from diloco_lab.cli.commands import group as lab
 from hostile import ALL_AT_ONCE, HOSTILE, check_shown
 from hypothesis import given
 from hypothesis import strategies as st
@@ -119,10 +120,11 @@ def test_what_is_on_a_command_line_comes_back_printable(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     hostile = ALL_AT_ONCE.replace("\x00", "").replace("\ud800", "")  # which no command line has
-    assert commands.run_command([word.replace("{}", hostile) for word in command]) in (2, 3)
+    program = lab if command[0] in lab.commands else commands.group
+    assert commands.run_command([word.replace("{}", hostile) for word in command], program) in (2, 3)
     out, err = capsys.readouterr()
     check_shown(out + err)
-    assert err.splitlines()[-1].startswith("diloco: ")
+    assert err.splitlines()[-1].startswith(f"{program.name}: ")
     assert [line for line in err.splitlines()[:-1] if " settings " not in line] == []
 
 

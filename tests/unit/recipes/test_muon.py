@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 import torch
 from comparison_cells import OURS, THEIRS
-from decoupled_diloco.cli.commands import run_command
+from decoupled_diloco.cli.commands import group, run_command
 from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.recipes.task import WARM_UP_STEPS, Task
 from decoupled_diloco.recipes.text_task import TextTask
+from diloco_lab.cli.commands import group as lab
 from diloco_lab.experiments.methods import train
 from diloco_lab.experiments.suite_types import Suite
 
@@ -56,7 +57,8 @@ def test_pytorch_without_muon_is_one_error_before_anything_is_written(
 ) -> None:
     monkeypatch.delattr(torch.optim, "Muon")
     monkeypatch.chdir(tmp_path)
-    assert run_command([*command.split(), "--inner-optimizer", "muon", "--data", __file__]) == 2
+    program = group if command.startswith("up") else lab
+    assert run_command([*command.split(), "--inner-optimizer", "muon", "--data", __file__], program) == 2
     (error,) = capsys.readouterr().err.splitlines()
     assert "--inner-optimizer muon requires PyTorch 2.9 or later" in error
     assert not any(tmp_path.iterdir())
