@@ -128,8 +128,6 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
             training.wrap(trainer, name, wrapper)
         training.wrap(handler, "on_train_end", self._end)
         training.wrap(trainer, "log", self._log)
-        if args.eval_strategy != "no":
-            self.session.log()  # makes the syncer wait for the final evaluation
         for callback in handler.callbacks:
             if isinstance(callback, DefaultFlowCallback):
                 training.wrap(callback, "on_step_end", _without_step_limit)

@@ -106,8 +106,6 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
             self._loaders.reset()  # workers are seeded when they start, and persistent ones would never restart
             iter(trainer.fit_loop._data_fetcher)  # noqa: SLF001 - it has already begun to read in the old order
         self._claim_directories(trainer)
-        if trainer.enable_validation:
-            self.session.log()  # makes the syncer wait for the final validation
         training.wrap(trainer.fit_loop, "on_run_end", partial(self._end, trainer))
         if trainer.progress_bar_callback is not None:
             training.wrap(trainer.progress_bar_callback, "on_train_batch_end", self._show_run_progress)

@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
 
 from ..common.config import COPY_VARIABLE, variable
 from ..common.errors import SettingError
@@ -55,9 +54,6 @@ class Training:
         self._copy = copy_number()
         if self._broker in _finished_brokers:
             raise SettingError(f"this script has already finished its run; {_ONE_CALL}")
-        # With local statistics, each learner would end with a model that predicts differently.
-        if any(isinstance(each, _NormBase) and each.track_running_stats for each in model.modules()):
-            options = {"buffers": "mean"} | options
         self.session = session = join(model, optimizer, **options)
         self.cleanup = ExitStack()
         """Undoes the changes to the trainer."""

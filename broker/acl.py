@@ -53,7 +53,7 @@ DIAGNOSTIC = re.compile(f"{NAME}/(?:ping|probe)/".encode())
 
 SAYS: Mapping[Role, frozenset[str]] = {
     "syncer": ADDRESSED_KINDS | {"heartbeat", "call", "fragment"},
-    "learner": frozenset({"hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed", "buffers"}),
+    "learner": frozenset({"hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed"}),
     "observer": frozenset({"hello", "fetch"}),
 }
 """Kinds that each role may publish in its own run, in addition to the diagnostic ones."""
@@ -67,7 +67,6 @@ HEARS: Mapping[Role, tuple[str, ...]] = {
         "fetch",
         "delta",
         "seed",
-        "buffers",
     ),
     "learner": ("call", "fragment"),
     "observer": ("call", "fragment"),

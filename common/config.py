@@ -589,10 +589,10 @@ class SyncerConfig(Settings):
     stop_seconds: float = 4.0
     """Seconds to wait for open rounds when stopping."""
     drain_seconds: float = 30.0
-    """Seconds to wait at the end of the run for the remaining learners to confirm the final model, measured from the
-    end or from their last Hello or Fetch. Learners that do not confirm are logged; the exit code is still 0."""
+    """Seconds without a message from any learner after which the syncer of a finished run exits, even if some learners
+    have not left. The exit code is still 0."""
     drain_most_seconds: float = 600.0
-    """Upper limit on that wait, in seconds. A learner gives up after the same time without a heartbeat."""
+    """Maximum seconds to serve a finished run. A learner gives up after the same time without a heartbeat."""
     key: Path | None = None
     """Key file with the syncer role, if the broker requires keys. The key also determines the run's name."""
     threads: int = setting(0, at_least=0)

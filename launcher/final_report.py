@@ -33,10 +33,6 @@ log = get_logger("evaluator")
 _RESULT_FILES = ("model.safetensors", "report.html", "metrics.csv", "summary.json", "logs", "global", "tape")
 _PICKLED = (".pt", ".pth", ".bin", ".ckpt")
 """Suffixes of files that users would pass to `torch.load`."""
-_BUFFERS_OF_THE_END = (
-    "buffers such as {} are from the end of the run, because checkpoints hold only merged tensors; "
-    "join(buffers='mean') merges them too"
-)
 _SAMPLE_BYTES = 200
 _SUMMARY_SECONDS = 60.0
 """How long to wait for the syncer's summary after the run ends."""
@@ -102,15 +98,6 @@ def show_verdict(source: RunSource, console: PlainConsole) -> None:
         console.print(note, soft_wrap=True)
 
 
-def show_unconfirmed(folder: RunFolder, console: PlainConsole) -> None:
-    """Print which learners did not confirm the final model, and why."""
-    missing = folder.summary().get("unconfirmed")
-    if isinstance(missing, dict) and missing:
-        from ..syncer.protocol.end_of_run import describe_missing
-
-        console.print(f"final model not confirmed by: {describe_missing(missing)}", soft_wrap=True)
-
-
 def save_report(folder: RunFolder, console: PlainConsole) -> None:
     """Write the report of a run that has ended. A failure is only printed, since the run's results are saved."""
     try:
@@ -123,7 +110,6 @@ def show_results(folder: RunFolder, console: PlainConsole, data: Path | None) ->
     """Write the report of a finished run and print its metrics and a sample of the model. `data` as in `diloco up`."""
     save_report(folder, console)
     show_summary(read_summary(folder), console)
-    show_unconfirmed(folder, console)
     if folder.local_options.model:  # a sample of a large model would take minutes
         console.print(f"export it with: diloco export {shlex.quote(folder.name)} --to FOLDER", soft_wrap=True)
     else:
@@ -195,9 +181,6 @@ def export_model(folder: RunFolder, to: Path | None = None, kept: KeptModel | No
         )
     for warning in restored.warnings:
         echo(f"diloco: {warning}", err=True)
-    is_earlier = kept is not None and list(kept.versions) != folder.summary().get("versions")
-    if is_earlier and (origin := restored.state.static_origin) and origin.names:
-        echo(f"diloco: {_BUFFERS_OF_THE_END.format(origin.names[0])}", err=True)
     save_model(restored.state, target)
     return target
 
@@ -281,8 +264,6 @@ def show_report(source: RunSource, to: Path | None) -> None:
         console.print(display_path(path), soft_wrap=True)
     show_summary(source.read(), console)
     show_verdict(source, console)
-    if source.folder is not None:
-        show_unconfirmed(source.folder, console)
 
 
 # --- diloco evaluator --report ---------------------------------------------------------------------------------------

@@ -13,7 +13,6 @@ from .checks.step_checks import StepChecks
 from .checks.training_checks import heal_moments
 from .exchange import ModelExchange
 from .journal import LearnerJournal
-from .model.static_tensor_changes import StaticTensorWatch
 from .net.link import SessionLink
 from .orphan import save_global_model
 from .state.lockstep import Lockstep
@@ -58,7 +57,6 @@ class BoundaryHandler:
         self._link, self._lockstep, self._setup = link, lockstep, setup
         self._exchange, self._counters = exchange, exchange.counters
         self._checks, self._recorder, self._journal = checks, recorder, journal
-        self._static_tensors = StaticTensorWatch(exchange.local_model)
         self.finished = self.preempted = self.has_idle_ranks = False
         self._is_resetting = False
         self._last_reset_step: int | None = None
@@ -197,9 +195,7 @@ class BoundaryHandler:
         self._exchange.conclude(final)
         self.finished = True
         outcome.record(outcome.FINISHED)
-        self._checks.check_base()
-        self._link.mailbox.offer_static(self._static_tensors.changes())
-        self._link.wake()
+        self._checks.check_static_tensors()
 
     def _save_global_model(self, failure: Orphaned, arrivals: Sequence[Arrival]) -> Orphaned:
         """Save the newest global model, including `arrivals`, and return the error that says where it is."""

@@ -28,12 +28,12 @@ class ModelExchange:
         """The version of each fragment that was written last, including those of the final model."""
         return tuple(public.version for public in self.public)
 
-    def begin(self, joined: Joined, keep: Collection[str] = ()) -> list[str]:
-        """Load the run's model: every fragment, and the static tensors except those named in `keep`.
+    def begin(self, joined: Joined) -> list[str]:
+        """Load the run's model: every fragment, and the static tensors.
 
         Returns the names of the static tensors whose values changed.
         """
-        replaced = self.local_model.load_static(joined.static, keep)
+        replaced = self.local_model.load_static(joined.static)
         # Ordinary host memory comes from one pool, from which incoming updates take two more buffers.
         count = 4 if self.local_model.public_device.type == "cpu" and not self.local_model.is_pinned else 2
         buffers = [self.local_model.new_buffer(fragment.length) for fragment in self.plan.fragments[:count]]

@@ -16,7 +16,7 @@ from ..common.tensors.fragments import Plan
 from .arguments import address_text
 from .checks.owner import Owner
 from .model.base import with_base
-from .model.layout import BufferChoice, Merge, inventory
+from .model.layout import Merge, inventory
 from .model.local_model import LocalModel, outside_inference_mode
 from .net.connect import connect
 from .state.timing import Progress
@@ -32,12 +32,11 @@ class Observer:
     Args:
         address: The broker's address, tcp://HOST:PORT, or a list of addresses.
         model: A module with the same layout and base model as the run's. The constructor writes its small frozen
-            parameters and its buffers; afterwards only `load` modifies it.
+            parameters and its constant buffers; afterwards only `load` modifies it.
         run: The run's name, as in `join`.
         name: The observer's name, as in `join`.
         key: Path to a key file with the observer or learner role, if the broker requires one.
         merge: The value that the run's learners pass to `join`.
-        buffers: The value that the run's learners pass to `join`.
         send_frozen: The value that the run's learners pass to `join`.
         join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
 
@@ -64,12 +63,11 @@ class Observer:
         name: str | None = None,
         key: Path | str | None = None,
         merge: Merge = None,
-        buffers: BufferChoice = "local",
         send_frozen: bool = False,
         join_timeout_seconds: float = 60.0,
     ) -> None:
         self._link, joined = connect(
-            with_base(model, inventory(model, merge=merge, buffers=buffers), send_frozen=send_frozen),
+            with_base(model, inventory(model, merge=merge), send_frozen=send_frozen),
             address_text(address),
             run=run,
             name=name,

@@ -12,17 +12,25 @@ A session that an earlier cell joined survives an interrupt, so that a cell with
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import count
-from typing import Any
+from typing import Any, Protocol
 
 from torch import nn
 
 from .arguments import Target
+
+
+class _Session(Protocol):
+    @property
+    def finished(self) -> bool: ...
+
+    def close(self) -> None: ...
 
 
 @dataclass(kw_only=True)
@@ -39,10 +47,11 @@ class OpenSessions:
     """The open sessions. Only the thread that joined may close one: no other thread knows if it is still in use."""
 
     def __init__(self) -> None:
-        self._entries: dict[object, _Entry] = {}
+        self._entries: dict[_Session, _Entry] = {}
         self._shell: Any = None
         self._cell = ""
         os.register_at_fork(after_in_child=self._entries.clear)
+        atexit.register(self._close_finished)
 
     def make_room(self, model: nn.Module, target: Target, *, is_named: bool) -> Target:
         """Close the sessions that a new one replaces, and return the new one's target.
@@ -63,7 +72,7 @@ class OpenSessions:
         numbered = (target._replace(name=f"{target.name}-{number}") for number in count(2))
         return next(candidate for candidate in numbered if candidate not in taken)
 
-    def add(self, session: object, abandon: Callable[[str], None], model: nn.Module, target: Target) -> None:
+    def add(self, session: _Session, abandon: Callable[[str], None], model: nn.Module, target: Target) -> None:
         """Track a new session. `abandon(reason)` closes it."""
         self._entries[session] = _Entry(abandon=abandon, model=model, target=target, thread=threading.current_thread())
         shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
@@ -72,8 +81,14 @@ class OpenSessions:
             shell.events.register("pre_run_cell", self._before_cell)
             shell.events.register("post_run_cell", self._after_cell)
 
-    def discard(self, session: object) -> None:
+    def discard(self, session: _Session) -> None:
         self._entries.pop(session, None)
+
+    def _close_finished(self) -> None:
+        """Leave finished runs for a script that exits without close(). Their syncers would wait for it in vain."""
+        for session in self._entries.copy():
+            if session.finished:
+                session.close()
 
     def _of_this_thread(self) -> list[_Entry]:
         return [entry for entry in self._entries.copy().values() if entry.thread is threading.current_thread()]

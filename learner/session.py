@@ -51,10 +51,9 @@ from .mesh.join import Mesh
 from .mesh.topology import data_split, learner_group, name_in_job
 from .mesh.uneven_inputs import leave_join_blocks, on_inputs_exhausted
 from .model.base import provenance_of, with_base
-from .model.layout import BufferChoice, inventory, live_buffers
+from .model.layout import inventory
 from .model.local_model import LocalModel, outside_inference_mode
 from .model.optimizer_groups import Optimizers, as_list
-from .model.static_tensor_changes import own_statistics
 from .net.connect import connect
 from .net.link import SessionLink
 from .open_sessions import open_sessions
@@ -75,10 +74,6 @@ _REPLACED = (
 _DISCARDED = (
     "this model appears to have held loaded or trained weights, and join() replaced them with the run's. That is "
     "expected when a learner resumes; to train from your weights instead, start a new run with this learner first"
-)
-_LOCAL_BUFFERS = (
-    "buffers are not merged: each learner keeps its own, and the final model gets those of one learner; "
-    "join(buffers='mean') averages them"
 )
 _OUT_OF_MEMORY = (
     "{} ran out of device memory while exchanging a fragment, which takes {:,.0f} MB; it has left, and the run "
@@ -104,7 +99,6 @@ def join(
     run: str = "",
     masters: Mapping[str, Tensor] | None = None,
     merge: Mapping[str, MergeKind] | None = None,
-    buffers: BufferChoice = "local",
     send_frozen: bool = False,
     base: str | None = None,
     steps: int | None = None,
@@ -146,9 +140,8 @@ def join(
         run: The run's name. Defaults to DILOCO_RUN, the key's run, or else the only run on the broker.
         masters: Maps the name of a bf16 or f16 parameter to the f32 tensor that the optimizer updates in its place.
         merge: Maps a parameter name to its merge method, in place of the one that is inferred from the model: "mean",
-            "rda", "hidden", "experts" or "lora" (see docs/concepts/merge.md). Must be the same on all learners.
-        buffers: With "local", each learner keeps its own buffers. With "mean", all learners adopt the weighted mean
-            of each persistent f32, bf16 or f16 buffer, such as BatchNorm statistics. Must be the same on all learners.
+            "rda", "hidden", "experts" or "lora" (see docs/concepts/merge.md). Map a buffer's name to "mean" to average
+            a buffer that the run would treat as a constant. Must be the same on all learners.
         send_frozen: By default, each learner loads the large frozen parameters (the base model) itself, and the run
             only compares their hashes. If True, the first learner sends them to the run, which forwards them and
             includes them in its model file. Must be the same on all learners.
@@ -209,7 +202,7 @@ def join(
         if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
             raise SettingError("only the main thread can handle signals; call join() there or omit leave_on_sigterm")
         length = script_length(steps, epochs, steps_per_epoch, shared_data=shared_data, dataset_size=dataset_size)
-        entries = with_base(model, inventory(model, optimizer, masters, merge, buffers), send_frozen=send_frozen)
+        entries = with_base(model, inventory(model, optimizer, masters, merge), send_frozen=send_frozen)
         split = data_split(model, group)
     except DilocoError as error:
         raise error if mesh is None else mesh.refuse(error) from None
@@ -249,8 +242,6 @@ def join(
     is_first_rank = mesh is None or mesh.rank == 0
     if is_first_rank and not is_superseded and (first := loaded.first_replaced()):
         log.warning("weights_replaced", learner=session.name, first=first, message=_DISCARDED)
-    if is_first_rank and (live := live_buffers(entries)):
-        log.info("buffers_stay_local", buffers=len(live), first=live[0], message=_LOCAL_BUFFERS)
     if link.mailbox.heartbeat is not None:  # in a mesh, only on rank 0
         announce_length(session.name, length, link.mailbox.heartbeat)
     sigterm.install(lambda: link.mailbox.preempt(link.now()), leave_on_sigterm=leave_on_sigterm)
@@ -397,8 +388,8 @@ class Session:
         Log the validation loss as `eval_loss` or `val_loss`, inside global_weights() or right after it. The syncer then
         keeps the weights with the lowest value, for `diloco export --best`.
 
-        Once a learner has called log(), even without values, the syncer of a finished run waits for it to close its
-        session (for 30 s at most), so that an evaluation of the final model is recorded too.
+        The syncer of a finished run waits for the learners to close their sessions, until none has sent anything for
+        30 s, so an evaluation of the final model is recorded too.
 
         Args:
             metrics: Values by name, for names that are not identifiers, such as "val/loss".
@@ -648,8 +639,7 @@ class Session:
 
         If the run has not finished, this method uploads the unmerged work for up to `notice_seconds`, so call it before
         you load other weights into the model. It returns within a few seconds if the broker or the syncer is
-        unreachable. If the run has finished and training changed any buffers, it waits up to 30 s for the syncer to
-        receive the buffers of one learner. It has no effect on a closed session or in a forked process.
+        unreachable. It has no effect on a closed session or in a forked process.
 
         Args:
             reason: "left", "stopped", "diverged" or "failed". Only "left" uploads the unmerged work.
@@ -687,10 +677,7 @@ class Session:
             self.close("failed" if self._link.mailbox.preempted_at is None else "left")
 
     def _load_global_model(self, joined: Joined) -> None:
-        own = () if self._link.mailbox.final else own_statistics(self._exchange.local_model)
-        if own:
-            log.info("statistics_kept", learner=self.name, buffers=len(own), first=own[0])
-        if replaced := self._exchange.begin(joined, own):
+        if replaced := self._exchange.begin(joined):
             # With a pretrained base, the other frozen parameters were loaded too. Without one, they may be random.
             frozen = {spec.name for spec in self.plan.layout.static if spec.kind == "frozen"}
             is_pretrained = self.plan.layout.base or self._link.me.layout.provenance.base

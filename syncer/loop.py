@@ -27,7 +27,7 @@ from ..common.run.evaluation import from_evaluator
 from ..common.run.folder import RunFolder, parse_evaluations
 from ..common.tensors.kernels import load_kernels
 from .epoch_discovery import EpochDiscovery
-from .final_results import export, upload, warn_buffers, warn_outliers, warn_unconfirmed
+from .final_results import export, upload, warn_outliers
 from .model import spill
 from .model.global_model import GlobalModel, MergeResult
 from .protocol import actions
@@ -247,10 +247,9 @@ class Syncer:
             self.telemetry.log.info("reconnecting", broker=self.config.broker)
 
     def _idle_seconds(self, core: SyncerCore) -> float:
-        waits_for_disk = core.awaits_save or core.end_of_run.buffers.checking is not None
         core.bulk_blocked = self.transport.blocked
         idle = core.idle_seconds(self.clock.now(), time.monotonic())
-        return min(idle, SAVED_SECONDS) if waits_for_disk else idle
+        return min(idle, SAVED_SECONDS) if core.awaits_save else idle
 
     def _note_broker(self, core: SyncerCore) -> None:
         """Tell the core whether the broker forwards messages, and log once why it does not."""
@@ -262,9 +261,6 @@ class Syncer:
     def _take_written(self, core: SyncerCore) -> None:
         """Process the checkpoint writer's results."""
         core.actions.extend(self.writer.events())
-        stored = self.writer.stored()
-        if stored is not None:
-            core.buffers_stored(stored, self.clock.now())
         if core.awaits_save and self.writer.settled:
             self._lease.busy()  # hashes the whole model
             core.finish(time.monotonic())
@@ -286,7 +282,7 @@ class Syncer:
                 case actions.ReadModel() as action:
                     self._lease.busy()
                     try:
-                        core.admission.model_read(action, read_model(action.plan, action.path, action.static))
+                        core.admission.model_read(action, read_model(action.plan, action.path, action.learners_model))
                     except SettingError as wrong:
                         core.admission.model_read(action, wrong)
                 case actions.StoreVersionZero(model, source):
@@ -299,8 +295,6 @@ class Syncer:
                     self._store_length(steps)
                 case actions.Save(snapshot, bookkeeping, t):
                     self.writer.submit(snapshot, bookkeeping, t=t)
-                case actions.StoreBuffers() as action:
-                    self.writer.store_buffers(action)
                 case actions.RecordEvaluation() as action:
                     self.writer.record_evaluation(action)
                 case actions.End(error):
@@ -441,9 +435,7 @@ class Syncer:
                 saved = False
         if self.finished:  # the broker replays the last heartbeat to newcomers, who must not wait for this run
             self.transport.send(replace(core.heartbeat(self.clock.now()), state="stopping"), Plane.CONTROL)
-        warn_unconfirmed(core, telemetry)
         warn_outliers(core, telemetry)
-        warn_buffers(core, telemetry)
         cause = {"error": str(self._error)} if self._error else {}
         telemetry.event("syncer_stopped", state="finished" if self.finished else "stopped", saved=saved, **cause)
         core.update_status(self.clock.now(), time.monotonic(), has_exited=True)

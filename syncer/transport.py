@@ -15,7 +15,6 @@ from ..common.errors import Malformed
 from ..common.net import sockets
 from ..common.net.auth_keys import held_key
 from ..common.net.messages import (
-    Buffers,
     Delta,
     Fetch,
     Goodbye,
@@ -62,7 +61,7 @@ class Transport:
         control_kinds = (Hello, LearnerHeartbeat, Metrics, Goodbye, Fetch, Stop)
         for plane, up, down, kinds in (
             (Plane.CONTROL, address.control_in, address.control_out, control_kinds),
-            (Plane.BULK, address.bulk_in, address.bulk_out, (Delta, Seed, Buffers)),
+            (Plane.BULK, address.bulk_in, address.bulk_out, (Delta, Seed)),
         ):
             limit = QUEUE_MESSAGES[plane]
             self._up[plane] = sockets.PublishSocket(

@@ -289,10 +289,6 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     """sha256 over all final fragments; set when finished."""
     missing_work: str = _f(_text(1000), default="")
     """When finished: how much work the final model lacks, if that is more than usual."""
-    buffer_source: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
-    """(name, incarnation) of the learner requested to send its Buffers, after the end of the run."""
-    buffers_held: bool = _f(_flag, default=False)
-    """The final model has its buffers, so no learner needs to wait for a request."""
     sent_at: float = _f(_seconds, default=0.0)
     """The syncer's clock in seconds, which learners echo to measure the round trip."""
     syncer: int = _f(_whole(0))
@@ -449,8 +445,6 @@ class Metrics(Identified, kind="metrics"):
         default=None,
     )
     """The lowest evaluation loss since the last such message, and the model that it belongs to."""
-    leaving: bool = _f(_flag, default=False)
-    """No more values will follow. Once the run has finished, the syncer waits for a sender until it says so."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -462,14 +456,11 @@ class Stop(Message, kind="stop"):
 
 @dataclass(frozen=True, kw_only=True)
 class Goodbye(Identified, kind="goodbye"):
-    """Learner -> syncer: it leaves. After the end of the run it confirms that it holds the final model."""
+    """Learner -> syncer: it has closed its session. This is its last message."""
 
     reason: str = _f(_one_of(GOODBYE_REASONS))
     local_steps: int = _f(_count)
     tokens: int = _f(_count)
-    model_hash: str = _f(_digest, default="")
-    buffers: int | None = _f(_or_none(_count), default=0)
-    """After the end of a run: the number of static tensors that training has changed here; None = not known yet."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -568,15 +559,6 @@ class Seed(Identified, Chunked, kind="seed"):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Buffers(Identified, Chunked, kind="buffers"):
-    """Learner named by the heartbeat -> syncer: the static tensors that its training has changed (fragment = P)."""
-
-    epoch: int = _f(_epoch)
-    digest: str = _f(_digest)
-    """BLAKE3 (hex) of the whole payload, whose format is in common/tensors/static_tensor_format.py."""
-
-
-@dataclass(frozen=True, kw_only=True)
 class Ping(Message, kind="ping"):
     """Any process -> itself, through the broker, on both planes: its return proves the path in both directions."""
 
@@ -619,7 +601,6 @@ MESSAGES: dict[str, type[Message]] = {
         Repair,
         Keyframe,
         Seed,
-        Buffers,
         Ping,
         Probe,
     )
@@ -628,7 +609,7 @@ CHECKS: dict[type[Message], dict[str, Check]] = {
     cls: {f.name: f.metadata["check"] for f in fields(cls) if "check" in f.metadata} for cls in MESSAGES.values()
 }
 """For each kind: the fields of its header, and the check of each."""
-FRAGMENT_KINDS = frozenset({"call", "delta", "fragment", "seed", "buffers"})
+FRAGMENT_KINDS = frozenset({"call", "delta", "fragment", "seed"})
 ADDRESSED_KINDS = frozenset({"welcome", "resend", "repair", "keyframe"})
 """Kinds that the syncer sends to one learner or observer, under that receiver's name."""
 NAMED_KINDS = ADDRESSED_KINDS | {
@@ -640,7 +621,6 @@ NAMED_KINDS = ADDRESSED_KINDS | {
     "fetch",
     "delta",
     "seed",
-    "buffers",
     "ping",
     "probe",
 }

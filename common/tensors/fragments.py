@@ -40,7 +40,7 @@ DTYPES = {
 
 TRAINABLE_DTYPES = ("float32", "bfloat16", "float16")
 DTYPE_LETTERS = {"float32": "f", "bfloat16": "b", "float16": "h"}
-"""The dtypes in which learners may differ for a tensor that is not merged, and their codes in a Welcome."""
+"""The dtypes in which learners may differ for a tensor that is not trained, and their codes in a Welcome."""
 
 QUANTIZATION_STATE = "<quantization state>"
 """Last part of the name of a base tensor that stands for a module's state outside its parameters and buffers."""
@@ -61,9 +61,9 @@ class TensorSpec:
     shape: tuple[int, ...]
     dtype: str
     kind: Kind = "trainable"
-    """frozen and buffer (persistent buffers) are static: the run sends them once to each joining learner. averaged: a
-    persistent buffer of which the run keeps the learners' weighted mean. base: a large or quantized frozen tensor,
-    which is never sent."""
+    """frozen and buffer (a constant buffer) are static: the run sends them once to each joining learner. averaged: a
+    buffer of which the run keeps the learners' weighted mean. base: a large or quantized frozen tensor, which is never
+    sent."""
     merge: MergeKind = "rda"
     tied: tuple[str, ...] = ()
     digest: BaseDigest | None = None
@@ -72,7 +72,7 @@ class TensorSpec:
     @property
     def structure(self) -> TensorSpec:
         """The part of this spec that must be equal on all learners."""
-        if self.kind in MERGED_KINDS:
+        if self.kind == "trainable":
             return self
         return replace(self, dtype="float32" if self.dtype in DTYPE_LETTERS else self.dtype, digest=None)
 
@@ -150,7 +150,7 @@ class Layout:
 
     @cached_property
     def static(self) -> tuple[TensorSpec, ...]:
-        """The static tensors: frozen parameters and persistent buffers, in layout order."""
+        """The static tensors: frozen parameters and constant buffers, in layout order."""
         return tuple(t for t in self.tensors if t.kind in ("frozen", "buffer"))
 
     @cached_property
@@ -373,7 +373,7 @@ def _hint(mine: TensorSpec, theirs: TensorSpec) -> str:
     if mine.name != theirs.name:
         return " (all learners need the same names in the same order)"
     if {mine.kind, theirs.kind} == {"buffer", "averaged"}:
-        return " (a different value of buffers= in join())"
+        return " (pass the same merge= to every join(), and check that the buffer is finite on all learners)"
     if {mine.kind, theirs.kind} in ({"trainable", "frozen"}, {"trainable", "base"}):
         return " (freeze the same parameters in all learners)"
     if _differ_in_sending(mine, theirs):

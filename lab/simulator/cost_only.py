@@ -8,7 +8,6 @@ from typing import Any
 
 from decoupled_diloco.common.net.messages import Call, Delta, Keyframe, Message, Update
 from decoupled_diloco.common.tensors.fragments import Fragment
-from decoupled_diloco.learner.model.static_tensor_changes import StaticChanges
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.protocol.public_model import PublicModel
 from decoupled_diloco.learner.state.counters import Counters, Counts
@@ -139,8 +138,6 @@ class CountingTrainee:
         for call in answered:
             self._mailbox.put_capture(self._capture(call))
         self._finished = pending.final is not None
-        if self._finished:
-            self._mailbox.offer_static(StaticChanges(0, b""))
         if answered or self._finished:  # like a session: the time of a report depends on it
             self._link.wake()
         return not (self._finished or pending.preempted)

@@ -36,7 +36,7 @@ class ModelCheck:
             (entry.name, entry.objects[0], other)
             for entry in entries
             for other in entry.objects[1:]
-            if entry.kind != "buffer" and other.numel()
+            if entry.kind not in ("buffer", "averaged") and other.numel()
         ]
         self._remember()
 

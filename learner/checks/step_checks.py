@@ -9,12 +9,12 @@ import torch
 
 from ...common.errors import SettingError
 from ...common.log import get_logger
-from ..model.base import BaseWatch
 from ..model.local_model import LocalModel
 from ..model.optimizer_groups import Optimizers, TrainedTensors, unstepped
 from ..model.shards import in_mesh
 from .model_changes import ModelCheck
 from .optimizer_watch import OptimizerWatch
+from .static_tensors import StaticTensorWatch
 from .step_counter import StepCounter
 from .training_checks import AdoptionCheck, LearningRateCheck, LowPrecisionCheck, moments_of, rate_of, state_copying
 
@@ -72,7 +72,7 @@ class StepChecks:
         self._learner, self._trained, self._adoption = learner, trained, adoption
         self._in_mesh = in_mesh()
         self._model = ModelCheck(local_model.model, entries)
-        self._base, self._stepped = BaseWatch(local_model.plan.layout, entries), 0
+        self._static, self._stepped = StaticTensorWatch(local_model), 0
         self._looked_at = now
         self._rates = LearningRateCheck() if in_mid_run and self.optimizers.watches else None
         self._warned: set[str] = set()
@@ -106,15 +106,18 @@ class StepChecks:
                 self._check(self._adoption)
             self._stepped += 1
             if self._stepped.bit_count() == 1:  # at steps 1, 2, 4, 8, ..., because it waits for the device
-                self.check_base()
+                self.check_static_tensors()
             if self._stepped == COPY_CHECK_STEP:
                 self._check_copies()
         return counted
 
-    def check_base(self) -> None:
-        """Warn once if the script has changed a base tensor."""
-        if "base_changed" not in self._warned and (name := self._base.first_change()):
-            self._warn("base_changed", _BASE_CHANGED.format(name))
+    def check_static_tensors(self) -> None:
+        """Warn if the script has changed a tensor whose values the run does not keep, once for each kind."""
+        for entry in self._static.changed():
+            if entry.kind == "buffer":
+                self._warn("buffer_changed", _BUFFER_CHANGED.format(entry.name))
+            else:
+                self._warn("frozen_changed", _FROZEN_CHANGED.format(entry.name))
 
     def _check_copies(self) -> None:
         for optimizer in self.optimizers.all:
@@ -164,9 +167,14 @@ class StepChecks:
             log.warning(event, learner=self._learner, message=message)
 
 
-_BASE_CHANGED = (
-    "the frozen tensor {} changed after join(), but the run's model file will lack the new values; save them in your "
-    "script or, unless the tensor is sharded, start a new run with join(send_frozen=True)"
+_FROZEN_CHANGED = (
+    "the frozen tensor {} changed after join(), but other learners and the run's model file do not get the new values; "
+    "if you need them, save the model in your script"
+)
+_BUFFER_CHANGED = (
+    "the buffer {0} changed after join(), but the run treats it as a constant, so other learners and the model file "
+    "do not get the new values. To average a floating-point buffer, start a new run with "
+    "join(merge={{'{0}': 'mean'}}); otherwise, save the model in your script"
 )
 _NOT_KEPT = "{}: the model did not keep the values it adopted: {}; pass those f32 tensors by name to join(masters=...)"
 _UNDONE = "one step later the old values were back, so the optimizer updates its own copies of the weights"

@@ -13,20 +13,18 @@ from blake3 import blake3
 from torch import Tensor, nn
 
 from ...common.tensors.digests import base_digest
-from ...common.tensors.flat_vectors import bytes_of
-from ...common.tensors.fragments import QUANTIZATION_STATE, Layout, Provenance
+from ...common.tensors.fragments import QUANTIZATION_STATE, Provenance
 from .hub_cache import cached_revision
 from .shards import gathered
-from .tensors import Entry, is_opaque, is_wrapper, own_part, own_paths
+from .tensors import Entry, is_opaque, is_wrapper, own_paths
 
 SENT_ELEMENTS = 2**18
 """Frozen parameters are sent, smallest first, up to this total. Not in bytes, so that the dtype does not matter."""
-SAMPLE_ELEMENTS = 61
 
 
 def with_base(model: nn.Module, entries: Sequence[Entry], *, send_frozen: bool = False) -> list[Entry]:
     """Mark the base tensors among `entries`. Returns `entries`, plus one for each module with quantization state."""
-    untrained = [entry for entry in entries if entry.kind in ("frozen", "buffer")]
+    untrained = [entry for entry in entries if entry.kind != "trainable"]
     counts = Counter(entry.tensor.numel() for entry in untrained if entry.kind == "frozen")
     sizes = sorted(counts)
     totals = dict(zip(sizes, accumulate(size * counts[size] for size in sizes), strict=True))
@@ -138,30 +136,3 @@ def _model_config(model: nn.Module) -> str:
 
 def _to_json(value: object) -> object:
     return sorted(value) if isinstance(value, set) else str(value)
-
-
-class BaseWatch:
-    """Detects changes to frozen tensors whose final values the run cannot store: base tensors and sharded ones.
-
-    It compares samples. Version counters would miss writes through `.data`, the usual way to update an EMA teacher.
-    """
-
-    def __init__(self, layout: Layout, entries: Sequence[Entry]) -> None:
-        names = {spec.name for spec in layout.base}
-        names |= {e.name for e in entries if e.kind == "frozen" and own_part(e.tensor).shape != e.tensor.shape}
-        # Kernels may repack quantized weights in the first forward pass.
-        self._entries = [
-            e for e in entries if e.name in names and e.tensor.is_floating_point() and not is_opaque(e.tensor)
-        ]
-        self._before = [_sample(entry) for entry in self._entries]
-
-    def first_change(self) -> str | None:
-        """The name of the first tensor that has changed, if any. Waits for the device."""
-        pairs = zip(self._entries, self._before, strict=True)
-        return next((entry.name for entry, before in pairs if _sample(entry) != before), None)
-
-
-def _sample(entry: Entry) -> bytes:
-    values = own_part(entry.tensor).reshape(-1)
-    sample = values[:: len(values) // SAMPLE_ELEMENTS + 1]
-    return bytes(bytes_of(sample.clone(memory_format=torch.contiguous_format))) if len(sample) else b""

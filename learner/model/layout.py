@@ -6,7 +6,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, get_args
+from typing import Any, get_args
 
 import torch
 from torch import Tensor, nn
@@ -24,13 +24,13 @@ from ...common.tensors.fragments import (
     strip_wrappers,
 )
 from .base import hash_base, with_base
+from .buffers import buffers_to_average, can_average
 from .optimizer_groups import Optimizers, as_list, check_groups
 from .shards import in_mesh
 from .tensors import Entry, entries_of, is_opaque, is_wrapper, own_part
 
 Masters = Mapping[str, Tensor] | None
 Merge = Mapping[str, MergeKind] | None
-BufferChoice = Literal["local", "mean"]
 
 
 def inventory(
@@ -38,7 +38,6 @@ def inventory(
     optimizer: Optimizers = None,
     masters: Masters = None,
     merge: Merge = None,
-    buffers: BufferChoice = "local",
 ) -> list[Entry]:
     """List each parameter and persistent buffer of `model` once, in the model's order, parameters first.
 
@@ -46,28 +45,30 @@ def inventory(
         model: The module to inspect.
         optimizer: If given, its groups must contain each trainable parameter, or the parameter's master.
         masters: Maps the name of a bf16 or f16 parameter to the f32 tensor that the optimizer updates in its place.
-        merge: Maps a name to a merge method, in place of the one that `merge_methods` chooses.
-        buffers: "mean" averages floating-point buffers, except float64 ones. "local" averages none.
+        merge: Maps a name to a merge method, in place of the one that `merge_methods` chooses. A buffer
+            that is named with "mean" is averaged, in addition to those that `buffers_to_average` chooses.
 
     Raises:
         SettingError: An argument or a tensor is invalid. The message names the first invalid tensor.
     """
-    if buffers not in ("local", "mean"):
-        raise SettingError(f"buffers must be 'local' or 'mean', not {buffers!r}")
     _check_sharding(model)
     entries = entries_of(model)
     _check_tensors(entries)
     by_name = {name: entry for entry in entries for name in entry.names}
     by_name |= {name: entry for entry in entries for name in entry.given_names}
+    averaged = buffers_to_average(entries)
     for name, kind in (merge or {}).items():
         if kind not in get_args(MergeKind):
             raise SettingError(f"merge of {name} must be one of {', '.join(get_args(MergeKind))}, not {kind!r}")
         entry = _known(by_name, name, "merge")
         if not can_merge(kind, entry.tensor.ndim):
             raise SettingError(f"{name} has shape {list(entry.tensor.shape)}, so it cannot be merged as {kind!r}")
+        if entry.kind == "buffer":
+            _check_averaged(entry, kind)
+            averaged.append(entry)
         entry.merge = kind
-    if buffers == "mean":
-        _set_averaged(entries)
+    for entry in averaged:
+        entry.kind, entry.merge = "averaged", "mean"
     for name, tensor in (masters or {}).items():
         _set_master(_known(by_name, name, "masters"), tensor)
     _check_memory(entries)
@@ -85,17 +86,11 @@ def layout_of(
     optimizer: Optimizers = None,
     masters: Masters = None,
     merge: Merge = None,
-    buffers: BufferChoice = "local",
 ) -> Layout:
     """Return the model's layout. See `inventory` for the arguments and errors."""
-    entries = with_base(model, inventory(model, optimizer, masters, merge, buffers))
+    entries = with_base(model, inventory(model, optimizer, masters, merge))
     hash_base(entries)
     return Layout(tuple(entry.spec() for entry in entries))
-
-
-def live_buffers(entries: Iterable[Entry]) -> list[str]:
-    """Names of local floating-point buffers: the model may change them while it trains (running statistics)."""
-    return [e.name for e in entries if e.kind == "buffer" and not e.is_base and e.tensor.is_floating_point()]
 
 
 def _check_sharding(model: nn.Module) -> None:
@@ -137,15 +132,14 @@ def _known(by_name: Mapping[str, Entry], name: str, argument: str) -> Entry:
     return entry
 
 
-def _set_averaged(entries: Iterable[Entry]) -> None:
-    for entry in entries:
-        if entry.kind == "buffer" and str(entry.tensor.dtype).removeprefix("torch.") in TRAINABLE_DTYPES:
-            if not entry.tensor.isfinite().all():
-                raise SettingError(
-                    f"buffer {entry.name} has non-finite values, so it cannot be averaged; if it is constant, such as "
-                    "an attention mask, register it with persistent=False"
-                )
-            entry.kind, entry.merge = "averaged", "mean"
+def _check_averaged(buffer: Entry, kind: MergeKind) -> None:
+    if kind != "mean":
+        raise SettingError(f"{buffer.name} is a buffer, so its merge method must be 'mean', not {kind!r}")
+    if not can_average(buffer):
+        raise SettingError(
+            f"buffer {buffer.name} cannot be averaged, because it is not a finite float32, bfloat16 or float16 tensor; "
+            "convert it, or remove it from merge"
+        )
 
 
 def _set_master(entry: Entry, tensor: Tensor) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, wraps
 from pathlib import Path
@@ -81,8 +81,10 @@ class LocalModel:
         self.all_entries = inventory(model, masters=masters)
         """Trained and static tensors, in the model's order."""
         self._entries = {entry.name: entry for entry in self.all_entries}
-        for spec in plan.layout.averaged:
-            self._entries[spec.name].kind = "averaged"
+        averaged = {spec.name for spec in plan.layout.averaged}
+        for entry in self.all_entries:  # the plan also reflects join(merge=...) and quantized layers
+            if entry.kind in ("buffer", "averaged"):
+                entry.kind = "averaged" if entry.name in averaged else "buffer"
         self._made_in_inference = any(entry.tensor.is_inference() for entry in self.all_entries)
         self._sharded = [
             (place, name, parameter)
@@ -96,14 +98,14 @@ class LocalModel:
 
     def entries(self, fragment: Fragment) -> list[Entry]:
         if fragment.is_averaged:
-            self._find_buffers()
+            self.find_buffers()
         return [self._entries[span.tensor.name] for span in fragment.spans]
 
     def sources(self, fragment: Fragment) -> list[Tensor]:
         """The tensors that hold the fragment's training state: masters, if there are any."""
         return [rows_of(s, own_part(e.source)) for s, e in zip(fragment.spans, self.entries(fragment), strict=True)]
 
-    def _find_buffers(self) -> None:
+    def find_buffers(self) -> None:
         """Look up the buffers again, because a model may replace a buffer instead of writing it in place."""
         buffers = dict(self.model.named_buffers(remove_duplicate=False))
         for entry in self.all_entries:
@@ -197,17 +199,17 @@ class LocalModel:
 
     # --- static tensors ----------------------------------------------------------------------------------------------
     def static_bytes(self) -> bytes:
-        """Frozen parameters and persistent buffers, their bytes (little endian) concatenated in layout order."""
+        """Frozen parameters and constant buffers, their bytes (little endian) concatenated in layout order."""
         return b"".join(map(bytes_of, self.static_tensors()))
 
     def static_tensors(self) -> list[Tensor]:
-        """Frozen parameters and persistent buffers, in layout order."""
-        self._find_buffers()
+        """Frozen parameters and constant buffers, in layout order."""
+        self.find_buffers()
         return [own_part(self._entries[spec.name].tensor) for spec in self.plan.layout.static]
 
     @torch.no_grad()
-    def load_static(self, content: bytes | memoryview, keep: Collection[str] = ()) -> list[str]:
-        """Write the static tensors into the model, except those named in `keep`, and return the names that changed.
+    def load_static(self, content: bytes | memoryview) -> list[str]:
+        """Write the static tensors into the model, and return the names that changed.
 
         Raises Malformed, before writing anything, if `content` has the wrong size.
         """
@@ -215,12 +217,11 @@ class LocalModel:
             raise Malformed("size", f"{len(content)} bytes of static values, not {self.plan.layout.static_bytes}")
         replaced = []
         for name, values in static_tensors(self.plan.layout, content):
-            if name not in keep:
-                tensor = own_part(self._entries[name].tensor)
-                if not _same_values(tensor.cpu(), values):
-                    replaced.append(name)
-                with self._writable():
-                    tensor.copy_(values)
+            tensor = own_part(self._entries[name].tensor)
+            if not _same_values(tensor.cpu(), values):
+                replaced.append(name)
+            with self._writable():
+                tensor.copy_(values)
         return replaced
 
     # --- the whole model ---------------------------------------------------------------------------------------------
@@ -239,7 +240,7 @@ class LocalModel:
                 tensor.copy_(values)
 
     def _merged_tensors(self) -> list[Tensor]:
-        self._find_buffers()
+        self.find_buffers()
         return [own_part(entry.tensor) for entry in self.all_entries if entry.kind in MERGED_KINDS]
 
     @outside_inference_mode
@@ -260,7 +261,7 @@ class LocalModel:
         Raises:
             OSError: The file cannot be written. Raised on all ranks.
         """
-        self._find_buffers()
+        self.find_buffers()
         base = {spec.name for spec in self.plan.layout.base}
         entries = [entry for entry in self.all_entries if entry.name not in base]
         is_writer = group is None or group.rank() == 0

@@ -92,7 +92,7 @@ class TrainedTensors:
 
 
 _UNTRAINED = {
-    "buffer": "a buffer, and buffers are not merged; make it a parameter before join()",
+    "buffer": "a buffer, and the run does not train buffers; make it a parameter before join()",
     "averaged": "a buffer, and the run averages buffers but does not train them; make it a parameter before join()",
     "frozen": "frozen in this run, so its updates would be neither merged nor saved; to unfreeze it later, join with "
     "requires_grad=True and freeze it after join()",

@@ -68,7 +68,7 @@ class Entry:
             shape=tuple(self.tensor.shape),
             dtype=str(self.source.dtype).removeprefix("torch."),
             kind="base" if self.is_base else self.kind,
-            merge=self.merge if self.kind in MERGED_KINDS else "rda",
+            merge=self.merge if self.kind in MERGED_KINDS and not self.is_base else "rda",
             tied=tuple(self.names[1:]),
             digest=self.digest,
         )

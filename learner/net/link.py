@@ -86,7 +86,7 @@ class SessionLink(Protocol):
         """Signal that the training thread has put something into the mailbox."""
 
     def leave(self, reason: str, patience_seconds: float) -> None:
-        """Send a Goodbye and stop, giving up after `patience_seconds` without progress. The first reason wins."""
+        """Send a Goodbye and stop, giving up after `patience_seconds`. The first reason wins."""
 
 
 class Link:
@@ -131,13 +131,8 @@ class Link:
     def leave(self, reason: str, patience_seconds: float) -> None:
         self.mailbox.leave(reason)
         self._waker.wake()
-        progress_at = -math.inf
         try:
-            while (
-                self._thread.is_alive() and self.mailbox.connection.progress_at > progress_at
-            ):  # its buffers are being sent
-                progress_at = self.mailbox.connection.progress_at
-                self._thread.join(patience_seconds)
+            self._thread.join(patience_seconds)
         finally:  # also after Ctrl-C: the thread must stop reading the model, which the script may now change
             self._abandoned = True
             if self._thread.is_alive():

@@ -16,7 +16,6 @@ from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, Malformed
 from ...common.log import get_logger
 from ...common.net.messages import (
     LAST_DELTA,
-    Buffers,
     Call,
     Delta,
     Fetch,
@@ -60,7 +59,7 @@ class Phase(Enum):
     FOLLOWING = "following"
     """Welcomed: the public model is fetched, then followed."""
     FINISHED = "finished"
-    """The run is over and this process holds its final model."""
+    """The run is over and this process holds its final model. It sends only logged metrics, and then its Goodbye."""
 
 
 class LearnerCore:
@@ -99,7 +98,6 @@ class LearnerCore:
         """Set while the learner's own model is compared with the run's; nothing is fetched meanwhile."""
         self._weights_id = ""
         self._mismatches = self._welcomed_at_step = 0
-        self._final_hash = ""
         self._ignored: set[int] = set()
         """The syncers that `ignores` has warned about."""
         self._hears_ignored = False
@@ -180,7 +178,6 @@ class LearnerCore:
         self.mailbox.post_heartbeat(heartbeat, now, is_pacer=heartbeat.pacer == self.me.who)
         if self.phase is Phase.FINISHED:
             self.epoch = heartbeat.epoch
-            self._departure.send_buffers(heartbeat, now)
             return  # nothing is newer than the final model
         if (heartbeat.epoch, heartbeat.syncer) > (
             self.epoch,
@@ -388,12 +385,9 @@ class LearnerCore:
     def _conclude(self) -> None:
         """If the run has finished and all final fragments are here, verify the hash and deliver the final model."""
         heartbeat, public_model = self._contact.heartbeat, self.public_model
-        if (
-            self.phase is not Phase.FOLLOWING
-            or heartbeat is None
-            or heartbeat.state != "finished"
-            or public_model is None
-        ):
+        if self.phase is not Phase.FOLLOWING or public_model is None:
+            return
+        if heartbeat is None or heartbeat.state != "finished":
             return
         fragments = public_model.fragments()
         if not public_model.complete or tuple(p.version for p in fragments) != heartbeat.versions:
@@ -411,7 +405,7 @@ class LearnerCore:
         self.log_finished(own_hash)
         if heartbeat.missing_work:
             log.warning("work_missing", learner=self.me.name, message=heartbeat.missing_work)
-        self.phase, self._final_hash = Phase.FINISHED, own_hash
+        self.phase = Phase.FINISHED
         self._drop_work()
         self.mailbox.finish(fragments)
 
@@ -443,16 +437,24 @@ class LearnerCore:
                 if not self._fetching_all:
                     log.info("gap", fragment=request.fragment, version=request.version, fetches=request.what)
                 yield Fetch(**self.me.sender, epoch=self.epoch, **vars(request))
-        if not is_learner:
+        if is_learner:
+            yield from self._reports(traffic, now)
+        else:
             self.over |= bool(self.mailbox.leaving)
-            return
-        goodbye = self._departure.due_goodbye(self._final_hash, now)
-        is_last = bool(self.mailbox.leaving) and (goodbye is not None or self.phase is Phase.FINISHED)
-        if is_last or self.phase is not Phase.JOINING:
-            yield from self._heartbeats.metrics(now, is_finished=self.phase is Phase.FINISHED, is_last=is_last)
+
+    def _reports(self, traffic: ByteCounts, now: float) -> Iterator[Message]:
+        """Yield the logged metrics, the last heartbeat and the Goodbye, as they become due.
+
+        The Goodbye comes last, and only after close(), because the syncer of a finished run exits once all learners
+        have left. Until then, the script can log an evaluation of the final model.
+        """
+        goodbye = self._departure.due_goodbye(now)
+        is_leaving, is_finished = goodbye is not None, self.phase is Phase.FINISHED
+        if is_leaving or self.phase is not Phase.JOINING:
+            yield from self._heartbeats.metrics(now, is_finished=is_finished, is_last=is_leaving)
+        if self.public_model is not None and (is_leaving or is_finished):
+            yield from self._heartbeats.last(self.public_model, traffic, now)
         if goodbye is not None:
-            if self.public_model is not None:
-                yield from self._heartbeats.last(self.public_model, traffic, now)
             yield goodbye
 
     def heartbeat(self, now: float, traffic: ByteCounts) -> Message | None:
@@ -526,11 +528,11 @@ class LearnerCore:
         last = self._departure.last_deltas if self.phase is Phase.FOLLOWING else None
         return bool(self.outbox.queue or (last and last.queue)) or self.join_request.seed_sender.sending
 
-    def next_bulk(self) -> Delta | Seed | Buffers | None:
+    def next_bulk(self) -> Delta | Seed | None:
         """Return the next bulk message to send, or None. Then call `sent`, or put it back with `unsent`."""
         return self.outbox.next() or self.join_request.seed_sender.next()
 
-    def unsent(self, message: Delta | Seed | Buffers) -> None:
+    def unsent(self, message: Delta | Seed) -> None:
         self.outbox.queue.appendleft(message)
 
     def sent(self, message: Message, now: float) -> None:
@@ -538,7 +540,7 @@ class LearnerCore:
             self.outbox.sent(message.slot, message.attempt, now)
             if (last := self._departure.last_deltas) is not None:
                 last.note_activity(now)
-        elif isinstance(message, Seed | Buffers):
+        elif isinstance(message, Seed):
             self.mailbox.connection.note_progress(now)
-        elif isinstance(message, Goodbye) and self.mailbox.leaving:
-            self.over = not (self._departure.awaits_buffers(now) or self._heartbeats.owes_metrics)
+        elif isinstance(message, Goodbye):
+            self.over = True

@@ -11,27 +11,23 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from ...common.log import get_logger
-from ...common.net.frames import split
 from ...common.net.messages import (
     GOODBYE_REASONS,
     MAX_COUNT,
     MAX_LOSS,
     MAX_SECONDS,
     METRICS_SECONDS,
-    Buffers,
     Goodbye,
     LearnerHeartbeat,
     Metrics,
     Stop,
-    SyncerHeartbeat,
 )
-from ...common.tensors.digests import digest
 from ..state.counters import Counts
 from ..state.identity import Identity
 from ..state.mailbox import Capture, Mailbox, TrainingStatus
 from ..state.timing import StepTimes
 from .last_deltas import LastDeltas
-from .outbox import LONGEST_RESEND_SECONDS, RESEND_SECONDS, Outbox
+from .outbox import Outbox
 from .public_model import PublicModel
 from .syncer_contact import SyncerContact
 
@@ -39,19 +35,15 @@ log = get_logger("learner")
 
 HEARTBEAT_SECONDS = 1.0
 """Interval between LearnerHeartbeat messages."""
-GOODBYE_SECONDS = 1.0
-"""Interval between the Goodbyes of a learner that holds the final model."""
 LEAVE_SECONDS = 5.0
 """How long a learner that leaves mid-run waits until the syncer has its answers to open calls."""
 HURRY_SECONDS = 1.0
 """Replaces LEAVE_SECONDS when the learner leaves because of an error or Ctrl-C."""
 ABSENT_SECONDS = 1.0
 """Replaces LEAVE_SECONDS when no broker is reachable."""
-BUFFERS_SECONDS = 30.0
-"""How long a learner that leaves after the end waits until the final model has the buffers of one learner."""
 _TOO_LATE = (
     "the last values of session.log() were probably lost, because the run had ended or its syncer was unreachable; the "
-    "syncer waits for a final evaluation only if log() was called before the end, and for 30 s at most"
+    "syncer of a finished run exits once no learner has sent anything for 30 s"
 )
 
 
@@ -75,8 +67,6 @@ class Heartbeats:
         self._is_member, self._due = False, 0.0
         self._has_reported_speed = self._has_reported_leaving = self._has_reported_end = False
         self._metrics_due = 0.0
-        self._is_awaited = False
-        """The syncer of the finished run waits for this learner's last metrics."""
         self._remaining: tuple[int, ...] | None = None
 
     def begin(self, *, is_member: bool) -> None:
@@ -104,29 +94,20 @@ class Heartbeats:
             if self._mailbox.wants_stop:
                 yield Stop(run=self._me.run, name=self._me.name)
 
-    @property
-    def owes_metrics(self) -> bool:
-        """Whether a last Metrics message must precede the goodbye."""
-        return self._mailbox.metrics.has_values or self._is_awaited
-
     def metrics(self, now: float, *, is_finished: bool, is_last: bool) -> Iterator[Metrics]:
-        """Yield the logged values, if any are due. They are kept while the syncer is silent."""
+        """Yield the logged values, if any are due. They are kept while the syncer is silent, unless `is_last`."""
         pending, heartbeat = self._mailbox.metrics, self._contact.heartbeat
         has_exited = is_finished and heartbeat is not None and heartbeat.state == "stopping"
         is_heard = self._is_member and self._contact.is_live(now) and not has_exited
-        if is_last:
-            is_due = self.owes_metrics
-        else:
-            asks_to_wait = is_finished and pending.is_used and not self._is_awaited
-            is_due = is_heard and (asks_to_wait or (pending.has_values and now >= self._metrics_due))
-        if not is_due:
+        is_due = is_last or (is_heard and now >= self._metrics_due)
+        if not (pending.has_values and is_due):
             return
         values, evaluation = pending.take()
-        self._metrics_due, self._is_awaited = now + METRICS_SECONDS, is_finished and not is_last
-        if values and not is_heard:
+        self._metrics_due = now + METRICS_SECONDS
+        if not is_heard:
             log.warning("metrics_not_sent", learner=self._me.name, first=values[0][0], message=_TOO_LATE)
         if self._is_member:
-            yield Metrics(**self._me.sender, values=values, evaluation=evaluation, leaving=is_last)
+            yield Metrics(**self._me.sender, values=values, evaluation=evaluation)
 
     def current(self, model: PublicModel, traffic: ByteCounts, now: float) -> LearnerHeartbeat | None:
         """Return a member's report, whether or not one is due. Changes no state."""
@@ -172,16 +153,12 @@ class Heartbeats:
 
 
 class Departure:
-    """Handles the end of a membership, starting when the final model arrives or the script calls close()."""
+    """Ends a membership once the script has called close(): first the last deltas, if any, and then the Goodbye."""
 
     def __init__(self, me: Identity, mailbox: Mailbox, contact: SyncerContact, outbox: Outbox) -> None:
         self._me, self._mailbox, self._contact, self._outbox = me, mailbox, contact, outbox
         self._leaving_since: float | None = None
-        self._goodbye_due = 0.0
         self.last_deltas: LastDeltas | None = None
-        self._has_offered = self._has_warned = False
-        self._buffers_due, self._buffers_wait = 0.0, RESEND_SECONDS
-        """When the buffers are sent again if the syncer still requests them, and the last wait before that."""
 
     def last_capture(
         self, now: float, outdated: Collection[int], *, is_current: bool, is_member: bool
@@ -213,15 +190,9 @@ class Departure:
             last.cancel()
         return None if self._outbox.queue or not is_member else last.next_capture(now)
 
-    def due_goodbye(self, final_hash: str, now: float) -> Goodbye | None:
-        """Return the Goodbye if one is due.
-
-        A learner that holds the final model (with hash `final_hash`) sends one every second, and one when it leaves. A
-        learner that leaves mid-run sends one once the syncer has its last deltas, or at the deadline.
-        """
+    def due_goodbye(self, now: float) -> Goodbye | None:
+        """Return the Goodbye of a leaving learner, once the syncer has its deltas or the deadline has passed."""
         reason = self._mailbox.leaving
-        if final_hash:
-            return self._after_the_end(reason, final_hash, now)
         if not reason:
             return None
         deadline = self._deadline(now)
@@ -230,65 +201,14 @@ class Departure:
                 return None
             deadline = min(deadline, work.deadline)
         has_work = self._outbox.queue or (reason == "left" and self._outbox.unconfirmed > 0)
-        return None if now < deadline and has_work else goodbye(self._me, reason, self._mailbox.status, "")
-
-    def _after_the_end(self, reason: str, model_hash: str, now: float) -> Goodbye | None:
-        changed = self._mailbox.static_changes
-        is_news = changed is not None and bool(changed.count) and not self._has_offered
-        if not (is_news or self._is_goodbye_due(now) or (reason and not self.awaits_buffers(now))):
-            return None
-        self._has_offered |= is_news
-        unknown = 0 if reason else None
-        buffers = unknown if changed is None else changed.count
-        return goodbye(self._me, "finished", self._mailbox.status, model_hash, buffers)
+        return None if now < deadline and has_work else goodbye(self._me, reason, self._mailbox.status)
 
     def gives_up(self, now: float, *, is_member: bool) -> bool:
         """Return whether a leaving learner should exit without a Goodbye, because no broker is reachable."""
         if not self._mailbox.leaving or now < self._deadline(now, ABSENT_SECONDS):
             return False
-        if is_member:
+        if is_member and self._mailbox.final is None:  # after the end, the broker may well be gone
             log.warning("goodbye_not_sent", learner=self._me.name, answers_unconfirmed=self._outbox.unconfirmed)
-        return True
-
-    def send_buffers(self, heartbeat: SyncerHeartbeat, now: float) -> None:
-        """Queue the changed static tensors if the syncer requests them, and again later if it still does."""
-        changed, is_asked = (
-            self._mailbox.static_changes,
-            heartbeat.buffer_source == self._me.who and not heartbeat.buffers_held,
-        )
-        if changed is None or not is_asked or now < self._buffers_due or self._outbox.queue:
-            return
-        self._buffers_wait = min(LONGEST_RESEND_SECONDS, 2 * self._buffers_wait)
-        self._buffers_due = now + self._buffers_wait
-        fields = self._me.sender | {"fragment": len(heartbeat.versions), "digest": digest(changed.payload)}
-        self._outbox.queue.extend(Buffers(**fields, epoch=heartbeat.epoch, **part) for part in split(changed.payload))
-
-    def awaits_buffers(self, now: float) -> bool:
-        """Whether the syncer may still request this learner's buffers, so that it does not leave yet."""
-        changed, heartbeat = self._mailbox.static_changes, self._contact.heartbeat
-        if (
-            changed is None
-            or not changed.count
-            or heartbeat is None
-            or (heartbeat.state == "finished" and heartbeat.buffers_held)
-        ):
-            return False
-        self._leaving_since = now if self._leaving_since is None else self._leaving_since
-        may_be_asked = (
-            self._contact.is_live(now) or heartbeat.state != "stopping"
-        )  # a crashed syncer may get a successor
-        if may_be_asked and now - self._leaving_since < BUFFERS_SECONDS:
-            self._mailbox.connection.note_progress(now)
-            return True
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning("buffers_not_taken", learner=self._me.name, tensors=changed.count)
-        return False
-
-    def _is_goodbye_due(self, now: float) -> bool:
-        if now < self._goodbye_due:
-            return False
-        self._goodbye_due = now + GOODBYE_SECONDS
         return True
 
     def _deadline(self, now: float, most_seconds: float = LEAVE_SECONDS) -> float:
@@ -299,18 +219,14 @@ class Departure:
         return self._leaving_since + min(patience, most_seconds)
 
 
-def goodbye(
-    me: Identity, reason: str, status: TrainingStatus | None, model_hash: str, buffers: int | None = 0
-) -> Goodbye:
+def goodbye(me: Identity, reason: str, status: TrainingStatus | None) -> Goodbye:
     """Goodbye with the last counters. A reason unknown to the protocol is sent as `stopped`."""
     counts = status.counts if status is not None else Counts()
     return Goodbye(
         **me.sender,
         reason=reason if reason in GOODBYE_REASONS else "stopped",
-        model_hash=model_hash,
         local_steps=_count(counts.steps),
         tokens=_count(counts.tokens),
-        buffers=buffers,
     )
 
 

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ...common.log import get_logger
 from ...common.net.frames import split
-from ...common.net.messages import LAST_DELTA, Buffers, Call, Delta, Resend, Seed
+from ...common.net.messages import LAST_DELTA, Call, Delta, Resend, Seed
 from ...common.tensors.codec import CODECS
 from ...common.tensors.device import wait_for
 from ...common.tensors.flat_vectors import cast_through, holes
@@ -80,7 +80,7 @@ class Outbox:
         self.name = me.name
         self.calls: dict[int, Call] = {}
         """By slot."""
-        self.queue: deque[Delta | Seed | Buffers] = deque()
+        self.queue: deque[Delta | Seed] = deque()
         self._kept: dict[int, EncodedDelta] = {}
         self._called_at: dict[int, float] = {}
         """Slot -> when its call arrived."""
@@ -133,7 +133,7 @@ class Outbox:
         self._kept[answer.call.slot] = answer
         self.queue.extend(answer.deltas)
 
-    def next(self) -> Delta | Seed | Buffers | None:
+    def next(self) -> Delta | Seed | None:
         """The next message to send, or None. Chunks of an answer that is no longer kept are dropped."""
         while self.queue:
             message = self.queue.popleft()

@@ -31,8 +31,6 @@ class PendingMetrics:
     """The newest unsent value of each name. Thread-safe."""
 
     def __init__(self) -> None:
-        self.is_used = False
-        """Whether the script has called log()."""
         self._lock = threading.Lock()
         self._rows: dict[str, MetricRow] = {}
         self._evaluation: EvaluationRow | None = None
@@ -42,7 +40,6 @@ class PendingMetrics:
 
     def put(self, values: Mapping[Any, Any], step: int, versions: tuple[int, ...] = ()) -> None:
         """Store the values that were measured at global step `step`, on the fragments with these `versions`."""
-        self.is_used = True
         for key, value in values.items():
             name, number = _OTHER_CHARACTER.sub("_", str(key)), as_number(value)
             if not METRIC_NAME.fullmatch(name):

@@ -25,7 +25,6 @@ from ...common.errors import DilocoError
 from ...common.net.messages import Call, SyncerHeartbeat, Who
 from ...common.tensors.device import Events
 from ...common.tensors.fragments import Plan
-from ..model.static_tensor_changes import StaticChanges
 from .connection_report import ConnectionReport
 from .counters import Counts
 from .logged_metrics import PendingMetrics
@@ -173,8 +172,6 @@ class Mailbox:
         # written by the training thread
         self.status: TrainingStatus | None = None
         """As of the last boundary; None before it has joined."""
-        self.static_changes: StaticChanges | None = None
-        """The static tensors that training has changed; None before the session holds the final model."""
         self.preempted_at: float | None = None
         """When this process received a preemption notice."""
         self.wants_stop = False
@@ -331,10 +328,6 @@ class Mailbox:
         """Ask the network thread to fetch every fragment again."""
         with self._changed:
             self._wants_reset = True
-
-    def offer_static(self, changes: StaticChanges) -> None:
-        """Offer the static tensors that training has changed. Call it once the session holds the final model."""
-        self.static_changes = changes
 
     def preempt(self, now: float) -> None:
         """End training at the next step boundary. Safe to call from a signal handler."""

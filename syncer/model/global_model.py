@@ -9,7 +9,7 @@ be sent without a copy while the next merge runs. Tensors that exceed the memory
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -47,15 +47,6 @@ class MergeResult:
     """The fragment at `version`: f32, [fragment.length]. `residual` has the same shape and dtype."""
     residual: Tensor
     optimizer_state: State
-
-
-@dataclass(frozen=True, kw_only=True)
-class StaticOrigin:
-    """Origin of static tensors that differ from version 0."""
-
-    learner: str
-    names: tuple[str, ...]
-    """Names of the tensors that this learner's training changed."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,8 +93,6 @@ class GlobalModel:
         self._codec_up = CODECS[settings.codec_up]
         self.static = static
         self._static_digest = ""
-        self.static_origin: StaticOrigin | None = None
-        """None if the static tensors are those of version 0."""
         self.versions = list(snapshot.versions)
         self.public = list(snapshot.public)
         self.residual = list(snapshot.residual)
@@ -305,12 +294,6 @@ class GlobalModel:
             for p, version in enumerate(self.versions)
             if self.version_digest(p) == self._digests[p]
         ]
-
-    def replace_static(self, learner: str, moved: Iterable[int], static: bytes) -> None:
-        """Replace the static tensors with a learner's. `moved` lists the layout indices that its training changed."""
-        self.static, self._static_digest = static, ""
-        names = tuple(self.plan.layout.static[index].name for index in sorted(moved))
-        self.static_origin = StaticOrigin(learner=learner, names=names)
 
     def model_hash(self) -> str:
         """Return the SHA-256 (hex) of the public fragments, in order."""

@@ -8,14 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ...common.errors import DilocoError, Malformed
+from ...common.errors import DilocoError
 from ...common.net.messages import Message, Plane, Who
 from ...common.run.evaluation import Evaluation
 from ...common.run.metrics import LoggedValue
 from ...common.tensors.fragments import Plan
 from ..model.global_model import GlobalModel, Snapshot
 from ..rounds.types import ClosedRound
-from .final_buffers import ReceivedBuffers
 from .weighting import Weighting
 
 
@@ -53,8 +52,8 @@ class ReadModel:
     path: Path
     plan: Plan
     learner: Who
-    static: bytes = b""
-    """The learner's static tensors, if its model has an adapter."""
+    learners_model: GlobalModel | None = None
+    """The learner's own model, if it has an adapter. A saved adapter lacks buffers and frozen parameters."""
 
 
 @dataclass(frozen=True)
@@ -80,30 +79,6 @@ class Save:
     snapshot: Snapshot
     bookkeeping: dict[str, Any]
     t: int
-
-
-@dataclass(frozen=True)
-class StoreBuffers:
-    """Check and store the final buffers, then call SyncerCore.buffers_stored."""
-
-    plan: Plan
-    received: ReceivedBuffers
-    static: bytes
-
-
-@dataclass(frozen=True, kw_only=True)
-class StoredBuffers:
-    """Result of checking and writing one learner's final buffers."""
-
-    received: ReceivedBuffers
-    moved: tuple[int, ...] = ()
-    """Indices into the layout's static tensors."""
-    static: bytes = b""
-    """All static tensors with those values."""
-    refused: Malformed | None = None
-    """Why the buffers are invalid, if they are."""
-    error: str = ""
-    """'' if the buffers are durable; otherwise the error that prevented writing them."""
 
 
 @dataclass(frozen=True)
@@ -164,7 +139,6 @@ Action = (
     | StoreVersionZero
     | StoreLength
     | Save
-    | StoreBuffers
     | Event
     | Rejected
     | RecordMetrics

@@ -99,7 +99,10 @@ def _layout_in(payload: bytes) -> Layout:
 
 def plan_for(layout: Layout, settings: RunSettings) -> Plan:
     """Return the run's plan. Raises SettingError if the layout cannot be fragmented with these settings."""
-    return balanced_plan(layout, settings.fragments or default_fragments(layout, settings.default_fragments))
+    fragments = settings.fragments or default_fragments(layout, settings.default_fragments)
+    if layout.averaged:
+        fragments = max(fragments, 2)  # even with --fragments 1, averaged buffers need a fragment of their own
+    return balanced_plan(layout, fragments)
 
 
 def most_members(fragments: int, calls: int) -> int:
@@ -213,7 +216,7 @@ class Admission:
         if self._config.init is None:
             self._actions.append(StoreVersionZero(model, message.name))
         else:
-            self._actions.append(ReadModel(self._config.init, seeding.plan, seeding.who, bytes(static)))
+            self._actions.append(ReadModel(self._config.init, seeding.plan, seeding.who, model))
 
     def model_read(self, action: ReadModel, content: tuple[list[Tensor], bytes] | SettingError) -> None:
         """Handle the result of a ReadModel: the vectors and static bytes, or the error if the file does not match."""

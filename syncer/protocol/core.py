@@ -23,7 +23,6 @@ from ...common.errors import DilocoError, Diverged, Malformed, MergeFailed, Supe
 from ...common.net.messages import (
     LAST_DELTA,
     MAX_METRIC_NAMES,
-    Buffers,
     Delta,
     Fetch,
     Goodbye,
@@ -57,7 +56,6 @@ from .actions import (
     Rejected,
     Save,
     StartMerge,
-    StoredBuffers,
     StoreLength,
 )
 from .admission import Admission, Reply, Verdict
@@ -109,7 +107,7 @@ class SyncerCore:
         """None until there is a version 0."""
         self._store: FragmentStore | None = None
         self.wal = WriteAhead()
-        self.end_of_run = EndOfRun(config, epoch, self.actions)
+        self.end_of_run = EndOfRun(config)
         self.status = StatusTracker(config, epoch, real)
         self._interval = IntervalController()
         self.broker_problem = "it has not responded yet"
@@ -140,7 +138,6 @@ class SyncerCore:
         self._number, self._heartbeat_seconds = number, heartbeat_seconds
         self._heartbeat_at = real
         """When the next heartbeat is due."""
-        self._stop_at: float | None = None
         self._saved_step = 0
         self._published = self._announcements()
 
@@ -148,7 +145,7 @@ class SyncerCore:
     def phase(self) -> Phase:
         if self.end_of_run.model_hash:
             return Phase.FINISHED
-        if self.ended or self._stop_at is not None:
+        if self.ended or self.end_of_run.stop_requested_at is not None:
             return Phase.STOPPING
         if self.coordinator is None:
             return Phase.SEEDING if self.admission.seeding else Phase.WAITING
@@ -191,7 +188,9 @@ class SyncerCore:
         model_hash = self.store.model.model_hash()
         # A run that was interrupted in its last rounds finishes before its learners have restarted.
         is_alone = self.epoch > 1 and all(m.is_restored for m in self.coordinator.members.by_name.values())
-        self.end_of_run.finish(model_hash, real, is_resumed=is_resumed or is_alone)
+        # A learner that fell silent around the last rounds may only be cut off, and still needs the final model.
+        present = (*self.coordinator.members.live(), *self.coordinator.rounds.ending.missing(self.coordinator.members))
+        self.end_of_run.finish(model_hash, [member.who for member in present], real, is_resumed=is_resumed or is_alone)
         self.coordinator.finish(model_hash)
         self._heartbeat_at = real
         if not is_resumed:
@@ -201,8 +200,8 @@ class SyncerCore:
 
     def stop(self, real: float) -> None:
         """Request a stop: finish the open rounds, merge the last deltas that are held, then exit."""
-        if self._stop_at is None:
-            self._stop_at = real
+        if self.end_of_run.stop_requested_at is None:
+            self.end_of_run.stop_requested_at = real
             if self.coordinator is not None:
                 self.coordinator.rounds.stop()
 
@@ -217,6 +216,8 @@ class SyncerCore:
             if isinstance(message, Identified) and not isinstance(message, Delta):
                 # a delta counts as accepted only after its last chunk
                 self.status.rejections.accepted(message.who, message.KIND)
+            if isinstance(message, Hello | Fetch | LearnerHeartbeat | Metrics):
+                self.end_of_run.note_activity(real)
 
     def _dispatch(self, message: Message, now: float, real: float) -> None:
         coordinator = self.coordinator
@@ -234,7 +235,7 @@ class SyncerCore:
             case Metrics():
                 self._metrics(message, now)
             case Goodbye():
-                self._goodbye(message, now)
+                self._goodbye(message)
             case Stop():
                 self._end_early(message, now)
             case Delta():
@@ -248,14 +249,8 @@ class SyncerCore:
                     if (resend := self.store.deltas.resend_request(message)) is not None:
                         self.actions.send(resend)
             case Fetch():
-                self.end_of_run.confirmations.record_request(message.who, real)
                 if coordinator is not None and message.epoch == self.epoch:
-                    self.end_of_run.requested_at = now
                     self.store.retransmissions.request(message)
-            case Buffers():
-                if coordinator is None:
-                    raise Malformed("early", "the run has no version 0 yet")
-                self.end_of_run.take_buffers(message, self.store.model, now)
             case SyncerHeartbeat():
                 self._other_heartbeat(message, real)
             case _:
@@ -287,10 +282,10 @@ class SyncerCore:
                 self.admission.welcome(delta.who, Reply("receipt", why_discarded, received=delta.fragment))
 
     def _hello(self, hello: Hello, now: float, real: float) -> None:
-        self.end_of_run.requested_at = now
         reply = self.admission.hello(hello, self.coordinator, now, finished=self.phase is Phase.FINISHED)
-        if reply is not None and reply.verdict == "finished":
-            reply = self.end_of_run.hello(hello, real)
+        gets_final_model = reply is not None and reply.verdict == "finished" and hello.role == "learner"
+        if gets_final_model and self.end_of_run.wait_for(hello.who):
+            self.actions.event("joined_after_end", learner=hello.name)
         if self.coordinator is not None and (starters := self.admission.gate.release()):
             self._start(starters, self.coordinator, now, real)
         elif reply is not None:
@@ -346,6 +341,8 @@ class SyncerCore:
             raise Malformed("stranger", "not a member")
         if was_lost:
             self.actions.event("returned", learner=member.name)
+            if self.phase is Phase.FINISHED:
+                self.end_of_run.wait_for(member.who)
         with self.optional("advice"):
             self.status.duplicates.record(heartbeat)
         if heartbeat.epoch == self.epoch and self.store.differs(heartbeat):
@@ -364,10 +361,6 @@ class SyncerCore:
             # In a timed run, a learner extrapolates the step by its clock, even while nothing is merged.
             latest = self.steps if self.coordinator.rounds.clock.pacing.starters else self.coordinator.rounds.clock.t
             self.evaluated(Evaluation(min(step, latest), loss, metric, source, versions))
-        if message.leaving:
-            self.end_of_run.evaluating.discard(message.name)
-        elif self.phase is Phase.FINISHED:
-            self.end_of_run.evaluating.add(message.name)
         if dropped := [name for name, *_ in message.values if name not in values]:
             raise Malformed("names", f"the run already has {MAX_METRIC_NAMES} metric names, so {dropped[0]} is ignored")
 
@@ -377,13 +370,12 @@ class SyncerCore:
         if len(evaluation.versions) == len(versions) and all(map(le, evaluation.versions, versions)):
             self.actions.append(RecordEvaluation(evaluation, self.wal.position))
 
-    def _goodbye(self, goodbye: Goodbye, now: float) -> None:
+    def _goodbye(self, goodbye: Goodbye) -> None:
         coordinator = self.coordinator
         member = coordinator.members.get(goodbye.who) if coordinator else None
-        known = member is not None or self.admission.greeted.get(goodbye.name) == goodbye.incarnation
-        confirms = self.end_of_run.goodbye(goodbye, now, known=known)
+        self.end_of_run.note_goodbye(goodbye.who)
         if coordinator is None or member is None or member.state == "left":
-            return  # a repeated Goodbye
+            return  # for example, a learner that joined after the end
         coordinator.rounds.left(goodbye.who, goodbye.local_steps, goodbye.tokens)
         with self.optional("metrics"):
             self.status.lost_causes.note_departure(coordinator.rounds, goodbye.name)
@@ -391,8 +383,6 @@ class SyncerCore:
         self.actions.event("left", learner=goodbye.name, reason=goodbye.reason, tokens=goodbye.tokens)
         if goodbye.reason == "diverged":
             self.status.outliers.record_divergence(goodbye.name)
-        if goodbye.reason == "finished" and not confirms:
-            self.actions.warn("model_hash_differs", learner=goodbye.name, theirs=goodbye.model_hash[:16])
 
     def _other_heartbeat(self, heartbeat: SyncerHeartbeat, real: float) -> None:
         """Handle a syncer heartbeat: our own confirms the broker, and one with a higher epoch supersedes us.
@@ -494,13 +484,6 @@ class SyncerCore:
         for answer in closed.unreported:
             self._count_rejection(answer.who, "unreported", {"message": Delta.KIND, "fragment": fragment}, now)
 
-    def buffers_stored(self, stored: StoredBuffers, now: float) -> None:
-        """Handle the result of a StoreBuffers."""
-        try:
-            self.end_of_run.buffers_stored(stored, self.store.model, now)
-        except Malformed as wrong:
-            self._reject(stored.received.last, wrong, now)
-
     # --- time --------------------------------------------------------------------------------------------------------
     @property
     def awaits_save(self) -> bool:
@@ -530,12 +513,11 @@ class SyncerCore:
                     self.actions.send(message)
                 if (entry := self.store.retransmissions.next_read()) is not None:
                     self.actions.append(ReadLog(entry))
-        self.end_of_run.buffers.select_source(now)
         if real >= self._heartbeat_at or self._announcements() != self._published:
             self._publish_heartbeat(now, real)
         if self.coordinator is not None:
             self._log_if_due(self.coordinator, now)
-        self._end_if_over(now, real)
+        self._end_if_over(real)
 
     def _tick_rounds(self, coordinator: Coordinator, now: float) -> None:
         if self._lacked_broker and not self.broker_problem:
@@ -561,9 +543,6 @@ class SyncerCore:
                         end = self.end_of_run
                         end.missing_work = end.missing_work or describe_missing_work(coordinator.rounds)
                     self.save(now)
-        if not coordinator.rounds.is_running:
-            members = (*coordinator.members.live(), *coordinator.rounds.ending.missing(coordinator.rounds.members))
-            self.end_of_run.confirmations.expect(member.who for member in members)
         every = self.settings.checkpoint_every
         is_step_due = every > 0 and self.wal.durable.t // every > self._saved_step // every
         if self.wal.needs_checkpoint(coordinator.metrics.parameters, now, is_step_due=is_step_due):
@@ -576,26 +555,28 @@ class SyncerCore:
             with self.optional("metrics"):
                 self.status.record_merge(closed.answers, weighting.shares, weighting.clips)
 
-    def _end_if_over(self, now: float, real: float) -> None:
-        """Exit if all learners know that the run has finished, or if a stop was requested and no round is open."""
-        coordinator = self.coordinator
-        if coordinator is not None and self.phase is Phase.FINISHED:
-            coordinator.rounds.tick(now)  # no round is left, but silent learners still time out
-            live = [member.who for member in coordinator.members.live()]
-            if self.end_of_run.is_complete(live, now, real) or self._stop_at is not None:
+    def _end_if_over(self, real: float) -> None:
+        """Exit once a finished run has been served, or a requested stop is complete."""
+        stop_requested_at = self.end_of_run.stop_requested_at
+        if self.phase is Phase.FINISHED:
+            if self.end_of_run.may_exit(real):
                 self._end()
-        elif self._stop_at is not None:
-            if coordinator is None:
-                self._end()
-                return
-            rounds, is_overdue = coordinator.rounds, real - self._stop_at >= self.config.stop_seconds
-            if is_overdue and not rounds.ending.is_overdue:
-                coordinator.rounds.stop(is_overdue=True)
-            # Merging the last deltas has no deadline, since their learners are gone and cannot send them again.
-            is_storage_failing = self.spill_aborted or (is_overdue and bool(self.storage_problem))
-            is_merging_last_deltas = bool(rounds.open.last_deltas) and not is_storage_failing
-            if not is_merging_last_deltas and (is_overdue or not rounds.open.calls or rounds.open.is_hopeless()):
-                self._end()
+        elif stop_requested_at is not None:
+            self._continue_stop(is_overdue=real - stop_requested_at >= self.config.stop_seconds)
+
+    def _continue_stop(self, *, is_overdue: bool) -> None:
+        """Exit once the open rounds have closed or run out of time, and the last deltas are merged."""
+        if self.coordinator is None:
+            self._end()
+            return
+        rounds = self.coordinator.rounds
+        if is_overdue and not rounds.ending.is_overdue:
+            rounds.stop(is_overdue=True)
+        # Merging the last deltas has no deadline, since their learners are gone and cannot send them again.
+        is_storage_failing = self.spill_aborted or (is_overdue and bool(self.storage_problem))
+        is_merging_last_deltas = bool(rounds.open.last_deltas) and not is_storage_failing
+        if not is_merging_last_deltas and (is_overdue or not rounds.open.calls or rounds.open.is_hopeless()):
+            self._end()
 
     def _end(self, error: DilocoError | None = None) -> None:
         self.ended = True
@@ -629,7 +610,7 @@ class SyncerCore:
     # --- heartbeats --------------------------------------------------------------------------------------------------
     def heartbeat(self, now: float) -> SyncerHeartbeat:
         """Build the heartbeat that announces the run's state."""
-        coordinator, buffers = self.coordinator, self.end_of_run.buffers
+        coordinator = self.coordinator
         model: dict[str, Any] = {"t": self.settings.start_step, "step_seconds": 0.0}
         if coordinator is not None:
             model = {
@@ -649,8 +630,6 @@ class SyncerCore:
             steps=self.steps,
             model_hash=self.end_of_run.model_hash,
             missing_work=self.end_of_run.missing_work,
-            buffer_source=buffers.source,
-            buffers_held=buffers.held,
             sent_at=now,
             **self._about,
             **model,
@@ -659,7 +638,7 @@ class SyncerCore:
 
     def _announcements(self) -> tuple[object, ...]:
         """Return the state whose changes trigger an immediate heartbeat."""
-        buffers, rounds = self.end_of_run.buffers, self.coordinator.rounds if self.coordinator else None
+        rounds = self.coordinator.rounds if self.coordinator else None
         # Learning-rate schedules stay at step 0 until a heartbeat says that the clock has started.
         has_started = rounds is not None and rounds.clock.slot > 0
         counting = (
@@ -667,7 +646,7 @@ class SyncerCore:
             if rounds and rounds.clock.pacing.starters
             else None
         )
-        return buffers.source, buffers.held, self.steps, has_started, counting, self.wal.durable.sync_choice
+        return self.steps, has_started, counting, self.wal.durable.sync_choice
 
     def _publish_heartbeat(self, now: float, real: float) -> None:
         self._published, self._heartbeat_at = self._announcements(), real + self._heartbeat_seconds

@@ -33,7 +33,10 @@ def without_adapter_name(name: str) -> str:
 
 
 def read_adapter(plan: Plan, path: Path) -> list[Tensor]:
-    """Return the flat f32 vector of each fragment. Raises SettingError unless the adapter matches the learner's."""
+    """Return the flat f32 vector of each fragment; zeros for averaged buffers, which an adapter does not have.
+
+    Raises SettingError unless the adapter matches the learner's.
+    """
     try:
         config, saved = dict(json.loads((path / "adapter_config.json").read_bytes())), load_file(path / WEIGHTS)
     except (OSError, ValueError, TypeError, SafetensorError) as error:
@@ -51,6 +54,8 @@ def read_adapter(plan: Plan, path: Path) -> list[Tensor]:
             raise SettingError(f"{path} has {name} {list(tensor.shape)}, which the model does not train; {_REMEDY}")
     vectors = [torch.zeros(part.length, dtype=torch.float32, device="cpu") for part in plan.fragments]
     for part, vector in zip(plan.fragments, vectors, strict=True):
+        if part.is_averaged:
+            continue
         for span in part.spans:
             if span.tensor.name not in tensors:
                 raise SettingError(f"{path} has no {span.tensor.describe()}; {_REMEDY}")

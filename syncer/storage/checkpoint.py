@@ -3,7 +3,6 @@
     version-0/             layout, version 0 of every fragment, static tensors; written once
     checkpoint-E-N-L/      public, residual, optimizer state, versions and the loop's bookkeeping; see retention.py
     best.json              which checkpoint and log entries give the best evaluated model; see catalog.py
-    buffers-E-N-L/         static tensors as one learner's training had left them at the end
     results-E-N-L/         model.safetensors and summary.json of a finished run, with --storage only
 
 E is the writer's epoch, N a sequence number, and L the last log entry that the folder covers. A leader can be deposed
@@ -33,7 +32,6 @@ from ...common.log import get_logger
 from ...common.run.evaluation import Evaluation
 from ...common.run.folder import CHECKPOINT, MANIFEST, TENSORS, VERSION_ZERO
 from ...common.tensors.fragments import Layout, Provenance
-from ...common.tensors.static_tensor_format import replaced
 from ..model.global_model import GlobalModel, Snapshot
 from ..protocol.admission import plan_for
 from .atomic_folder import read_folder, remove_folder, write_folder
@@ -52,7 +50,7 @@ from .catalog import (
 from .log import Log
 from .retention import evaluation_window, thin
 
-BUFFERS, RESULTS = "buffers-", "results-"
+RESULTS = "results-"
 STATIC = "static.safetensors"
 """A separate file, so that restoring a checkpoint does not read version 0's fragments."""
 MAX_DISK_SHARE = 0.25
@@ -305,35 +303,9 @@ class Checkpoints:
         if newest is None:
             model = GlobalModel.from_version_zero(plan, settings, vectors, static)
             skipped = tuple(f"{error}; version 0 and the log are used instead" for error in self._damaged.values())
-            return Restored(state=model, warnings=skipped + self._restore_buffers(model))
+            return Restored(state=model, warnings=skipped)
         model = GlobalModel(plan, settings, newest.snapshot, static)
-        warnings = newest.warnings + self._restore_buffers(model)
-        return Restored(state=model, bookkeeping=newest.bookkeeping, warnings=warnings)
-
-    # --- buffers -----------------------------------------------------------------------------------------------------
-    def write_buffers(self, layout: Layout, learner: str, moved: Mapping[int, bytes | memoryview]) -> None:
-        """Store the static tensors that a learner's training changed, keyed by layout index. Raises OSError."""
-        tensors = {layout.static[index].name: _raw(values) for index, values in moved.items() if len(values)}
-        state = {"learner": learner, "layout": layout.fingerprint}
-        _, older, _ = self._write(BUFFERS, self.log.position, tensors, state)
-        with _pruning():
-            self._delete(older)
-
-    def _restore_buffers(self, model: GlobalModel) -> tuple[str, ...]:
-        """Load the newest stored static tensors into `model`. Returns a warning if they are unusable."""
-        layout, names = model.plan.layout, list_folders(self.storage, BUFFERS)[0]
-        if not names:
-            return ()
-        try:
-            tensors, rows = read_folder(self.storage, str(names[-1]))
-            indices = {spec.name: index for index, spec in enumerate(layout.static)}
-            moved = {indices[name]: tensor.numpy().tobytes() for name, tensor in tensors.items()}
-            if rows["layout"] != layout.fingerprint or any(len(v) != layout.static[i].bytes for i, v in moved.items()):
-                raise Malformed("damaged", "they belong to a different model")
-            model.replace_static(str(rows["learner"]), moved, replaced(layout, model.static, moved))
-        except (Malformed, KeyError) as error:
-            return (f"the final buffers cannot be used ({error}); those of version 0 are used instead",)
-        return ()
+        return Restored(state=model, bookkeeping=newest.bookkeeping, warnings=newest.warnings)
 
     def write_results(self, paths: Iterable[Path]) -> None:
         """Upload the files of a finished run in order, and delete earlier results. Raises OSError."""

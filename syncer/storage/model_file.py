@@ -41,8 +41,8 @@ _PROVENANCE = ("base", "base_revision", "adapter_config", "model_config")
 def save_model(model: GlobalModel, path: Path) -> None:
     """Atomically write the model, except its base tensors, to `path` in the original dtypes and shapes.
 
-    Trained tensors come from the public Theta, and static tensors from version 0 or the final buffers. Tied tensors are
-    written under each of their names, so that `load_state_dict` accepts the result of `load_file`. (safetensors'
+    Trained tensors and averaged buffers come from the public Theta, and static tensors from version 0. Tied tensors
+    are written under each of their names, so that `load_state_dict` accepts the result of `load_file`. (safetensors'
     `load_model` then needs strict=False, since it expects one name per group.)
 
     The metadata entry `tied` is a JSON list of the tied groups. `missing` is a JSON list of the base tensors' names,
@@ -102,7 +102,7 @@ def check_model_file(path: Path) -> None:
     _places_of(path / WEIGHTS if is_adapter_folder(path) else path)
 
 
-def read_model(plan: Plan, path: Path, learners_static: bytes = b"") -> tuple[list[Tensor], bytes]:
+def read_model(plan: Plan, path: Path, learners_model: GlobalModel | None = None) -> tuple[list[Tensor], bytes]:
     """Read version 0 from a model file, one fragment at a time and within the memory budget.
 
     A tied tensor may have any of its names, and a trained tensor any floating-point dtype. Unknown names and wrapper
@@ -112,7 +112,7 @@ def read_model(plan: Plan, path: Path, learners_static: bytes = b"") -> tuple[li
     Args:
         plan: The learner's layout and its fragmentation.
         path: A safetensors file, a folder written by `save_pretrained`, or a peft adapter folder.
-        learners_static: Returned as the static bytes for an adapter folder, which has no static tensors.
+        learners_model: Supplies the buffers and frozen parameters, which an adapter folder lacks.
 
     Returns:
         One f32 vector of shape [fragment.length] per fragment, and the bytes of the static tensors.
@@ -121,7 +121,12 @@ def read_model(plan: Plan, path: Path, learners_static: bytes = b"") -> tuple[li
         SettingError: The file is unreadable or does not match. The message names the first mismatched tensor.
     """
     if is_adapter_folder(path):
-        return read_adapter(plan, path), learners_static
+        vectors = read_adapter(plan, path)
+        if learners_model is None:
+            return vectors, b""
+        if plan.layout.averaged:
+            vectors[-1] = learners_model.public[-1]
+        return vectors, learners_model.static
     places = _places_of(path)
     names, members = _names_in_file(plan, list(places)), defaultdict(list)
     for spec in plan.layout.tensors:

@@ -45,7 +45,7 @@ def read_published(storage: Storage, settings: RunSettings, attempts: int = ATTE
 
 
 def read_kept(storage: Storage, settings: RunSettings, kept: KeptModel) -> Restored:
-    """Return one of `kept_models`. Its unmerged buffers are the run's final ones, or else those of version 0.
+    """Return one of `kept_models`.
 
     Raises:
         SettingError: Its files are damaged. The message lists the other steps.

@@ -1,4 +1,4 @@
-"""Background thread that writes checkpoints and final buffers, so that the syncer's loop never waits for a disk."""
+"""Background thread that writes checkpoints, so that the syncer's loop never waits for a disk."""
 
 from __future__ import annotations
 
@@ -9,12 +9,9 @@ from collections import deque
 from functools import partial
 from typing import Any
 
-from ...common.errors import Malformed
 from ...common.log import Repeats
-from ...common.tensors.static_tensor_format import replaced
 from ..model.global_model import Snapshot
-from ..protocol.actions import Event, RecordEvaluation, Save, StoreBuffers, StoredBuffers
-from ..protocol.final_buffers import check
+from ..protocol.actions import Event, RecordEvaluation, Save
 from .backend import patiently
 from .checkpoint import Checkpoints
 
@@ -43,8 +40,6 @@ class CheckpointWriter:
         self._job: Save | None = None
         self._untried: Save | None = None
         """The latest job, until its first attempt has ended."""
-        self._buffers: StoreBuffers | None = None
-        self._stored: StoredBuffers | None = None
         self._evaluations: deque[RecordEvaluation] = deque(maxlen=EVENTS_KEPT)
         self._evaluation_warnings = Repeats(60.0)
         self._not_before = 0.0
@@ -84,26 +79,11 @@ class CheckpointWriter:
             self._not_before = 0.0
             self._changed.notify()
 
-    def store_buffers(self, job: StoreBuffers) -> None:
-        """Queue a learner's buffers to be validated and written, without blocking. `stored` returns the result.
-
-        The write is attempted only once, so that a failing disk cannot delay the end of the run.
-        """
-        with self._changed:
-            self._buffers = job
-            self._changed.notify()
-
     def record_evaluation(self, job: RecordEvaluation) -> None:
         """Queue an evaluation without blocking. It is handled before the next checkpoint can delete its model."""
         with self._changed:
             self._evaluations.append(job)
             self._changed.notify()
-
-    def stored(self) -> StoredBuffers | None:
-        """Return the result of the latest `store_buffers` once, or None if it is not ready."""
-        with self._changed:
-            stored, self._stored = self._stored, None
-            return stored
 
     def events(self) -> list[Event]:
         """Return the checkpoint, first-failure and recovery events since the last call, oldest first."""
@@ -136,19 +116,12 @@ class CheckpointWriter:
             self._write(job)
         elif isinstance(job, RecordEvaluation):
             self._record(job)
-        elif job is not None:
-            stored = self._checked_and_written(job)
-            with self._changed:
-                self._stored = stored
         return job is not None
 
-    def _next(self) -> Save | StoreBuffers | RecordEvaluation | None:
+    def _next(self) -> Save | RecordEvaluation | None:
         """Wait for the next job; None when closing."""
         with self._changed:
             while True:
-                if self._buffers is not None:
-                    buffers, self._buffers = self._buffers, None
-                    return buffers
                 if self._evaluations:
                     return self._evaluations.popleft()
                 pause = self._not_before - time.monotonic()
@@ -169,20 +142,6 @@ class CheckpointWriter:
             message = f"the model of step {job.evaluation.step} could not be marked as the best: {problem}"
             with self._changed:
                 self._events.append(Event("best_not_kept", {"message": message}, is_warning=True))
-
-    def _checked_and_written(self, job: StoreBuffers) -> StoredBuffers:
-        received, layout, error = job.received, job.plan.layout, ""
-        try:
-            moved = check(job.plan, received)
-            whole = replaced(layout, job.static, moved)
-        except Exception as failure:  # noqa: BLE001 for example MemoryError: another learner's buffers may be used
-            refused = failure if isinstance(failure, Malformed) else Malformed("unusable", _described(failure))
-            return StoredBuffers(received=received, refused=refused)
-        try:
-            self._checkpoints.write_buffers(layout, received.last.name, moved)
-        except Exception as failure:  # noqa: BLE001 the model uses them in any case
-            error = _described(failure)
-        return StoredBuffers(received=received, moved=tuple(sorted(moved)), static=whole, error=error)
 
     def _save(self, job: Save) -> tuple[int, int]:
         save = partial(self._checkpoints.save, job.snapshot, job.bookkeeping)

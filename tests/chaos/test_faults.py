@@ -141,7 +141,6 @@ def test_a_run_that_was_killed_by_a_second_interrupt_can_be_resumed_and_finishes
     for name in ("tokens_merged", "tokens_reported", "merges", "steps"):
         assert metrics[name] > before[name], name
     assert metrics["val_loss_last"] < metrics["val_loss_first"]
-    assert not finished.events("syncer", "model_hash_differs")
     assert not finished.events("syncer", "drain_unmet")
 
 

@@ -112,7 +112,7 @@ def test_a_trainer_ends_with_the_same_model_as_a_loop_of_one_s_own(
     assert joined.session.finished
     counted = (joined.session.local_steps, joined.session.tokens)
     assert counted == (STEPS + 1, (STEPS + 1) * ACCUMULATED * ROWS * LENGTH), "batches that accumulate are one step"
-    assert syncer.wait_for(Goodbye)[0].model_hash == syncer.model_hash
+    assert syncer.wait_for(Goodbye)[0].reason == "finished"
 
     with running_broker() as address, ScriptedSyncer(address, syncer.settings) as other:
         other.verdict = other.seed_first

@@ -19,7 +19,7 @@ from decoupled_diloco.common.errors import MergeFailed
 from decoupled_diloco.common.net import frames
 from decoupled_diloco.common.net.messages import Message, Plane, SyncerHeartbeat, Update, Who
 from decoupled_diloco.common.run.journal import read_journal
-from decoupled_diloco.common.tensors.digests import digest
+from decoupled_diloco.common.tensors.digests import digest, model_hash
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.protocol.core import LearnerCore, Phase
 from decoupled_diloco.learner.protocol.fragment_receiver import UPDATES_KEPT
@@ -253,11 +253,12 @@ def _member(schedule: Schedule, name: str, leaves: dict[Who, tuple[float, str]])
 
 
 def _check_learners(schedule: Schedule, network: CheckedNetwork) -> None:
-    model_hash = network.store.model.model_hash()
+    final_hash = network.store.model.model_hash()
     is_calm = network.now > schedule.calm_at + MOST_PATIENCE * RETRY_SECONDS + LINGER_SECONDS
     for link, began_at in network.links.items():
         finished, status = link._core.phase is Phase.FINISHED, link.mailbox.status
-        assert not finished or link._core._final_hash == model_hash, f"{link.name} holds the final model"
+        held_hash = model_hash(public.vector for public in link.mailbox.final or ())
+        assert not finished or held_hash == final_hash, f"{link.name} holds the final model"
         is_served = link.ended_at < math.inf or began_at > network.now - LINGER_SECONDS
         assert finished or is_served or not is_calm, f"all who are present get the final model: {link.name}"
         assert status is None or status.times.session_seconds == 0, f"an inner loop never waits: {link.name}"

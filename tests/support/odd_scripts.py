@@ -23,7 +23,7 @@ def model_of(value: float, dtype: torch.dtype = torch.float32) -> nn.Module:
     model.register_parameter("narrow", nn.Parameter(torch.full((40,), value, dtype=torch.bfloat16, device="cpu")))
     fixed = torch.full((3,), value, dtype=torch.float32, device="cpu")
     model.register_parameter("fixed", nn.Parameter(fixed, requires_grad=False))
-    model.register_buffer("mean", torch.full((2,), value, dtype=torch.float32, device="cpu"))
+    model.register_buffer("mask", torch.full((2,), value, dtype=torch.float32, device="cpu"))
     return model
 
 

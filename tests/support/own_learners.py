@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.learner.model.layout import BufferChoice, layout_of
+from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.session import Session
@@ -48,12 +48,10 @@ class OwnLearner:
         self.session.close("stopped")
 
 
-def run_of(
-    learners: Mapping[str, OwnLearner], first: nn.Module, buffers: BufferChoice = "local", **settings: Any
-) -> VirtualRun:
+def run_of(learners: Mapping[str, OwnLearner], first: nn.Module, **settings: Any) -> VirtualRun:
     """A run from the weights of `first`, in which each inner step of each learner takes a second."""
     chosen = RunSettings(**settings)
-    plan = plan_for(layout_of(first, buffers=buffers), chosen)
+    plan = plan_for(layout_of(first), chosen)
     local = LocalModel(first, plan)
     vectors = [local.vector(fragment) for fragment in plan.fragments]
     model = GlobalModel.from_version_zero(plan, chosen, vectors, local.static_bytes())

@@ -303,7 +303,7 @@ class ScriptedLearner:
         payload = self.fetch("keyframe", fragment, kind=Keyframe).payload
         return torch.frombuffer(bytearray(payload), dtype=torch.float32)
 
-    def goodbye(self, reason: str = "left", model_hash: str = "", **more: Any) -> None:
+    def goodbye(self, reason: str = "left") -> None:
         self.control.send(
             Goodbye(
                 run=self.run.settings.run,
@@ -312,8 +312,6 @@ class ScriptedLearner:
                 reason=reason,
                 local_steps=self.steps,
                 tokens=self.steps * TOKENS,
-                model_hash=model_hash,
-                **more,
             )
         )
 

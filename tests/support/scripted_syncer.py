@@ -266,7 +266,7 @@ class ScriptedSyncer:
         ]
         for kind in ("hello", "learner_heartbeat", "goodbye", "fetch", "stop"):
             down[0].subscribe(prefix(self.run, kind))
-        for kind in ("delta", "seed", "buffers"):
+        for kind in ("delta", "seed"):
             down[1].subscribe(prefix(self.run, kind))
         poller = zmq.Poller()
         for link in down:

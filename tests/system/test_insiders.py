@@ -104,7 +104,7 @@ def test_an_insider_that_repeats_what_the_syncer_said_is_not_delivered(run: Keye
         mallory.send(message)
         mallory.send(replace(message, sequence=message.sequence + 10**6))
     run.wait_for_merges(4, "all go on")
-    denied = run.events("rejected", "model_hash_differs", "data_differs")
+    denied = run.events("rejected", "data_differs")
     assert not [row for row in denied if row.get("message") in ("heartbeat", "call", "fragment", "keyframe")]
 
 

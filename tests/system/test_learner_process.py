@@ -132,7 +132,7 @@ def test_a_learner_trains_from_the_first_seed_to_the_end_of_the_run(run: TextRun
     run.finish()
     assert ended(process) == 0
     (*_, goodbye) = run.all_of(Goodbye)
-    assert (goodbye.reason, goodbye.model_hash) == ("finished", run.model_hash)
+    assert goodbye.reason == "finished"
 
 
 def test_a_stopped_learner_says_goodbye_and_continues_after_a_restart(run: TextRun, book: Path) -> None:

@@ -14,7 +14,7 @@ from diloco_lab.benchmarks.settings import ChaosBench
 
 WHO = ("a", 1)
 HEARTBEAT = SyncerHeartbeat(run="r", epoch=2, state="running", t=2, steps=9, step_seconds=1, versions=(2,), syncer=1)
-GOODBYE = Goodbye(run="r", name="a", incarnation=1, reason="finished", local_steps=3, tokens=30, model_hash="h")
+GOODBYE = Goodbye(run="r", name="a", incarnation=1, reason="finished", local_steps=3, tokens=30)
 
 
 def merge(version: int, start: int, end: int, payload: bytes = b"x") -> list[Message]:
@@ -35,9 +35,7 @@ def history_with(*more: Message) -> History:
 
 def ledger_violations(**changes: object) -> list[str]:
     row = {"name": "a", "tokens_merged": 18, "tokens_reported": 30} | changes
-    return list(
-        history_with().ledger_violations({"merges": 2, "model_hash": "h", "learners": [row]} | changes, {WHO: 30})
-    )
+    return list(history_with().ledger_violations({"merges": 2, "learners": [row]} | changes, {WHO: 30}))
 
 
 def test_a_correct_run_passes() -> None:
@@ -68,10 +66,6 @@ def test_a_ledger_that_is_off_by_one_is_found(error: int) -> None:
     for name, right in (("tokens_merged", 18), ("tokens_reported", 30), ("merges", 2)):
         (violation,) = ledger_violations(**{name: right + error})
         assert f" {right + error} " in violation
-
-
-def test_a_different_final_model_is_found() -> None:
-    assert ledger_violations(model_hash="other") == ["a finished with a different model than the syncer"]
 
 
 def test_the_seed_determines_the_schedule() -> None:

@@ -10,9 +10,11 @@ import pytest
 import torch
 from decoupled_diloco.learner.session import Session, join
 from decoupled_diloco.syncer.protocol import end_of_run
+from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
+from logged import logged
 from safetensors.torch import load_file
 from syncer_run import syncer_run
-from torch import nn
+from torch import Tensor, nn
 from waiting import wait_for
 
 CENTRE = {"a": -2.0, "b": 2.0}
@@ -27,7 +29,7 @@ def network() -> nn.Sequential:
 def train(address: str, name: str, into: dict[str, Any]) -> None:
     model, random = network(), torch.Generator().manual_seed(len(into))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-2)
-    with join(address, model, optimizer, name=name, buffers="mean") as session:
+    with join(address, model, optimizer, name=name) as session:
         into[name] = session, model
         while not session.finished:
             x = torch.randn(256, 4, generator=random) + CENTRE[name]
@@ -60,3 +62,92 @@ def test_after_a_restart_of_the_syncer_all_learners_and_the_file_have_the_mean_o
     # Between the learners' own, -2 and 2; how far from each depends on how many steps each made in the same time.
     assert stored["0.running_mean"].abs().max() < 1.9
     torch.testing.assert_close(stored["0.running_var"], torch.ones(4), atol=0.3, rtol=0)
+
+
+class ResidualNet(nn.Module):
+    """A frozen stem whose BatchNorm is in training mode, and one residual block."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.stem = nn.Sequential(nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.ReLU()).requires_grad_(False)
+        self.block = nn.Sequential(nn.Conv2d(4, 4, 3, padding=1), nn.BatchNorm2d(4), nn.ReLU())
+        self.head = nn.Linear(4, 2)
+
+    def forward(self, images: Tensor) -> Tensor:
+        hidden = self.stem(images)
+        logits: Tensor = self.head((hidden + self.block(hidden)).mean((2, 3)))
+        return logits
+
+
+def images_and_labels() -> tuple[Tensor, Tensor]:
+    """Two classes of different brightness, far from the initial statistics of 0 and 1."""
+    labels = torch.arange(64) % 2
+    return 5 * torch.randn(64, 1, 6, 6) + 20 + 20 * labels.view(-1, 1, 1, 1), labels
+
+
+def train_residual_net(address: str, name: str, into: dict[str, nn.Module]) -> None:
+    model = ResidualNet()
+    optimizer = torch.optim.Adam([each for each in model.parameters() if each.requires_grad], lr=3e-2)
+    with join(address, model, optimizer, name=name) as session:
+        while not session.finished:
+            images, labels = images_and_labels()
+            optimizer.zero_grad()
+            torch.autograd.backward(nn.functional.cross_entropy(model(images), labels))
+            optimizer.step()
+            Event().wait(0.01)
+            session.step(tokens=len(labels))
+    into[name] = model.eval()
+
+
+def test_the_exported_model_evaluates_like_the_final_model_of_every_learner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.2)
+    models: dict[str, nn.Module] = {}
+    with logged(tmp_path) as events, syncer_run(tmp_path / "run", steps=120, sync_every=6, quorum=2) as run:
+        for name in "ab":
+            Thread(target=train_residual_net, args=(run.address, name, models), daemon=True).start()
+        wait_for(lambda: run.failure or len(models) == 2, "both have ended", 120)
+        wait_for(lambda: not run._thread.is_alive(), "the syncer exits")
+        run.start()
+        train_residual_net(run.address, "late", models)
+        assert not events("buffer_changed") + events("frozen_changed")
+    exported = ResidualNet().eval()
+    exported.load_state_dict(load_file(tmp_path / "run" / "model.safetensors"))
+    images, labels = images_and_labels()
+    assert all(torch.equal(model(images), exported(images)) for model in models.values())
+    assert (exported(images).argmax(1) == labels).float().mean() > 0.9
+
+
+def test_a_learner_cut_off_at_the_end_gets_the_final_model_from_a_restarted_syncer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    saving, cut, models = Event(), Event(), dict[str, nn.Module]()
+    save = Checkpoints.save
+
+    def cut_off(checkpoints: Checkpoints, state: Any, bookkeeping: Any) -> Any:
+        if bookkeeping["phase"] == "finished":
+            saving.set()
+            assert cut.wait(60)
+        return save(checkpoints, state, bookkeeping)
+
+    monkeypatch.setattr(Checkpoints, "save", cut_off)
+    monkeypatch.setattr(end_of_run, "RETURN_LINGER_SECONDS", 0.1)
+    with syncer_run(tmp_path, steps=6) as run:
+        run.stop()
+        run.start(drain_seconds=0.3)
+        Thread(target=train_residual_net, args=(run.address, "a", models), daemon=True).start()
+        wait_for(lambda: saving.is_set() or run.failure, "the final model is being saved", 60)
+        run.broker.stop()
+        run.broker.join()
+        cut.set()
+        wait_for(lambda: not run._thread.is_alive(), "the syncer exits, although it reached no learner")
+        stored = load_file(tmp_path / "model.safetensors")
+        assert not models, "it still trains"
+
+        run.start_broker()
+        run.start(drain_seconds=1000.0)
+        wait_for(lambda: models or run.failure, "the learner has ended")
+        wait_for(lambda: not run._thread.is_alive(), "the syncer exits once the learner has left")
+    final = {name: values for name, values in models["a"].state_dict().items() if values.is_floating_point()}
+    assert all(torch.equal(values, stored[name]) for name, values in final.items())

@@ -85,7 +85,7 @@ def test_the_base_is_compared_but_neither_sent_nor_stored(
     second.base.bias.add_(1)
     train(session, second)
     run.stop()
-    assert not events("weights_replaced") + events("static_from_run") + events("base_changed")
+    assert not events("weights_replaced") + events("static_from_run") + events("frozen_changed")
 
     path = tmp_path / "model.safetensors"
     assert first.load_state_dict(load_file(path), strict=False).missing_keys == ["base.weight"]
@@ -122,7 +122,7 @@ def test_discarded_weights_and_a_changing_base_are_reported(run: SyncerRun, even
     session = joined(run, first, name="first")
     first.base.weight.data.mul_(0.99)
     train(session, first)
-    (warning,) = events("base_changed")
+    (warning,) = events("frozen_changed")
     assert "base.weight changed" in warning["message"]
     for name, model in (("same-start", loaded(seed=1)), ("other-start", loaded(seed=2))):
         run.stop()

@@ -63,7 +63,6 @@ def test_the_syncer_waits_for_an_evaluation_of_the_final_model(tmp_path: Path) -
         run.stop()
         run.start(drain_seconds=600.0)
         with join(run.address, model, None, run="run", steps=6) as session:
-            session.log()
             while session.step(1):
                 model.weight.data += 1
             finished_at = run.syncer.clock.now()

@@ -127,9 +127,6 @@ class History:
                 yield f"the ledger has {booked} merged tokens for {name}, but the observer counted {merged[name]}"
             if not least[name] <= reported <= most[name]:
                 yield f"the ledger has {reported} reported tokens for {name}, but that learner counted {most[name]}"
-        for goodbye in self._goodbyes.values():
-            if goodbye.reason == "finished" and goodbye.model_hash != summary["model_hash"]:
-                yield f"{goodbye.name} finished with a different model than the syncer"
 
     def _intervals(self, merges: int | None = None) -> Iterator[tuple[Who, int, int, int]]:
         """Yield (learner, fragment, first token, end) of each merged delta."""

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 GRANTS: dict[str, Grant] = {role: Grant(run="run", role=role, name="bob", public=role) for role in ROLES}
 ADDRESSED = ("welcome", "resend", "repair", "keyframe")
-FROM_LEARNERS = ("hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed", "buffers")
+FROM_LEARNERS = ("hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed")
 SAID: dict[str, set[str]] = {
     "syncer": {"heartbeat", "call", "fragment", "ping", "probe", "stop", *ADDRESSED},
     "learner": {*FROM_LEARNERS, "ping", "probe"},
@@ -40,7 +40,7 @@ OBSERVER = hello("observer")
 def topic(kind: str, name: str, run: str = "run") -> bytes:
     parts = [run, kind]
     named = (*ADDRESSED, *FROM_LEARNERS, "stop", "ping")
-    parts += ["3"] if kind in ("call", "delta", "fragment", "seed", "buffers") else []
+    parts += ["3"] if kind in ("call", "delta", "fragment", "seed") else []
     parts += [name] if kind in (*named, "probe") else []
     return heartbeat_topic(run) if kind == "heartbeat" else ("/".join(parts) + "/").encode()
 

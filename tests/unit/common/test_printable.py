@@ -25,7 +25,7 @@ from decoupled_diloco.common.registry.registry import Registry
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.run.metrics import LearnerMetrics, RunMetrics
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
-from decoupled_diloco.launcher.final_report import show_summary, show_unconfirmed
+from decoupled_diloco.launcher.final_report import show_summary
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.read_status import RunSource, RunStatus, find_source, read_summary
 from decoupled_diloco.monitor.watch import dashboard, line, open_display, table
@@ -252,7 +252,6 @@ def odd_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
         "learners": [{"name": ALL_AT_ONCE, "local_steps": 8}, {"name": "b"}],
         "model_hash": ALL_AT_ONCE,
         "seconds": 10.0,
-        "unconfirmed": {ALL_AT_ONCE: ALL_AT_ONCE},
     }
     (folder.path / "summary.json").write_text(json.dumps(rows))
     folder.write_run_map({"processes": {ALL_AT_ONCE: 1}, "learners_asked": [ALL_AT_ONCE]})
@@ -331,7 +330,6 @@ def test_a_console_shows_any_string_and_any_text_as_it_is() -> None:
 def test_the_summary_of_a_run_shows_text_as_it_is(odd_folder: RunFolder) -> None:
     place = console()
     show_summary(read_summary(odd_folder), place)
-    show_unconfirmed(odd_folder, place)
     assert isinstance(place.file, io.StringIO)
     check_shown(place.file.getvalue())
 

@@ -157,9 +157,6 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "delta_bytes": COUNTS,
     "update_bytes": COUNTS,
     "model_bytes": COUNTS,
-    "buffer_source": st.none() | st.tuples(NAMES, INCARNATIONS),
-    "buffers_held": st.booleans(),
-    "buffers": st.none() | COUNTS,
     "version_digest": text(64),
     "values": tuples(st.tuples(st.from_regex(METRIC_NAME, fullmatch=True), COUNTS, st.none() | st.floats(-1e38, 1e38))),
 }

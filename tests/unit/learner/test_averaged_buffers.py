@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
-from decoupled_diloco.learner.model.layout import inventory, layout_of, live_buffers
+from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
-from decoupled_diloco.learner.model.static_tensor_changes import StaticTensorWatch
+from logged import logged
 from own_learners import OwnLearner, run_of
 from torch import Tensor, nn
 
@@ -68,12 +69,16 @@ class Normalizing(OwnLearner):
 
 @pytest.mark.parametrize(
     "settings",
-    [{}, {"outer_lr": 1.5, "outer_momentum": 0.9, "adopt": "rebase", "codec_up": "bf16", "codec_down": "int8"}],
-    ids=["defaults", "an outer step that overshoots"],
+    [
+        {},
+        {"outer_lr": 1.5, "outer_momentum": 0.9, "adopt": "rebase", "codec_up": "bf16", "codec_down": "int8"},
+        {"fragments": 1, "overlap": 1},
+    ],
+    ids=["defaults", "an outer step that overshoots", "one fragment"],
 )
 def test_the_global_model_has_the_weighted_mean_of_the_learners_statistics(settings: dict[str, Any]) -> None:
     learners = {name: Normalizing(batch) for name, batch in BATCHES.items()}
-    run_of(learners, normalized(), "mean", steps=24, sync_every=6, **settings).run()
+    run_of(learners, normalized(), steps=24, sync_every=6, **settings).run()
     for learner in learners.values():
         assert learner.session.finished
         assert learner.evaluations
@@ -82,33 +87,83 @@ def test_the_global_model_has_the_weighted_mean_of_the_learners_statistics(setti
         check_evaluation(learner.model)
 
 
-def test_a_learner_with_another_choice_is_told_so_in_one_message() -> None:
-    local, averaged = layout_of(normalized()), layout_of(normalized(), buffers="mean")
-    assert local.difference(averaged) == (
-        "the run has 0.running_mean [4] float32 buffer, yours has 0.running_mean [4] float32 averaged "
-        "(a different value of buffers= in join())"
+def with_buffers(**buffers: Tensor) -> nn.Module:
+    model = nn.Linear(4, 1)
+    for name, values in buffers.items():
+        model.register_buffer(name, values)
+    return model
+
+
+def averaged(model: nn.Module, **options: Any) -> list[str]:
+    return [spec.name for spec in layout_of(model, **options).averaged]
+
+
+def test_constants_cost_no_fragment() -> None:
+    model = with_buffers(
+        inv_freq=torch.rand(16),
+        pe=torch.rand(1, 32, 8),
+        causal_mask=torch.ones(8, 8).tril(),
+        blocked=torch.full((2, 2), -torch.inf).triu(1),
+        ids=torch.arange(8),
+        table=torch.rand(512, 512),
     )
-    assert local.fingerprint != averaged.fingerprint
-    with pytest.raises(SettingError, match="buffers must be 'local' or 'mean', not 'sum'"):
-        layout_of(normalized(), buffers="sum")  # type: ignore[arg-type]
+    model.register_buffer("cache", torch.zeros(3), persistent=False)
+    attention = nn.Module()
+    attention.register_buffer("bias", torch.ones(1, 1, 8, 8).tril())
+    assert averaged(nn.Sequential(model, attention)) == []
 
 
-def test_integers_stay_local_and_the_averaged_buffers_take_one_fragment() -> None:
-    layout = layout_of(normalized(), buffers="mean")
-    assert [spec.name for spec in layout.static] == ["0.num_batches_tracked"]
-    assert live_buffers(inventory(normalized(), buffers="mean")) == []
-    last = balanced_plan(layout, 3).fragments[-1]
-    assert [span.tensor.name for span in last.spans] == ["0.running_mean", "0.running_var"]
-    with pytest.raises(SettingError, match="averaged buffers, which take one; set --fragments between 2 and 5"):
-        balanced_plan(layout, 1)
+def test_statistics_of_any_size_and_small_unknown_buffers_are_averaged() -> None:
+    model = nn.Sequential(with_buffers(expert_bias=torch.zeros(8)), nn.BatchNorm1d(2**18))
+    assert averaged(model) == ["0.expert_bias", "1.running_mean", "1.running_var"]
 
 
-def test_a_mask_of_infinities_cannot_be_averaged_and_the_error_says_what_to_do() -> None:
-    model = normalized()
-    model.register_buffer("mask", torch.full((2, 2), -torch.inf).triu(1))
-    with pytest.raises(SettingError, match=r"buffer mask has non-finite values.*persistent=False"):
-        layout_of(model, buffers="mean")
-    assert "mask" in [spec.name for spec in layout_of(model).static]
+def test_merge_names_further_buffers_to_average() -> None:
+    model = with_buffers(codebook=torch.rand(512, 512), count=torch.tensor(0))
+    assert averaged(model, merge={"codebook": "mean"}) == ["codebook"]
+    assert "merge=" in layout_of(model).difference(layout_of(model, merge={"codebook": "mean"}))
+    with pytest.raises(SettingError, match="count"):
+        layout_of(model, merge={"count": "mean"})
+    with pytest.raises(SettingError, match="codebook"):
+        layout_of(model, merge={"codebook": "rda"})
+
+
+def test_a_frozen_backbone_may_have_another_dtype_on_each_learner() -> None:
+    def with_backbone(dtype: torch.dtype) -> nn.Module:
+        return nn.Sequential(nn.BatchNorm1d(4, dtype=dtype).requires_grad_(False), nn.Linear(4, 1))
+
+    assert layout_of(with_backbone(torch.float32)).difference(layout_of(with_backbone(torch.bfloat16))) == ""
+
+
+class Drifting(OwnLearner):
+    """Has a constant of unknown purpose, and changes a frozen parameter and a counter."""
+
+    CONSTANT = torch.randn(1000, generator=NOISE) * torch.logspace(-30, 30, 1000)
+
+    def __init__(self, tokens: int) -> None:
+        model = with_buffers(features=self.CONSTANT.clone(), count=torch.tensor(0))
+        model.get_parameter("bias").requires_grad_(False)
+        super().__init__(model, torch.optim.SGD([model.get_parameter("weight")], lr=1e-3))
+        self.tokens = tokens
+
+    def train(self) -> int:
+        self.model(torch.ones(4)).backward()
+        self.optimizer.step()
+        self.model.get_parameter("bias").data += 1
+        self.model.register_buffer("count", self.model.get_buffer("count") + 1)
+        return self.tokens
+
+
+def test_an_averaged_constant_keeps_its_bits_and_changes_to_static_tensors_are_reported(tmp_path: Path) -> None:
+    learners = {name: Drifting(tokens) for name, tokens in {"a": 7, "b": 11, "c": 13}.items()}
+    assert averaged(learners["a"].model) == ["features"]
+    with logged(tmp_path) as events:
+        run_of(learners, Drifting(1).model, steps=24, sync_every=6).run()
+        for event in ("buffer_changed", "frozen_changed"):
+            assert sorted(each["learner"] for each in events(event)) == ["a", "b", "c"]
+    for learner in learners.values():
+        assert min(learner.session.versions) > 1
+        assert torch.equal(learner.model.get_buffer("features"), Drifting.CONSTANT)
 
 
 class Replacing(nn.Module):
@@ -127,7 +182,7 @@ class Replacing(nn.Module):
 
 def test_a_buffer_that_the_model_assigns_anew_is_captured_written_and_kept() -> None:
     model = Replacing()
-    plan = balanced_plan(layout_of(model, buffers="mean"), 2)
+    plan = balanced_plan(layout_of(model), 2)
     local_model = LocalModel(model, plan)
     model()
     assert local_model.vector(plan.fragments[1])[:3].tolist() == [1, 1, 1]
@@ -137,11 +192,3 @@ def test_a_buffer_that_the_model_assigns_anew_is_captured_written_and_kept() -> 
     assert model.mean.tolist() == [6, 6, 6]
     local_model.put_back(kept)
     assert model.mean.tolist() == [1, 1, 1]
-
-
-def test_a_local_buffer_that_the_model_assigns_anew_is_offered_for_the_final_model() -> None:
-    model = Replacing()
-    local_model = LocalModel(model, balanced_plan(layout_of(model), 1))
-    watch = StaticTensorWatch(local_model)
-    model()
-    assert watch.changes().count == 1

@@ -19,6 +19,7 @@ from decoupled_diloco.common.net.messages import (
     Keyframe,
     LearnerHeartbeat,
     Message,
+    Metrics,
     Plane,
     SyncerHeartbeat,
     Welcome,
@@ -159,17 +160,14 @@ def test_a_learner_that_stood_still_itself_is_no_orphan(joined: Talk) -> None:
     assert joined.mailbox.failure is None
 
 
-def test_the_end_is_acknowledged_each_second_whatever_comes_later(joined: Talk) -> None:
+def test_a_finished_learner_says_goodbye_only_after_its_last_metrics(joined: Talk) -> None:
     joined.hear(heartbeat(state="finished", model_hash=model_hash([VECTOR])), 101.0)
     assert joined.core.phase is Phase.FINISHED
-    assert Goodbye in joined.kinds(101.2)
-    assert Goodbye not in joined.kinds(101.5)
-    joined.hear(heartbeat(epoch=2), 102.0)
-    [goodbye] = [m for m in joined.tick(102.5) if isinstance(m, Goodbye)]
-    assert (goodbye.reason, goodbye.model_hash) == ("finished", model_hash([VECTOR]))
-    joined.mailbox.leave("left")
-    [last] = [m for m in joined.tick(102.6) if isinstance(m, Goodbye)]
-    assert last.reason == "finished"
+    assert [joined.kinds(101.2), joined.kinds(102.4)] == [[LearnerHeartbeat], []]
+    joined.mailbox.metrics.put({"accuracy": 0.5}, step=1)
+    joined.mailbox.leave("finished")
+    metrics, last = joined.tick(102.6)
+    assert (type(metrics), type(last)) == (Metrics, Goodbye)
     joined.core.sent(last, 102.6)
     assert joined.core.over
 
@@ -198,13 +196,8 @@ def test_a_reset_that_is_requested_between_two_syncers_is_carried_out(joined: Ta
 def test_a_learner_that_holds_the_final_model_finishes_under_a_new_syncer_without_fetching(joined: Talk) -> None:
     joined.hear(heartbeat(epoch=2, state="finished", model_hash=model_hash([VECTOR])), 101.0)
     joined.welcome(101.1, epoch=2, verdict="finished")
-    assert joined.kinds(101.2) == [Goodbye]
-
-
-def test_a_learner_that_knows_the_end_tells_its_last_metrics_says_goodbye_and_is_alive_no_more(joined: Talk) -> None:
-    assert LearnerHeartbeat in joined.kinds(101.3)
-    joined.hear(heartbeat(state="finished", model_hash=model_hash([VECTOR])), 101.4)
-    assert [joined.kinds(103.0 + second) for second in range(3)] == [[LearnerHeartbeat, Goodbye], [Goodbye], [Goodbye]]
+    assert joined.mailbox.final is not None
+    assert joined.kinds(101.2) == []
 
 
 def test_a_learner_that_comes_after_the_end_has_nothing_to_report() -> None:
@@ -217,7 +210,8 @@ def test_a_learner_that_comes_after_the_end_has_nothing_to_report() -> None:
     assert late.kinds(100.3) == [Fetch], "a report of who is no member would be answered by: say Hello again"
     late.keyframe(5, 100.4)
     assert late.core.phase is Phase.FINISHED
-    assert [late.kinds(101.0 + second) for second in range(3)] == [[Goodbye]] * 3
+    late.mailbox.leave("finished")
+    assert late.kinds(101.0) == [Goodbye]
 
 
 def test_a_learner_that_missed_the_last_heartbeats_of_a_run_has_nothing_to_report_either() -> None:

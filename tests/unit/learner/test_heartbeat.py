@@ -90,7 +90,7 @@ def test_an_alive_and_a_goodbye_of_any_metrics_decode(
         loss=loss,
     )
     told(counters, ByteCounts(bytes_up=counts[2], bytes_down=counts[3], gaps=counts[4]), now=seconds[5])
-    assert isinstance(decode(encode(goodbye(ME, "left", counters, ""))), Goodbye)
+    assert isinstance(decode(encode(goodbye(ME, "left", counters))), Goodbye)
 
 
 @pytest.mark.parametrize("loss", LOSSES, ids=repr)
@@ -117,7 +117,7 @@ def test_metrics_within_range_arrive_as_they_are_and_others_as_the_nearest() -> 
 
 @pytest.mark.parametrize("reason", ["", "done", "interrupted\n", "failed"])
 def test_a_goodbye_for_any_reason_decodes(reason: str) -> None:
-    said = decode(encode(goodbye(ME, reason, None, "")))
+    said = decode(encode(goodbye(ME, reason, None)))
     assert isinstance(said, Goodbye)
     assert said.reason == (reason if reason == "failed" else "stopped")
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
-from decoupled_diloco.learner.model.layout import inventory, layout_of, live_buffers
+from decoupled_diloco.learner.model.layout import layout_of
 from tied_model import Tied
 from torch import Tensor, nn
 
@@ -45,14 +45,13 @@ def test_the_merge_kind_can_be_chosen_by_name() -> None:
         layout_of(Tied(), merge={"nothing": "mean"})
 
 
-def test_frozen_parameters_and_persistent_buffers_are_static_and_others_stay_out() -> None:
+def test_frozen_parameters_and_constant_buffers_are_static_and_others_stay_out() -> None:
     layout = layout_of(Tied())
     kinds = {t.name: t.kind for t in layout.tensors}
     assert kinds["old.weight"] == kinds["old.bias"] == "frozen"
-    assert kinds["norm.running_mean"] == kinds["seen"] == kinds["norm.num_batches_tracked"] == "buffer"
+    assert kinds["seen"] == kinds["norm.num_batches_tracked"] == "buffer"
     assert "scratch" not in kinds
-    assert layout.static_bytes == 4 * (24 + 3 + 8 + 8) + 8 + 2
-    assert live_buffers(inventory(Tied())) == ["norm.running_mean", "norm.running_var"]
+    assert layout.static_bytes == 4 * (24 + 3) + 8 + 2
 
 
 def test_other_frozen_layers_give_another_fingerprint() -> None:

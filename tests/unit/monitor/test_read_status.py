@@ -18,7 +18,7 @@ from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.run.folder import RunFolder, Setup, find_run
 from decoupled_diloco.common.run.metrics import LearnerMetrics, RunMetrics
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
-from decoupled_diloco.launcher.final_report import show_summary, show_unconfirmed
+from decoupled_diloco.launcher.final_report import show_summary
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.read_status import HUNG, STALE, RunSource, RunStatus, find_source, validation
 from decoupled_diloco.monitor.stop_run import locate
@@ -220,16 +220,6 @@ def test_metrics_that_are_not_known_are_left_out() -> None:
     show_summary(RunStatus(metrics=RunMetrics(run="it", state="stopped", step=3)), console)
     assert isinstance(console.file, io.StringIO)
     assert [line.split() for line in console.file.getvalue().splitlines()] == [["run", "it"], ["steps", "3"]]
-
-
-def test_the_results_name_the_learners_that_never_confirmed_the_final_model(tmp_path: Path) -> None:
-    console = PlainConsole(file=io.StringIO(), width=80)
-    summaries: tuple[Any, ...] = ({}, [], {"b": "no goodbye", "c": "failed"})
-    for unconfirmed in summaries:
-        (tmp_path / "summary.json").write_text(json.dumps({"unconfirmed": unconfirmed}))
-        show_unconfirmed(RunFolder(tmp_path), console)
-    assert isinstance(console.file, io.StringIO)
-    assert console.file.getvalue() == "final model not confirmed by: b (no goodbye), c (failed)\n"
 
 
 def test_sizes_and_durations_are_short() -> None:

@@ -13,18 +13,12 @@ from typing import Any
 
 import pytest
 from child import output_of
-from decoupled_diloco.common.net.frames import split
-from decoupled_diloco.common.net.messages import Buffers
 from decoupled_diloco.common.run.folder import saved_at
-from decoupled_diloco.common.tensors.digests import digest
-from decoupled_diloco.common.tensors.static_tensor_format import pack
 from decoupled_diloco.syncer.model.global_model import GlobalModel, Snapshot
-from decoupled_diloco.syncer.protocol.actions import StoreBuffers
-from decoupled_diloco.syncer.protocol.final_buffers import ReceivedBuffers
 from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from decoupled_diloco.syncer.storage.writer import CheckpointWriter
-from states import LAYOUT, PLAN, STATIC, advance, fresh, leader, reader, root, seeded, settings
+from states import advance, fresh, leader, reader, root, seeded, settings
 from waiting import wait_for
 
 NEVER_SECONDS = 3600.0
@@ -211,42 +205,6 @@ def test_training_continues_when_the_directory_is_gone(checkpoints: Checkpoints,
         wait_for(lambda failures=failures: writer.failures == failures, "a counted failure")  # type: ignore[misc]
     assert not writer.close(60)
     assert reader(root(checkpoints)).newest() is None
-
-
-@pytest.mark.parametrize("fault", ["", "disk", "digest"])
-def test_buffers_are_checked_and_stored_before_the_writer_closes_and_a_full_disk_does_not_lose_them(
-    checkpoints: Checkpoints, fault: str
-) -> None:
-    moved = {2: (5).to_bytes(8, "little")}
-    whole = pack(LAYOUT, moved)
-    last = Buffers(
-        run="tiny",
-        name="a",
-        incarnation=1,
-        epoch=3,
-        fragment=PLAN.static_index,
-        digest="0" * 64 if fault == "digest" else digest(whole),
-        **split(whole)[0],
-    )
-    if fault == "disk":
-        shutil.rmtree(root(checkpoints))
-    writer = CheckpointWriter(checkpoints)
-    assert writer.stored() is None
-    writer.store_buffers(StoreBuffers(PLAN, ReceivedBuffers(last=last, payload=memoryview(whole)), STATIC))
-    writer.close(60)
-    stored = writer.stored()
-    assert stored is not None
-    assert writer.stored() is None, "it is said once"
-    assert writer.healthy, "the checkpoint is another thing"
-    assert bool(stored.error) is (fault == "disk")
-    if fault == "digest":
-        assert stored.refused is not None
-        assert not list(root(checkpoints).glob("buffers-*"))
-        return
-    assert stored.refused is None
-    assert stored.moved == (2,)
-    assert stored.static == STATIC[:-8] + moved[2]
-    assert bool(list(root(checkpoints).glob("buffers-*"))) is not (fault == "disk")
 
 
 FULL_DISK = """

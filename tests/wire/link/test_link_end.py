@@ -16,7 +16,7 @@ from session_mailbox import mailbox_of
 from waiting import wait_for
 
 
-def test_the_final_model_is_taken_and_acknowledged_with_its_hash(
+def test_the_final_model_is_taken_and_the_goodbye_follows_at_close(
     syncer: ScriptedSyncer, me: Trainer, tmp_path: Path
 ) -> None:
     me.step()
@@ -27,8 +27,6 @@ def test_the_final_model_is_taken_and_acknowledged_with_its_hash(
     assert me.session.finished
     assert (me.model.wide == 3).all()
     assert me.session.progress.step == syncer.settings.steps
-    goodbye = syncer.wait_for(Goodbye, 2)[0]
-    assert (goodbye.reason, goodbye.model_hash) == ("finished", syncer.model_hash)
     steps = me.session.local_steps
     with logged(tmp_path) as events:
         assert not me.step()
@@ -36,6 +34,9 @@ def test_the_final_model_is_taken_and_acknowledged_with_its_hash(
         assert not me.step()
         assert len(events("steps_after_the_end")) == 1
     assert me.session.local_steps == steps
+    assert not syncer.all_of(Goodbye)
+    me.session.close()
+    assert syncer.wait_for(Goodbye)[0].reason == "finished"
 
 
 def test_a_final_model_whose_hash_never_fits_is_an_error(syncer: ScriptedSyncer, me: Trainer) -> None:

@@ -214,4 +214,4 @@ def test_a_learner_of_a_finished_run_holds_the_final_model_and_takes_no_step(
     assert (joined.model.wide == 5).all()
     assert joined.session.local_steps == 0
     joined.session.close()
-    assert syncer.wait_for(Goodbye)[0].model_hash == syncer.model_hash
+    assert syncer.wait_for(Goodbye)[0].reason == "finished"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import threading
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,6 @@ from decoupled_diloco.common.registry.registry import list_runs, read_status
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.syncer import loop
 from decoupled_diloco.syncer.protocol import end_of_run
-from decoupled_diloco.syncer.rounds import membership
 from logged import logged
 from scripted_learner import TOKENS, ScriptedLearner
 from syncer_run import SyncerRun, syncer_run
@@ -29,8 +27,8 @@ def test_a_run_ends_with_one_last_round_of_every_fragment_and_books_without_pend
         heartbeat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
         assert len(heartbeat.model_hash) == 64
         a.step(5)
-        a.goodbye("finished", heartbeat.model_hash)
-        wait_for(lambda: not run._thread.is_alive(), "the syncer goes when all have acknowledged")
+        a.goodbye("finished")
+        wait_for(lambda: not run._thread.is_alive(), "the syncer goes when all have left")
         coordinator = run.coordinator
         assert coordinator is not None
         total = coordinator.rounds.accounts.ledger.total()
@@ -59,8 +57,8 @@ def test_nobody_hears_that_the_run_is_over_before_its_end_is_on_the_disk(
         wait_for(lambda: len(heartbeats(a)) >= before + 4, "more heartbeats are heard")
         assert not any(heartbeat.state == "finished" for heartbeat in heartbeats(a))
         gate.set()
-        heartbeat = wait_for(lambda: finished(a), "the end is told once it is safe")
-        a.goodbye("finished", heartbeat.model_hash)
+        wait_for(lambda: finished(a), "the end is told once it is safe")
+        a.goodbye("finished")
 
 
 def test_a_stopped_syncer_waits_for_a_slow_last_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,9 +90,9 @@ def test_the_end_is_published_also_where_the_disk_takes_nothing_any_more(
         monkeypatch.setattr(run.syncer.checkpoints, "save", full)
         a = run.learner("a")
         a.join()
-        heartbeat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
-        a.goodbye("finished", heartbeat.model_hash)
-        wait_for(lambda: not run._thread.is_alive(), "the syncer goes when all have acknowledged")
+        wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
+        a.goodbye("finished")
+        wait_for(lambda: not run._thread.is_alive(), "the syncer goes when all have left")
         assert isinstance(run.failure.pop(), SaveFailed)
 
 
@@ -180,10 +178,6 @@ def two_at_the_end(run: SyncerRun) -> tuple[ScriptedLearner, ScriptedLearner, Sy
     return a, b, wait_for(answers_until(run, a, over), "the run is finished")
 
 
-def lost(run: SyncerRun, name: str) -> bool:
-    return run.coordinator.members.by_name[name].state == "lost"
-
-
 def test_a_learner_that_falls_silent_at_the_end_is_awaited_until_its_goodbye(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,75 +185,34 @@ def test_a_learner_that_falls_silent_at_the_end_is_awaited_until_its_goodbye(
     with syncer_run(tmp_path, steps=1) as run:
         run.stop()
         run.start(drain_seconds=1000.0)
-        a, b, heartbeat = two_at_the_end(run)
-        monkeypatch.setattr(membership, "SILENCE_SECONDS", 0.3)
-        a.goodbye("finished", heartbeat.model_hash)
-        wait_for(lambda: lost(run, "b"), "the other one is lost")
+        a, b, _ = two_at_the_end(run)
+        a.goodbye("finished")
+        run.learner("b", incarnation=2).goodbye("finished")
         before = len(heartbeats(a))
-        wait_for(lambda: len(heartbeats(a)) > before + 2, "the syncer still heartbeats")
-        b.goodbye("finished", heartbeat.model_hash)
-        wait_for(lambda: not run._thread.is_alive(), "the syncer goes once both have confirmed")
-        assert json.loads((tmp_path / "summary.json").read_text())["unconfirmed"] == {}
+        wait_for(lambda: len(heartbeats(a)) > before + 4, "the syncer still sends heartbeats")
+        b.goodbye("failed")
+        wait_for(lambda: not run._thread.is_alive(), "the syncer exits once both have left")
 
 
-def test_a_learner_that_never_confirms_the_final_model_is_named_and_the_syncer_ends_well(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.0)
+def test_the_syncer_exits_after_a_quiet_period_if_a_learner_never_leaves(tmp_path: Path) -> None:
     with syncer_run(tmp_path, steps=1) as run:
         run.stop()
         run.start(drain_seconds=0.5)
-        a, b, heartbeat = two_at_the_end(run)
-        a.goodbye("finished", heartbeat.model_hash)
-        wait_for(lambda: not run._thread.is_alive(), "the syncer goes")
-        assert json.loads((tmp_path / "summary.json").read_text())["unconfirmed"] == {"b": "no goodbye"}
+        a, _, _ = two_at_the_end(run)
+        a.goodbye("finished")
+        wait_for(lambda: not run._thread.is_alive(), "the syncer exits")
+        assert run.failure == []
         assert (tmp_path / "model.safetensors").is_file()
-        run.stop()
-        run.start()
-        b.wait(SyncerHeartbeat, lambda new: new.epoch > heartbeat.epoch)
-        b.goodbye("finished", heartbeat.model_hash)
-        wait_for(lambda: not lost(run, "b"), "it confirms to a restarted syncer")
-        run.stop()
-        assert run.coordinator.rounds.accounts.ledger.account("b").reported == b.steps * TOKENS > 0
 
 
-@pytest.mark.parametrize("reason", ["failed", "other final model", "other process"])
-def test_only_a_member_that_has_finished_with_the_final_model_confirms_it_by_its_goodbye(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str
-) -> None:
-    monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.0)
-    with logged(tmp_path) as events, syncer_run(tmp_path / "run", steps=1) as run:
-        run.stop()
-        run.start(drain_seconds=0.5 if reason == "other process" else 1000.0)
-        a, b, heartbeat = two_at_the_end(run)
-        if reason == "failed":
-            b.goodbye("failed")
-        elif reason == "other final model":
-            b.goodbye("finished", "ab" * 32)
-        else:
-            run.learner("b", incarnation=2).goodbye("finished", heartbeat.model_hash)
-        a.goodbye("finished", heartbeat.model_hash)
-        wait_for(lambda: not run._thread.is_alive(), "the syncer goes")
-        why = {"failed": "failed", "other final model": "different final model", "other process": "no goodbye"}[reason]
-        assert json.loads((tmp_path / "run" / "summary.json").read_text())["unconfirmed"] == {"b": why}
-        (said,) = events("unconfirmed")
-        assert said["learners"] == f"b ({why})"
-
-
-def test_a_learner_that_asks_forever_keeps_a_finished_run_for_a_stated_time_only(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.0)
-    with logged(tmp_path) as events, syncer_run(tmp_path / "run", steps=1) as run:
+def test_a_learner_that_asks_forever_keeps_a_finished_run_for_a_stated_time_only(tmp_path: Path) -> None:
+    with syncer_run(tmp_path, steps=1) as run:
         run.stop()
         run.start(drain_seconds=1000.0, drain_most_seconds=0.5)
-        a, b, heartbeat = two_at_the_end(run)
-        a.goodbye("finished", heartbeat.model_hash)
+        _, b, _ = two_at_the_end(run)
 
         def gone() -> bool:
             b.hello_once()
             return not run._thread.is_alive()
 
         wait_for(gone, "the syncer goes although it is asked again and again")
-        (said,) = events("unconfirmed")
-        assert "and 0.5 s at most" in said["message"]

@@ -105,10 +105,10 @@ def test_a_syncer_that_comes_back_to_a_finished_run_waits_for_somebody_who_asks_
     with syncer_run(tmp_path, steps=1) as run:
         a = run.learner("a")
         a.join()
-        heartbeat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
-        a.goodbye("finished", heartbeat.model_hash)
+        wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
+        a.goodbye("finished")
         run.stop()
-        for name, seconds in (("LINGER_SECONDS", 0.0), ("RETURN_SECONDS", 1000.0), ("RETURN_LINGER_SECONDS", 0.1)):
+        for name, seconds in (("LINGER_SECONDS", 0.0), ("RETURN_LINGER_SECONDS", 0.1)):
             monkeypatch.setattr(end_of_run, name, seconds)
         with logged(tmp_path) as events:
             run.start(drain_seconds=1000.0)
@@ -116,7 +116,7 @@ def test_a_syncer_that_comes_back_to_a_finished_run_waits_for_somebody_who_asks_
             late.wait(SyncerHeartbeat, lambda heartbeat: heartbeat.state == "finished" and heartbeat.epoch > a.epoch)
             assert "raise --steps to continue it" in events("already_finished")[0]["message"]
         assert late.hello().verdict == "finished"
-        late.goodbye("finished", heartbeat.model_hash)
+        late.goodbye("finished")
         wait_for(lambda: not run._thread.is_alive(), "the syncer goes")
 
 

@@ -73,9 +73,9 @@ def test_a_goodbye_after_the_end_survives_a_kill(tmp_path: Path) -> None:
         a = run.learner("a")
         a.join()
         heartbeat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
-        run.core.end_of_run.confirmations.expect([("slow", 1)])  # keeps the syncer running
+        run.core.end_of_run.wait_for(("slow", 1))  # keeps the syncer running
         a.steps += 5
-        a.goodbye("finished", heartbeat.model_hash)
+        a.goodbye("finished")
         wait_for(lambda: run.core.wal.durable.members[0][1] == "left", "the goodbye is durable")
         run.crash()
         run.start()

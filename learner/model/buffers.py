@@ -1,0 +1,61 @@
+"""Chooses the persistent buffers that a run averages. It treats all others as constants, and sends them only once.
+
+All learners must make the same choice before they train, so it rests on names, sizes and dtypes. The two possible
+mistakes are not equally bad. Averaging a constant costs only traffic, because the mean of equal values is that value.
+Treating a changing buffer as a constant keeps its trained values out of the model file. An unknown buffer is therefore
+averaged unless that is expensive, and `StaticTensorWatch` warns if a supposed constant changes.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+
+from ...common.tensors.fragments import TRAINABLE_DTYPES
+from .tensors import Entry, is_opaque, own_part
+
+UNKNOWN_ELEMENTS = 2**17
+"""Buffers of unknown purpose are averaged, smallest first, up to this total: 512 KiB per cycle in each direction."""
+_STATISTIC = re.compile(r"running_(mean|var)")
+_CONSTANT = re.compile(r"(^|_)(mask|masked|tril|inv_freq|freqs|cos|sin|rope|rotary|alibi|pe|pos|position\w*)(_|$)")
+"""The usual names of attention masks and position encodings."""
+
+
+def buffers_to_average(entries: Sequence[Entry]) -> list[Entry]:
+    """Return the running statistics among `entries`, and the small buffers that do not look constant."""
+    candidates = [entry for entry in entries if can_average(entry) and not _looks_constant(entry)]
+    statistics = [entry for entry in candidates if _STATISTIC.search(_attribute(entry))]
+    unknown = [entry for entry in candidates if not _STATISTIC.search(_attribute(entry))]
+    # Views of one table may overlap, which only constants can.
+    views = Counter(map(_storage, unknown))
+    unknown = [entry for entry in unknown if views[_storage(entry)] == 1]
+    # Buffers of one size are taken together or not at all, so that all layers of a model are treated alike.
+    total = largest = 0
+    for size, count in sorted(Counter(entry.tensor.numel() for entry in unknown).items()):
+        total += size * count
+        if total <= UNKNOWN_ELEMENTS:
+            largest = size
+    return statistics + [entry for entry in unknown if entry.tensor.numel() <= largest]
+
+
+def can_average(entry: Entry) -> bool:
+    """Return whether `entry` is a buffer of finite f32, bf16 or f16 values."""
+    is_float = str(entry.tensor.dtype).removeprefix("torch.") in TRAINABLE_DTYPES
+    if entry.kind != "buffer" or not is_float or is_opaque(entry.tensor):
+        return False
+    return bool(own_part(entry.tensor).isfinite().all())
+
+
+def _looks_constant(entry: Entry) -> bool:
+    is_causal_mask = _attribute(entry) == "bias" and entry.tensor.ndim > 1  # as GPT-2 and nanoGPT name theirs
+    return is_causal_mask or bool(_CONSTANT.search(_attribute(entry)))
+
+
+def _storage(entry: Entry) -> int:
+    return own_part(entry.tensor).untyped_storage().data_ptr()
+
+
+def _attribute(entry: Entry) -> str:
+    """The buffer's name within its module."""
+    return entry.name.rpartition(".")[2]

@@ -1,0 +1,59 @@
+"""When the syncer of a finished run exits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+from decoupled_diloco.common.config import RunSettings, SyncerConfig
+from decoupled_diloco.syncer.protocol.end_of_run import MAX_AWAITED, EndOfRun
+
+LEARNER = ("a", 1)
+
+
+def finished(*, is_resumed: bool = False) -> EndOfRun:
+    end = EndOfRun(SyncerConfig(settings=RunSettings(), task=None, directory=Path("unused")))
+    end.finish("hash", [] if is_resumed else [LEARNER], 0.0, is_resumed=is_resumed)
+    return end
+
+
+def exit_time(end: EndOfRun, messages_at: Iterable[int], leaves_at: int | None = None) -> int:
+    for second in range(1000):
+        if second in messages_at:
+            end.note_activity(second)
+        if second == leaves_at:
+            end.note_goodbye(LEARNER)
+        if end.may_exit(second):
+            return second
+    raise AssertionError("the syncer never exits")
+
+
+@pytest.mark.parametrize(
+    ("messages_at", "leaves_at", "exits_at"),
+    [([1], 1, 3), (range(91), 90, 92), ([1, 20], 20, 22), ([1], None, 31), (range(1000), None, 600)],
+    ids=["prompt", "slow download", "final evaluation", "crash", "endless requests"],
+)
+def test_the_syncer_exits_after_a_quiet_period(
+    messages_at: Iterable[int], leaves_at: int | None, exits_at: int
+) -> None:
+    assert exit_time(finished(), messages_at, leaves_at) == exits_at
+
+
+def test_a_restarted_syncer_gives_its_learners_time_to_start() -> None:
+    assert exit_time(finished(is_resumed=True), []) == 30
+    assert exit_time(finished(is_resumed=True), [5]) == 15
+
+
+def test_a_restarted_learner_is_awaited_in_place_of_its_predecessor() -> None:
+    end = finished()
+    assert end.wait_for(("a", 2))
+    end.note_goodbye(LEARNER)
+    assert not end.may_exit(10)
+    end.note_goodbye(("a", 2))
+    assert end.may_exit(10)
+
+
+def test_invented_names_cannot_exhaust_memory() -> None:
+    end = finished()
+    assert sum(end.wait_for((f"n{number}", 1)) for number in range(2 * MAX_AWAITED)) == MAX_AWAITED - 1
