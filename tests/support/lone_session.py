@@ -22,19 +22,19 @@ from torch import Tensor, nn
 
 
 class Lone:
-    """A session that has joined with its own model as the run's, of one fragment."""
+    """A session that has joined with its own model as the run's. All trainable tensors are in fragment 0."""
 
     def __init__(
         self, model: nn.Module, optimizer: Optimizers, masters: Mapping[str, Tensor] | None = None, *, t: int = 0
     ) -> None:
         layout = Layout(tuple(entry.spec() for entry in inventory(model, optimizer, masters)))
-        plan = balanced_plan(layout, 1)
+        plan = balanced_plan(layout, 2 if layout.averaged else 1)
         local_model = LocalModel(model, plan, masters)
         self.mailbox = Mailbox()
         self.fragment, self.local_model = plan.fragments[0], local_model
         self.version = 1
         settings = RunSettings(run="r", fragments=1, overlap=1, codec_up="f32", codec_down="f32")
-        joined = self._joined = Joined(plan, settings, None, 1, t, (self._public(),), local_model.static_bytes())
+        joined = self._joined = Joined(plan, settings, None, 1, t, self._model(), local_model.static_bytes())
         me = Identity(run="r", name="me", incarnation=1, layout=layout)
         self.session = Session(DetachedLink(me, self.mailbox), joined, local_model, optimizer)
 
@@ -53,9 +53,13 @@ class Lone:
 
     def show_global_weights(self) -> None:
         """Look at the global model, here one moved far from its own, for a moment."""
-        self.mailbox.post_joined(replace(self._joined, public=(self._public(10.0),)))
+        self.mailbox.post_joined(replace(self._joined, public=self._model(10.0)))
         with self.session.global_weights():
             pass
+
+    def _model(self, by: float = 0.0) -> tuple[PublicFragment, ...]:
+        buffers = (self.local_model.vector(fragment) for fragment in self.local_model.plan.fragments[1:])
+        return self._public(by), *(PublicFragment(1, vector, digest(vector)) for vector in buffers)
 
     def _public(self, by: float = 0.0) -> PublicFragment:
         vector = self.local_model.vector(self.fragment) + by

@@ -31,7 +31,8 @@ class Odd(nn.Module):
 
 
 def local_model_of(model: nn.Module, fragments: int = 1, masters: dict[str, Tensor] | None = None) -> LocalModel:
-    return LocalModel(model, balanced_plan(layout_of(model, masters=masters), fragments), masters)
+    layout = layout_of(model, masters=masters)
+    return LocalModel(model, balanced_plan(layout, fragments + bool(layout.averaged)), masters)
 
 
 def captured(local_model: LocalModel, fragment: int = 0) -> Tensor:
