@@ -45,7 +45,9 @@ def test_after_a_restart_of_the_syncer_all_learners_and_the_file_have_the_mean_o
 ) -> None:
     monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.2)
     into: dict[str, tuple[Session, nn.Sequential]] = {}
-    with syncer_run(tmp_path, steps=60, sync_every=6, quorum=2, grace_seconds=10, outer_momentum=0.5) as run:
+    # The default weighting may clip a delta of this tiny model, and would then leave out that learner's statistics.
+    settings: dict[str, Any] = {"weighting": "paper", "grace_seconds": 10, "outer_momentum": 0.5}
+    with syncer_run(tmp_path, steps=60, sync_every=6, quorum=2, **settings) as run:
         threads = [Thread(target=train, args=(run.address, name, into), daemon=True) for name in CENTRE]
         for thread in threads:
             thread.start()
