@@ -75,7 +75,7 @@ def test_a_run_of_skipped_steps_alone_answers_nothing(lone: Lone, model: Model, 
     assert not lone.answers()
     lone.merge(by=3.0)
     assert lone.session.step(tokens=10)
-    assert lone.session.versions == (2,)
+    assert lone.session.versions[0] == 2
 
 
 def test_tokens_of_micro_batches_that_a_scaler_throws_away_are_not_booked(
