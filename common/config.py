@@ -585,7 +585,7 @@ class SyncerConfig(Settings):
     lease_seconds: float = setting(5.0, at_least=0.5, at_most=3600)
     """Seconds after which a spare syncer on the same storage takes over if this one stops responding."""
     listen_seconds: float = 3.0
-    """Seconds to listen for an existing run of the same name before starting a new one."""
+    """Seconds to listen to the run's learners before refusing storage that one of them contradicts."""
     stop_seconds: float = 4.0
     """Seconds to wait for open rounds when stopping."""
     drain_seconds: float = 30.0

@@ -14,7 +14,6 @@ from ..common.process.loading import loading
 from ..common.process.signals import handle_stop_signals, stop_exit_code
 from ..common.registry.client import redact_url, save_and_shut_down
 from ..common.registry.registry import Registry
-from .epoch_discovery import EpochDiscovery
 from .status.exporters import Exporters
 from .status.rejections import sender_from_topic
 from .status.telemetry import Telemetry
@@ -46,10 +45,6 @@ def _serve(config: SyncerConfig, exporters: Exporters, stopping: threading.Event
         name, kind = sender_from_topic(topic)
         telemetry.reject(name, wrong.reason, message=kind, detail=str(wrong)[:200])
 
-    def absent(seconds: float) -> None:
-        kind, message = transport.problem
-        log.warning(kind, message=message, seconds=round(seconds))
-
     def stop(number: int, _frame: object) -> None:
         stopping.set()
         syncer.stop()
@@ -57,19 +52,17 @@ def _serve(config: SyncerConfig, exporters: Exporters, stopping: threading.Event
             signal.signal(number, signal.SIG_DFL)
 
     transport = Transport(config.broker, run, malformed, config.key)
-    discovery = EpochDiscovery(transport, config.listen_seconds, absent)
     try:
-        # This imports torch, which takes about as long as the epoch discovery that runs meanwhile.
+        # This imports torch. Meanwhile, the transport connects and queues the run's heartbeats.
         with loading():
             from .loop import Syncer  # noqa: PLC0415
 
-        syncer = Syncer(config, transport, discovery, telemetry, results_are_saved=results_are_saved)
+        syncer = Syncer(config, transport, telemetry, results_are_saved=results_are_saved)
         handle_stop_signals(stop)
         if stopping.is_set():
             syncer.stop()
         syncer.run()
     finally:
-        discovery.close()
         telemetry.registry.close()
         transport.close()
     if config.stop_redis and config.redis is not None and syncer.finished:

@@ -26,10 +26,10 @@ from ..common.registry.client import redis_advice
 from ..common.run.evaluation import from_evaluator
 from ..common.run.folder import RunFolder, parse_evaluations
 from ..common.tensors.kernels import load_kernels
-from .epoch_discovery import EpochDiscovery
 from .final_results import export, upload, warn_outliers
 from .model import spill
 from .model.global_model import GlobalModel, MergeResult
+from .outdated_storage import StoredRun
 from .protocol import actions
 from .protocol.coordinator import Coordinator
 from .protocol.core import Phase, SyncerCore
@@ -72,7 +72,6 @@ class Syncer:
         self,
         config: SyncerConfig,
         transport: Transport,
-        discovery: EpochDiscovery,
         telemetry: Telemetry,
         *,
         results_are_saved: bool = False,
@@ -88,8 +87,7 @@ class Syncer:
         self.clock = SteadyClock()
         self.core: SyncerCore | None = None
         """None until the epoch is known."""
-        self.startup = Startup(config, self.checkpoints, discovery, telemetry, lambda: self._stop_requested)
-        self._discovery = discovery
+        self.startup = Startup(config, self.checkpoints, transport, telemetry, lambda: self._stop_requested)
         self._lease: Lease
         self._stop_requested = False
         self._log_writer: LogWriter
@@ -119,7 +117,6 @@ class Syncer:
     def _lead(self, log: Log) -> None:
         core = self.core = self._recover(log)
         core.end_of_run.serves_until_stopped = self._results_are_saved and self.finished
-        self._discovery.close()
         # The epoch comes last, so that Redis switches from the predecessor's state to this one's in one transaction.
         core.update_status(self.clock.now(), time.monotonic())
         self._publish_status(core)
@@ -151,16 +148,18 @@ class Syncer:
         config = self.config = self.startup.config
         core = SyncerCore(config, log.epoch, secrets.randbits(53), time.monotonic())
         core.optional = telemetry.optional
-        if restored is not None:
+        if restored is None:
+            self.startup.refuse_outdated(StoredRun())
+        else:
             for warning in restored.warnings:
                 telemetry.warn("checkpoint_damaged", message=warning)
             if restored.state.plan.parameters >= REPLAY_KERNELS_FROM and config.settings.codec_down == "int4":
                 load_kernels(restored.state.plan.parameters)
             store = FragmentStore(restored.state, log.epoch)
             resumed = core.wal.replay(store, restored.bookkeeping, self._read_log(log, core))
-            self.startup.refuse_outdated(store.model.versions, resumed)
-            if resumed is not None:
-                self.startup.refuse_foreign(map(store.model.version_digest, range(store.model.plan.P)), resumed)
+            digests = [store.model.version_digest(p)[:16] for p in range(store.model.plan.P)]
+            members = {(name, incarnation) for name, incarnation, *_ in resumed["rounds"]["members"]} if resumed else ()
+            self.startup.refuse_outdated(StoredRun(store.model.versions, digests, members))
             self.clock.turn(connected=False)  # the recovery must not shorten the wait for the learners
             t = self._serve(core, store, resumed)
             if resumed is not None:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -14,8 +13,9 @@ from ..common.log import Repeats
 from ..common.printable import first_names
 from ..common.registry.keys import RedisKeys
 from ..common.run.folder import RunFolder
-from ..common.run.journal import Row
-from .epoch_discovery import EpochDiscovery, KnownEpochs, is_ahead
+from ..common.run.versions import is_outdated
+from .listener import Listener
+from .outdated_storage import StoredRun, is_served_elsewhere, objecting_learners
 from .status.telemetry import Telemetry
 from .storage.backend import open_storage, reported
 from .storage.checkpoint import Checkpoints, Restored
@@ -24,10 +24,11 @@ from .storage.model_file import check_model_file, save_model
 from .storage.origin import find_origin
 from .storage.published import read_kept
 from .storage.run_setup import read_setup
+from .transport import Transport
 
 WARNING_SECONDS = 30.0
 LISTEN_SECONDS = 1.2
-"""Time in which every learner sends a heartbeat. It normally passes while torch is imported."""
+"""Time in which every learner sends a heartbeat."""
 
 
 class Startup:
@@ -42,26 +43,24 @@ class Startup:
         self,
         config: SyncerConfig,
         checkpoints: Checkpoints,
-        discovery: EpochDiscovery,
+        transport: Transport,
         telemetry: Telemetry,
         stopped: Callable[[], bool],
     ) -> None:
         self.config, self.run_has_finished = config, False
         self._checkpoints, self._log = checkpoints, checkpoints.log
-        self._discovery, self._telemetry, self._stopped = discovery, telemetry, stopped
+        self._listener, self._telemetry, self._stopped = Listener(transport, telemetry.log), telemetry, stopped
         self._watch = LeaseWatch(self._log, config.directory, config.lease_seconds)
         self._warnings = Repeats(WARNING_SECONDS)
-        self._redis_epoch = 0
-        self._redis_versions: list[int] = []
 
     def take_over(self) -> bool:
         """Wait until the run has no leader, and take over. Returns False if stopped, or if the run has finished.
 
-        Raises SettingError if the log is damaged, or the storage is empty while the run exists elsewhere.
+        Raises SettingError if the log is damaged.
         """
-        watch, is_spare = self._watch, False
+        watch, is_spare, pause = self._watch, False, 0.0
         while not self._stopped():
-            is_connected = self._discovery.wait_for_broker(watch.interval)
+            is_connected, pause = self._listener.listen(pause), watch.interval
             if not is_connected:  # if the broker is shared, the leader must get time to resume when it returns
                 watch.restart()
             try:
@@ -78,8 +77,6 @@ class Startup:
                     self._announce_spare()
             except OSError as error:
                 self._report(error)
-            if is_connected:
-                time.sleep(watch.interval)
         return False
 
     def restore(self) -> Restored | None:
@@ -94,52 +91,47 @@ class Startup:
                 self._report(error)
                 time.sleep(self._watch.interval)
 
-    def refuse_outdated(self, versions: Sequence[int], bookkeeping: Row | None) -> None:
-        """Raise SettingError if the run is ahead of the recovered `versions` and their `bookkeeping`."""
-        epoch = bookkeeping.get("epoch", 0) if bookkeeping else 0
-        members = [name for name, *_ in bookkeeping["rounds"]["members"]] if bookkeeping else []
-        known = self._discovery.survey(self._stopped, 0.0)
-        # listen to all learners, so that one cannot block the restart
-        if known.learners_ahead(versions, epoch, members):
-            known = self._discovery.survey(self._stopped)
-        in_redis = self._redis_epoch >= epoch and is_ahead(self._redis_versions, versions)
-        problem = "holds an older state"
-        if ahead := known.learners_ahead(versions, epoch, members):
-            problem += f" than {first_names(ahead)} (if you distrust them, use `diloco keys revoke` and start again)"
-        self._refuse(problem, by_learners=bool(ahead), by_redis=in_redis)
-
-    def refuse_foreign(self, digests: Iterable[str], bookkeeping: Row) -> None:
-        """Raise SettingError if the learners belong to a different run with this name, whose model they would lose."""
-        members = {(name, incarnation) for name, incarnation, *_ in bookkeeping["rounds"]["members"]}
-        prefixes = {digest[:16] for digest in digests}
-        for seconds in (0.0, math.inf):  # listen to all learners before refusing
-            strangers = self._discovery.survey(self._stopped, seconds).strangers(members, prefixes, time.monotonic())
-            if not strangers:
-                return
+    def refuse_outdated(self, stored: StoredRun) -> None:
+        """Raise SettingError if Redis, another syncer or the learners have progress that the storage lacks."""
+        config, redis = self.config, self._telemetry.registry.stored_versions()
+        heartbeats = self._listener.take_heartbeats(0.0)
+        if is_served_elsewhere(stored, heartbeats) or objecting_learners(stored, heartbeats):
+            # Queued heartbeats may be from processes that have exited, and an honest learner may yet agree.
+            heartbeats = self._listener.take_heartbeats(config.listen_seconds)
+        if is_served_elsewhere(stored, heartbeats):
+            problem = f"it is already served on {config.broker}"
+            to_discard = "stop that syncer and its learners"
+        elif names := objecting_learners(stored, heartbeats):
+            problem = f"the learners on {config.broker} ({first_names(names)}) hold merges that are not there"
+            to_discard = "stop those learners, or use `diloco keys revoke` if you distrust them"
+        elif is_outdated(stored.versions, [redis.get(p, 0) for p in range(max(redis, default=-1) + 1)]):
+            problem = "Redis lists merges that are not there"
+            to_discard = f"delete the Redis keys {RedisKeys(config.settings.run).all}"
+        else:
+            return
+        with suppress(OSError):
+            self._log.check()  # raises Superseded if the progress is a successor's, on this very storage
         raise SettingError(
-            f"the learners on {self.config.broker} ({first_names(strangers)}) train a different run named "
-            f"{self.config.settings.run} than the one in {self._log.storage}; pass their run's --storage or --dir, "
-            "or stop them to continue this one"
+            f"{self._log.storage} is not the current storage of run {config.settings.run}: {problem}. Pass the run's "
+            f"current --storage or --dir, or choose a different --run. If that storage is lost, {LOST_STORAGE_ADVICE}. "
+            f"To discard the newer progress, {to_discard}"
         )
 
     def _claim(self) -> bool:
         """Try to create the takeover entry."""
-        watch, registry = self._watch, self._telemetry.registry
-        if self._checkpoints.is_seeded():
-            is_new, known = False, self._discovery.survey(self._stopped, 0.0 if watch.is_local else LISTEN_SECONDS)
-        else:
+        watch, is_seeded = self._watch, self._checkpoints.is_seeded()
+        # A restart in the same folder must be quick. Any other start first listens for a run with the same name.
+        is_restart = is_seeded and watch.is_local
+        if not is_restart and self._listener.connected_seconds < min(LISTEN_SECONDS, self.config.listen_seconds):
+            return False
+        if not is_seeded:
             self._prepare_init()
-            is_new, known = True, self._discovery.survey(self._stopped)
-        self._redis_epoch, stored = registry.stored_epoch(), registry.stored_versions()
-        self._redis_versions = [stored.get(p, 0) for p in range(max(stored, default=-1) + 1)]
-        last = watch.last
+        # Learners and Redis ignore lower epochs, including those of an earlier run with the same name.
+        known_epoch, last = max(self._listener.epoch, self._telemetry.registry.stored_epoch()), watch.last
         if self._stopped() or watch.poll(time.monotonic()) in (Leader.ALIVE, Leader.UNKNOWN) or watch.last != last:
             return False
-        if is_new:
-            self._refuse_to_begin_again(known)
         try:
-            # Learners and Redis ignore lower epochs, including those of an earlier run with the same name.
-            self._log.take_over(above=known.epoch(self._redis_epoch), after=last)
+            self._log.take_over(above=known_epoch, after=last)
         except Superseded:
             return False
         finally:
@@ -167,30 +159,6 @@ class Startup:
             check_model_file(config.init)
         elif start:
             raise SettingError(f"run {config.settings.run} has no model yet; pass its --init again")
-
-    def _refuse_to_begin_again(self, known: KnownEpochs) -> None:
-        config = self.config
-        if known.is_served and not self._watch.last:
-            raise SettingError(
-                f"run {config.settings.run} is already served on {config.broker}, but not from {self._log.storage}; "
-                "pass that syncer's --storage to wait as a spare, or choose a different --run name"
-            )
-        self._refuse("has no checkpoint", by_learners=known.knows_merges, by_redis=bool(self._redis_versions))
-
-    def _refuse(self, problem: str, *, by_learners: bool, by_redis: bool) -> None:
-        if not (by_learners or by_redis):
-            return
-        if self._log.epoch:
-            with suppress(OSError):
-                self._log.check()  # the progress may be a successor's
-        run = self.config.settings.run
-        witness = f"the learners on {self.config.broker} show" if by_learners else "Redis shows"
-        discard = ["stop those learners"] * by_learners + [f"delete the Redis keys {RedisKeys(run).all}"] * by_redis
-        raise SettingError(
-            f"{witness} that run {run} has made progress, but {self._log.storage} {problem}; pass the run's current "
-            f"--storage or --dir, or if it is lost, {LOST_STORAGE_ADVICE}. To discard that progress, "
-            f"{' and '.join(discard)}"
-        )
 
     def _reload_length(self) -> None:
         """A learner or another syncer may have set the run's length while this syncer was waiting."""

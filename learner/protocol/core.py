@@ -30,6 +30,7 @@ from ...common.net.messages import (
     Update,
     Welcome,
 )
+from ...common.run.versions import is_outdated
 from ...common.tensors.fragments import Fragment, Plan
 from ..state.identity import Identity
 from ..state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
@@ -134,32 +135,28 @@ class LearnerCore:
     def ignores(self, heartbeat: SyncerHeartbeat) -> bool:
         """Whether following this syncer would undo published updates. Logs a warning once per syncer.
 
-        A syncer on empty or outdated storage refuses to start only if it hears of the run in time. Otherwise the
-        learners' copies may be the only ones left.
+        This is what protects the model from a syncer on lost, empty or outdated storage: the learners' copies may be
+        the only ones left. Without a syncer, the learner is eventually orphaned, and saves its copy.
         """
-        if (
-            not self._joined
-            or self.public_model is None
-            or heartbeat.epoch < self.epoch
-            or heartbeat.syncer == self._syncer
-        ):
+        if not self._joined or self.public_model is None:
             return False
+        if heartbeat.epoch < self.epoch or heartbeat.syncer == self._syncer:
+            return False
+        if heartbeat.syncer in self._ignored:
+            return True  # even if it catches up by merging other learners' work, its model is a different one
         held = [public.version for public in self.public_model.fragments()]
-        if not heartbeat.versions:
-            is_behind = any(held) or heartbeat.epoch == self.epoch
-        else:
-            pairs = zip(held, heartbeat.versions, strict=True) if len(held) == len(heartbeat.versions) else ()
-            is_behind = any(own > version + 1 for own, version in pairs)
-        if is_behind and heartbeat.syncer not in self._ignored:
-            self._ignored.add(heartbeat.syncer)
-            message = (
-                f"ignoring a syncer of run {heartbeat.run} that has {sum(heartbeat.versions)} merges, because "
-                f"{self.me.name} has "
-                f"{sum(held)}; stop that syncer and pass it the run's current --storage or --dir, or if that is lost, "
-                f"{LOST_STORAGE_ADVICE}. To discard the newer merges instead, restart {self.me.name}"
-            )
-            log.warning("syncer_outdated", learner=self.me.name, epoch=heartbeat.epoch, message=message)
-        return is_behind
+        # A successor on the same storage would have a higher epoch.
+        is_empty_rival = not heartbeat.versions and heartbeat.epoch == self.epoch
+        if not (is_outdated(heartbeat.versions, held) or is_empty_rival):
+            return False
+        self._ignored.add(heartbeat.syncer)
+        message = (
+            f"ignoring a syncer of run {heartbeat.run} that has {sum(heartbeat.versions)} merges, because "
+            f"{self.me.name} has {sum(held)}; stop that syncer and pass it the run's current --storage or --dir, or if "
+            f"that is lost, {LOST_STORAGE_ADVICE}. To discard the newer merges instead, restart {self.me.name}"
+        )
+        log.warning("syncer_outdated", learner=self.me.name, epoch=heartbeat.epoch, message=message)
+        return True
 
     def _on_heartbeat(self, heartbeat: SyncerHeartbeat, plane: Plane, now: float) -> None:
         if heartbeat.epoch < self.epoch:

@@ -24,7 +24,6 @@ from ...common.log import get_logger
 from ...common.registry.registry import Registry
 from ...common.tensors.device import select_device
 from ...learner.session import join
-from ...syncer.epoch_discovery import EpochDiscovery
 from ...syncer.loop import Syncer
 from ...syncer.status.exporters import Exporters
 from ...syncer.status.telemetry import Telemetry
@@ -52,8 +51,7 @@ def local_hub() -> Iterator[str]:
         )
         telemetry = Telemetry(Registry(None, run, log), log, run, stack.enter_context(closing(Exporters(config))))
         transport = stack.enter_context(closing(Transport(address, run, lambda *_: None)))
-        discovery = stack.enter_context(closing(EpochDiscovery(transport, config.listen_seconds, lambda _: None)))
-        syncer = Syncer(config, transport, discovery, telemetry)
+        syncer = Syncer(config, transport, telemetry)
         thread = Thread(target=syncer.run, daemon=True)
         thread.start()
         stack.callback(thread.join)

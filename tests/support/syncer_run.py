@@ -17,7 +17,6 @@ from decoupled_diloco.common.registry.registry import Registry
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, Plan
-from decoupled_diloco.syncer.epoch_discovery import EpochDiscovery
 from decoupled_diloco.syncer.loop import Syncer
 from decoupled_diloco.syncer.protocol.coordinator import Coordinator
 from decoupled_diloco.syncer.protocol.core import SyncerCore
@@ -102,8 +101,7 @@ class SyncerRun:
         self._exporters = Exporters(config)
         teller = Telemetry(Registry(self.redis, self.settings.run, log), log, self.settings.run, self._exporters)
         lines = Transport(self.address, self.settings.run, lambda _, wrong: teller.reject("?", wrong.reason))
-        self._discovery = EpochDiscovery(lines, config.listen_seconds, lambda _: None)
-        self.syncer = Syncer(config, lines, self._discovery, teller)
+        self.syncer = Syncer(config, lines, teller)
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
@@ -117,7 +115,6 @@ class SyncerRun:
             self.failure += map(AssertionError, syncer.telemetry.failures.values())
         finally:
             syncer.writer.close(5)
-            self._discovery.close()
             self._exporters.close()
             syncer.telemetry.registry.close()
             syncer.transport.close()

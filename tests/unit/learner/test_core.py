@@ -242,7 +242,7 @@ def test_a_learner_in_training_never_gives_version_0_of_a_run_that_starts_again(
 
 
 @pytest.mark.parametrize("epoch", [1, 2])
-@pytest.mark.parametrize(("versions", "verdict"), [((), "seed"), ((0,), "wait"), ((2,), "wait")])
+@pytest.mark.parametrize(("versions", "verdict"), [((), "seed"), ((0,), "wait"), ((3,), "wait")])
 def test_a_learner_keeps_its_copy_if_a_syncer_starts_on_empty_or_outdated_storage(
     joined: Talk, tmp_path: Path, epoch: int, versions: tuple[int, ...], verdict: str
 ) -> None:
@@ -253,7 +253,9 @@ def test_a_learner_keeps_its_copy_if_a_syncer_starts_on_empty_or_outdated_storag
     assert "--init" in warning["message"]
     joined.welcome(101.2, epoch=epoch, verdict=verdict)
     assert (joined.mailbox.failure, joined.core.phase) == (None, Phase.FOLLOWING)
-    joined.hear(heartbeat(epoch=2, versions=(3,), syncer=3), 102.0)
+    joined.hear(heartbeat(epoch=epoch, versions=(9,), syncer=2), 101.5)
+    assert (joined.core.epoch, joined.core.phase) == (1, Phase.FOLLOWING), "it has overtaken with a different model"
+    joined.hear(heartbeat(epoch=2, versions=(4,), syncer=3), 102.0)
     assert (joined.core.epoch, joined.core.phase) == (2, Phase.JOINING)
 
 
@@ -303,14 +305,6 @@ def test_an_orphan_of_a_run_that_has_probably_finished_is_informed_how_to_get_it
     command = "`diloco syncer --broker tcp://127.0.0.1:5550 --dir FOLDER`"
     assert (command in str(joined.mailbox.failure)) == ended
     assert f"at step {last['t']} of 600" in str(joined.mailbox.failure) or not ended
-
-
-def test_a_join_whose_hello_is_rejected_waits_for_that_in_words() -> None:
-    talk = Talk()
-    talk.hear(heartbeat(), 100.0)
-    reason = "hello layout: a tensor's name (3 in a row)"
-    talk.hear(Welcome(run="r", name="me", incarnation=7, epoch=1, verdict="notice", reason=reason), 100.1)
-    assert talk.mailbox.connection.waits_for == f"its Hello to be accepted ({reason})"
 
 
 # --- silence ---------------------------------------------------------------------------------------------------------

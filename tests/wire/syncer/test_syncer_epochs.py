@@ -86,12 +86,14 @@ def test_no_stranger_can_drive_epochs_or_versions_to_where_nobody_takes_them(
     with syncer_run(tmp_path) as run:
         a = run.learner("a")
         a.join()
-        epoch = a.epoch
+        epoch, liar = a.epoch, run.learner("liar")
+        a.answer(a.call())  # so that the log knows it
         run.crash()
         run.start(listen_seconds=0.5)
 
         def served_again() -> bool:
-            a.heartbeat(**far)
+            a.heartbeat(versions=(0, 0, 0))
+            liar.heartbeat(**far)
             a.listen()
             return a.epoch > epoch
 

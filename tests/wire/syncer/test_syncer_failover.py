@@ -123,7 +123,7 @@ def test_an_outdated_copy_of_the_storage_is_refused(tmp_path: Path, witness: str
 
         wait_for(has_decided, "the syncer decides")
         copy.stop()
-        with pytest.raises(SettingError, match=f"{witness} .* holds an older state.*--init"):
+        with pytest.raises(SettingError, match=f"not the current storage.*{witness}"):
             raise copy.failure[0]
         assert read_status(redis.url, run.settings.run) == before
 

@@ -1,0 +1,67 @@
+"""Receives the run's heartbeats while a syncer is starting or waiting as a spare, and discards all other messages."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from typing import Any
+
+from ..common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
+from ..common.log import Silence
+from ..common.net.messages import LearnerHeartbeat, SyncerHeartbeat
+from .transport import Transport
+
+RECENT_SECONDS = SILENT_HEARTBEATS * HEARTBEAT_SECONDS
+ABSENT_SECONDS = 5.0
+"""Delay before the first warning about an absent broker. The delay doubles after each warning."""
+MAX_EPOCH = 2**32
+"""Higher epochs are forged. Taking over above one of them could leave no valid epoch for later syncers."""
+
+Heartbeat = LearnerHeartbeat | SyncerHeartbeat
+
+
+class Listener:
+    """Uses the transport until the syncer's loop starts. Between two calls of `listen`, the sockets queue messages."""
+
+    def __init__(self, transport: Transport, log: Any) -> None:
+        self._transport, self._log = transport, log
+        self.epoch = 0
+        """The highest epoch of any syncer. The broker repeats the last heartbeat of a dead one."""
+        self._recent: deque[tuple[float, Heartbeat]] = deque()
+        self._is_connected, self._changed_at = False, time.monotonic()
+        self._silence = Silence(ABSENT_SECONDS)
+
+    @property
+    def connected_seconds(self) -> float:
+        return time.monotonic() - self._changed_at if self._is_connected else 0.0
+
+    def listen(self, seconds: float) -> bool:
+        """Read the queued messages and those of the next `seconds`. Returns whether the broker is connected."""
+        deadline = time.monotonic() + seconds
+        while True:
+            self._transport.wait(min(0.1, deadline - time.monotonic()))
+            now = time.monotonic()
+            self._note_connection(now)
+            for message in self._transport.receive():
+                if isinstance(message, SyncerHeartbeat) and message.epoch <= MAX_EPOCH:
+                    self.epoch = max(self.epoch, message.epoch)
+                if isinstance(message, Heartbeat):
+                    self._recent.append((now, message))
+            while self._recent and now - self._recent[0][0] > RECENT_SECONDS:
+                self._recent.popleft()
+            if now >= deadline:
+                return self._is_connected
+
+    def take_heartbeats(self, seconds: float) -> list[Heartbeat]:
+        """Listen for `seconds`, and return the recent heartbeats that have not been taken yet."""
+        self.listen(seconds)
+        recent, self._recent = self._recent, deque()
+        return [heartbeat for _, heartbeat in recent]
+
+    def _note_connection(self, now: float) -> None:
+        if self._transport.proven != self._is_connected:
+            self._is_connected, self._changed_at = self._transport.proven, now
+            self._silence.end()
+        if not self._is_connected and self._silence.report_due(now - self._changed_at):
+            kind, message = self._transport.problem
+            self._log.warning(kind, message=message, seconds=round(now - self._changed_at))
