@@ -18,6 +18,7 @@ from ..common.net.frames import unpack
 from ..common.net.messages import (
     ADDRESSED_KINDS,
     BOTH_PLANES,
+    EVERYONE,
     FRAGMENT_KINDS,
     MESSAGES,
     NAMED_KINDS,
@@ -46,13 +47,14 @@ dozen while it fetches. Hellos have a budget of their own. Without a limit, one 
 displace the others.
 """
 NAME = "[a-z0-9][a-z0-9-]{0,39}"
-PROBE = re.compile(f"{NAME}/probe/".encode())
-DIAGNOSTIC_KINDS = frozenset({"ping", "probe"})
+RECEIVER = f"(?:{NAME}|{EVERYONE})"
+"""The names in the topic of an update."""
+DIAGNOSTIC_KINDS = frozenset({"ping"})
 """Kinds that every role may send and receive under its own name."""
-DIAGNOSTIC = re.compile(f"{NAME}/(?:ping|probe)/".encode())
+DIAGNOSTIC = re.compile(f"{NAME}/ping/".encode())
 
 SAYS: Mapping[Role, frozenset[str]] = {
-    "syncer": ADDRESSED_KINDS | {"heartbeat", "call", "fragment"},
+    "syncer": ADDRESSED_KINDS | {"heartbeat", "call"},
     "learner": frozenset({"hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed"}),
     "observer": frozenset({"hello", "fetch"}),
 }
@@ -68,15 +70,15 @@ HEARS: Mapping[Role, tuple[str, ...]] = {
         "delta",
         "seed",
     ),
-    "learner": ("call", "fragment"),
-    "observer": ("call", "fragment"),
+    "learner": ("call",),
+    "observer": ("call",),
 }
-"""Kinds that each role may receive from its whole run, in addition to heartbeats and messages addressed to it."""
+"""Kinds that each role may receive from its whole run, besides heartbeats, broadcast updates and its own messages."""
+ANY_NAME: Mapping[str, str] = {kind: RECEIVER if kind == "fragment" else NAME for kind in MESSAGES}
+"""For each kind, the pattern of all names that its topic can have."""
 
 
-def topic_pattern(
-    plane: Plane, run: str = NAME, kinds: Mapping[str, str] = dict.fromkeys(MESSAGES, NAME)
-) -> re.Pattern[bytes]:
+def topic_pattern(plane: Plane, run: str = NAME, kinds: Mapping[str, str] = ANY_NAME) -> re.Pattern[bytes]:
     """Compile the pattern of topics permitted on `plane`: RUN/KIND/[FRAGMENT/][NAME/], or _/heartbeat/RUN/.
 
     `run` and the values of `kinds` are regular expressions, for the run and for the name in each kind's topic.
@@ -107,10 +109,14 @@ class Rule:
     def of(cls, grant: Grant, plane: Plane) -> Rule:
         run, name = grant.run, grant.name
         own = f"{name}(?:-[a-z0-9-]{{0,{39 - len(name)}}})?" if len(name) < 40 else name
-        kinds = {kind: NAME if kind in ADDRESSED_KINDS else own for kind in SAYS[grant.role] | DIAGNOSTIC_KINDS}
+        kinds = {
+            kind: ANY_NAME[kind] if kind in ADDRESSED_KINDS else own for kind in SAYS[grant.role] | DIAGNOSTIC_KINDS
+        }
         if grant.can_stop:
             kinds["stop"] = own
         readable = [heartbeat_topic(run), *(prefix(run, kind) for kind in HEARS[grant.role])]
+        if grant.role != "syncer":
+            readable.append(prefix(run, "fragment", EVERYONE))
         for kind in sorted(DIAGNOSTIC_KINDS if grant.role == "syncer" else DIAGNOSTIC_KINDS | ADDRESSED_KINDS):
             readable += [prefix(run, kind, name), prefix(run, kind) + f"{name}-".encode()]
         return cls(grant, topic_pattern(plane, run, kinds).fullmatch, tuple(readable))
@@ -186,7 +192,7 @@ class Subscriptions:
 
     @property
     def others(self) -> int:
-        """Distinct live prefixes other than those for pings and probes. Thread-safe."""
+        """Distinct live prefixes other than those for pings. Thread-safe."""
         return sum(not DIAGNOSTIC.match(prefix) for prefix in tuple(self.live))
 
     def full(self, user: str) -> bool:

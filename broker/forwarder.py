@@ -15,7 +15,7 @@ from ..common.errors import Malformed
 from ..common.log import get_logger
 from ..common.net.messages import Plane, heartbeat_topic
 from ..common.net.sockets import SUBSCRIBE, UNSUBSCRIBE, Socket, Waker
-from .acl import DIAGNOSTIC, PROBE, Subscriptions, topic_pattern
+from .acl import DIAGNOSTIC, Subscriptions, topic_pattern
 from .probes import ProbeResponder
 
 log = get_logger("broker")
@@ -187,7 +187,8 @@ class Forwarder(threading.Thread):
                 if reason:
                     self._drop(reason, first)
                     continue
-                if PROBE.match(topic):
+                is_probe = self.plane is Plane.BULK and payload and DIAGNOSTIC.match(topic)
+                if is_probe:
                     self._answer_probe(first, header)
                     continue
                 self.messages += 1

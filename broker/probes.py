@@ -1,4 +1,7 @@
-"""Answers the probes with which `diloco doctor` reads the broker's version and measures bandwidth. No I/O."""
+"""Answers the padded pings with which `diloco doctor` reads the broker's version and measures bandwidth. No I/O.
+
+A forwarded message crosses both directions of a link, so it can only measure the slower one.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from dataclasses import replace
 
 from ..common.errors import Malformed, ProtocolMismatch
 from ..common.net.frames import decode, encode
-from ..common.net.messages import PROBE_BYTES, Probe
+from ..common.net.messages import PROBE_BYTES, Ping
 from ..common.version import __version__
 from .acl import RateLimit
 
@@ -36,7 +39,7 @@ class ProbeResponder:
             probe = decode([topic, header, b""])
         except ProtocolMismatch:  # the answer's header tells the sender which protocol this broker uses
             run, _, name, _ = topic.decode().split("/")
-            probe = Probe(run=run, name=name, nonce=1)
-        assert isinstance(probe, Probe)  # noqa: S101 the topic determines the kind
+            probe = Ping(run=run, name=name, nonce=1)
+        assert isinstance(probe, Ping)  # noqa: S101 the topic determines the kind
         size = probe.reply_bytes if self._budget.take("", now, probe.reply_bytes) else 0
         return encode(replace(probe, sequence=0, package=__version__, payload=self._padding[:size]))

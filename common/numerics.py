@@ -5,8 +5,10 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 from itertools import accumulate
+from typing import TYPE_CHECKING
 
-import numpy as np
+if TYPE_CHECKING:
+    import numpy as np
 
 
 class Ema:
@@ -26,6 +28,8 @@ class Ema:
 
 def generator(*parts: object) -> np.random.Generator:
     """Random generator seeded by all of `parts` and nothing else."""
+    import numpy as np  # noqa: PLC0415 `diloco doctor` uses this module where numpy is not installed
+
     words = hashlib.sha256("/".join(map(str, parts)).encode()).digest()
     return np.random.default_rng(np.frombuffer(words, dtype=np.uint32))
 

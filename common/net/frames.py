@@ -16,8 +16,7 @@ import msgpack
 from ..config import CHUNK_BYTES, MAX_FRAGMENTS, MAX_TENSORS, MESSAGE_BYTES
 from ..errors import Malformed, ProtocolMismatch
 from ..tensors.fragments import Layout, tensor_from_wire
-from ..tensors.memory_pool import new_memory
-from .messages import CHECKS, MAX_CALLS, MESSAGES, PROTOCOL, Chunked, Message, build_message
+from .messages import CHECKS, MAX_CALLS, MESSAGES, PROTOCOL, Chunked, Message, Upload, build_message
 
 try:
     from isal.isal_zlib import crc32  # gives the same value as zlib's, in a fifth of the time
@@ -107,9 +106,11 @@ def unpack(frame: bytes | memoryview, what: str) -> Any:
 
 
 def _check_chunk(message: Chunked) -> None:
-    if message.chunks != chunk_count(message.size) or message.chunk >= message.chunks:
+    is_marker = isinstance(message, Upload) and message.is_marker
+    if message.chunks != chunk_count(message.size) or (message.chunk >= message.chunks and not is_marker):
         raise Malformed("chunk", f"chunk {message.chunk} of {message.chunks} does not fit {message.size} bytes")
-    if len(message.payload) != min(CHUNK_BYTES, message.size - message.chunk * CHUNK_BYTES):
+    expected_bytes = 0 if is_marker else min(CHUNK_BYTES, message.size - message.chunk * CHUNK_BYTES)
+    if len(message.payload) != expected_bytes:
         raise Malformed("chunk", f"{len(message.payload)} bytes in chunk {message.chunk} of {message.size} bytes")
     if crc32(message.payload) != message.crc:
         raise Malformed("checksum", f"chunk {message.chunk} of a {message.KIND}")
@@ -143,7 +144,7 @@ def chunk_count(size: int) -> int:
     return max(1, -(-size // CHUNK_BYTES))
 
 
-def _part_of(chunk: int) -> slice:
+def byte_range(chunk: int) -> slice:
     """The bytes of chunk number `chunk` in a payload."""
     return slice(chunk * CHUNK_BYTES, (chunk + 1) * CHUNK_BYTES)
 
@@ -158,7 +159,7 @@ def split(payload: bytes | memoryview, chunks: Sequence[int] | None = None) -> l
     size, count = len(view), chunk_count(len(view))
     rows = []
     for chunk in range(count) if chunks is None else [c for c in chunks if c < count]:
-        part = view[_part_of(chunk)]
+        part = view[byte_range(chunk)]
         rows.append({"size": size, "chunk": chunk, "chunks": count, "crc": crc32(part), "payload": part})
     return rows
 
@@ -207,36 +208,3 @@ def _layout_rows(payload: bytes | memoryview) -> Iterator[object]:
             raise Malformed("layout", "a tensor takes too much room")
     if fed > row_began or inflate.unused_data:
         raise Malformed("layout", "bytes follow after its end")
-
-
-class Assembly:
-    """Reassembles a payload of known size from chunks in any order. Memory is allocated at the first chunk."""
-
-    def __init__(self, size: int) -> None:
-        self.size = size
-        self.missing = set(range(chunk_count(size)))
-        self._payload = memoryview(b"")
-
-    def add(self, message: Chunked) -> bool:
-        """Add a chunk, ignoring repeats, and return whether all have arrived. Raise Malformed for a wrong size."""
-        if message.size != self.size:
-            raise Malformed("size", f"{message.size} bytes instead of {self.size}")
-        if message.chunk in self.missing:
-            self._store(message)
-            self.missing.discard(message.chunk)
-        return not self.missing
-
-    def _store(self, message: Chunked) -> None:
-        self._payload = self._payload or new_memory(self.size)
-        self._payload[_part_of(message.chunk)] = message.payload
-
-    def clear_missing(self) -> None:
-        """Set the bytes of all missing chunks to 0; before that they are arbitrary."""
-        for chunk in self.missing:
-            part = self._payload[_part_of(chunk)]
-            part[:] = bytes(len(part))
-
-    @property
-    def payload(self) -> memoryview:
-        """The whole payload; its missing chunks hold arbitrary bytes."""
-        return self._payload

@@ -21,16 +21,18 @@ MAX_SECONDS = 1e12
 MAX_LOSS = 1e15
 """Maximum durations and losses in a message. Senders clamp their values, so that no message becomes invalid."""
 GOODBYE_REASONS = ("finished", "left", "stopped", "diverged", "failed")
+WARNING_NOTICES = ("work_lost", "duplicate_batches", "outlier", "messages_rejected")
+"""The kinds of Notice that a learner only logs, as events of the same name."""
 MAX_CALLS = 1_000
 """Open calls in one SyncerHeartbeat."""
 FETCH_WINDOW = 16
 """Maximum number of chunks of one Fetch."""
-RESEND_CHUNKS = 4096
-"""Maximum number of chunks of one Resend."""
+RECEIPT_CHUNKS = 4096
+"""Maximum number of missing chunks in one Receipt."""
 FINGERPRINTED_BATCHES = 32
 """Number of batches after a join whose fingerprints are reported."""
 PROBE_BYTES = 2**18
-"""Maximum padding that one Probe can request."""
+"""Maximum padding that one Ping can request."""
 METRIC_CHARACTERS = "A-Za-z0-9_./@-"
 METRIC_NAME = re.compile(f"[{METRIC_CHARACTERS}]{{1,64}}")
 MAX_METRIC_NAMES = 64
@@ -45,6 +47,8 @@ EvaluationRow = tuple[str, int, float, tuple[int, ...]]
 """(name, global step, loss, version of each fragment)."""
 LAST_DELTA = 0
 """The `attempt` of a Delta that a leaving learner sends without a call. Its `slot` is the fragment's index."""
+EVERYONE = "_"
+"""The `name` of a broadcast Update. No learner can have this name."""
 Who = tuple[str, int]
 """(name, incarnation): one process of a learner or observer."""
 
@@ -107,6 +111,10 @@ def _name(value: Any) -> str:
     if type(value) is not str or not NAME_PATTERN.fullmatch(value):
         raise ValueError(f"must match {NAME_PATTERN.pattern}")
     return value
+
+
+def _receiver(value: Any) -> str:
+    return EVERYONE if value == EVERYONE else _name(value)
 
 
 def _metric_name(value: Any) -> str:
@@ -187,10 +195,15 @@ class Message:
 
     run: str = _f(_name)
     sequence: int = _f(_count, default=0)
-    """0 = not numbered (ADDRESSED_KINDS, which only one subscriber receives)."""
+    """0 = not numbered (see `is_addressed`)."""
 
     def __init_subclass__(cls, kind: str = "") -> None:
         cls.KIND = kind
+
+    @property
+    def is_addressed(self) -> bool:
+        """Whether the syncer sends it to one learner or observer only."""
+        return self.KIND in ADDRESSED_KINDS and self.name != EVERYONE  # type: ignore[attr-defined]
 
     def topic(self) -> bytes:
         """RUN/KIND/, then FRAGMENT/ and NAME/ where the message has them; a learner's topics end with its name."""
@@ -228,6 +241,25 @@ class Chunked(Message):
     """CRC-32 of this chunk's payload."""
     payload: bytes | memoryview = b""
     """Sent as the third frame, not in the header."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Upload(Identified, Chunked):
+    """Base of the chunks that a learner sends. See transfer.py."""
+
+    epoch: int = _f(_epoch)
+    upload: int = _f(_count, default=0)
+    """The sender's number for this pass over the payload, which a Receipt repeats."""
+
+    @property
+    def is_marker(self) -> bool:
+        """Whether this is the empty chunk after the last one, which only asks for a Receipt."""
+        return self.chunk == self.chunks
+
+    @property
+    def ends_pass(self) -> bool:
+        """Whether all other chunks were sent before this one, so that the missing ones are lost."""
+        return self.chunk >= self.chunks - 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -339,32 +371,12 @@ class Hello(Identified, kind="hello"):
 
 @dataclass(frozen=True, kw_only=True)
 class Welcome(Identified, kind="welcome"):
-    """Syncer -> one learner: the answer to its Hello, or at any time a command (reset) or a warning (notice)."""
+    """Syncer -> one learner or observer: the answer to its Hello."""
 
     epoch: int = _f(_epoch)
-    verdict: str = _f(
-        _one_of(
-            (
-                "welcome",
-                "wait",
-                "seed",
-                "refused",
-                "finished",
-                "reset",
-                "notice",
-                "advice",
-                "duplicate",
-                "outlier",
-                "receipt",
-            )
-        )
-    )
+    verdict: str = _f(_one_of(("welcome", "wait", "seed", "refused", "finished")))
     """wait: repeat the Hello later, since the run is being seeded or the name's previous holder is not silent yet.
-    seed: send version 0. reset: drop all pending work and fetch every fragment again. notice: `reason` says which
-    messages are rejected and why. advice: `reason` says why most of its work is lost. The learner only logs these two.
-    duplicate: `reason` says whose batches it repeats; it is only logged, too.
-    outlier: `reason` says that its deltas are clipped or that its loss is high; it is only logged, too.
-    receipt: do not send the last delta of fragment `received` again. If it was discarded, `reason` says why.
+    seed: send version 0. finished: fetch the final model.
     """
     reason: str = _f(_text(1000), default="")
     occupied: bool = _f(_flag, default=False)
@@ -386,7 +398,19 @@ class Welcome(Identified, kind="welcome"):
     """From the Hello of the learner that sent version 0."""
     missing: tuple[int, ...] = _f(_list(_fragment, MAX_FRAGMENTS), default=())
     """With verdict seed: fragments that are not complete yet (P = the static tensors)."""
-    received: int = _f(_fragment, default=0)
+    countdown: int = _f(_count, default=0)
+    """With verdict wait: how much is left of what the learner waits for. Each change restarts its join timeout."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Notice(Identified, kind="notice"):
+    """Syncer -> one learner that has joined: a warning, or a change of its standing in the run."""
+
+    epoch: int = _f(_epoch)
+    kind: str = _f(_one_of(("reset", "membership_lost", "name_taken", *WARNING_NOTICES)))
+    """reset: drop all pending work and fetch every fragment again. membership_lost: join again. name_taken: give up."""
+    message: str = _f(_text(1000))
+    """The explanation for the user. No decision depends on it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -478,10 +502,9 @@ class Fetch(Identified, kind="fetch"):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Delta(Identified, Chunked, kind="delta"):
+class Delta(Upload, kind="delta"):
     """Learner -> syncer: the outer gradient of one fragment, and the interval of the learner's work that it covers."""
 
-    epoch: int = _f(_epoch)
     slot: int = _f(_count)
     attempt: int = _f(_whole(LAST_DELTA))
     base_version: int = _f(_version)
@@ -497,19 +520,23 @@ class Delta(Identified, Chunked, kind="delta"):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Resend(Identified, kind="resend"):
-    """Syncer -> one learner: the last chunk of its Delta has arrived, but these chunks have not."""
+class Receipt(Identified, kind="receipt"):
+    """Syncer -> one learner: the gaps in one of its uploads or, without any, that the upload is settled."""
 
     epoch: int = _f(_epoch)
-    slot: int = _f(_count)
-    attempt: int = _f(_whole(1))
-    chunks: tuple[int, ...] = _f(_list(_whole(0, 2**22), RESEND_CHUNKS))
+    upload: int = _f(_count)
+    missing: tuple[int, ...] = _f(_list(_whole(0, 2**22), RECEIPT_CHUNKS), default=())
+    """The chunks to send again."""
+    reason: str = _f(_text(1000), default="")
+    """Why a settled upload was discarded; empty if it was not."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Update(Chunked, kind="fragment"):
     """Syncer -> all: a merged fragment, as the quantized step from version `base_version` to `version`."""
 
+    name: str = _f(_receiver, default=EVERYONE)
+    """The receiver, if this chunk answers a Fetch."""
     epoch: int = _f(_epoch)
     slot: int = _f(_count)
     t: int = _f(_count)
@@ -530,13 +557,6 @@ class Update(Chunked, kind="fragment"):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Repair(Update, kind="repair"):
-    """Syncer -> one requester: a chunk of an Update that was lost."""
-
-    name: str = _f(_name)
-
-
-@dataclass(frozen=True, kw_only=True)
 class Keyframe(Chunked, kind="keyframe"):
     """Syncer -> one requester: a public fragment in f32 (fragment = P: the static tensors as raw bytes)."""
 
@@ -551,36 +571,30 @@ class Keyframe(Chunked, kind="keyframe"):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Seed(Identified, Chunked, kind="seed"):
+class Seed(Upload, kind="seed"):
     """Chosen learner -> syncer: version 0 of a fragment in f32 (fragment = P: the static tensors as raw bytes)."""
 
-    epoch: int = _f(_epoch)
     digest: str = _f(_digest)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Ping(Message, kind="ping"):
-    """Any process -> itself, through the broker, on both planes: its return proves the path in both directions."""
+    """Any process -> itself, through the broker, on both planes: its return proves the path in both directions.
 
-    name: str = _f(_name)
-    nonce: int = _f(_whole(1))
-    """Random number that distinguishes this ping from others of the same name."""
+    A ping with a payload on the bulk plane is a probe, which the broker answers instead of forwarding it.
+    """
 
-
-@dataclass(frozen=True, kw_only=True)
-class Probe(Message, kind="probe"):
-    """`diloco doctor` -> broker, and the broker's answer. Their payloads are padding, to measure bandwidth."""
-
-    PLANE: ClassVar[Plane] = Plane.BULK
     HAS_PAYLOAD: ClassVar[bool] = True
 
     name: str = _f(_name)
     nonce: int = _f(_whole(1))
+    """Random number that distinguishes this ping from others of the same name."""
     reply_bytes: int = _f(_whole(0, PROBE_BYTES), default=0)
-    """The padding requested for the answer."""
+    """In a probe: the padding requested for the answer."""
     package: str = _f(_text(64), default="")
-    """In an answer: the broker's package version."""
+    """In the answer to a probe: the broker's package version."""
     payload: bytes | memoryview = b""
+    """Padding, to measure bandwidth."""
 
 
 MESSAGES: dict[str, type[Message]] = {
@@ -590,28 +604,27 @@ MESSAGES: dict[str, type[Message]] = {
         Call,
         Hello,
         Welcome,
+        Notice,
         LearnerHeartbeat,
         Metrics,
         Goodbye,
         Stop,
         Fetch,
         Delta,
-        Resend,
+        Receipt,
         Update,
-        Repair,
         Keyframe,
         Seed,
         Ping,
-        Probe,
     )
 }
 CHECKS: dict[type[Message], dict[str, Check]] = {
     cls: {f.name: f.metadata["check"] for f in fields(cls) if "check" in f.metadata} for cls in MESSAGES.values()
 }
 """For each kind: the fields of its header, and the check of each."""
-FRAGMENT_KINDS = frozenset({"call", "delta", "fragment", "seed"})
-ADDRESSED_KINDS = frozenset({"welcome", "resend", "repair", "keyframe"})
-"""Kinds that the syncer sends to one learner or observer, under that receiver's name."""
+FRAGMENT_KINDS = frozenset({"call", "delta", "seed"})
+ADDRESSED_KINDS = frozenset({"welcome", "notice", "receipt", "fragment", "keyframe"})
+"""Kinds that the syncer can send to one learner or observer, under that receiver's name."""
 NAMED_KINDS = ADDRESSED_KINDS | {
     "hello",
     "learner_heartbeat",
@@ -622,7 +635,6 @@ NAMED_KINDS = ADDRESSED_KINDS | {
     "delta",
     "seed",
     "ping",
-    "probe",
 }
 BOTH_PLANES = frozenset({"heartbeat", "ping"})
 """Kinds that are sent on both planes."""

@@ -28,7 +28,7 @@ from .auth_keys import Key
 from .channels import Channel, Endpoint
 from .connection_monitor import ConnectionMonitor, HostWatch, Refusal
 from .frames import decode, encode
-from .messages import ADDRESSED_KINDS, MAX_COUNT, Message
+from .messages import MAX_COUNT, Message
 
 Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
@@ -303,7 +303,7 @@ class PublishSocket(BrokerConnection):
         self.read_subscriptions()
         if not self.proven:
             return False
-        if message.KIND not in ADDRESSED_KINDS:
+        if not message.is_addressed:
             message = replace(message, sequence=self._numbers[message.KIND] + 1)
         frames = encode(message)
         size = sum(len(frame) for frame in frames)
@@ -314,7 +314,8 @@ class PublishSocket(BrokerConnection):
             self.socket.send_multipart(frames, zmq.NOBLOCK, copy=copy)
         except zmq.Again:
             return False
-        self._numbers[message.KIND] = message.sequence
+        if not message.is_addressed:
+            self._numbers[message.KIND] = message.sequence
         self.bytes_sent += size
         return True
 

@@ -125,7 +125,7 @@ def _measure(
             for _ in range(subscribers)
         ]
         for down in downs:  # zmq.proxy forwards subscriptions, and only a subscription to everything proves an uplink
-            down.subscribe(b"" if broker.learner is None else b"run/fragment/")
+            down.subscribe(b"" if broker.learner is None else b"run/fragment/_/")
         _subscribe_all(processes, up, downs)
         frames, sent, got = encode(_message(SIZES[size])), 0, 0
         began, cpu = time.perf_counter(), cpu_seconds(broker.pid)

@@ -18,7 +18,7 @@ from typing import Any
 
 from decoupled_diloco.common.config import HEARTBEAT_SECONDS, LearnerConfig, SyncerConfig
 from decoupled_diloco.common.errors import DilocoError, MergeFailed
-from decoupled_diloco.common.net.messages import Message, Plane, SyncerHeartbeat, Who
+from decoupled_diloco.common.net.messages import EVERYONE, Message, Plane, SyncerHeartbeat, Who
 from decoupled_diloco.common.run.journal import JournalWriter
 from decoupled_diloco.learner.protocol.core import LearnerCore
 from decoupled_diloco.learner.protocol.heartbeat import ByteCounts
@@ -309,7 +309,7 @@ class VirtualNetwork:
                 self._on_heartbeat(self.now, message.t)
                 self._unless_killed(self.now, lambda: self.syncer.receive(message, self.now, self.now))
         for (name, _), link in sorted(self._links.items()):
-            if getattr(message, "name", name) == name:
+            if getattr(message, "name", EVERYONE) in (name, EVERYONE):
                 self._to_learner(link, message, plane)
 
     def _to_learner(self, link: VirtualLink, message: Message, plane: Plane) -> None:
@@ -382,12 +382,10 @@ class VirtualLink:
         traffic = ByteCounts(self.up.bytes, self.down.bytes)
         for message in self._core.tick(self.now(), control_proven=True, bulk_proven=True, traffic=traffic):
             self._core.sent(message, self._network.to_syncer(self, message))
-        while (bulk := self._core.next_bulk()) is not None:
+        while (bulk := self._core.next_bulk(self.now())) is not None:
             self._core.sent(bulk, self._network.to_syncer(self, bulk))
         if self._core.over:
             self.abandon()
-        elif self.mailbox.leaving and self._core.busy:  # the next last delta
-            self._network.at(self.up.free_at, self.wake)
 
     def leave(self, reason: str, patience_seconds: float = 0.0) -> None:
         del patience_seconds

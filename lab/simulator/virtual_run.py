@@ -22,7 +22,7 @@ from decoupled_diloco.common.config import (
     TaskSettings,
 )
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.net.messages import Delta, Keyframe, Message, Repair, Update
+from decoupled_diloco.common.net.messages import Delta, Keyframe, Message, Update
 from decoupled_diloco.common.run.journal import JournalWriter
 from decoupled_diloco.common.run.metrics import LearnerMetrics, RunMetrics
 from decoupled_diloco.common.tensors.codec import CODECS
@@ -262,12 +262,12 @@ def counting_run(
     sizes: dict[type[Message], int] = {
         Delta: CODECS[settings.codec_up].most_bytes(length),
         Update: CODECS[settings.codec_down].most_bytes(length),
-        Repair: CODECS[settings.codec_down].most_bytes(length),
         Keyframe: 4 * length,
     }
 
     def size_of(message: Message) -> int:
-        return sizes.get(type(message), 0)
+        is_marker = isinstance(message, Delta) and message.is_marker
+        return 0 if is_marker else sizes.get(type(message), 0)
 
     store = CountingStore(model, EPOCH)
     store.payload_bytes = {

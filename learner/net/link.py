@@ -25,7 +25,16 @@ from ...common.log import get_logger
 from ...common.net.auth_keys import held_key
 from ...common.net.brokers import BrokerList, contexts_for
 from ...common.net.channels import Endpoint
-from ...common.net.messages import ADDRESSED_KINDS, MESSAGES, Hello, LearnerHeartbeat, Plane, heartbeat_topic, prefix
+from ...common.net.messages import (
+    ADDRESSED_KINDS,
+    EVERYONE,
+    MESSAGES,
+    Hello,
+    LearnerHeartbeat,
+    Plane,
+    heartbeat_topic,
+    prefix,
+)
 from ...common.net.sockets import (
     CONTROL_MESSAGES,
     Address,
@@ -182,7 +191,7 @@ class Link:
     def _serve(self, context: Context, brokers: BrokerList) -> None:
         """Exchange messages through the broker at `address`, until the session ends or the leader's broker changes."""
         address, run = self.address, self.config.run
-        topics = {Plane.CONTROL: [prefix(run, "call")], Plane.BULK: [prefix(run, "fragment")]}
+        topics = {Plane.CONTROL: [prefix(run, "call")], Plane.BULK: [prefix(run, "fragment", EVERYONE)]}
         for kind in ADDRESSED_KINDS:
             topics[MESSAGES[kind].PLANE].append(prefix(run, kind, self.me.name))
         heartbeats = heartbeat_topic(run)
@@ -314,11 +323,8 @@ class Link:
     def _send_bulk(self, uplink: PublishSocket) -> None:
         core = self.core
         for _ in range(SEND_BATCH):
-            bulk = None if self._abandoned else core.next_bulk()
-            if bulk is None:
-                break
-            if not uplink.send(bulk):
-                core.unsent(bulk)
+            bulk = None if self._abandoned else core.next_bulk(time.monotonic())
+            if bulk is None or not uplink.send(bulk):
                 break
             core.sent(bulk, time.monotonic())
 

@@ -12,22 +12,23 @@ from dataclasses import replace
 from enum import Enum
 
 from ...common.config import LearnerConfig
-from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, Malformed
+from ...common.errors import LOST_STORAGE_ADVICE, DilocoError, Malformed, Occupied
 from ...common.log import get_logger
 from ...common.net.messages import (
-    LAST_DELTA,
+    WARNING_NOTICES,
     Call,
     Delta,
     Fetch,
     Goodbye,
     Keyframe,
     Message,
+    Notice,
     Plane,
-    Repair,
-    Resend,
+    Receipt,
     Seed,
     SyncerHeartbeat,
     Update,
+    Upload,
     Welcome,
 )
 from ...common.run.versions import is_outdated
@@ -35,21 +36,14 @@ from ...common.tensors.fragments import Fragment, Plan
 from ..state.identity import Identity
 from ..state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
 from .heartbeat import ByteCounts, Departure, Heartbeats
-from .join import Admitted, InitialModelOf, JoinRequest, OwnParts
-from .outbox import EncodedDelta, Outbox, encode_answer
+from .join import Admitted, InitialModelOf, JoinRequest
+from .outbox import Outbox, encode_answer
 from .public_model import PublicModel
 from .syncer_contact import SyncerContact, other_version
-from .transfers import DownlinkMeter, DownloadTimer, TransferLog
+from .transfers import Downlink
 
 log = get_logger("learner")
 
-_WARNINGS = {
-    "advice": "work_lost",
-    "duplicate": "duplicate_batches",
-    "outlier": "outlier",
-    "notice": "messages_rejected",
-}
-"""Log event for each verdict that is only a warning."""
 FINAL_TRIES = 3
 """Number of times to fetch the final model before a hash mismatch becomes an error."""
 
@@ -71,12 +65,12 @@ class LearnerCore:
     ) -> None:
         """`initial_model` supplies version 0 if the syncer asks this learner for it."""
         self.me, self.mailbox = me, mailbox
-        self.join_request = JoinRequest(me, mailbox, initial_model)
         self.phase = Phase.JOINING
         self.epoch = self._syncer = -1
         self.public_model: PublicModel | None = None
         """None until welcomed. It outlives the syncer, but changes only in the phase FOLLOWING."""
         self.outbox = Outbox(me)
+        self.join_request = JoinRequest(me, mailbox, self.outbox.sender, initial_model)
         self.rejected: Counter[str] = Counter()
         """Received messages that were not valid, by reason."""
         self.over = False
@@ -84,25 +78,22 @@ class LearnerCore:
         self._contact = SyncerContact(config, me, mailbox)
         self._departure = Departure(me, mailbox, self._contact, self.outbox)
         self._heartbeats = Heartbeats(me, mailbox, self._contact)
-        self._admitted: Admitted | None = None
         self._fetching_all = False
         """The whole model is being fetched; it is handed over once all of it is here."""
         self._outdated: set[int] = set()
         """Fragments that differed from a new syncer's. Their calls are held back until their next version arrives."""
         self._joined = False
         """The mailbox has the result of the join."""
-        self._downlink: DownlinkMeter | None = None
-        self._download_timer = DownloadTimer()
-        self._download, self._upload = TransferLog("downloading"), TransferLog("uploading")
-        self._initial_model = initial_model
-        self._own_parts: OwnParts | None = None
-        """Set while the learner's own model is compared with the run's; nothing is fetched meanwhile."""
-        self._weights_id = ""
-        self._mismatches = self._welcomed_at_step = 0
+        self._downlink: Downlink | None = None
+        self._mismatches = 0
         self._ignored: set[int] = set()
         """The syncers that `ignores` has warned about."""
         self._hears_ignored = False
         """The last heartbeat at this broker was ignored. A Welcome names only its epoch, which may equal this one's."""
+
+    @property
+    def _admitted(self) -> Admitted | None:
+        return self.join_request.admitted
 
     # --- receiving ---------------------------------------------------------------------------------------------------
     def receive(self, message: Message, plane: Plane, now: float) -> None:
@@ -112,12 +103,14 @@ class LearnerCore:
         try:
             if isinstance(message, SyncerHeartbeat):
                 self._on_heartbeat(message, plane, now)
-            elif isinstance(message, Welcome):
+            elif isinstance(message, Welcome) and self._is_for_me(message):
                 self._on_welcome(message, now)
+            elif isinstance(message, Notice) and self._is_for_me(message):
+                self._on_notice(message)
             elif isinstance(message, Call):
                 self._on_call(message, now)
-            elif isinstance(message, Resend) and (message.who, message.epoch) == (self.me.who, self.epoch):
-                self.outbox.resend(message)
+            elif isinstance(message, Receipt) and self._is_for_me(message):
+                self.outbox.sender.receive(message)
             elif isinstance(message, Update | Keyframe) and self.public_model and self.phase is not Phase.JOINING:
                 self._on_fragment(message, self.public_model, now)
             self._take_own_parts(now)
@@ -125,6 +118,10 @@ class LearnerCore:
             self.reject(error)
         except DilocoError as failure:
             self.mailbox.fail(failure)
+
+    def _is_for_me(self, message: Welcome | Notice | Receipt) -> bool:
+        """Whether the syncer that this process follows sent it to this incarnation."""
+        return (message.who, message.epoch) == (self.me.who, self.epoch) and not self._hears_ignored
 
     def reject(self, error: Malformed) -> None:
         """Count an invalid message. Only the 1st, 2nd, 4th, 8th, ... is logged, so a flood cannot fill the disk."""
@@ -167,7 +164,7 @@ class LearnerCore:
         if plane is Plane.BULK:  # proves the path; its content may be older than that of the control plane
             self._contact.bulk_heartbeat = heartbeat
             if self.public_model is not None and heartbeat.syncer == self._syncer:
-                self.public_model.drained_at = min(now, self._contact.drained_at)
+                self.public_model.fetcher.drained_at = min(now, self._contact.drained_at)
             if self._downlink is not None and not self._contact.has_backlog:
                 self._downlink.note_caught_up()
             return
@@ -206,7 +203,7 @@ class LearnerCore:
 
     def _join_again(self) -> None:
         """Discard the public model and all unmerged work, and ask for membership."""
-        self.phase, self.public_model, self._own_parts = Phase.JOINING, None, None
+        self.phase, self.public_model = Phase.JOINING, None
         self._drop_work()
         self.join_request.restart()
 
@@ -230,37 +227,29 @@ class LearnerCore:
 
     # --- joining -----------------------------------------------------------------------------------------------------
     def _on_welcome(self, welcome: Welcome, now: float) -> None:
-        if welcome.who != self.me.who or welcome.epoch != self.epoch:
-            return
-        if self._hears_ignored:
-            return
-        if welcome.verdict == "receipt":
-            if (last := self._departure.last_deltas) is not None:
-                last.acknowledge(welcome.received, now, welcome.reason)
-            return
-        if welcome.verdict in _WARNINGS:
-            log.warning(_WARNINGS[welcome.verdict], learner=self.me.name, message=welcome.reason)
-            return
-        if not self.join_request.is_stalled(welcome):
-            self.mailbox.connection.note_progress(now)
         heartbeat = self._contact.heartbeat
-        if welcome.verdict == "reset":
-            if self.phase is Phase.FOLLOWING:
-                log.warning("reset_ordered", reason=welcome.reason)
-                self._reset()
-        elif self.phase is Phase.FOLLOWING and welcome.verdict == "wait":
-            log.warning("membership_lost", reason=welcome.reason)
+        if heartbeat is None or self.phase is not Phase.JOINING:
+            return  # Hellos are repeated, so the answers to several may arrive
+        admitted = self.join_request.receive(welcome, heartbeat, now)
+        if admitted is not None:
+            self._heartbeats.begin(is_member=self.me.role == "learner" and welcome.verdict == "welcome")
+            self._follow(admitted, welcome, heartbeat, now)
+
+    def _on_notice(self, notice: Notice) -> None:
+        if notice.kind in WARNING_NOTICES:
+            log.warning(notice.kind, learner=self.me.name, message=notice.message)
+        elif notice.kind == "name_taken":
+            raise Occupied(f"run {self.me.run} rejects {self.me.name}: {notice.message}")
+        elif notice.kind == "reset" and self.phase is Phase.FOLLOWING:
+            log.warning("reset_ordered", reason=notice.message)
+            self._reset()
+        elif notice.kind == "membership_lost" and self.phase is Phase.FOLLOWING:
+            log.warning("membership_lost", reason=notice.message)
             self._join_again()
-        elif heartbeat is not None and (self.phase is Phase.JOINING or welcome.verdict == "refused"):
-            admitted = self.join_request.receive(welcome, heartbeat, now)
-            if admitted is not None:
-                self._heartbeats.begin(is_member=self.me.role == "learner" and welcome.verdict == "welcome")
-                self._follow(admitted, welcome, heartbeat, now)
 
     def _follow(self, admitted: Admitted, welcome: Welcome, heartbeat: SyncerHeartbeat, now: float) -> None:
         """Fetch what is missing of the public model, and follow it from then on."""
-        plan, self._admitted = admitted.plan, admitted
-        self._welcomed_at_step = heartbeat.t
+        plan = admitted.plan
         if self.public_model is None:
             static_bytes = 0 if self._joined else plan.layout.static_bytes
             self.public_model = self.new_model(plan, admitted.settings.codec_down, self.epoch, static_bytes)
@@ -271,26 +260,23 @@ class LearnerCore:
             log.info("rejoined", epoch=self.epoch, fragments=plan.P, fragments_kept=plan.P - len(self._outdated))
         self.phase = Phase.FOLLOWING
         self.public_model.note_versions(heartbeat.versions, now)
-        self.public_model.window.round_trip_seconds = self.join_request.round_trip_seconds or 0.0
-        self.public_model.drained_at = min(now, self._contact.drained_at)
-        self._downlink = DownlinkMeter(self.public_model, admitted.settings, heartbeat, now)
-        self._weights_id = welcome.weights_id
-        # Once the model trains, this thread must not read it.
-        if self._initial_model is not None and not self._joined and welcome.static_digest:
-            self._own_parts = OwnParts(self.me, plan, welcome, self._initial_model(plan))
+        fetcher = self.public_model.fetcher
+        fetcher.link.record_round_trip(self.join_request.round_trip_seconds or 0.0)
+        fetcher.drained_at = min(now, self._contact.drained_at)
+        self._downlink = Downlink(self.public_model, admitted.settings, heartbeat, now)
+        if not self._joined:  # once the model trains, this thread must not read it
+            self.join_request.begin_comparison(plan, welcome)
         self._publish_calls()
         self._conclude()
 
     def _take_own_parts(self, now: float) -> None:
-        if self._own_parts is None or self.public_model is None:
+        if not self.join_request.is_comparing or self.public_model is None:
             return
         self.mailbox.connection.note_progress(now)
-        for part in self._own_parts.compare():
+        for part in self.join_request.compare():
             self.public_model.take_content(*part, now)
         if self.public_model.complete:
             self._complete_fetch(self.public_model)
-        elif not self._own_parts.pending:
-            self._own_parts = None
 
     def new_model(self, plan: Plan, codec_down: str, epoch: int, static_bytes: int) -> PublicModel:
         """An empty copy of the global model."""
@@ -300,14 +286,15 @@ class LearnerCore:
     def _on_fragment(self, message: Update | Keyframe, public_model: PublicModel, now: float) -> None:
         if message.epoch != self.epoch:
             return
-        self._measure_downlink(message, public_model, now)
+        was_fetching = public_model.is_fetching
+        public_model.fetcher.clock_offset = self._contact.clock_offset
         if isinstance(message, Update):
             public = public_model.take_update(message, now)
             if public is not None:
                 self.mailbox.note_merge(message.t, now)
-                self.outbox.note_merge(contributed=public.part_of(self.me.who) is not None)
         else:
             public = public_model.take_keyframe(message, now)
+        self._judge_downlink(message, now, was_fetching=was_fetching)
         if self._fetching_all:
             if public_model.complete:
                 self._complete_fetch(public_model)
@@ -319,27 +306,27 @@ class LearnerCore:
                 self._publish_calls()
         self._conclude()
 
-    def _measure_downlink(self, chunk: Update | Keyframe, public_model: PublicModel, now: float) -> None:
-        meter, heartbeat, has_backlog = self._downlink, self._contact.heartbeat, self._contact.has_backlog
-        if meter is None or heartbeat is None:
+    def _judge_downlink(self, chunk: Update | Keyframe, now: float, *, was_fetching: bool) -> None:
+        """After each chunk: update what the heartbeats report about the downlink, and whether the join progresses."""
+        downlink, heartbeat, has_backlog = self._downlink, self._contact.heartbeat, self._contact.has_backlog
+        if downlink is None or heartbeat is None:
             return
-        if has_backlog or public_model.is_fetching:
-            meter.record(public_model.size_of(chunk), heartbeat, now, has_backlog=has_backlog)
+        if has_backlog or was_fetching:
+            downlink.note_busy(heartbeat, now, has_backlog=has_backlog)
         else:
-            meter.note_idle()
-        self._heartbeats.downlink = (meter.rate, meter.needed) if has_backlog or meter.is_slow else (0.0, 0.0)
-        if self._admitted is not None and self._admitted.settings.adapts:
-            due_at = chunk.sent_at - self._contact.clock_offset if type(chunk) is Update else None
-            self._download_timer.record(public_model.size_of(chunk), due_at, now)
-            # During a join, the first update may be queued behind much of the model.
-            seconds_per_byte = self._download_timer.seconds_per_byte or (1 / meter.rate if meter.rate else 0.0)
-            self._heartbeats.download_seconds = seconds_per_byte * sum(public_model.update_bytes)
-        if not self._joined:
-            is_slow = meter.is_slow and heartbeat.t >= meter.may_adapt_until
-            self.mailbox.connection.note_slow_downlink(meter.problem if is_slow else "")
-            # Updates count as progress only while the fetched chunks are queued behind them.
-            if not is_slow and (has_backlog or isinstance(chunk, Keyframe | Repair)):
-                self.mailbox.connection.note_progress(now)
+            downlink.note_idle()
+        is_saturated = has_backlog or downlink.is_slow
+        self._heartbeats.downlink = (downlink.rate, downlink.needed) if is_saturated else (0.0, 0.0)
+        if (seconds := downlink.cycle_seconds) is not None:
+            self._heartbeats.download_seconds = seconds
+        if self._joined:
+            return
+        is_too_slow = downlink.is_slow and heartbeat.t >= downlink.may_adapt_until
+        self.mailbox.connection.note_slow_downlink(downlink.problem if is_too_slow else "")
+        # A broadcast counts as progress only while the fetched chunks are queued behind it.
+        is_progress = chunk.is_addressed or has_backlog
+        if is_progress and not is_too_slow:
+            self.mailbox.connection.note_progress(now)
 
     @property
     def _is_falling_behind(self) -> bool:
@@ -353,7 +340,8 @@ class LearnerCore:
     def _complete_fetch(self, public_model: PublicModel) -> None:
         """Handle a complete download: finish the join, or deliver the whole model again after a reset."""
         fragments = tuple(public_model.fragments())
-        self._fetching_all, self._own_parts = False, None
+        self._fetching_all = False
+        self.join_request.end_comparison()
         self._outdated.clear()
         self._conclude()
         if self._fetching_all:
@@ -365,10 +353,9 @@ class LearnerCore:
             self._joined = True
             if not (self.me.role == "learner" and self._downlink is not None and self._downlink.is_bottleneck):
                 self.mailbox.connection.note_slow_downlink("")
-            t = (
-                self._welcomed_at_step if heartbeat.starters else heartbeat.t
-            )  # a pacer does not wait for others' downloads
-            joined = Joined(*self._admitted, self.epoch, t, fragments, public_model.take_static(), self._weights_id)
+            plan, settings, task, welcomed_at_step, weights_id = self._admitted
+            t = welcomed_at_step if heartbeat.starters else heartbeat.t  # a pacer does not wait for others' downloads
+            joined = Joined(plan, settings, task, self.epoch, t, fragments, public_model.take_static(), weights_id)
             self.mailbox.post_joined(joined)
         self._publish_calls()
 
@@ -422,18 +409,12 @@ class LearnerCore:
         if not control_proven:
             self.over |= self._departure.gives_up(now, is_member=is_learner)
             return
-        queued_bytes = sum(len(message.payload) for message in self.outbox.queue)
-        self._upload.update(queued_bytes + self.join_request.seed_sender.left_bytes, now)
+        self.outbox.log.update(self.outbox.sender.queued_bytes, now)
         if self.phase is Phase.JOINING:
             yield from self._hellos(now, bulk_proven=bulk_proven)
         elif self.phase is Phase.FOLLOWING and self.public_model is not None:
             yield from self._heartbeats.due(self.public_model, traffic, now)
-            self._download.update(self.public_model.missing_bytes, now)
-            keyframes = not self._is_falling_behind
-            for request in () if self._own_parts else self.public_model.requests(now, keyframes=keyframes):
-                if not self._fetching_all:
-                    log.info("gap", fragment=request.fragment, version=request.version, fetches=request.what)
-                yield Fetch(**self.me.sender, epoch=self.epoch, **vars(request))
+            yield from self._fetches(self.public_model, now)
         if is_learner:
             yield from self._reports(traffic, now)
         else:
@@ -454,6 +435,16 @@ class LearnerCore:
         if goodbye is not None:
             yield goodbye
 
+    def _fetches(self, public_model: PublicModel, now: float) -> Iterator[Fetch]:
+        if self._downlink is not None:
+            self._downlink.log.update(public_model.missing_bytes, now)
+        if self.join_request.is_comparing:
+            return
+        for request in public_model.requests(now, keyframes=not self._is_falling_behind):
+            if not self._fetching_all:
+                log.info("gap", fragment=request.fragment, version=request.version, fetches=request.what)
+            yield Fetch(**self.me.sender, epoch=self.epoch, **vars(request))
+
     def heartbeat(self, now: float, traffic: ByteCounts) -> Message | None:
         """Return the message that keeps the syncer from timing this learner out, if it expects one.
 
@@ -464,7 +455,7 @@ class LearnerCore:
             return None
         if self.phase is Phase.FOLLOWING and model is not None:
             return self._heartbeats.current(model, traffic, now)
-        return self.me.hello if self.join_request.seed_sender.sending else None
+        return self.me.hello if self.join_request.is_seeding else None
 
     def _check_contact(self, now: float, *, proven: bool) -> None:
         is_following = self._joined and self.phase is not Phase.FINISHED
@@ -485,17 +476,22 @@ class LearnerCore:
             yield from self.join_request.hello(now)
 
     def take_captures(self, now: float) -> Iterator[tuple[Fragment, Capture]]:
-        """Take the captures whose calls are still open, or else one last delta. A requested reset drops all."""
+        """Take the captures whose calls are still open, and queue any last deltas. A requested reset drops all."""
         if self.mailbox.take_reset_request() and self.phase is not Phase.FINISHED:
             self._reset()
         for capture in self.mailbox.take_captures():
             if self._admitted is not None and self.outbox.wanted(capture.call):
                 yield self._admitted.plan.fragments[capture.call.fragment], capture
         is_current = self.public_model is not None and self.phase is not Phase.FINISHED and not self._fetching_all
-        is_member = self.phase is Phase.FOLLOWING
-        last = self._departure.last_capture(now, self._outdated, is_current=is_current, is_member=is_member)
-        if last is not None and self._admitted is not None:
-            yield self._admitted.plan.fragments[last.call.fragment], last
+        last = self._departure.due_last_deltas(now, self._outdated, is_current=is_current)
+        if last is not None and self.phase is Phase.FOLLOWING:  # otherwise a new syncer has yet to welcome this learner
+            last.upload(self._encode_last)
+
+    def _encode_last(self, capture: Capture) -> list[Delta]:
+        assert self._admitted is not None  # noqa: S101 there are no captures before admission
+        fragment = self._admitted.plan.fragments[capture.call.fragment]
+        deltas = self.encode(fragment, self._admitted.settings.codec_up, capture)
+        return [replace(delta, epoch=self.epoch) for delta in deltas]
 
     def answer(self, fragment: Fragment, capture: Capture, now: float) -> None:
         """Encode a capture, taken at `now`, and queue its chunks. The encoding counts as upload time."""
@@ -503,16 +499,16 @@ class LearnerCore:
         try:
             deltas = self.encode(fragment, self._admitted.settings.codec_up, capture)
         except Malformed as error:
-            self.reject(error)
-            self.mailbox.report_nonfinite()
-            if (last := self._departure.last_deltas) is not None:
-                last.cancel()
+            self._refuse_nonfinite(error)
             return
-        if capture.call.attempt == LAST_DELTA:
-            self.outbox.queue.extend(replace(delta, epoch=self.epoch) for delta in deltas)
-        else:
-            self.outbox.keep(EncodedDelta(capture.call, deltas), now)
-            self._heartbeats.note_answer()
+        self.outbox.answer(capture.call, deltas, now)
+        self._heartbeats.note_answer()
+
+    def _refuse_nonfinite(self, error: Malformed) -> None:
+        self.reject(error)
+        self.mailbox.report_nonfinite()
+        if (last := self._departure.last_deltas) is not None:
+            last.cancel()
 
     def encode(self, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:
         """Encode the capture's delta as chunks. Raise Malformed if a value is non-finite."""
@@ -522,22 +518,20 @@ class LearnerCore:
     @property
     def busy(self) -> bool:
         """Whether bulk messages are waiting to be sent."""
-        last = self._departure.last_deltas if self.phase is Phase.FOLLOWING else None
-        return bool(self.outbox.queue or (last and last.queue)) or self.join_request.seed_sender.sending
+        return self.outbox.sender.busy
 
-    def next_bulk(self) -> Delta | Seed | None:
-        """Return the next bulk message to send, or None. Then call `sent`, or put it back with `unsent`."""
-        return self.outbox.next() or self.join_request.seed_sender.next()
-
-    def unsent(self, message: Delta | Seed) -> None:
-        self.outbox.queue.appendleft(message)
+    def next_bulk(self, now: float) -> Upload | None:
+        """Return the next bulk message to send, or None. It stays the next one until it is passed to `sent`."""
+        try:
+            return self.outbox.sender.peek(now)
+        except Malformed as error:  # last deltas are encoded only now
+            self._refuse_nonfinite(error)
+            return None
 
     def sent(self, message: Message, now: float) -> None:
-        if isinstance(message, Delta) and message.chunk == message.chunks - 1:
-            self.outbox.sent(message.slot, message.attempt, now)
-            if (last := self._departure.last_deltas) is not None:
-                last.note_activity(now)
-        elif isinstance(message, Seed):
-            self.mailbox.connection.note_progress(now)
+        if isinstance(message, Upload):
+            self.outbox.sender.sent(message, now)
+            if isinstance(message, Seed) and not message.is_marker:
+                self.mailbox.connection.note_progress(now)
         elif isinstance(message, Goodbye):
             self.over = True

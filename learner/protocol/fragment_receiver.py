@@ -10,8 +10,9 @@ import torch
 
 from ...common.config import CHUNK_BYTES
 from ...common.errors import Malformed
-from ...common.net.frames import Assembly, chunk_count
+from ...common.net.frames import chunk_count
 from ...common.net.messages import Keyframe, Update
+from ...common.net.transfer import Assembly
 from ...common.tensors.codec import Codec
 from ...common.tensors.fragments import Fragment
 from ..state.mailbox import PublicFragment
@@ -197,7 +198,7 @@ class FragmentReceiver:
     def lacking(self, now: float, drained_at: float) -> tuple[str, int, set[int]]:
         """(what, version, chunks) to fetch; no chunks if nothing is missing or it may still come unrequested.
 
-        drained_at: see `PublicModel.drained_at`.
+        drained_at: see `Fetcher.drained_at`.
         """
         held, is_quiet = self.held, now - self.quiet_since >= GAP_SECONDS and drained_at >= self.quiet_since
         if (update := self._partial_update()) is not None:

@@ -24,7 +24,7 @@ from ...common.net.messages import (
 )
 from ..state.counters import Counts
 from ..state.identity import Identity
-from ..state.mailbox import Capture, Mailbox, TrainingStatus
+from ..state.mailbox import Mailbox, TrainingStatus
 from ..state.timing import StepTimes
 from .last_deltas import LastDeltas
 from .outbox import Outbox
@@ -160,21 +160,18 @@ class Departure:
         self._leaving_since: float | None = None
         self.last_deltas: LastDeltas | None = None
 
-    def last_capture(
-        self, now: float, outdated: Collection[int], *, is_current: bool, is_member: bool
-    ) -> Capture | None:
-        """Capture the next last delta, if one is due.
+    def due_last_deltas(self, now: float, outdated: Collection[int], *, is_current: bool) -> LastDeltas | None:
+        """Return the last deltas if the learner is leaving, without those that can no longer be merged.
 
         Args:
             now: The time in seconds.
             outdated: Fragments to skip, because their anchors may not be the run's.
             is_current: False if the run has discarded this whole model.
-            is_member: False while a new syncer has yet to welcome this learner.
         """
         work, heartbeat = self._mailbox.unmerged, self._contact.heartbeat
         if work is None or heartbeat is None:
             return None
-        last = self.last_deltas = self.last_deltas or LastDeltas(work)
+        last = self.last_deltas = self.last_deltas or LastDeltas(work, self._outbox.sender)
         last.skip(outdated)
         why = ""
         if not is_current or self._mailbox.failure or heartbeat.state == "finished":
@@ -188,7 +185,7 @@ class Departure:
         if why and last.missing:
             log.warning("last_deltas_unconfirmed", learner=self._me.name, fragments=len(last.missing), message=why)
             last.cancel()
-        return None if self._outbox.queue or not is_member else last.next_capture(now)
+        return last
 
     def due_goodbye(self, now: float) -> Goodbye | None:
         """Return the Goodbye of a leaving learner, once the syncer has its deltas or the deadline has passed."""
@@ -200,7 +197,7 @@ class Departure:
             if self.last_deltas is None or self.last_deltas.missing:
                 return None
             deadline = min(deadline, work.deadline)
-        has_work = self._outbox.queue or (reason == "left" and self._outbox.unconfirmed > 0)
+        has_work = self._outbox.sender.busy or (reason == "left" and self._outbox.unconfirmed > 0)
         return None if now < deadline and has_work else goodbye(self._me, reason, self._mailbox.status)
 
     def gives_up(self, now: float, *, is_member: bool) -> bool:

@@ -7,7 +7,8 @@ chooses sends version 0.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import NamedTuple, Protocol, TypeAlias
 
 from torch import Tensor
@@ -17,6 +18,7 @@ from ...common.errors import Malformed, Occupied, PeerLost, Refused
 from ...common.log import get_logger
 from ...common.net.frames import split
 from ...common.net.messages import Hello, Seed, SyncerHeartbeat, Welcome
+from ...common.net.transfer import Sender
 from ...common.tensors.digests import digest
 from ...common.tensors.fragmentation import balanced_plan
 from ...common.tensors.fragments import Fragment, Plan
@@ -30,8 +32,6 @@ MAX_ROUND_TRIP_SECONDS = 10.0
 """Limit of the measured round trip, which lost Hellos inflate."""
 COMPARED_BYTES = 2**30
 """Bytes to compare between two received messages, so that a large model's join keeps reporting progress."""
-SEED_PATIENCE = 3
-"""After this many answers in a row that list the same fragments as missing, these are sent again."""
 
 
 class InitialModel(Protocol):
@@ -46,64 +46,6 @@ class InitialModel(Protocol):
 
 InitialModelOf: TypeAlias = Callable[[Plan], InitialModel]
 """Called with the run's plan, to send version 0 or to find out which parts need no download."""
-
-
-class SeedSender:
-    """Sends the requested parts of version 0. `initial_model` is None for an observer, which cannot send any."""
-
-    def __init__(self, me: Identity, initial_model: InitialModelOf | None) -> None:
-        self._me, self._initial_model = me, initial_model
-        self._messages: Iterator[Seed] | None = None
-        self.missing: tuple[int, ...] = ()
-        """The parts that the syncer lacks, if it has chosen this learner."""
-        self._repeats = self._left_bytes = 0
-
-    @property
-    def left_bytes(self) -> int:
-        return self._left_bytes if self.sending else 0
-
-    @property
-    def sending(self) -> bool:
-        return self._messages is not None
-
-    def drop(self) -> None:
-        """Stop sending, because a new syncer serves the run and will choose a learner again."""
-        self._messages, self.missing, self._repeats = None, (), 0
-
-    def request(self, plan: Plan, missing: tuple[int, ...], epoch: int) -> bool:
-        """Handle a request for the `missing` parts. Return True if they are sent now, False if they may be in flight.
-
-        Raises Malformed if this process is an observer.
-        """
-        if self._initial_model is None:
-            raise Malformed("verdict", "an observer cannot send version 0")
-        self._repeats = self._repeats + 1 if missing == self.missing else 0
-        in_flight = bool(self.missing) and self._repeats < SEED_PATIENCE
-        self.missing = missing
-        if self.sending or in_flight:
-            return False
-        self._repeats = 0
-        sizes = [*(4 * fragment.length for fragment in plan.fragments), plan.layout.static_bytes]
-        self._left_bytes = sum(sizes[index] for index in missing if index < len(sizes))
-        self._messages = self._parts(self._initial_model(plan), plan, missing, epoch)
-        return True
-
-    def next(self) -> Seed | None:
-        """The next chunk to send. Each fragment is copied out of the model only when it is due."""
-        message = next(self._messages, None) if self._messages is not None else None
-        if message is None:
-            self._messages = None
-        else:
-            self._left_bytes -= len(message.payload)
-        return message
-
-    def _parts(self, model: InitialModel, plan: Plan, missing: Sequence[int], epoch: int) -> Iterator[Seed]:
-        for index in missing:
-            if index > plan.static_index:
-                continue
-            content = _content(model, plan, index)
-            fields = self._me.sender | {"fragment": index, "digest": digest(content)}
-            yield from (Seed(**fields, epoch=epoch, **part) for part in split(content))
 
 
 class OwnParts:
@@ -132,86 +74,148 @@ def _content(model: InitialModel, plan: Plan, index: int) -> memoryview:
     return model.vector(plan.fragments[index]).numpy().data.cast("B")
 
 
+def _seed_chunks(me: Identity, model: InitialModel, plan: Plan, index: int, epoch: int) -> list[Seed]:
+    content = _content(model, plan, index)
+    fields = me.sender | {"fragment": index, "digest": digest(content)}
+    return [Seed(**fields, epoch=epoch, **part) for part in split(content)]
+
+
 class Admitted(NamedTuple):
     """The run's parameters, from a Welcome and the SyncerHeartbeat before it."""
 
     plan: Plan
     settings: RunSettings
     task: TaskSettings | None
+    t: int
+    """The global step at the Welcome."""
+    weights_id: str
 
 
 class JoinRequest:
-    """Requests membership, and sends version 0 if the syncer requests it."""
+    """Requests membership, and sends version 0 if the syncer requests it. An observer has no `initial_model`."""
 
-    def __init__(self, me: Identity, mailbox: Mailbox, initial_model: InitialModelOf | None) -> None:
-        self.me, self.mailbox, self.seed_sender = me, mailbox, SeedSender(me, initial_model)
-        self.plan: Plan | None = None
-        """The plan with which this process was admitted; it stays the same under later epochs."""
+    def __init__(self, me: Identity, mailbox: Mailbox, sender: Sender, initial_model: InitialModelOf | None) -> None:
+        self.me, self.mailbox, self._sender, self._initial_model = me, mailbox, sender, initial_model
+        self.admitted: Admitted | None = None
+        """The latest admission. Its plan stays the same under later epochs."""
         self.round_trip_seconds: float | None = None
         """From the first Hello to the first answer."""
         self._first_hello_at = math.inf
         self._due = 0.0
-        self._wait_reason: str | None = None
+        self._countdown: int | None = None
+        """From the last Welcome that said to wait."""
+        self._seeds: set[int] = set()
+        """The parts of version 0 that the syncer has requested, while this learner is the chosen one."""
+        self._own_parts: OwnParts | None = None
+
+    @property
+    def is_seeding(self) -> bool:
+        return bool(self._seeds)
 
     def restart(self) -> None:
         """Start over, because a new syncer serves the run."""
-        self.seed_sender.drop()
+        self._stop_seeding()
+        self.end_comparison()
         self._due, self._first_hello_at, self.round_trip_seconds = 0.0, math.inf, None
+
+    @property
+    def is_comparing(self) -> bool:
+        """Whether the learner's own model is being compared with the run's. Nothing is fetched meanwhile."""
+        return self._own_parts is not None
+
+    def begin_comparison(self, plan: Plan, welcome: Welcome) -> None:
+        if self._initial_model is not None and welcome.static_digest:
+            self._own_parts = OwnParts(self.me, plan, welcome, self._initial_model(plan))
+
+    def compare(self) -> Iterator[tuple[int, int, memoryview, str]]:
+        """Continue the comparison; see `OwnParts.compare`."""
+        if self._own_parts is not None:
+            yield from self._own_parts.compare()
+            if not self._own_parts.pending:
+                self.end_comparison()
+
+    def end_comparison(self) -> None:
+        self._own_parts = None
 
     def hello(self, now: float) -> Iterator[Hello]:
         """The Hello, if it is due; at a lower rate while version 0 is being sent."""
         if now >= self._due:
-            self._due = now + (2 * HELLO_SECONDS if self.seed_sender.missing else HELLO_SECONDS)
+            self._due = now + (2 * HELLO_SECONDS if self.is_seeding else HELLO_SECONDS)
             self._first_hello_at = min(self._first_hello_at, now)
             yield self.me.hello
 
-    def is_stalled(self, welcome: Welcome) -> bool:
-        """Whether the syncer repeats its reason for a wait, which must not restart the join timeout.
+    def _shows_progress(self, welcome: Welcome) -> bool:
+        """Whether an answer restarts the join timeout. A wait does so only while its countdown changes.
 
         An observer waits for the run's first learner for as long as the syncer answers.
         """
-        return self.me.role == "learner" and welcome.verdict == "wait" and welcome.reason == self._wait_reason
+        is_stalled = welcome.verdict == "wait" and welcome.countdown == self._countdown
+        return not is_stalled or self.me.role == "observer"
 
     def receive(self, welcome: Welcome, heartbeat: SyncerHeartbeat, now: float) -> Admitted | None:
         """Take the syncer's answer. Returns the run's parameters once admitted. Raises Refused or PeerLost."""
         if self.round_trip_seconds is None and now >= self._first_hello_at:
             self.round_trip_seconds = min(MAX_ROUND_TRIP_SECONDS, now - self._first_hello_at)
+        if self._shows_progress(welcome):
+            self.mailbox.connection.note_progress(now)
+        self._countdown = welcome.countdown if welcome.verdict == "wait" else None
+        if welcome.verdict != "seed":
+            self._stop_seeding()
         if welcome.verdict == "wait":
-            self._wait_reason = welcome.reason
             self.mailbox.connection.note_wait(f"its turn ({welcome.reason})" if welcome.reason else "its turn")
         elif welcome.verdict == "refused":
             error = Occupied if welcome.occupied else Refused
             raise error(f"run {self.me.run} rejects {self.me.name}: {welcome.reason}")
-        elif welcome.verdict == "seed" and self.plan is not None:
+        elif welcome.verdict == "seed" and self.admitted is not None:
             raise PeerLost(  # once the model trains, the network thread must not read it
                 f"run {self.me.run} was restarted from version 0 and has lost the state that {self.me.name} had "
                 "joined; restart the learner"
             )
         elif welcome.verdict == "seed":
             self.mailbox.connection.note_wait("its version 0 to be stored by the syncer")
-            if self.seed_sender.request(self._plan_of(welcome), welcome.missing, welcome.epoch):
-                log.info("seeding", parts=len(welcome.missing))
+            self._seed(self._plan_of(welcome), welcome)
         elif welcome.verdict in ("welcome", "finished") and heartbeat.steps:  # else the length is not known yet
-            self.seed_sender.drop()
-            self.plan = self._plan_of(welcome)
-            return self._admitted(self.plan, heartbeat)
+            self.admitted = self._admit(self._plan_of(welcome), welcome, heartbeat)
+            return self.admitted
         return None
+
+    def _seed(self, plan: Plan, welcome: Welcome) -> None:
+        """Upload the missing parts of version 0 that are not in flight. Raises Malformed in an observer."""
+        if self._initial_model is None:
+            raise Malformed("verdict", "an observer cannot send version 0")
+        if not self.is_seeding:
+            log.info("seeding", parts=len(welcome.missing))
+        sizes = [*(4 * fragment.length for fragment in plan.fragments), plan.layout.static_bytes]
+        parts = [index for index in welcome.missing if index < len(sizes) and ("seed", index) not in self._sender]
+        if not parts:
+            return
+        model = self._initial_model(plan)
+        self._seeds.update(parts)
+        for index in parts:
+            chunks = partial(_seed_chunks, self.me, model, plan, index, welcome.epoch)
+            self._sender.add(("seed", index), chunks, size=sizes[index])
+
+    def _stop_seeding(self) -> None:
+        while self._seeds:
+            self._sender.discard(("seed", self._seeds.pop()))
 
     def _plan_of(self, welcome: Welcome) -> Plan:
         """The plan of the welcome. Raises Refused if this side derives or uses a different one."""
         layout = self.me.layout.with_static_dtypes(welcome.static_dtypes) if welcome.static_dtypes else self.me.layout
         plan = balanced_plan(layout, welcome.fragments)
-        if plan.digest != welcome.plan_digest or (self.plan is not None and self.plan.digest != plan.digest):
+        in_use = self.admitted.plan if self.admitted else plan
+        if not plan.digest == in_use.digest == welcome.plan_digest:
             raise Refused(
                 f"run {self.me.run} splits the model into {welcome.fragments} fragments differently from "
                 f"{self.me.name}; use the same version of this package on both sides, and restart the learner"
             )
-        return self.plan or plan
+        return in_use
 
-    def _admitted(self, plan: Plan, heartbeat: SyncerHeartbeat) -> Admitted:
+    def _admit(self, plan: Plan, welcome: Welcome, heartbeat: SyncerHeartbeat) -> Admitted:
         try:
             settings = RunSettings.from_map(heartbeat.settings)
-            return Admitted(plan, settings, TaskSettings.from_map(heartbeat.task) if heartbeat.task else None)
+            task = TaskSettings.from_map(heartbeat.task) if heartbeat.task else None
+            return Admitted(plan, settings, task, heartbeat.t, welcome.weights_id)
         except Malformed as wrong:
             raise Refused(
                 f"the settings of run {self.me.run} are not valid for this version ({wrong}); "

@@ -1,68 +1,62 @@
-"""Upload order and retries for the last deltas of a learner that leaves mid-run. No I/O."""
+"""The last deltas of a learner that leaves mid-run. No I/O."""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from functools import partial
 
 from ...common.log import get_logger
+from ...common.net.messages import Call, Delta
+from ...common.net.transfer import Sender
 from ..state.mailbox import Capture, UnmergedWork
-from .outbox import RESEND_SECONDS
 
 log = get_logger("learner")
 
+Encode = Callable[[Capture], list[Delta]]
+
 
 class LastDeltas:
-    """Captures each fragment in turn, then repeats those that the syncer has not acknowledged.
+    """Uploads one delta of each fragment, and reports what became of them.
 
-    The model no longer changes, so a retry captures the fragment again and no delta has to stay in memory.
+    The model no longer changes, so each fragment is captured only when its turn comes, and no delta stays in memory.
     """
 
-    def __init__(self, work: UnmergedWork) -> None:
-        self.work = work
+    def __init__(self, work: UnmergedWork, sender: Sender) -> None:
+        self._work, self._sender = work, sender
         self.missing = {call.fragment: call for call in work.calls}
-        """Unacknowledged fragments, most unmerged work first."""
-        self.queue = deque(self.missing)
-        """Fragments that remain in the current pass."""
+        """The fragments that are not settled, most unmerged work first."""
         self._discarded: list[str] = []
         """The reason for each delta that will not be merged."""
-        self._active_at, self._wait_seconds = 0.0, RESEND_SECONDS
 
-    def next_capture(self, now: float) -> Capture | None:
-        """Capture the next fragment, if one is due. Call it only when the previous delta has been sent."""
-        if not self.queue and self.missing and now >= self._active_at + self._wait_seconds:
-            self.queue.extend(self.missing)
-            self._wait_seconds *= 2
-        return self.work.capture(self.missing[self.queue.popleft()]) if self.queue else None
+    def upload(self, encode: Encode) -> None:
+        """Queue the missing deltas that are not in flight: at first, and again for a new syncer."""
 
-    def note_activity(self, now: float) -> None:
-        """Postpone the next pass."""
-        self._active_at = max(self._active_at, now)
+        def chunks(call: Call) -> list[Delta]:
+            return encode(self._work.capture(call))
 
-    def acknowledge(self, fragment: int, now: float, why_discarded: str = "") -> None:
-        """Handle the syncer's receipt."""
-        self.note_activity(now)
-        self._settle(fragment, why_discarded)
+        for fragment, call in self.missing.items():
+            self._sender.add(("last", fragment), partial(chunks, call), on_settled=partial(self._settle, fragment))
 
     def skip(self, fragments: Collection[int]) -> None:
         for fragment in fragments:
+            self._sender.discard(("last", fragment))
             self._settle(fragment, "a new syncer has a different version of the fragment")
 
+    def cancel(self) -> None:
+        for fragment in self.missing:
+            self._sender.discard(("last", fragment))
+        self.missing.clear()
+
     def _settle(self, fragment: int, why_discarded: str) -> None:
-        if fragment in self.queue:
-            self.queue.remove(fragment)
         if self.missing.pop(fragment, None) is None:
             return
-        self._discarded += [why_discarded] if why_discarded else []
+        if why_discarded:
+            self._discarded.append(why_discarded)
         if self.missing:
             return
-        count, discarded = len(self.work.calls), self._discarded
+        count, discarded = len(self._work.calls), self._discarded
         if discarded:
             message = f"the unmerged work on {len(discarded)} of {count} fragments is lost: {discarded[0]}"
             log.warning("last_deltas_discarded", fragments=len(discarded), message=message)
         else:
             log.info("last_deltas_delivered", fragments=count)
-
-    def cancel(self) -> None:
-        self.missing.clear()
-        self.queue.clear()

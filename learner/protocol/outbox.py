@@ -1,41 +1,22 @@
-"""A learner's queue of bulk messages. Encoded deltas are kept for resending until their call closes. No I/O."""
+"""The open calls of a learner, and the deltas with which it answers them. No I/O."""
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from torch import Tensor
 
-from ...common.log import get_logger
 from ...common.net.frames import split
-from ...common.net.messages import LAST_DELTA, Call, Delta, Resend, Seed
+from ...common.net.messages import Call, Delta
+from ...common.net.transfer import Sender
 from ...common.tensors.codec import CODECS
 from ...common.tensors.device import wait_for
 from ...common.tensors.flat_vectors import cast_through, holes
 from ...common.tensors.fragments import Fragment
 from ..state.identity import Identity
 from ..state.mailbox import Capture
-
-log = get_logger("learner")
-
-RESEND_SECONDS = 1.0
-"""Delay before resending a delta that the syncer has not listed as received. Doubles with each attempt."""
-LONGEST_RESEND_SECONDS = 16.0
-MISSED_MERGES = 3
-"""After this many merges in a row without this learner, its deltas are more likely queued than lost."""
-
-
-@dataclass
-class EncodedDelta:
-    """The chunks of one encoded delta, and when they were last sent."""
-
-    call: Call
-    deltas: list[Delta]
-    sent_at: float | None = None
-    """None while it still waits to be sent."""
-    wait_seconds: float = RESEND_SECONDS
+from .transfers import TransferLog
 
 
 def encode_answer(me: Identity, fragment: Fragment, codec: str, capture: Capture) -> list[Delta]:
@@ -74,20 +55,18 @@ def delta_chunks(me: Identity, codec: str, capture: Capture, payload: Tensor) ->
 
 
 class Outbox:
-    """Open calls under the newest epoch, the answers to them, and all bulk messages that wait to be sent."""
+    """The open calls under the newest epoch, and all uploads. An answer is abandoned when its call closes."""
 
     def __init__(self, me: Identity) -> None:
         self.name = me.name
         self.calls: dict[int, Call] = {}
         """By slot."""
-        self.queue: deque[Delta | Seed] = deque()
-        self._kept: dict[int, EncodedDelta] = {}
+        self.sender = Sender()
+        self.log = TransferLog("uploading")
+        self._answered: dict[int, Call] = {}
+        """The open calls that have an answer, by slot."""
         self._called_at: dict[int, float] = {}
         """Slot -> when its call arrived."""
-        self._missed_merges = 0
-
-    def note_merge(self, *, contributed: bool) -> None:
-        self._missed_merges = 0 if contributed else self._missed_merges + 1
 
     def add_call(self, call: Call, now: float) -> None:
         """Take a call. A fragment has one at a time, so those of earlier slots have closed."""
@@ -102,71 +81,37 @@ class Outbox:
         self._calls_changed(now)
 
     def update_open_calls(self, calls: Iterable[Call], now: float) -> None:
-        """Replace the open calls with those of a heartbeat, and requeue the deltas that the syncer lacks."""
+        """Replace the open calls with those of a heartbeat."""
         self.calls = {call.slot: call for call in calls if call.slot in self.calls or self.name not in call.deferred}
         self._calls_changed(now)
-        for slot, answer in self._kept.items():
-            wait = LONGEST_RESEND_SECONDS if self._missed_merges >= MISSED_MERGES else answer.wait_seconds
-            late = answer.sent_at is not None and now - answer.sent_at > answer.call.transit_seconds + wait
-            if late and self.name not in self.calls[slot].received:
-                answer.sent_at = None
-                answer.wait_seconds = min(LONGEST_RESEND_SECONDS, 2 * answer.wait_seconds)
-                self.queue.append(answer.deltas[-1])  # the syncer replies with the chunks that it still lacks
-                log.info("delta_resent", fragment=answer.call.fragment, slot=slot)
-
-    def resend(self, request: Resend) -> None:
-        """Queue the chunks that the syncer lacks, unless they are queued already."""
-        if self.keeps(request.slot, request.attempt):
-            missing, queued = set(request.chunks), set(map(id, self.queue))
-            deltas = self._kept[request.slot].deltas
-            self.queue.extend(delta for delta in deltas if delta.chunk in missing and id(delta) not in queued)
 
     def wanted(self, call: Call) -> bool:
         """Whether the call is still open, in this attempt."""
         known = self.calls.get(call.slot)
         return known is not None and (known.epoch, known.attempt) == (call.epoch, call.attempt)
 
-    def keep(self, answer: EncodedDelta, captured_at: float) -> None:
-        """Queue an answer, and keep it; it replaces one to an earlier attempt."""
-        waited = max(0.0, captured_at - self._called_at[answer.call.slot])
-        answer.deltas = [replace(delta, waited_seconds=waited) for delta in answer.deltas]
-        self._kept[answer.call.slot] = answer
-        self.queue.extend(answer.deltas)
-
-    def next(self) -> Delta | Seed | None:
-        """The next message to send, or None. Chunks of an answer that is no longer kept are dropped."""
-        while self.queue:
-            message = self.queue.popleft()
-            if (
-                not isinstance(message, Delta)
-                or message.attempt == LAST_DELTA
-                or self.keeps(message.slot, message.attempt)
-            ):
-                return message
-        return None
-
-    def keeps(self, slot: int, attempt: int) -> bool:
-        """Whether the answer to this attempt is still kept."""
-        return slot in self._kept and self._kept[slot].call.attempt == attempt
-
-    def sent(self, slot: int, attempt: int, now: float) -> None:
-        """The last chunk of this answer was sent."""
-        if self.keeps(slot, attempt):
-            self._kept[slot].sent_at = now
+    def answer(self, call: Call, deltas: list[Delta], captured_at: float) -> None:
+        """Upload the chunks of the answer to an open call."""
+        waited = max(0.0, captured_at - self._called_at[call.slot])
+        chunks = [replace(delta, waited_seconds=waited) for delta in deltas]
+        self._answered[call.slot] = call
+        self.sender.add(("answer", call.slot), lambda: chunks, size=chunks[0].size)
 
     @property
     def unconfirmed(self) -> int:
-        """Number of answers to open calls that no SyncerHeartbeat has listed as received."""
-        return sum(self.name not in self.calls[slot].received for slot in self._kept if slot in self.calls)
+        """Number of answers to open calls that no Receipt has settled."""
+        return sum(("answer", slot) in self.sender for slot in self._answered)
 
     def drop(self) -> None:
-        """Forget all calls, answers and queued messages, after a new epoch or a reset."""
+        """Forget all calls and uploads, after a new epoch or a reset."""
         self.calls.clear()
-        self._kept.clear()
+        self._answered.clear()
         self._called_at.clear()
-        self.queue.clear()
+        self.sender.clear()
 
     def _calls_changed(self, now: float) -> None:
-        """Note when new calls arrived, and forget the answers to closed calls and to earlier attempts."""
+        """Note when new calls arrived, and abandon the answers to closed calls and to earlier attempts."""
         self._called_at = {slot: self._called_at.get(slot, now) for slot in self.calls}
-        self._kept = {slot: answer for slot, answer in self._kept.items() if self.wanted(answer.call)}
+        for slot in [slot for slot, call in self._answered.items() if not self.wanted(call)]:
+            del self._answered[slot]
+            self.sender.discard(("answer", slot))

@@ -6,38 +6,21 @@ lost chunk, a gap, a reset), is repaired by the same Fetch.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
-from ...common.config import CHUNK_BYTES
 from ...common.errors import Malformed
 from ...common.net.messages import FETCH_WINDOW, Keyframe, Update
+from ...common.net.transfer import Fetcher
 from ...common.tensors.codec import CODECS, check_finite
 from ...common.tensors.device import synchronize
 from ...common.tensors.digests import digest, model_hash, version_digest
 from ...common.tensors.fragments import Fragment, Plan
 from ..state.mailbox import PublicFragment
 from .fragment_receiver import FragmentReceiver, Incoming
-
-RETRY_SECONDS = 1.0
-"""Chunks never count as lost before this time."""
-MOST_PATIENCE = 16.0
-"""Maximum backoff factor for the timeout of requested chunks."""
-WINDOW_SECONDS = 1.0
-"""The fetch window is the number of bytes that arrive in this time, and at least one chunk."""
-SLACK = 3.0
-"""Chunks may take this multiple of the time at the measured rate, because updates share the same link."""
-FIRST_RATE, SLOWEST_RATE = 300_000, 100_000
-"""Bytes per second: the rate assumed before the first measurement, and the floor of measured rates. Small chunks
-measure a path's latency, not its bandwidth."""
-MOST_BYTES = 64 * CHUNK_BYTES
-"""Maximum bytes in flight: a quarter of the queues in the broker and in the learner's socket."""
-SAMPLE_SECONDS = 0.05
-"""Shortest time over which the rate is measured."""
 
 
 @dataclass(frozen=True)
@@ -74,11 +57,7 @@ class PublicModel:
         )
         self._unsettled = {copy.index for copy in (*self._copies, self._static) if copy.wants_keyframe}
         """Fragments of which something is missing; only these are checked when requests are due."""
-        self.window = FetchWindow()
-        self.drained_at = math.inf
-        """Whatever an idle link would have delivered by this time has arrived or is lost. The rest may be queued."""
-        self._answered = -math.inf
-        """Time of the newest request that was answered. The syncer answers in order, so much older ones are lost."""
+        self.fetcher = Fetcher()
 
     # --- what is held ------------------------------------------------------------------------------------------------
     @property
@@ -149,7 +128,7 @@ class PublicModel:
         """
         if not len(versions) == len(digests) == len(self._copies):
             raise Malformed("field", f"{len(versions)} versions of {len(self._copies)} fragments in a welcome")
-        self.epoch, self.window = epoch, FetchWindow()
+        self.epoch, self.fetcher = epoch, Fetcher()
         for copy, version, prefix in zip(self._copies, versions, digests, strict=True):
             copy.resume(version, prefix)
         outdated = {copy.index for copy in self._copies if copy.behind}
@@ -169,6 +148,7 @@ class PublicModel:
         if message.epoch != self.epoch or message.fragment >= len(self._copies):
             return None
         copy = self._copies[message.fragment]
+        self._time_chunk(copy, message, now)
         copy.check_update(message)
         self._note_version(copy, message.version, now)
         if copy.held is not None and message.base_version < copy.held.version:
@@ -186,18 +166,25 @@ class PublicModel:
         if message.epoch != self.epoch or message.fragment > len(self._copies):
             return None
         copy = self._copies[message.fragment] if message.fragment < len(self._copies) else self._static
+        self._time_chunk(copy, message, now)
         incoming = copy.add_keyframe(message)
         if message.version >= copy.floor:
             self._note_chunk(copy, message, now)
         return self._finish_keyframe(copy, incoming, now) if incoming is not None and incoming.complete else None
 
+    def _time_chunk(self, copy: FragmentReceiver, message: Update | Keyframe, now: float) -> None:
+        """Measure the downlink with a chunk, whether or not it is of any use."""
+        if isinstance(message, Update) and not message.is_addressed:
+            offset = self.fetcher.clock_offset
+            due_at = None if offset is None else message.sent_at - offset
+        else:  # the first chunk of an answer includes the round trip, which errs on the side of a small window
+            due_at = copy.requested.get(_request_of(message))
+        self.fetcher.link.record_arrival(self.size_of(message), due_at, now)
+
     def _note_chunk(self, copy: FragmentReceiver, message: Update | Keyframe, now: float) -> None:
-        requested_at = copy.requested.pop(
-            ("update" if isinstance(message, Update) else "keyframe", message.chunk), None
-        )
-        if requested_at is not None and message.KIND != Update.KIND:
-            self._answered = max(self._answered, requested_at)
-        self.window.receive(len(message.payload), now, is_requested=requested_at is not None)
+        requested_at = copy.requested.pop(_request_of(message), None)
+        if requested_at is not None and message.is_addressed:
+            self.fetcher.note_answer(len(message.payload), requested_at, now)
 
     def _finish_keyframe(
         self, copy: FragmentReceiver, incoming: Incoming[Keyframe], now: float
@@ -259,20 +246,21 @@ class PublicModel:
     def requests(self, now: float, *, keyframes: bool = True) -> Iterator[Request]:
         """The chunks to fetch now, as far as the window permits. Send each at once."""
         incomplete = self._incomplete()
-        overdue = self.drained_at - self.window.round_trip_seconds - RETRY_SECONDS
-        if any(at < overdue for copy in incomplete for at in copy.requested.values()):
-            timed_out = self.window.expires(_in_flight(incomplete), now)
+        oldest = min((at for copy in incomplete for at in copy.requested.values()), default=None)
+        if oldest is not None:
+            lost_before = self.fetcher.lost_before(oldest, _in_flight(incomplete), now)
             for copy in incomplete:
-                copy.expire_requests(overdue if timed_out else min(overdue, self._answered - RETRY_SECONDS))
-        under_way = _in_flight(incomplete)
+                copy.expire_requests(lost_before)
+        in_flight = _in_flight(incomplete)
         for copy in incomplete:
             size = copy.chunk_bytes
-            what, version, missing = copy.lacking(now, self.drained_at)
-            count = min(FETCH_WINDOW, max(int(not under_way), self.window.room(under_way) // size))
+            what, version, missing = copy.lacking(now, self.fetcher.drained_at)
+            at_least = 0 if in_flight else 1  # the window of a thin link is smaller than a chunk
+            count = min(FETCH_WINDOW, max(at_least, self.fetcher.room(in_flight) // size))
             chunks = tuple(sorted(c for c in missing if (what, c) not in copy.requested)[:count]) if count else ()
             if chunks and (keyframes or what == "update"):
-                self.window.request(under_way, now)
-                under_way += len(chunks) * size
+                self.fetcher.note_request(in_flight, now)
+                in_flight += len(chunks) * size
                 copy.note_request(what, version, chunks, now)
                 yield Request(what, copy.index, version, chunks)
 
@@ -292,51 +280,6 @@ def _in_flight(copies: Sequence[FragmentReceiver]) -> int:
     return sum(len(copy.requested) * copy.chunk_bytes for copy in copies)
 
 
-class FetchWindow:
-    """Limits the bytes in flight, and decides when requested chunks count as lost.
-
-    Both follow the measured rate, because repeated requests would fill a slow link with copies. Chunks count as lost
-    after a round trip plus max(1 s, 3 * bytes in flight / rate) without any arrival; the second term doubles each time.
-    This allows for a busy syncer. `PublicModel.drained_at` allows for the queue in front of a slow link.
-    """
-
-    def __init__(self) -> None:
-        self.round_trip_seconds = 0.0
-        self._rate = 0.0
-        """Bytes per second; 0 = not measured yet."""
-        self._since, self._bytes = 0.0, 0
-        """Start of the present sample, and the bytes received since."""
-        self._quiet_since = 0.0
-        """When a requested chunk last arrived, or when the first chunk in flight was requested."""
-        self._patience = 1.0
-
-    def room(self, under_way: int) -> int:
-        """Bytes that may be requested now."""
-        seconds = WINDOW_SECONDS + 3 * self.round_trip_seconds  # so that the window grows until it fills a long path
-        return min(MOST_BYTES, int(self._rate * seconds) or CHUNK_BYTES) - under_way
-
-    def request(self, under_way: int, now: float) -> None:
-        """Record a request that is made while `under_way` bytes are in flight."""
-        if not under_way:
-            self._quiet_since = self._since = now
-            self._bytes = 0
-
-    def receive(self, size: int, now: float, *, is_requested: bool) -> None:
-        """Record the arrival of a chunk of `size` bytes, requested or not."""
-        self._bytes += size
-        if not is_requested:
-            return
-        self._quiet_since, self._patience = now, 1.0
-        seconds, is_first = now - self._since, not self._rate and self._bytes >= CHUNK_BYTES
-        if seconds >= SAMPLE_SECONDS or is_first:  # a first chunk that comes sooner gives a lower bound
-            rate = max(SLOWEST_RATE, self._bytes / max(SAMPLE_SECONDS, seconds))
-            self._rate = max(rate, (self._rate + rate) / 2)
-            self._since, self._bytes = now, 0
-
-    def expires(self, under_way: int, now: float) -> bool:
-        """Return whether the chunks in flight count as lost. If so, the timeout doubles."""
-        usual = max(RETRY_SECONDS, SLACK * under_way / self._rate if self._rate else under_way / FIRST_RATE)
-        if not under_way or now - self._quiet_since < self.round_trip_seconds + usual * self._patience:
-            return False
-        self._patience = min(MOST_PATIENCE, 2 * self._patience)
-        return True
+def _request_of(message: Update | Keyframe) -> tuple[str, int]:
+    """Return the key of a chunk in `FragmentReceiver.requested`."""
+    return "update" if isinstance(message, Update) else "keyframe", message.chunk

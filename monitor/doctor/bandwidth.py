@@ -1,11 +1,13 @@
-"""Paces the probes of a bandwidth measurement and computes the rate. No I/O."""
+"""Paces the probes of a bandwidth measurement. No I/O."""
 
 from __future__ import annotations
 
 from bisect import bisect_right
+from itertools import pairwise
 from operator import itemgetter
 from typing import NamedTuple
 
+from ...common.net.link_estimate import LinkEstimate
 from ...common.net.messages import PROBE_BYTES
 
 MIN_SECONDS, MAX_SECONDS = 2.0, 8.0
@@ -14,6 +16,8 @@ ROUND_TRIPS = 20
 MAX_BYTES = 64 * 2**20
 MIN_WINDOW_BYTES, MIN_PROBE_BYTES = 32 * 2**10, 8 * 2**10
 PROBES_PER_WINDOW = 16
+PERIODS = 8
+"""Answers arrive in bursts, so the rate is sampled over this many periods instead of for each probe."""
 JITTER_SECONDS = 0.05
 """Added to the round trip, so that the link stays busy while a process waits for a core."""
 
@@ -26,7 +30,7 @@ class Rate(NamedTuple):
     """Whether `MAX_BYTES` was reached before TCP got up to full speed."""
 
 
-class RateMeter:
+class BandwidthTest:
     """Measures one direction of a link from the times at which probes are answered.
 
     The bytes in flight are limited to twice what was delivered in the last round trip. That fills the link, but adds
@@ -64,11 +68,15 @@ class RateMeter:
         return (now >= self._ends or self._sent >= MAX_BYTES) and 0 < self._sent == self._delivered[-1][1]
 
     def rate(self) -> Rate:
-        """Return the rate over the second half of a completed measurement."""
+        """Return the rate of a completed measurement. TCP's slow start carries too few bytes to lower it."""
         end, total = self._delivered[-1]
-        middle, before = self._last_before((self._began + end) / 2)
+        period = (end - self._began) / PERIODS
+        marks = [self._last_before(self._began + number * period) for number in range(PERIODS)]
+        link = LinkEstimate()
+        for (began, before), (ended, after) in pairwise([*marks, (end, total)]):
+            link.record_transfer(after - before, ended - began)
         is_cut_short = total >= MAX_BYTES and end - self._began < ROUND_TRIPS * self._rtt_seconds
-        return Rate((total - before) / (end - middle), is_cut_short)
+        return Rate(link.bytes_per_second, is_cut_short)
 
     def _last_before(self, at: float) -> tuple[float, int]:
         return self._delivered[max(0, bisect_right(self._delivered, at, key=itemgetter(0)) - 1)]

@@ -20,7 +20,6 @@ from ...common.net.messages import (
     PROTOCOL,
     Ping,
     Plane,
-    Probe,
     SyncerHeartbeat,
     heartbeat_topic,
     prefix,
@@ -34,7 +33,7 @@ from ...common.net.sockets import (
     refusal_of,
     unresolved_of,
 )
-from .bandwidth import Rate, RateMeter
+from .bandwidth import BandwidthTest, Rate
 from .checks import Version
 
 INTERVAL_SECONDS = 0.1
@@ -47,6 +46,8 @@ RTT_SAMPLES = 5
 HEARTBEAT_WAIT_SECONDS = 2.5 * HEARTBEAT_SECONDS
 OTHER_RUNS_SECONDS = 0.15
 """A new subscriber receives the newest heartbeats of all runs within this time of each other."""
+MIN_PADDING = b"."
+"""The broker forwards a ping without padding instead of answering it."""
 NUMBERS = random.SystemRandom()
 
 
@@ -108,8 +109,8 @@ class Connection:
             self._wait(lambda: bool(self.runs), seconds=max(POLL_SECONDS, deadline - time.monotonic()))
         if quick or not self.is_reachable:
             return
-        self._down[Plane.BULK].subscribe(prefix(self._topic_run, Probe.KIND, self._name))
-        self._wait(lambda: self.broker_version is not None, lambda: self._send_probe(b"", 0))
+        self._down[Plane.BULK].subscribe(prefix(self._topic_run, Ping.KIND, self._name))
+        self._wait(lambda: self.broker_version is not None, lambda: self._send_probe(MIN_PADDING, 0))
         self._wait(lambda: len(self.round_trips[Plane.CONTROL]) >= RTT_SAMPLES, self._send_pings)
         self._wait(lambda: bool(self.runs) or require_run, seconds=min(self.timeout_seconds, HEARTBEAT_WAIT_SECONDS))
         if not self.run:
@@ -139,25 +140,25 @@ class Connection:
             PeerLost: The probes stopped returning.
         """
         padding = memoryview(os.urandom(PROBE_BYTES))  # random, because a tunnel may compress
-        meter = RateMeter(rtt_seconds, time.monotonic())
+        test = BandwidthTest(rtt_seconds, time.monotonic())
         sizes: dict[int, int] = {}
-        while not meter.is_done(now := time.monotonic()):
-            if now - meter.progress_at > self.timeout_seconds + rtt_seconds:
+        while not test.is_done(now := time.monotonic()):
+            if now - test.progress_at > self.timeout_seconds + rtt_seconds:
                 raise PeerLost(
                     f"the {'upload' if upload else 'download'} stalled for {self.timeout_seconds:g} s, although small "
                     "messages pass; check the link's load and packet loss, and the MTU of any tunnel"
                 )
-            while size := meter.next_size(now):
-                if not (self._send_probe(padding[:size], 0) if upload else self._send_probe(b"", size)):
+            while size := test.next_size(now):
+                if not (self._send_probe(padding[:size], 0) if upload else self._send_probe(MIN_PADDING, size)):
                     break
                 sizes[self._nonce] = size
-                meter.record_sent(size)
+                test.record_sent(size)
             for answer in self._receive():
                 if size := sizes.pop(answer.nonce, 0):
                     if not upload and len(answer.payload) != size:
                         return None
-                    meter.record_delivered(size, time.monotonic())
-        return meter.rate()
+                    test.record_delivered(size, time.monotonic())
+        return test.rate()
 
     def _wait(self, done: Callable[[], bool], request: Callable[[], object] = bool, seconds: float = 0.0) -> None:
         """Receive until `done` returns True or the timeout expires, calling `request` periodically."""
@@ -176,10 +177,10 @@ class Connection:
 
     def _send_probe(self, padding: bytes | memoryview, reply_bytes: int) -> bool:
         self._nonce += 1
-        probe = Probe(run=self._topic_run, name=self._name, nonce=self._nonce, reply_bytes=reply_bytes, payload=padding)
+        probe = Ping(run=self._topic_run, name=self._name, nonce=self._nonce, reply_bytes=reply_bytes, payload=padding)
         return self._up[Plane.BULK].send(probe)
 
-    def _receive(self) -> list[Probe]:
+    def _receive(self) -> list[Ping]:
         """Wait up to `POLL_SECONDS` for messages and record them. Returns the answers to probes."""
         for each in self._sockets:
             each.look()
@@ -194,7 +195,7 @@ class Connection:
                         break
                     case Ping() if message.nonce in self._pings:
                         self.round_trips[plane].append(time.monotonic() - self._pings[message.nonce])
-                    case Probe():
+                    case Ping() if message.package:
                         self.broker_version = Version(PROTOCOL, message.package)
                         answers.append(message)
                     case SyncerHeartbeat():
@@ -207,7 +208,7 @@ class Connection:
             _, kind, name, *_ = topic.decode("ascii", "replace").split("/")
             if kind == SyncerHeartbeat.KIND:
                 self._record_run(name, version)
-            elif kind == Probe.KIND:
+            elif kind == Ping.KIND:
                 self.broker_version = version
 
     def _record_run(self, run: str, heard: SyncerHeartbeat | Version) -> None:

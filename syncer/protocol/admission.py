@@ -7,6 +7,7 @@ layout is refused, and one with the same layout fetches the run's weights.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, fields, replace
 from functools import lru_cache
 from typing import Any, Literal
@@ -15,8 +16,9 @@ from torch import Tensor
 
 from ...common.config import CHUNK_BYTES, RunSettings, SyncerConfig, TaskSettings
 from ...common.errors import Malformed, SettingError
-from ...common.net.frames import Assembly, most_learners, unpack_layout
-from ...common.net.messages import Chunked, Hello, LearnerHeartbeat, Seed, Welcome, Who
+from ...common.net.frames import most_learners, unpack_layout
+from ...common.net.messages import Chunked, Hello, LearnerHeartbeat, Notice, Seed, Welcome, Who
+from ...common.net.transfer import Assembly
 from ...common.printable import printable
 from ...common.tensors.digests import digest
 from ...common.tensors.flat_vectors import bytes_of
@@ -35,9 +37,7 @@ STUCK_NAMES = SENDERS = 1000
 COPIES = 2
 """Minimum number of f32 model copies in the syncer: Theta and the error feedback."""
 
-Verdict = Literal[
-    "welcome", "wait", "seed", "refused", "finished", "reset", "notice", "advice", "duplicate", "outlier", "receipt"
-]
+Verdict = Literal["welcome", "wait", "seed", "refused", "finished"]
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class Reply:
     verdict: Verdict
     reason: str = ""
     missing: tuple[int, ...] = ()
-    received: int = 0
+    countdown: int = 0
     occupied: bool = False
 
 
@@ -143,7 +143,8 @@ class Admission:
             self._actions.event("seeding", learner=hello.name)
         if coordinator is not None and reply.verdict == "welcome" and hello.role == "learner":
             if not self.gate.is_open:
-                return Reply("wait", self.gate.hold(hello, now))
+                reason = self.gate.hold(hello, now)
+                return Reply("wait", reason, countdown=round(1000 * self.gate.seconds_left))
             self._join(hello, coordinator, now)
         return reply
 
@@ -162,7 +163,7 @@ class Admission:
                 fragments=plan.P if plan else 0,
                 plan_digest=plan.digest if plan else "",
                 missing=reply.missing,
-                received=reply.received,
+                countdown=reply.countdown,
                 **(self._describe(model) if model else {}),
             )
         )
@@ -177,34 +178,45 @@ class Admission:
             "weights_id": "" if self._config.init else model.plan.layout.provenance.weights_id,
         }
 
+    def notify(self, who: Who, kind: str, message: str) -> None:
+        """Send a Notice."""
+        run, text = self._config.settings.run, printable(message)[:1000]
+        self._actions.send(Notice(run=run, name=who[0], incarnation=who[1], epoch=self._epoch, kind=kind, message=text))
+
     def answer_stranger(self, heartbeat: LearnerHeartbeat, members: Membership) -> None:
         """Tell a learner that it is no longer a member after a long silence; otherwise it would train in vain."""
-        reply, holder = (
-            Reply("wait", "you were silent for too long; repeat the Hello"),
-            members.by_name.get(heartbeat.name),
-        )
+        holder = members.by_name.get(heartbeat.name)
         if holder is not None and holder.state in ("live", "stalled"):
-            reply = Reply(
-                "refused", f"another learner took the name {heartbeat.name} while you were silent", occupied=True
-            )
-        self.welcome(heartbeat.who, reply)
+            message = f"another learner took the name {heartbeat.name} while you were silent"
+            self.notify(heartbeat.who, "name_taken", message)
+        else:
+            self.notify(heartbeat.who, "membership_lost", "you were silent for too long; repeat the Hello")
 
     # --- version 0 ---------------------------------------------------------------------------------------------------
-    def seed(self, message: Seed, now: float) -> None:
-        """Add one chunk of version 0. Raises Malformed if the chunk or the completed model is invalid."""
+    def seed(self, message: Seed, now: float) -> Collection[int]:
+        """Add one chunk of version 0, and return the chunks that its part still lacks.
+
+        Raises:
+            Malformed: The chunk or the completed model is invalid.
+        """
         seeding = self.seeding
         if seeding is None or seeding.who != message.who:
             raise Malformed("stranger", "not chosen to send version 0")
         seeding.heard_at = now
         if message.fragment >= len(seeding.parts):
             raise Malformed("fragment", f"{message.fragment}")
-        seeding.progress_at = now
         part = seeding.parts[message.fragment]
+        if message.is_marker:
+            return part.missing
+        seeding.progress_at = now
         if part.missing and part.add(message) and digest(part.payload) != message.digest:
             seeding.parts[message.fragment] = type(part)(part.size)
             raise Malformed("digest", f"version 0 of fragment {message.fragment}")
-        if seeding.missing:
-            return
+        if not seeding.missing:
+            self._complete(seeding)
+        return part.missing
+
+    def _complete(self, seeding: SeedAssembly) -> None:
         self.seeding = None  # even if what follows fails
         vectors = [part.vector for part in seeding.parts if isinstance(part, VectorAssembly)]
         static = seeding.parts[-1].payload
@@ -214,7 +226,7 @@ class Admission:
             self.welcome(seeding.who, Reply("refused", f"your model cannot be version 0: {wrong}"))
             raise
         if self._config.init is None:
-            self._actions.append(StoreVersionZero(model, message.name))
+            self._actions.append(StoreVersionZero(model, seeding.who[0]))
         else:
             self._actions.append(ReadModel(self._config.init, seeding.plan, seeding.who, model))
 
@@ -269,9 +281,8 @@ class Admission:
                 return Reply("refused", str(wrong))
             self.seeding = SeedAssembly(hello.who, plan, now)
         if self.seeding.who != hello.who:
-            # The count changes the reason, which restarts the waiting learner's timeout.
             left = sum(len(part.missing) for part in self.seeding.parts)
-            return Reply("wait", f"{self.seeding.who[0]} is sending version 0, {left} chunks left")
+            return Reply("wait", f"{self.seeding.who[0]} is sending version 0, {left} chunks left", countdown=left)
         self.seeding.heard_at = now
         return Reply("seed", missing=self.seeding.missing)
 

@@ -10,7 +10,7 @@ or the ledger, such as heartbeats, keyframes and checkpoints, therefore sees onl
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from enum import Enum
@@ -21,8 +21,8 @@ from typing import Any
 from ...common.config import HEARTBEAT_SECONDS, SyncerConfig
 from ...common.errors import DilocoError, Diverged, Malformed, MergeFailed, Superseded
 from ...common.net.messages import (
-    LAST_DELTA,
     MAX_METRIC_NAMES,
+    WARNING_NOTICES,
     Delta,
     Fetch,
     Goodbye,
@@ -35,7 +35,10 @@ from ...common.net.messages import (
     Seed,
     Stop,
     SyncerHeartbeat,
+    Upload,
 )
+from ...common.net.transfer import receipt_for
+from ...common.printable import printable
 from ...common.run.evaluation import Evaluation
 from ...common.version import __version__
 from ..model.global_model import MergeResult
@@ -58,7 +61,7 @@ from .actions import (
     StartMerge,
     StoreLength,
 )
-from .admission import Admission, Reply, Verdict
+from .admission import Admission, Reply
 from .coordinator import Coordinator
 from .end_of_run import EndOfRun, describe_missing_work
 from .fragment_store import FragmentStore
@@ -69,13 +72,8 @@ from .write_ahead import REQUEST_SECONDS, Milestone, PendingMerge, Records, Writ
 RECENT_LOSS_SECONDS = 30.0
 SETTLING_ROUND_TRIPS = 8
 """For this many round trips after a join, late deltas are expected: the learner's lead time is still being measured."""
-_VERDICTS: dict[str, Verdict] = {
-    "work_lost": "advice",
-    "duplicate_batches": "duplicate",
-    "outlier": "outlier",
-    "messages_rejected": "notice",
-}
-"""The kinds of advice that are also sent to their learner."""
+TRANSIENT_REJECTIONS = ("early", "stranger", "epoch", "disk")
+"""A delta that is rejected for one of these reasons may be accepted later, so its upload is not settled."""
 
 
 class Phase(Enum):
@@ -228,7 +226,7 @@ class SyncerCore:
                 self._hello(message, now, real)
             case Seed():
                 if coordinator is None:  # otherwise it is a duplicate chunk of version 0
-                    self.admission.seed(message, now)
+                    self._acknowledge(message, self.admission.seed(message, now))
             case LearnerHeartbeat():
                 if coordinator is not None:
                     self._heartbeat(message, coordinator, now)
@@ -241,13 +239,7 @@ class SyncerCore:
             case Delta():
                 if coordinator is None:
                     raise Malformed("early", "the run has no version 0 yet")
-                if message.attempt == LAST_DELTA:
-                    self._last_delta(message, coordinator)
-                else:
-                    coordinator.time_upload(message, now)
-                    self._delta(message, coordinator)
-                    if (resend := self.store.deltas.resend_request(message)) is not None:
-                        self.actions.send(resend)
+                self._delta(message, coordinator, now)
             case Fetch():
                 if coordinator is not None and message.epoch == self.epoch:
                     self.store.retransmissions.request(message)
@@ -256,30 +248,40 @@ class SyncerCore:
             case _:
                 raise Malformed("run", f"a {message.KIND} of {message.run}")
 
-    def _delta(self, delta: Delta, coordinator: Coordinator) -> bool:
-        """Add a chunk and return whether it completes the delta. Raises Malformed."""
+    def _acknowledge(self, upload: Upload, missing: Collection[int]) -> None:
+        """Send a Receipt, unless the `missing` chunks may still be in flight."""
+        if not missing or upload.ends_pass:
+            self.actions.send(receipt_for(upload, missing))
+
+    def _delta(self, delta: Delta, coordinator: Coordinator, now: float) -> None:
+        """Handle a chunk or the marker of a delta. Raises Malformed if a chunk is rejected by its sender's fault."""
+        try:
+            self._acknowledge(delta, self._add_chunk(delta, coordinator, now))
+        except Malformed as error:
+            # A leaving learner cannot know which last deltas are already held or merged.
+            is_unwanted = error.reason == "unwanted"
+            if delta.ends_pass and error.reason not in TRANSIENT_REJECTIONS:
+                reason = printable(describe_rejection(error.reason, str(error)[:200]))[:1000]
+                if is_unwanted:
+                    is_lost = not coordinator.rounds.open.last_deltas.has_work_of(Contribution.announced(delta))
+                    reason = "the fragment has moved on, or the syncer holds too many last deltas" if is_lost else ""
+                self.actions.send(receipt_for(delta, reason=reason))
+            if not (is_unwanted or delta.is_marker):
+                raise
+
+    def _add_chunk(self, delta: Delta, coordinator: Coordinator, now: float) -> Collection[int]:
+        """Add a chunk to its delta, and return the chunks that are still missing. Raises Malformed."""
+        if delta.is_marker:
+            coordinator.check_header(delta)
+            return self.store.deltas.missing(delta)
+        coordinator.time_upload(delta, now)
         coordinator.check_header(delta)
         contribution = self.store.assemble(delta, {member.name for member in coordinator.members.live()})
-        if contribution is not None and coordinator.accept(contribution):
+        if contribution is None:
+            return self.store.deltas.missing(delta)
+        if coordinator.accept(contribution):
             self.status.rejections.accepted(delta.who, delta.KIND)
-        return contribution is not None
-
-    def _last_delta(self, delta: Delta, coordinator: Coordinator) -> None:
-        """Add a chunk of a last delta, and send a receipt once resending the delta would change nothing."""
-        is_settled, why_discarded = False, ""
-        try:
-            is_settled = self._delta(delta, coordinator)
-        except Malformed as error:
-            is_settled = delta.chunk == delta.chunks - 1 and error.reason not in ("early", "stranger", "epoch", "disk")
-            if error.reason != "unwanted":
-                why_discarded = describe_rejection(error.reason, str(error)[:200])
-                raise
-            # This is not the sender's fault: it cannot know what is held or merged.
-            if not coordinator.rounds.open.last_deltas.has_work_of(Contribution.announced(delta)):
-                why_discarded = "the fragment has moved on, or the syncer holds too many last deltas of it"
-        finally:
-            if is_settled:
-                self.admission.welcome(delta.who, Reply("receipt", why_discarded, received=delta.fragment))
+        return ()
 
     def _hello(self, hello: Hello, now: float, real: float) -> None:
         reply = self.admission.hello(hello, self.coordinator, now, finished=self.phase is Phase.FINISHED)
@@ -427,7 +429,7 @@ class SyncerCore:
         """Order a learner to drop its state and refetch every fragment, unless it was just reset."""
         if member.order_reset(now):
             self.actions.warn("reset", learner=member.name, reason=why)
-            self.admission.welcome(member.who, Reply("reset", why))
+            self.admission.notify(member.who, "reset", why)
 
     # --- results of actions ------------------------------------------------------------------------------------------
     def merged(self, closed: ClosedRound, result: MergeResult | MergeFailed, now: float, seconds: float) -> None:
@@ -691,8 +693,8 @@ class SyncerCore:
             self.actions.warn(advice.kind, message=advice.message)
             return
         self.actions.warn(advice.kind, learner=advice.learner, message=advice.message)
-        if verdict := _VERDICTS.get(advice.kind):
-            self.admission.welcome(self.coordinator.members.by_name[advice.learner].who, Reply(verdict, advice.message))
+        if advice.kind in WARNING_NOTICES:
+            self.admission.notify(self.coordinator.members.by_name[advice.learner].who, advice.kind, advice.message)
 
 
 def _training_loss(coordinator: Coordinator, now: float) -> float | None:

@@ -13,8 +13,8 @@ import torch
 
 from ...common.config import CHUNK_BYTES
 from ...common.errors import Malformed
-from ...common.net.frames import Assembly
-from ...common.net.messages import LAST_DELTA, RESEND_CHUNKS, Chunked, Delta, Resend, Who
+from ...common.net.messages import LAST_DELTA, Chunked, Delta, Who
+from ...common.net.transfer import Assembly
 from ...common.tensors.codec import CODECS
 from ...common.tensors.flat_vectors import bytes_of
 from ..model import spill
@@ -22,6 +22,13 @@ from ..model.global_model import GlobalModel
 from ..rounds.types import ClosedRound, Contribution
 
 Key = TypeVar("Key")
+
+
+def _turn(delta: Delta) -> tuple[int, int, int]:
+    """Return what tells a delta apart from the others that would take its place in the assembler."""
+    if delta.attempt == LAST_DELTA:
+        return delta.incarnation, delta.fragment, delta.size
+    return delta.slot, delta.attempt, delta.size
 
 
 class _Payload(Assembly):
@@ -60,40 +67,34 @@ class DeltaAssembler:
         payload = self._assemble(delta)
         return None if payload is None else self._decoded(Contribution.announced(delta), delta.codec, payload)
 
-    def resend_request(self, delta: Delta) -> Resend | None:
-        """Return a request for the missing chunks, if `delta` was the last chunk and did not complete its payload."""
-        known = self._assemblies.get((delta.who, delta.fragment))
-        if known is None or delta.chunk != delta.chunks - 1:
-            return None
-        return Resend(
-            run=delta.run,
-            name=delta.name,
-            incarnation=delta.incarnation,
-            epoch=delta.epoch,
-            slot=delta.slot,
-            attempt=delta.attempt,
-            chunks=tuple(sorted(known.missing)[:RESEND_CHUNKS]),
-        )
+    def missing(self, delta: Delta) -> Collection[int]:
+        """Return the chunks that an incomplete delta lacks. Raises Malformed if its size or codec is wrong."""
+        self._check_size(delta)
+        is_last = delta.attempt == LAST_DELTA
+        known = self._last.get(delta.name) if is_last else self._assemblies.get((delta.who, delta.fragment))
+        return known.missing if known is not None and known.turn == _turn(delta) else range(delta.chunks)
 
     def merged(self, closed: ClosedRound) -> None:
         """Drop the incomplete assemblies of a merged round."""
         for key in [k for k in self._assemblies if k[1] == closed.call.fragment]:
             del self._assemblies[key]
 
-    def _assemble(self, delta: Delta) -> memoryview | None:
+    def _check_size(self, delta: Delta) -> None:
         fragment = self._model.plan.fragments[delta.fragment]
         codec = fragment.codec(self._model.settings.codec_up)
         most_bytes = CODECS[codec].most_bytes(fragment.length)
         if delta.size > most_bytes or delta.codec != codec:
             raise Malformed("size", f"{delta.size} bytes of {delta.codec}, expected {codec} of at most {most_bytes}")
-        if delta.attempt == LAST_DELTA:
-            return self._add(self._last, delta.name, (delta.incarnation, delta.fragment, delta.size), delta)
-        return self._add(self._assemblies, (delta.who, delta.fragment), (delta.slot, delta.attempt, delta.size), delta)
 
-    def _add(
-        self, payloads: dict[Key, _Payload], key: Key, turn: tuple[int, int, int], delta: Delta
-    ) -> memoryview | None:
+    def _assemble(self, delta: Delta) -> memoryview | None:
+        self._check_size(delta)
+        if delta.attempt == LAST_DELTA:
+            return self._add(self._last, delta.name, delta)
+        return self._add(self._assemblies, (delta.who, delta.fragment), delta)
+
+    def _add(self, payloads: dict[Key, _Payload], key: Key, delta: Delta) -> memoryview | None:
         """Add a chunk to the payload at `key`, replacing one of a different `turn`. Returns it once it is complete."""
+        turn = _turn(delta)
         try:
             if key not in payloads or payloads[key].turn != turn:
                 payloads.pop(key, None)

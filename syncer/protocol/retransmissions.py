@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from ...common.net.frames import split
-from ...common.net.messages import Fetch, Keyframe, Repair, Update
+from ...common.net.messages import Fetch, Keyframe, Update
 from ..model.global_model import GlobalModel
 
 MAX_REQUESTERS, MAX_PENDING_CHUNKS = 1024, 512
@@ -107,7 +107,7 @@ class Retransmissions:
         what, fragment, version, _ = chunk
         return what == "update" and (fragment, version) in self._entries and (fragment, version) not in self._cache
 
-    def next_batch(self, t: int) -> Iterator[Keyframe | Repair]:
+    def next_batch(self, t: int) -> Iterator[Keyframe | Update]:
         """Yield the next requested chunks, at global step `t`."""
         for _ in range(BATCH_CHUNKS):
             if not self._pending:
@@ -122,7 +122,7 @@ class Retransmissions:
                 _enqueue(self._awaiting_log, name, [key])
             elif what == "update" and (fragment, version) in self._cache:
                 update, payload = self._cache[fragment, version]
-                yield from (Repair(name=name, **(vars(update) | part)) for part in split(payload, [chunk]))
+                yield from (replace(update, name=name, **part) for part in split(payload, [chunk]))
             else:
                 yield from self._keyframe(name, fragment, chunk, t)
 

@@ -39,6 +39,8 @@ class StartGate:
 
     def __init__(self, expected: int, quorum: int, *, open_length: bool) -> None:
         self.is_open = False
+        self.seconds_left = 0.0
+        """The longest remaining wait, as of the last `hold`."""
         self._expected, self._quorum, self._open_length = expected, quorum, open_length
         self._waiting: dict[str, tuple[Hello, float]] = {}
         self._first_at = 0.0
@@ -56,10 +58,9 @@ class StartGate:
             patience = EXPECTED_SECONDS
         elif self._open_length and depends_on_peers and not self._expected and count < REMEMBERED:
             patience = GATHER_SECONDS
-        left = patience - (now - self._first_at)
-        self.is_open = left <= 0
-        # The countdown changes the reason, which restarts the learner's join timeout.
-        return f"waiting up to {left:.1f} s for more learners; the run has {count}"
+        self.seconds_left = max(0.0, patience - (now - self._first_at))
+        self.is_open = not self.seconds_left
+        return f"waiting up to {self.seconds_left:.1f} s for more learners; the run has {count}"
 
     def release(self) -> list[Hello]:
         """Once the gate is open, remove and return the waiting Hellos in arrival order."""

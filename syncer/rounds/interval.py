@@ -215,7 +215,8 @@ def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
     if not rounds.is_running or rounds.outage.returning or not step:
         return None
     present = [member for member in rounds.members.live() if not (member.leaving or member.is_idle)]
-    measured = [member for member in present if member.step_seconds or _is_thin(member, settings.min_sync_every * step)]
+    shortest = settings.min_sync_every * step
+    measured = [each for each in present if each.step_seconds or _is_thin(each, shortest) or _is_far(each, shortest)]
     if len(measured) < settings.quorum:
         return None
     merge_seconds, log_seconds = rounds.open.latencies.sync.value or 0.0, rounds.open.latencies.log_seconds
@@ -232,6 +233,11 @@ def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
 def _is_thin(member: Member, cycle_seconds: float) -> bool:
     """Whether a learner's downlink cannot carry the updates of cycles this short, in which case it cannot join."""
     return member.heartbeat is not None and HEADROOM * member.heartbeat.download_seconds > cycle_seconds
+
+
+def _is_far(member: Member, cycle_seconds: float) -> bool:
+    """Whether a learner's round trip exceeds the longest lead time, so that its first deltas would all be late."""
+    return member.link.rtt_seconds > RunSettings.max_lead * cycle_seconds
 
 
 def _costs(rounds: Rounds, members: Sequence[Member], round_seconds: float) -> list[LearnerCost]:

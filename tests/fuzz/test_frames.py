@@ -35,10 +35,9 @@ from decoupled_diloco.common.net.messages import (
     LearnerHeartbeat,
     Message,
     Metrics,
+    Notice,
     Ping,
-    Probe,
-    Repair,
-    Resend,
+    Receipt,
     Seed,
     SyncerHeartbeat,
     Update,
@@ -181,7 +180,8 @@ def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str
         else SyncerHeartbeat(run=RUN, epoch=epoch, state="running", t=1, steps=9, step_seconds=0.1, syncer=1),
         call,
         Hello(**who, role="learner", fingerprint="cd" * 32, bulk_proven=True, payload=b"\x90"),
-        Welcome(**who, epoch=epoch, verdict="reset"),
+        Welcome(**who, epoch=epoch, verdict="refused"),
+        Notice(**who, epoch=epoch, kind="reset", message="forged"),
         LearnerHeartbeat(**who, epoch=epoch, local_steps=10, tokens=1280, **heartbeat),
         Metrics(**who, values=(("eval_loss", 10, 1.5), ("accuracy", 10, None))),
         Goodbye(**who, reason="left", local_steps=10, tokens=1280),
@@ -201,8 +201,7 @@ def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str
             **part,
         ),
         Update(**update, base_version=call.version, **part),
-        Repair(**update, name="a", base_version=call.version, **part),
-        Resend(**who, epoch=epoch, slot=call.slot, attempt=call.attempt, chunks=(0,)),
+        Receipt(**who, epoch=epoch, upload=1, missing=(0,)),
         Keyframe(
             name="a",
             run=RUN,
@@ -216,7 +215,6 @@ def templates(name: str, heard: Sequence[Message], incarnation: int) -> dict[str
         ),
         Seed(**who, epoch=epoch, digest="ab" * 32, fragment=call.fragment, **part),
         Ping(run=RUN, name=name, nonce=1),
-        Probe(run=RUN, name=name, nonce=1, reply_bytes=1000, payload=b"padding"),
     ]
     return {message.KIND: replace(message, sequence=0) for message in made}
 

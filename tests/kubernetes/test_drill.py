@@ -47,7 +47,7 @@ def observe(address: Address, keys: Path, history: History, done: threading.Even
     """Record what crosses the broker. No single role may read all of it."""
     subscriptions = [
         ("observer", address.control_out, heartbeat_topic(RUN)),
-        ("observer", address.bulk_out, prefix(RUN, Update.KIND)),
+        ("observer", address.bulk_out, prefix(RUN, Update.KIND, "_")),
         ("syncer", address.control_out, prefix(RUN, Goodbye.KIND)),
         ("syncer", address.bulk_out, prefix(RUN, Delta.KIND)),
     ]

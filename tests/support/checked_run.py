@@ -18,12 +18,12 @@ from decoupled_diloco.common.config import LearnerConfig, SyncerConfig, TaskSett
 from decoupled_diloco.common.errors import MergeFailed
 from decoupled_diloco.common.net import frames
 from decoupled_diloco.common.net.messages import Message, Plane, SyncerHeartbeat, Update, Who
+from decoupled_diloco.common.net.transfer import MAX_BACKOFF, RETRY_SECONDS
 from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.common.tensors.digests import digest, model_hash
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.protocol.core import LearnerCore, Phase
 from decoupled_diloco.learner.protocol.fragment_receiver import UPDATES_KEPT
-from decoupled_diloco.learner.protocol.public_model import MOST_PATIENCE, RETRY_SECONDS
 from decoupled_diloco.recipes.task import Batch, DataSet, Task
 from decoupled_diloco.syncer.model.global_model import MergeResult
 from decoupled_diloco.syncer.protocol.end_of_run import LINGER_SECONDS
@@ -189,7 +189,7 @@ class CheckedNetwork(VirtualNetwork):
         for link in self.links:
             core, public = link._core, link.mailbox.public
             self._check_model(link.me.who, [each.version for each in public], [each.vector for each in public])
-            kept = len(core.outbox.calls), len(core.outbox._kept)
+            kept = len(core.outbox.calls), core.outbox.unconfirmed
             assert max(kept) <= P, f"a learner keeps one call and one delta of a fragment: {kept} of {link.name}"
             if core.public_model is not None:
                 updates = [len(copy.updates) for copy in core.public_model._copies]
@@ -254,7 +254,7 @@ def _member(schedule: Schedule, name: str, leaves: dict[Who, tuple[float, str]])
 
 def _check_learners(schedule: Schedule, network: CheckedNetwork) -> None:
     final_hash = network.store.model.model_hash()
-    is_calm = network.now > schedule.calm_at + MOST_PATIENCE * RETRY_SECONDS + LINGER_SECONDS
+    is_calm = network.now > schedule.calm_at + MAX_BACKOFF * RETRY_SECONDS + LINGER_SECONDS
     for link, began_at in network.links.items():
         finished, status = link._core.phase is Phase.FINISHED, link.mailbox.status
         held_hash = model_hash(public.vector for public in link.mailbox.final or ())

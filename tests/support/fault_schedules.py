@@ -18,13 +18,13 @@ from diloco_lab.simulator.network import NetworkPath
 
 UP, DOWN = (
     ("hello", "learner_heartbeat", "goodbye", "delta", "fetch"),
-    ("heartbeat", "welcome", "call", "resend", "fragment", "repair", "keyframe"),
+    ("heartbeat", "welcome", "notice", "call", "receipt", "fragment", "keyframe"),
 )
 KINDS = [
     UP + DOWN,
     UP,
     DOWN,
-    ("delta", "fragment", "repair", "keyframe"),
+    ("delta", "fragment", "keyframe"),
     ("learner_heartbeat", "heartbeat"),
     *((kind,) for kind in UP + DOWN),
 ]
@@ -112,7 +112,7 @@ class Schedule:
         """Upper bound of the time of the final model.
 
         A slot opens each H / P steps. Its round takes two steps of the slowest learner, one to adopt the last version
-        and one to answer, and the grace window. Resending and calling again have doubled their waits in the meantime.
+        and one to answer, and the grace window. Fetching and calling again have doubled their waits in the meantime.
         """
         H, P, slowest = self.settings.sync_every, self.settings.fragments, max(self.step_seconds.values())
         slots = math.ceil(self.settings.steps * P / H) + P

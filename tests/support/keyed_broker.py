@@ -189,7 +189,7 @@ def everything(keyed: KeyedBroker, plane: int) -> list[Socket]:
     for name in keyed.keys:
         key = keyed.keys[name]
         heard = (
-            ["call", "fragment", f"keyframe/{key.name}"]
+            ["call", "fragment/_", f"keyframe/{key.name}"]
             if key.role != "syncer"
             else ["hello", "learner_heartbeat", "fetch", "delta", "seed"]
         )

@@ -10,6 +10,7 @@ import torch
 import zmq
 from decoupled_diloco.common.net.frames import pack_layout, split
 from decoupled_diloco.common.net.messages import (
+    EVERYONE,
     Call,
     Delta,
     Fetch,
@@ -61,13 +62,14 @@ class ScriptedLearner:
             SubscribeSocket(self._context, address.bulk_out, hwm_messages=1000),
         ]
         run_name = run.settings.run
-        for topic in (heartbeat_topic(run_name), prefix(run_name, "call"), prefix(run_name, "welcome", name)):
+        addressed = [prefix(run_name, kind, name) for kind in ("welcome", "notice")]
+        for topic in (heartbeat_topic(run_name), prefix(run_name, "call"), *addressed):
             self._downs[0].subscribe(topic)
         for topic in (
             heartbeat_topic(run_name),
-            prefix(run_name, "fragment"),
+            prefix(run_name, "fragment", EVERYONE),
             prefix(run_name, "keyframe", name),
-            prefix(run_name, "repair", name),
+            prefix(run_name, "fragment", name),
         ):
             self._downs[1].subscribe(topic)
         self.heard: list[Message] = []

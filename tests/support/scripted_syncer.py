@@ -15,9 +15,8 @@ import zmq
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig, RunSettings
 from decoupled_diloco.common.net.auth_keys import Key
-from decoupled_diloco.common.net.frames import Assembly, split, unpack_layout
+from decoupled_diloco.common.net.frames import split, unpack_layout
 from decoupled_diloco.common.net.messages import (
-    LAST_DELTA,
     Call,
     Delta,
     Fetch,
@@ -25,14 +24,15 @@ from decoupled_diloco.common.net.messages import (
     Keyframe,
     Message,
     Plane,
-    Repair,
     Seed,
     SyncerHeartbeat,
     Update,
+    Upload,
     Welcome,
     prefix,
 )
 from decoupled_diloco.common.net.sockets import Address, PublishSocket, SubscribeSocket
+from decoupled_diloco.common.net.transfer import Assembly, receipt_for
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.digests import digest, model_hash, version_digest
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
@@ -78,6 +78,8 @@ class ScriptedSyncer:
         self.verdict: Callable[[Hello], dict[str, Any]] = self.welcome
         self.drops: Callable[[Message], bool] = lambda _: False
         """Messages for which it is true are lost on their way out."""
+        self.confirms = True
+        """Whether deltas get a Receipt."""
         self.beating = True
         self.heartbeat_more: dict[str, Any] = {}
         """Fields of a SyncerHeartbeat that a test adds."""
@@ -122,10 +124,6 @@ class ScriptedSyncer:
             )
             self.say(call)
             return call
-
-    def confirm(self, slot: int, *names: str) -> None:
-        with self._lock:
-            self.calls[slot] = replace(self.calls[slot], received=names)
 
     def close_call(self, slot: int) -> None:
         with self._lock:
@@ -174,9 +172,6 @@ class ScriptedSyncer:
     def say(self, message: Message) -> None:
         with self._lock:
             self._outbox.append(message)
-
-    def tell(self, hello: Hello, verdict: str, **more: Any) -> None:
-        self.say(self._welcome(hello, {"verdict": verdict, **more}))
 
     def all_of(self, kind: type[M], **having: Any) -> list[M]:
         with self._lock:
@@ -292,14 +287,16 @@ class ScriptedSyncer:
             downlink.close()
 
     def _take(self, message: Message) -> None:
-        self.heard.append(message)
+        if not (isinstance(message, Upload) and message.is_marker):
+            self.heard.append(message)
         if isinstance(message, Hello):
             self._outbox.append(self._welcome(message, self.verdict(message)))
-        elif isinstance(message, Delta) and message.attempt == LAST_DELTA and message.chunk == message.chunks - 1:
-            to: dict[str, Any] = {"run": self.run, "name": message.name, "incarnation": message.incarnation}
-            self._outbox.append(Welcome(**to, epoch=self.epoch, verdict="receipt", received=message.fragment))
+        elif isinstance(message, Delta) and message.ends_pass and self.confirms:
+            self._outbox.append(receipt_for(message))
         elif isinstance(message, Seed):
-            self.seeds.setdefault(message.fragment, Assembly(message.size)).add(message)
+            part = self.seeds.setdefault(message.fragment, Assembly(message.size))
+            if part.add(message) or message.ends_pass:
+                self._outbox.append(receipt_for(message, part.missing))
         elif isinstance(message, Fetch) and message.epoch == self.epoch:
             self._outbox.extend(self._answer(message))
 
@@ -312,9 +309,7 @@ class ScriptedSyncer:
         if fetch.what == "update":
             updates = self.last.get(fetch.fragment, [])
             return [
-                Repair(name=fetch.name, **vars(u))
-                for u in updates
-                if u.version == fetch.version and u.chunk in fetch.chunks
+                replace(u, name=fetch.name) for u in updates if u.version == fetch.version and u.chunk in fetch.chunks
             ]
         if fetch.fragment == plan.static_index:
             content: bytes | memoryview = self.static

@@ -88,7 +88,7 @@ class Meanwhile:
 # --- old messages ----------------------------------------------------------------------------------------------------
 def test_an_insider_that_repeats_what_the_syncer_said_is_not_delivered(run: KeyedRun, mallory: Insider) -> None:
     bulk = SubscribeSocket(mallory.context, mallory.address.bulk_out, hwm_messages=1000, key=mallory.key)
-    bulk.subscribe(prefix(RUN, "fragment"))
+    bulk.subscribe(prefix(RUN, "fragment", "_"))
     kept: list[Any] = []
 
     def heard_all() -> bool:
@@ -166,7 +166,7 @@ def test_an_insider_that_repeats_its_own_answer_is_counted_once(run: KeyedRun, m
         return sizes.get(fragment, 0)
 
     bulk = SubscribeSocket(mallory.context, mallory.address.bulk_out, hwm_messages=1000, key=mallory.key)
-    bulk.subscribe(prefix(RUN, "fragment"))
+    bulk.subscribe(prefix(RUN, "fragment", "_"))
     wait_for(merged, "an answer of hers is merged", 60)
     bulk.close()
     for _ in range(3):

@@ -11,7 +11,7 @@ import pytest
 import scripted_learner
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig
-from decoupled_diloco.common.net.messages import Call, SyncerHeartbeat, Welcome
+from decoupled_diloco.common.net.messages import Call, Notice, SyncerHeartbeat, Welcome
 from decoupled_diloco.common.registry.registry import read_status
 from decoupled_diloco.common.tensors.fragments import Layout
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
@@ -114,8 +114,8 @@ def test_one_of_three_with_invalid_deltas_blocks_a_quorum_of_three_and_is_named_
         assert status["learners"]["c"]["rejected_reason"].startswith("delta scale")
         assert status["learners"]["c"]["rejected"] >= rejections.REPEATED
         assert status["learners"]["a"]["rejected_reason"] == ""
-        notice = learners[2].wait(Welcome, lambda w: w.verdict == "notice")
-        assert "delta scale" in notice.reason
+        notice = learners[2].wait(Notice, lambda w: w.kind == "messages_rejected")
+        assert "delta scale" in notice.message
         wild.clear()
         kinds = wait_for(
             trains(learners, wild, lambda: [e["kind"] for e in seen()["events"] if "blocked" in e["kind"]][1:]),
@@ -130,11 +130,11 @@ def test_a_run_whose_learners_report_no_tokens_reports_it(tmp_path: Path, monkey
         learners = joined(run, "ab")
 
         def told() -> Any:
-            notices = [m for m in learners[0].heard if isinstance(m, Welcome) and m.verdict == "notice"]
+            notices = [m for m in learners[0].heard if isinstance(m, Notice) and m.kind == "messages_rejected"]
             return notices if "those of a, b do not count, because 0 tokens are reported" in blocked(run) else []
 
         [notice] = wait_for(trains(learners, set(), told), "both hear why")
-        assert "empty: it covers 0 tokens" in notice.reason
+        assert "empty: it covers 0 tokens" in notice.message
 
 
 def test_a_learner_whose_reports_cannot_be_read_hears_it_and_the_run_names_it(
@@ -151,7 +151,7 @@ def test_a_learner_whose_reports_cannot_be_read_hears_it_and_the_run_names_it(
 
         wait_for(told, "the run says why it does not move")
         wait_for(lambda: told() and "a is silent" in blocked(run), "the learner counts as lost")
-        assert what in a.wait(Welcome, lambda w: w.verdict == "notice").reason
+        assert what in a.wait(Notice, lambda w: w.kind == "messages_rejected").message
         wait_for(trains([a], set(), lambda: not blocked(run)), "reports that can be read make it move")
 
 
@@ -167,9 +167,9 @@ def test_a_flood_is_answered_by_one_notice_and_who_never_said_hello_by_none(run:
             return run.rejected["field"] >= before + 30
 
         wait_for(rejected, "thirty are rejected")
-    a.wait(Welcome, lambda w: w.verdict == "notice")
+    a.wait(Notice, lambda w: w.kind == "messages_rejected")
     assert a.hello().verdict == "welcome"
-    assert not [w for w in a.heard if isinstance(w, Welcome) and w.verdict == "notice"][1:]
+    assert not [w for w in a.heard if isinstance(w, Notice) and w.kind == "messages_rejected"][1:]
     assert not [w for w in stranger.heard if isinstance(w, Welcome)]
     assert stranger.hello().verdict == "welcome", "this is the first that it hears"
 

@@ -231,16 +231,16 @@ def test_a_message_that_no_socket_would_take_is_refused_by_its_sender() -> None:
         assert len(message.payload) == 2**20
 
 
-def test_a_run_a_fragment_or_a_learner_never_receives_what_another_with_a_longer_name_is_sent() -> None:
+def test_a_run_or_a_learner_never_receives_what_another_with_a_longer_name_is_sent() -> None:
     with broker_here() as (_, address), context() as made:
-        bulk = downlink(made, address.bulk_out, prefix("a", "fragment", 1))
+        bulk = downlink(made, address.bulk_out, prefix("a", "fragment", "n1"))
         control = downlink(made, address.control_out, prefix("a", "welcome", "node1"), heartbeat_topic("a"))
         up_bulk, up_control = uplink(made, address.bulk_in), uplink(made, address.control_in)
         answer = Welcome(run="a", name="node1", incarnation=1, epoch=1, verdict="welcome")
-        meet(up_bulk, bulk, update(run="a", fragment=1))
+        meet(up_bulk, bulk, update(run="a", name="n1"))
         meet(up_control, control, answer)
         heartbeat = SyncerHeartbeat(run="a", epoch=1, state="running", t=1, steps=2, step_seconds=0, syncer=1)
-        for strange in (update(run="a2", fragment=1), update(run="a", fragment=10), update(run="a-a", fragment=1)):
+        for strange in (update(run="a2", name="n1"), update(run="a", name="n10"), update(run="a-a", name="n1")):
             assert up_bulk.send(strange)
         for other in (
             replace(answer, name="node10"),
@@ -249,7 +249,7 @@ def test_a_run_a_fragment_or_a_learner_never_receives_what_another_with_a_longer
             replace(heartbeat, run="a1"),
         ):
             assert up_control.send(other)
-        assert up_bulk.send(update(run="a", fragment=1, slot=77))
+        assert up_bulk.send(update(run="a", name="n1", slot=77))
         assert up_control.send(heartbeat)
         assert next_of(bulk).slot == 77, "the first that comes is our own"  # type: ignore[attr-defined]
         heard = next_of(control)
@@ -266,8 +266,8 @@ def test_after_unsubscribing_nothing_more_comes() -> None:
         meet(up, down, update())
         down.socket.setsockopt(zmq.UNSUBSCRIBE, prefix("run", "fragment"))
         assert up.send(update())
-        end = update(run="run", fragment=4)
-        down.subscribe(prefix("run", "fragment", 4))
+        end = update(run="run", fragment=4, name="a")
+        down.subscribe(prefix("run", "fragment", "a"))
         wait_for(lambda: up.send(end) and down.socket.poll(50), "the other subscription is there")
         assert {message.fragment for message in take_all(down)} == {4}  # type: ignore[attr-defined]
 
@@ -351,7 +351,7 @@ def test_malformed_messages_are_counted_by_reason_reported_and_skipped() -> None
             [topic, header],
             [topic, header, b"another payload"],
             [topic, header, b"PAYLOAD"],
-            [topic.replace(b"/3/", b"/4/"), header, b"payload"],
+            [topic.replace(b"/_/", b"/a/"), header, b"payload"],
             [topic, msgpack.packb(msgpack.unpackb(header) | {"protocol": 99}), b"payload"],
         ):
             up.socket.send_multipart(frames)

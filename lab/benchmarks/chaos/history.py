@@ -11,9 +11,9 @@ from dataclasses import replace
 from itertools import islice, pairwise
 from typing import Any
 
-from decoupled_diloco.common.net.messages import Delta, Fetch, Goodbye, Message, Repair, SyncerHeartbeat, Update, Who
+from decoupled_diloco.common.net.messages import Delta, Fetch, Goodbye, Message, SyncerHeartbeat, Update, Who
 
-KINDS = tuple(kind.KIND for kind in (Delta, Update, Repair, Fetch, Goodbye))
+KINDS = tuple(kind.KIND for kind in (Delta, Update, Fetch, Goodbye))
 """The message kinds to record, in addition to heartbeats."""
 
 

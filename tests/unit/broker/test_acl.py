@@ -15,17 +15,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 GRANTS: dict[str, Grant] = {role: Grant(run="run", role=role, name="bob", public=role) for role in ROLES}
-ADDRESSED = ("welcome", "resend", "repair", "keyframe")
+ADDRESSED = ("welcome", "notice", "receipt", "fragment", "keyframe")
 FROM_LEARNERS = ("hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed")
 SAID: dict[str, set[str]] = {
-    "syncer": {"heartbeat", "call", "fragment", "ping", "probe", "stop", *ADDRESSED},
-    "learner": {*FROM_LEARNERS, "ping", "probe"},
-    "observer": {"hello", "fetch", "ping", "probe"},
+    "syncer": {"heartbeat", "call", "ping", "stop", *ADDRESSED},
+    "learner": {*FROM_LEARNERS, "ping"},
+    "observer": {"hello", "fetch", "ping"},
 }
 HEARD: dict[str, set[str]] = {
     "syncer": {*FROM_LEARNERS, "heartbeat", "stop"},
-    "learner": {"heartbeat", "call", "fragment"},
-    "observer": {"heartbeat", "call", "fragment"},
+    "learner": {"heartbeat", "call"},
+    "observer": {"heartbeat", "call"},
 }
 
 
@@ -40,8 +40,8 @@ OBSERVER = hello("observer")
 def topic(kind: str, name: str, run: str = "run") -> bytes:
     parts = [run, kind]
     named = (*ADDRESSED, *FROM_LEARNERS, "stop", "ping")
-    parts += ["3"] if kind in ("call", "delta", "fragment", "seed") else []
-    parts += [name] if kind in (*named, "probe") else []
+    parts += ["3"] if kind in ("call", "delta", "seed") else []
+    parts += [name] if kind in named else []
     return heartbeat_topic(run) if kind == "heartbeat" else ("/".join(parts) + "/").encode()
 
 
@@ -69,6 +69,13 @@ def test_a_role_says_its_own_kinds_on_their_plane_under_its_own_name_in_its_own_
         named = topic(kind, other) != topic(kind, "bob")
         everybody = kind in ADDRESSED
         assert (refusal(role, plane, topic(kind, other)) == "") is (may and (not named or everybody))
+
+
+@pytest.mark.parametrize("role", ROLES)
+def test_only_the_syncer_broadcasts_and_only_updates(role: Role) -> None:
+    allowed = {kind for kind, cls in MESSAGES.items() if not refusal(role, cls.PLANE, f"run/{kind}/_/".encode())}
+    assert allowed == ({"fragment"} if role == "syncer" else set())
+    assert admits(role, b"run/fragment/_/") is (role != "syncer")
 
 
 def test_replicas_share_a_key_up_to_the_longest_name() -> None:
@@ -140,7 +147,7 @@ def test_a_role_hears_its_kinds_of_its_own_run(role: Role, kind: str) -> None:
     whole = heartbeat_topic("run") if kind == "heartbeat" else f"run/{kind}/".encode()
     assert admits(role, whole) is (kind in HEARD[role])
     assert admits(role, topic(kind, "bob")) is (
-        kind in HEARD[role] or kind in ("ping", "probe") or (kind in ADDRESSED and role != "syncer")
+        kind in HEARD[role] or kind == "ping" or (kind in ADDRESSED and role != "syncer")
     )
     assert not admits(role, topic(kind, "bob", run="run1"))
 
@@ -165,7 +172,7 @@ def test_a_role_hears_its_kinds_of_its_own_run(role: Role, kind: str) -> None:
         b"run/welcome/bob",
         b"run/welcome/eve/",
         b"run/welcome/bobby/",
-        *(f"run/{kind}/{name}".encode() for kind in ("keyframe", "repair", "resend") for name in ("", "eve/")),
+        *(f"run/{kind}/{name}".encode() for kind in ("keyframe", "fragment", "receipt") for name in ("", "eve/")),
         b"run/ping/",
         b"run/ping/eve/",
         b"run/ping/bob",

@@ -8,16 +8,16 @@ from decoupled_diloco import __version__
 from decoupled_diloco.broker.probes import BURST_BYTES, BYTES_PER_SECOND, ProbeResponder
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.net.frames import decode, encode
-from decoupled_diloco.common.net.messages import PROBE_BYTES, PROTOCOL, Probe
+from decoupled_diloco.common.net.messages import PROBE_BYTES, PROTOCOL, Ping
 
-TOPIC, HEADER, _ = map(bytes, encode(Probe(run="r", name="a", nonce=7, reply_bytes=PROBE_BYTES)))
+TOPIC, HEADER, _ = map(bytes, encode(Ping(run="r", name="a", nonce=7, reply_bytes=PROBE_BYTES)))
 
 
 def test_all_clients_share_one_budget_for_padding() -> None:
     responder = ProbeResponder()
 
     def padding(now: float) -> int:
-        probes = (Probe(run=f"r{n}", name=f"a{n}", nonce=1, reply_bytes=PROBE_BYTES) for n in range(2100))
+        probes = (Ping(run=f"r{n}", name=f"a{n}", nonce=1, reply_bytes=PROBE_BYTES) for n in range(2100))
         return sum(len(responder.answer(p.topic(), bytes(encode(p)[1]), now)[2]) for p in probes)
 
     assert padding(0) == BURST_BYTES
@@ -26,7 +26,7 @@ def test_all_clients_share_one_budget_for_padding() -> None:
 
 def test_a_probe_of_a_different_protocol_gets_the_version_and_no_padding() -> None:
     header = msgpack.packb({"protocol": PROTOCOL + 1, "reply_bytes": PROBE_BYTES})
-    assert decode(ProbeResponder().answer(TOPIC, header, 0)) == Probe(run="r", name="a", nonce=1, package=__version__)
+    assert decode(ProbeResponder().answer(TOPIC, header, 0)) == Ping(run="r", name="a", nonce=1, package=__version__)
 
 
 @pytest.mark.parametrize("change", [{"reply_bytes": PROBE_BYTES + 1}, {"name": "victim"}, {"more": "x" * 2000}])

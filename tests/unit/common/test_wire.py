@@ -21,7 +21,7 @@ from decoupled_diloco.common.config import (
     TaskSettings,
 )
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.net.frames import Assembly, chunk_count, decode, encode, most_calls, most_learners, split
+from decoupled_diloco.common.net.frames import chunk_count, decode, encode, most_calls, most_learners, split
 from decoupled_diloco.common.net.messages import (
     FETCH_WINDOW,
     FRAGMENT_KINDS,
@@ -43,6 +43,7 @@ from decoupled_diloco.common.net.messages import (
     heartbeat_topic,
     prefix,
 )
+from decoupled_diloco.common.net.transfer import Assembly
 from decoupled_diloco.common.tensors.memory_pool import POOLED_BYTES
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -127,7 +128,11 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "static_digest": text(16),
     "unmerged": tuples(st.tuples(FRAGMENTS, COUNTS, text(16))),
     "state": st.sampled_from(["waiting", "seeding", "running", "draining", "finished", "stopping"]),
-    "verdict": st.sampled_from(["welcome", "wait", "seed", "refused", "finished", "reset", "notice"]),
+    "verdict": st.sampled_from(["welcome", "wait", "seed", "refused", "finished"]),
+    "kind": st.sampled_from(["reset", "work_lost"]),
+    "message": text(1000),
+    "countdown": COUNTS,
+    "upload": COUNTS,
     "occupied": st.booleans(),
     "missing": tuples(FRAGMENTS),
     "local_steps": COUNTS,
@@ -163,11 +168,11 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
 PARTICULAR: dict[tuple[str, str], st.SearchStrategy[Any]] = {
     ("call", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS)),
     ("fragment", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS, COUNTS, COUNTS)),
-    ("repair", "contributors"): tuples(st.tuples(NAMES, INCARNATIONS, COUNTS, COUNTS)),
+    ("fragment", "name"): st.just("_") | NAMES,
     ("goodbye", "reason"): st.sampled_from(["finished", "left", "stopped", "diverged", "failed"]),
     ("hello", "steps"): st.integers(0, 2**40),
     ("welcome", "reason"): text(1000),
-    ("welcome", "received"): FRAGMENTS,
+    ("receipt", "reason"): text(1000),
 }
 CHUNK_FIELDS = {"size", "chunk", "chunks", "crc", "payload"}
 PAYLOADS = st.binary(max_size=300) | st.integers(1, 2 * CHUNK_BYTES + 5).map(bytes)
@@ -180,7 +185,7 @@ def messages(draw: st.DrawFn, kind: str) -> Message:
     for field in fields(cls):
         if field.name == "calls":
             values["calls"] = draw(tuples(messages("call"), 3))
-        elif field.name == "payload" and kind in ("hello", "probe"):
+        elif field.name == "payload" and kind in ("hello", "ping"):
             values["payload"] = draw(st.binary(max_size=300))
         elif not (issubclass(cls, Chunked) and field.name in CHUNK_FIELDS):
             values[field.name] = draw(
@@ -387,6 +392,10 @@ def test_a_call_inside_a_heartbeat_is_checked_like_any_other() -> None:
     for calls in not_calls:
         with pytest.raises(Malformed):
             decode([heartbeat.topic(), msgpack.packb(rows | {"calls": calls})])
+
+
+def test_the_protocol_has_at_most_16_kinds_of_messages() -> None:
+    assert len(MESSAGES) <= 16
 
 
 def test_a_fetch_asks_for_no_more_chunks_than_may_be_in_flight() -> None:

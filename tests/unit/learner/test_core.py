@@ -20,6 +20,7 @@ from decoupled_diloco.common.net.messages import (
     LearnerHeartbeat,
     Message,
     Metrics,
+    Notice,
     Plane,
     SyncerHeartbeat,
     Welcome,
@@ -53,6 +54,10 @@ def heartbeat(**more: Any) -> SyncerHeartbeat:
         "syncer": 1,
     }
     return SyncerHeartbeat(**(rows | more))
+
+
+def notice(kind: str, message: str = "") -> Notice:
+    return Notice(run="r", name="me", incarnation=7, epoch=1, kind=kind, message=message)
 
 
 class Talk:
@@ -136,6 +141,17 @@ def test_a_pause_during_the_download_does_not_fail_the_join() -> None:
     talk.keyframe(4, 110.0)
     assert talk.mailbox.wait_joined(0) is not None
     assert talk.mailbox.connection.slow_downlink == ""
+
+
+def test_a_wait_restarts_the_join_timeout_when_its_countdown_changes_and_not_its_wording() -> None:
+    talk = Talk()
+    talk.hear(heartbeat(), 100.0)
+    wait = Welcome(run="r", name="me", incarnation=7, epoch=1, verdict="wait", reason="soon", countdown=9)
+    talk.hear(wait, 101.0)
+    talk.hear(replace(wait, reason="very soon"), 102.0)
+    assert talk.mailbox.connection.progress_at == 101.0
+    talk.hear(replace(wait, countdown=8), 103.0)
+    assert talk.mailbox.connection.progress_at == 103.0
 
 
 def test_a_learner_joins_the_syncer_that_wins_a_tie_of_epochs(joined: Talk) -> None:
@@ -224,7 +240,7 @@ def test_a_learner_that_missed_the_last_heartbeats_of_a_run_has_nothing_to_repor
 
 def test_a_learner_that_was_forgotten_asks_to_be_let_in_again_and_takes_the_whole_model(joined: Talk) -> None:
     joined.mailbox.boundary()
-    joined.welcome(101.0, verdict="wait")
+    joined.hear(notice("membership_lost"), 101.0)
     assert joined.kinds(101.1) == [Hello]
     joined.welcome(101.2)
     assert Fetch in joined.kinds(101.3)
@@ -232,6 +248,11 @@ def test_a_learner_that_was_forgotten_asks_to_be_let_in_again_and_takes_the_whol
     waits = joined.mailbox.boundary()
     assert waits.reset
     assert [arrival.public.version for arrival in waits.arrivals] == [4]
+
+
+def test_a_late_answer_to_an_earlier_hello_does_not_end_the_membership(joined: Talk) -> None:
+    joined.welcome(101.0, verdict="wait")
+    assert Hello not in joined.kinds(101.1)
 
 
 def test_a_learner_in_training_never_gives_version_0_of_a_run_that_starts_again(joined: Talk) -> None:
@@ -260,7 +281,7 @@ def test_a_learner_keeps_its_copy_if_a_syncer_starts_on_empty_or_outdated_storag
 
 
 def test_a_learner_whose_name_another_one_has_meanwhile_is_notified(joined: Talk) -> None:
-    joined.welcome(101.0, verdict="refused")
+    joined.hear(notice("name_taken"), 101.0)
     assert isinstance(joined.mailbox.failure, Refused)
 
 
@@ -276,12 +297,12 @@ def test_a_learner_that_leaves_where_no_broker_listens_ends_soon(joined: Talk) -
 def test_a_learner_whose_messages_are_rejected_reports_it_in_one_message_and_continues(
     joined: Talk, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    welcome = Welcome(run="r", name="me", incarnation=7, epoch=1, verdict="notice", reason="delta norm: 3 (5 in a row)")
-    joined.hear(welcome, 101.0)
-    joined.hear(Welcome(**{**vars(welcome), "incarnation": 8}), 101.1)
+    warning = notice("messages_rejected", "delta norm: 3 (5 in a row)")
+    joined.hear(warning, 101.0)
+    joined.hear(replace(warning, incarnation=8), 101.1)
     [line] = [line for line in capsys.readouterr().err.splitlines() if "messages_rejected" in line]
     assert "WARNING" in line
-    assert welcome.reason in line
+    assert warning.message in line
     assert joined.core.phase is Phase.FOLLOWING
     assert joined.mailbox.failure is None
 

@@ -1,4 +1,4 @@
-"""Answers are kept until their calls close, and sent again as they are."""
+"""Answers are uploaded until they are settled or their calls close."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from decoupled_diloco.common.net.messages import Call, Delta
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
-from decoupled_diloco.learner.protocol.outbox import EncodedDelta, Outbox, encode_answer
+from decoupled_diloco.learner.protocol.outbox import Outbox, encode_answer
 from decoupled_diloco.learner.state.counters import Counts
 from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Capture
@@ -26,7 +26,7 @@ def call(slot: int = 1, attempt: int = 1, fragment: int = 0, **more: Any) -> Cal
     return Call(run="r", epoch=1, slot=slot, t=0, fragment=fragment, version=3, attempt=attempt, **more)
 
 
-def answer(to: Call) -> EncodedDelta:
+def answer(to: Call) -> list[Delta]:
     delta = Delta(
         **ME.sender,
         epoch=1,
@@ -41,57 +41,32 @@ def answer(to: Call) -> EncodedDelta:
         codec="f32",
         **split(b"")[0],
     )
-    return EncodedDelta(to, [delta])
+    return [delta]
 
 
-def answered(*calls: Call, now: float = 0.0) -> Outbox:
+def answered(*calls: Call) -> Outbox:
     answers = Outbox(ME)
     for each in calls:
         answers.add_call(each, 0.0)
-        answers.keep(answer(each), 0.0)
-        assert queued(answers) == [each.slot]
-        answers.sent(each.slot, each.attempt, now)
+        answers.answer(each, answer(each), 0.0)
+        assert sent(answers, 0.0) == [each.slot]
     return answers
 
 
-def queued(answers: Outbox) -> list[int]:
-    return [message.slot for message in iter(answers.next, None) if isinstance(message, Delta)]
-
-
-def resent(answers: Outbox, now: float, *calls: Call) -> list[int]:
-    answers.update_open_calls(calls, now)
-    return queued(answers)
-
-
-def test_an_answer_that_is_not_listed_goes_out_again_after_a_second_and_then_less_often() -> None:
-    answers = answered(call())
-    assert resent(answers, 0.5, call()) == []
-    assert resent(answers, 1.1, call()) == [1]
-    answers.sent(1, 1, 1.1)
-    assert resent(answers, 2.5, call()) == []
-    assert resent(answers, 3.2, call()) == [1]
-
-
-def test_an_answer_that_still_waits_to_be_sent_is_not_sent_twice() -> None:
-    answers = Outbox(ME)
-    answers.add_call(call(), 0.0)
-    answers.keep(answer(call()), 0.0)
-    assert resent(answers, 99.0, call()) == [1]
-    assert resent(answers, 99.0, call()) == []
-
-
-def test_an_answer_that_was_received_is_kept_but_not_sent_again() -> None:
-    answers = answered(call())
-    assert resent(answers, 9.0, call(received=("me",))) == []
-    assert answers.unconfirmed == 0
-    assert resent(answers, 19.0, call(received=("you",))) == [1]
+def sent(answers: Outbox, now: float) -> list[int]:
+    """Send everything that is due, and return the slot of each message."""
+    slots = []
+    while isinstance(message := answers.sender.peek(now), Delta):
+        answers.sender.sent(message, now)
+        slots.append(message.slot)
+    return slots
 
 
 def test_a_call_that_no_heartbeat_lists_has_closed_and_its_answer_is_forgotten() -> None:
     answers = answered(call(1), call(2, fragment=1))
     assert answers.unconfirmed == 2
-    assert resent(answers, 9.0, call(2, fragment=1)) == [2]
-    assert not answers.keeps(1, 1)
+    answers.update_open_calls([call(2, fragment=1)], 9.0)
+    assert sent(answers, 9.0) == [2]
     assert not answers.wanted(call(1))
     assert answers.unconfirmed == 1
 
@@ -101,14 +76,13 @@ def test_a_new_attempt_replaces_the_older_answer() -> None:
     answers.add_call(call(attempt=2), 0.0)
     assert answers.wanted(call(attempt=2))
     assert not answers.wanted(call(attempt=1))
-    assert resent(answers, 9.0, call(attempt=2)) == []
-    assert not answers.keeps(1, 1)
+    assert sent(answers, 9.0) == []
 
 
 def test_a_fragment_has_one_call_at_a_time_so_the_next_one_closes_the_last() -> None:
     answers = answered(call(1), call(2, fragment=1), call(3))
     assert set(answers.calls) == {2, 3}
-    assert not answers.keeps(1, 1), "or each fast step would add a delta until the next heartbeat"
+    assert sent(answers, 9.0) == [2, 3], "or each fast step would add a delta until the next heartbeat"
     answers.add_call(call(1, attempt=2), 0.0)
     assert set(answers.calls) == {2, 3}, "an older one was overtaken"
 
@@ -123,7 +97,7 @@ def test_nothing_is_left_after_a_drop() -> None:
     answers = answered(call())
     answers.drop()
     assert not answers.calls
-    assert not answers.keeps(1, 1)
+    assert sent(answers, 9.0) == []
 
 
 def test_an_answer_measures_from_the_public_model_through_the_parameters_dtype() -> None:
@@ -146,12 +120,3 @@ def test_an_answer_that_is_not_finite_is_not_made() -> None:
     capture = Capture(call(), 3, torch.zeros(FRAGMENT.length), theta, Counts(), Counts(1, 1), ())
     with pytest.raises(Malformed, match="nonfinite"):
         encode_answer(ME, FRAGMENT, "int4", capture)
-
-
-def test_a_learner_that_keeps_missing_merges_adds_no_copies_to_its_uplink() -> None:
-    answers = answered(call())
-    for _ in range(3):
-        answers.note_merge(contributed=False)
-    assert resent(answers, 9.0, call()) == []
-    answers.note_merge(contributed=True)
-    assert resent(answers, 9.0, call()) == [1]

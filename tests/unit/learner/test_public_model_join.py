@@ -6,8 +6,9 @@ import pytest
 import torch
 from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import Keyframe
+from decoupled_diloco.common.net.transfer import RETRY_SECONDS
 from decoupled_diloco.common.tensors.digests import digest
-from decoupled_diloco.learner.protocol.public_model import RETRY_SECONDS, PublicModel, Request
+from decoupled_diloco.learner.protocol.public_model import PublicModel, Request
 from fragment_source import CHUNK, Source, asked, follower_of, held, plan_of
 
 BIG = 20 * CHUNK
@@ -34,9 +35,9 @@ def test_the_first_request_is_for_one_chunk_and_the_next_ones_for_as_many_as_arr
     assert asked(follower, 0.1) == []
     follower.take_keyframe(chunks[0], 0.25)
     assert asked(follower, 0.25) == [Request("keyframe", 0, 0, (1, 2, 3, 4))]
-    for chunk in chunks[1:5]:
-        follower.take_keyframe(chunk, 0.35)
-    assert asked(follower, 0.35) == [Request("keyframe", 0, 0, tuple(range(5, 15)))], "4 MiB in 0.1 s, 4 before that"
+    for number, chunk in enumerate(chunks[1:5], 1):
+        follower.take_keyframe(chunk, 0.25 + number / 8)
+    assert asked(follower, 0.75) == [Request("keyframe", 0, 0, tuple(range(5, 13)))], "8 MiB per second"
 
 
 def test_after_a_chunk_that_comes_at_once_many_are_requested() -> None:

@@ -12,7 +12,7 @@ from decoupled_diloco.common.config import ADAPTIVE, RunSettings
 from decoupled_diloco.common.net.messages import SyncerHeartbeat
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.protocol import outbox
-from decoupled_diloco.monitor.doctor.bandwidth import MAX_BYTES, MAX_SECONDS, Rate, RateMeter
+from decoupled_diloco.monitor.doctor.bandwidth import MAX_BYTES, MAX_SECONDS, BandwidthTest, Rate
 from decoupled_diloco.monitor.doctor.checks import Link, check_capacity
 from decoupled_diloco.monitor.doctor.device import check_data_path
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
@@ -24,7 +24,7 @@ PARAMETERS, STEP_SECONDS = 10**7, 0.2
 
 def measure(mbit: float, rtt: float) -> tuple[Rate, int, float, float]:
     """Measure a virtual link. Returns the rate, the bytes, the seconds and the longest queueing delay."""
-    meter, now, free_at, total, delay = RateMeter(rtt, 0.0), 0.0, 0.0, 0, 0.0
+    meter, now, free_at, total, delay = BandwidthTest(rtt, 0.0), 0.0, 0.0, 0, 0.0
     in_flight: deque[tuple[float, int]] = deque()
     while not meter.is_done(now):
         while size := meter.next_size(now):

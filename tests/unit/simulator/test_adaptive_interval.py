@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,10 @@ from decoupled_diloco.common.config import ADAPTIVE, AUTO, RunSettings
 from decoupled_diloco.common.net.messages import Message, SyncerHeartbeat
 from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.monitor.plan.forecast import forecast
-from decoupled_diloco.monitor.plan.request import PlanRequest
+from decoupled_diloco.monitor.plan.request import Machine, PlanRequest
 from diloco_lab.cli.commands import run_command
 from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
+from diloco_lab.simulator.network import NetworkPath, VirtualLink
 from diloco_lab.simulator.replay import replay_decisions
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
 from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, in_cluster
@@ -94,6 +96,31 @@ def test_the_interval_rises_for_a_late_learner_that_could_not_join_otherwise(kil
     assert "(to suit learner-2)" in (outcome.metrics.sync_choice or "")
     assert (outcome.learners[1].merged_share or 0) > 0.7
     assert outcome.virtual_seconds < 1.1 * 1500 * STEP_SECONDS
+
+
+@pytest.mark.parametrize(("sync_every", "joins"), [(ADAPTIVE, True), (24, False)])
+def test_a_join_on_a_slow_downlink_times_out_only_if_the_interval_cannot_rise(
+    monkeypatch: pytest.MonkeyPatch, sync_every: int, joins: bool
+) -> None:
+    """A cycle takes 48 s, so H rises long after the learner has found its downlink too slow."""
+    begins, timeout_seconds, outcomes, wake = 60.0, 20.0, list[bool](), VirtualLink.wake
+
+    def watched(link: VirtualLink) -> None:
+        if link.name == "late" and not outcomes:
+            if link.has_joined:
+                outcomes.append(not link.mailbox.connection.slow_downlink)
+            elif link.now() - max(begins, link.mailbox.connection.progress_at) > timeout_seconds:
+                outcomes.append(False)
+            if outcomes:
+                link.abandon()
+        wake(link)
+
+    monkeypatch.setattr(VirtualLink, "wake", watched)
+    run = cluster(1000, sync_every, step_seconds=2, learners=1)
+    run.members = [run.members[0], VirtualMember("late", [(steady(2, begins=begins), math.inf)])]
+    run.path = NetworkPath(machines={"late": Machine(down_mbit=0.8)})
+    run.run()
+    assert outcomes == [joins]
 
 
 def test_the_interval_falls_again_when_the_thin_link_has_left() -> None:

@@ -30,7 +30,8 @@ class Counted(NetworkPath):
     kinds: Counter[str] = field(default_factory=Counter)
 
     def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
-        self.kinds[message.KIND] += learner == "far"
+        is_fetched_update = isinstance(message, Update) and message.is_addressed
+        self.kinds["fetched update" if is_fetched_update else message.KIND] += learner == "far"
         delay = self.delay(message, now) if learner == "far" else 0.0
         return () if delay is None else (self.latency_of(learner) + delay,)
 
@@ -105,11 +106,13 @@ def test_a_downlink_that_becomes_too_thin_is_named_and_gets_no_fetches(
 @pytest.mark.parametrize("rtt_ms", [2, 150])
 def test_a_lost_update_is_repaired_even_if_cycles_are_short(rtt_ms: int) -> None:
     def lose(message: Message, _: float) -> float | None:
-        return None if type(message) is Update and (message.fragment, message.version) == (3, 3) else 0.0
+        if isinstance(message, Update) and not message.is_addressed:
+            return None if (message.fragment, message.version) == (3, 3) else 0.0
+        return 0.0
 
     run, kinds = cluster(Machine(rtt_ms=rtt_ms), step=0.03, steps=192, delay=lose)
     run.run()
-    assert (kinds["repair"], kinds["keyframe"]) == (1, P)
+    assert (kinds["fetched update"], kinds["keyframe"]) == (1, P)
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,9 +12,9 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.common.net import frames
-from decoupled_diloco.common.net.messages import Chunked, Delta, Fetch, Keyframe, Message, Repair, Update
-from decoupled_diloco.learner.protocol import fragment_receiver, public_model
+from decoupled_diloco.common.net import frames, transfer
+from decoupled_diloco.common.net.messages import Chunked, Delta, Fetch, Keyframe, Message, Update
+from decoupled_diloco.learner.protocol import fragment_receiver
 from decoupled_diloco.monitor.plan.request import Machine
 from decoupled_diloco.syncer.protocol import coordinator
 from diloco_lab.simulator.learner_lifetimes import VirtualMember, steady
@@ -28,10 +29,10 @@ SCALE = CHUNK = 1024
 
 @pytest.fixture(autouse=True)
 def _scaled(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (frames, fragment_receiver, public_model, coordinator):
+    for module in (frames, transfer, fragment_receiver, coordinator):
         monkeypatch.setattr(module, "CHUNK_BYTES", CHUNK)
-    for name in ("MOST_BYTES", "FIRST_RATE", "SLOWEST_RATE"):
-        monkeypatch.setattr(public_model, name, getattr(public_model, name) // SCALE)
+    for name in ("MAX_WINDOW_BYTES", "FIRST_RATE", "SLOWEST_RATE"):
+        monkeypatch.setattr(transfer, name, getattr(transfer, name) // SCALE)
 
 
 class Learner(OwnLearner):
@@ -55,7 +56,7 @@ class Recorded(NetworkPath):
     chunks: list[tuple[str, float, Chunked]] = field(default_factory=list)
 
     def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
-        if isinstance(message, Chunked):
+        if isinstance(message, Chunked) and message.payload:
             self.chunks.append((learner, now, message))
             if not self.lost and self.loses(message):
                 self.lost.append(message)
@@ -64,6 +65,9 @@ class Recorded(NetworkPath):
 
     def times(self, learner: str, kind: type[Chunked]) -> list[float]:
         return [at for name, at, message in self.chunks if name == learner and isinstance(message, kind)]
+
+    def fetched_updates(self, learner: str) -> int:
+        return sum(isinstance(message, Update) and message.name == learner for _, _, message in self.chunks)
 
 
 def run_on(path: NetworkPath, chunks: int, names: str = "ab", **settings: Any) -> VirtualRun:
@@ -94,6 +98,13 @@ def test_a_lost_chunk_of_a_delta_costs_one_chunk(lost: int) -> None:
     assert len(path.times("a", Delta)) - 8 * merges == 1
 
 
+def test_a_delta_that_waits_in_front_of_a_thin_uplink_is_not_sent_again() -> None:
+    path = Recorded(machines={"a": Machine(up_mbit=0.01, rtt_ms=4000)})
+    run_on(path, 8, "a", codec_up="f32").run()
+    sent = Counter((m.slot, m.attempt, m.chunk) for _, _, m in path.chunks if isinstance(m, Delta))
+    assert set(sent.values()) == {1}
+
+
 def test_a_learner_that_was_cut_off_downloads_each_missed_update_once_and_no_keyframe() -> None:
     class Partitioned(Recorded):
         def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
@@ -102,7 +113,7 @@ def test_a_learner_that_was_cut_off_downloads_each_missed_update_once_and_no_key
     path = Partitioned(machines={"b": Machine(rtt_ms=200)})
     run_on(path, 16, steps=54, codec_down="int4").run()
     assert len(path.times("b", Keyframe)) == 16, "only those of the join"
-    assert len(path.times("b", Repair)) == 5 * 3, "five updates of three chunks"
+    assert path.fetched_updates("b") == 5 * 3, "five updates of three chunks"
     assert len(path.times("b", Update)) == len(path.times("a", Update))
 
 
@@ -110,13 +121,14 @@ def test_a_large_update_is_broadcast_once_and_only_what_the_broker_drops_is_fetc
     class ShortQueue(Recorded):
         def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
             delays = super().delays(message, learner, now)
-            return () if learner == "b" and type(message) is Update and message.chunk >= 256 else delays
+            is_dropped = isinstance(message, Update) and not message.is_addressed and message.chunk >= 256
+            return () if learner == "b" and is_dropped else delays
 
     path = ShortQueue(machines={name: Machine(down_mbit=1000 / SCALE) for name in "ab"})
     merges = run_on(path, 400, steps=60, sync_every=20).run().metrics.merges or 0
     assert merges >= 3
-    assert (len(path.times("a", Update)), len(path.times("a", Repair))) == (400 * merges, 0)
-    assert len(path.times("b", Repair)) == (400 - 256) * merges
+    assert (len(path.times("a", Update)), path.fetched_updates("a")) == (400 * merges, 0)
+    assert path.fetched_updates("b") == (400 - 256) * merges
 
 
 def test_a_round_trip_of_seconds_causes_no_duplicates_and_the_window_grows() -> None:

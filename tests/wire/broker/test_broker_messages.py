@@ -81,7 +81,7 @@ def test_sixteen_subscribers_get_every_update_in_order() -> None:
 
 @pytest.mark.parametrize("kind", sorted(MESSAGES))
 def test_the_broker_lets_a_kind_through_on_its_own_plane_only(kind: str) -> None:
-    details = {"call": "3/", "fragment": "3/", "delta": "3/a/", "seed": "3/a/"}
+    details = {"call": "3/", "delta": "3/a/", "seed": "3/a/"}
     detail = details.get(kind, "a/")
     topic = b"_/heartbeat/run/" if kind == "heartbeat" else f"run/{kind}/{detail}".encode()
     planes = {plane for plane in Plane if topic_pattern(plane).fullmatch(topic)}

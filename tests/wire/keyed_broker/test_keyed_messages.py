@@ -102,7 +102,7 @@ def test_what_keys_are_for_passes(keyed: KeyedBroker) -> None:
         down = keyed.receiver(listener, CONTROL, b"run/call/", f"run/welcome/{listener}-2/".encode())
         pass_on(keyed.sender("syncer"), down, CALL)
         pass_on(keyed.sender("syncer"), down, welcome(f"{listener}-2"))
-        pass_on(keyed.sender("syncer", BULK), keyed.receiver(listener, BULK, b"run/fragment/"), update())
+        pass_on(keyed.sender("syncer", BULK), keyed.receiver(listener, BULK, b"run/fragment/_/"), update())
     for who in ("syncer", "bob", "owl"):
         ping = Ping(run="run", name=keyed.keys[who].name, nonce=7)
         for plane in (CONTROL, BULK):

@@ -42,7 +42,7 @@ def test_what_a_key_may_not_hear_it_does_not_hear(keyed: KeyedBroker, who: str, 
     spy = keyed.receiver(who, plane, prefix)
     wait_for(lambda: keyed.dropped(plane) == {"subscription": 1}, "it is refused")
     down = keyed.receiver(
-        "bob", plane, b"run/call/", b"run/fragment/", b"run/welcome/bob/", b"run/ping/bob/", b"_/heartbeat/run/"
+        "bob", plane, b"run/call/", b"run/fragment/_/", b"run/welcome/bob/", b"run/ping/bob/", b"_/heartbeat/run/"
     )
     hears = keyed.receiver("syncer", plane, b"run/hello/", b"run/delta/")
     syncer, learner = keyed.sender("syncer", plane), keyed.sender("bob", plane)
@@ -74,15 +74,15 @@ def test_beyond_so_many_subscriptions_a_key_gets_no_more_and_the_others_do(
     keyed: KeyedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(acl, "SUBSCRIPTIONS", 500)
-    greedy = keyed.receiver("bob", BULK, *(b"run/fragment/%d/" % i for i in range(500 + 20)))
+    greedy = keyed.receiver("bob", BULK, *(b"run/fragment/bob-%d/" % i for i in range(500 + 20)))
     wait_for(lambda: keyed.dropped(BULK) == {"subscription": 20}, "the last ones are refused")
     assert keyed.broker.counters()["bulk"]["subscriptions"] == 500
-    up, down = keyed.sender("syncer", BULK), keyed.receiver("eve", BULK, b"run/fragment/")
+    up, down = keyed.sender("syncer", BULK), keyed.receiver("eve", BULK, b"run/fragment/_/")
     pass_on(up, down, update())
-    assert read(greedy), "what it has it keeps"
+    pass_on(up, greedy, update(name="bob-3"))  # what it has it keeps
     greedy.close()
     wait_for(lambda: keyed.broker.counters()["bulk"]["subscriptions"] == 1, "those of connections that closed are gone")
-    keyed.receiver("bob", BULK, b"run/fragment/0/")
+    keyed.receiver("bob", BULK, b"run/fragment/bob-0/")
     wait_for(lambda: keyed.dropped(BULK) == {"subscription": 21}, "and count all the same")
 
 
@@ -103,7 +103,7 @@ def test_a_key_that_got_all_its_subscriptions_in_a_long_time_gets_new_ones_when_
     monkeypatch.setattr(acl, "SUBSCRIPTIONS", 50)
     monkeypatch.setattr(authorized_forwarder, "SUBSCRIPTIONS_SECONDS", 0)
     for _ in range(3):
-        leaving = keyed.receiver("bob", BULK, *(b"run/fragment/%d/" % i for i in range(40)))
+        leaving = keyed.receiver("bob", BULK, *(b"run/fragment/bob-%d/" % i for i in range(40)))
         keyed.works(BULK)
         leaving.close()
     assert keyed.dropped(BULK) == {}
@@ -159,7 +159,7 @@ def test_a_client_that_sends_what_is_no_subscription_is_barred_and_gets_no_other
     keyed: KeyedBroker, frame: bytes
 ) -> None:
     """libzmq would give subscriptions that come after such a frame to the wrong peer."""
-    listener = keyed.receiver("eve", BULK, b"run/fragment/")
+    listener = keyed.receiver("eve", BULK, b"run/fragment/_/")
     spies = [keyed.connect(zmq.XSUB, BULK + 1, keyed.keys["bob"]) for _ in range(3)]
     for spy in spies:
         for _ in range(3):

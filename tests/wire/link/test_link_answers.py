@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from dataclasses import replace
 from typing import Any
 
 import torch
@@ -12,7 +11,6 @@ from decoupled_diloco.common.net.messages import Delta, LearnerHeartbeat, Update
 from link_trainer import WIDTH, Trainer, talk_of, vectors
 from scripted_syncer import ScriptedSyncer
 from session_mailbox import mailbox_of
-from waiting import wait_for
 
 
 def test_an_answer_covers_what_was_done_since_the_adoption_and_follows_its_report(
@@ -44,21 +42,6 @@ def test_no_answer_is_given_to_a_call_right_after_an_adoption(syncer: ScriptedSy
     first, delta = syncer.delta(slot=0, name="me")
     assert (first.base_version, first.steps_from, first.steps_to) == (2, 2, 3)
     assert (delta[:40] == -1).all()
-
-
-def test_the_same_bytes_are_sent_again_until_the_syncer_lists_the_answer(syncer: ScriptedSyncer, me: Trainer) -> None:
-    syncer.call(1, slot=0)
-    me.hears_call(0)
-    me.step()
-    syncer.delta(slot=0, name="me")
-    me.step()
-    first, again = syncer.wait_for(Delta, 2, slot=0)[:2]
-    assert replace(again, sequence=0, payload=b"") == replace(first, sequence=0, payload=b"")
-    assert bytes(again.payload) == bytes(first.payload)
-    syncer.confirm(0, "me")
-    wait_for(lambda: talk_of(me.session).outbox.unconfirmed == 0, "the learner knows that it was heard")
-    syncer.close_call(0)
-    wait_for(lambda: not talk_of(me.session).outbox._kept, "the kept answer is forgotten")
 
 
 def test_a_new_attempt_is_answered_with_a_new_capture(syncer: ScriptedSyncer, me: Trainer) -> None:

@@ -54,12 +54,13 @@ def test_closing_in_mid_run_answers_once_more_and_says_goodbye(
     me.step()
     syncer.call(0, slot=0)
     me.hears_call(0)
+    syncer.confirms = False
     with logged(tmp_path) as events:
         thread, _ = in_thread(me.session.close)
         _, delta = syncer.delta(slot=0, name="me")
         assert (delta[: WIDTH * 300] == -1).all()
         assert not syncer.all_of(Goodbye)
-        syncer.confirm(0, "me")
+        syncer.confirms = True
         thread.join(30)
         assert events("left_before_the_end"), "its model is not the run's"
     assert [goodbye.reason for goodbye in syncer.wait_for(Goodbye)] == ["left"]

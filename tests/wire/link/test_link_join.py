@@ -41,13 +41,7 @@ def test_the_first_learner_seeds_the_run_with_its_own_model(broker: str) -> None
 
 def test_only_what_is_missing_of_version_0_is_sent_again(broker: str) -> None:
     with ScriptedSyncer(broker, settings(run="reseeded")) as syncer:
-
-        def seed_verdict(hello: Hello) -> dict[str, Any]:
-            # Hellos can overtake the upload on a busy machine, and parts that stay missing are rightly sent again.
-            is_in_flight = len(syncer.all_of(Hello)) > 1 and not syncer.all_of(Seed, fragment=2)
-            return {"verdict": "wait"} if is_in_flight else syncer.seed_first(hello)
-
-        syncer.verdict = seed_verdict
+        syncer.verdict = syncer.seed_first
         lost: list[int] = []
         take = syncer._take
 
@@ -61,7 +55,8 @@ def test_only_what_is_missing_of_version_0_is_sent_again(broker: str) -> None:
         trainer(broker, run="reseeded").session.close("stopped")
         assert lost == [1]
         assert {m.fragment for m in syncer.all_of(Seed)} == {0, 1, 2}
-        assert len(syncer.all_of(Seed, fragment=1)) == len(syncer.all_of(Seed, fragment=2)) == 1
+        parts = [(message.fragment, message.chunk) for message in syncer.all_of(Seed)]
+        assert len(parts) == len(set(parts))
 
 
 def test_a_learner_that_is_not_welcomed_yet_does_not_hear_what_another_joiner_fetches(

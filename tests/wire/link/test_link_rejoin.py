@@ -36,7 +36,11 @@ def test_sessions_that_share_a_frozen_base_and_the_name_variable_stay_open(
         session.close("stopped")
 
 
-def test_a_wait_times_out_once_its_reason_stops_changing(broker: str, syncer: ScriptedSyncer) -> None:
-    syncer.verdict = lambda _: {"verdict": "wait", "reason": f"{max(0, 45 - len(syncer.all_of(Hello)))} left"}
+def test_a_wait_times_out_once_its_countdown_stops_changing(broker: str, syncer: ScriptedSyncer) -> None:
+    def wait(_: Hello) -> dict[str, object]:
+        left = max(0, 45 - len(syncer.all_of(Hello)))
+        return {"verdict": "wait", "reason": f"{left} left", "countdown": left}
+
+    syncer.verdict = wait
     with pytest.raises(PeerLost, match=r"waited 2 s for its turn \(0 left\)"):
         trainer(broker, join_timeout_seconds=2)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.errors import DilocoError, Diverged, SettingError
-from decoupled_diloco.common.net.messages import Delta, Hello, Welcome
+from decoupled_diloco.common.net.messages import Delta, Hello, Notice
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.session import join
@@ -120,9 +120,7 @@ def test_the_answers_of_a_bf16_model_are_measured_from_what_it_holds(broker: str
 
 def test_a_welcome_for_another_incarnation_changes_nothing(syncer: ScriptedSyncer, me: Trainer) -> None:
     mine = syncer.all_of(Hello)[0]
-    syncer.say(
-        Welcome(run="r", name="me", incarnation=mine.incarnation + 1, epoch=1, verdict="reset", reason="not you")
-    )
+    syncer.say(Notice(run="r", name="me", incarnation=mine.incarnation + 1, epoch=1, kind="reset", message="not you"))
     syncer.merge(1, vectors(6.0)[1])
     me.gets(1, 2)
     assert not talk_of(me.session)._fetching_all

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import torch
-from decoupled_diloco.common.net.messages import Call, Fetch, Hello, LearnerHeartbeat, Message, Update
+from decoupled_diloco.common.net.messages import Call, Fetch, LearnerHeartbeat, Message, Notice, Update
 from link_trainer import WIDTH, Trainer, syncer_at, talk_of, trainer, vectors
 from scripted_syncer import ScriptedSyncer
 from session_mailbox import pending
@@ -73,12 +73,12 @@ def test_a_reset_takes_the_whole_model_at_once_and_drops_the_answers(syncer: Scr
     me.hears_call(0)
     me.step()
     syncer.delta(slot=0, name="me")
-    syncer.tell(syncer.all_of(Hello)[0], "reset", reason="three rejected answers")
+    syncer.say(Notice(run="r", name="me", incarnation=me.session.incarnation, epoch=1, kind="reset", message=""))
     wait_for(lambda: pending(me.session).reset, "the whole model waits")
     me.step()
     assert (me.model.wide == 5).all()
     assert (me.model.narrow == 5).all()
-    assert not talk_of(me.session).outbox._kept
+    assert not talk_of(me.session).outbox.unconfirmed
 
 
 def test_a_rebase_keeps_a_contributors_steps_since_its_capture(broker: str) -> None:

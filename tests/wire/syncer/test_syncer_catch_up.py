@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from decoupled_diloco.common.net.messages import Keyframe, Repair, SyncerHeartbeat, Update
+from decoupled_diloco.common.net.messages import Keyframe, SyncerHeartbeat, Update
 from decoupled_diloco.syncer.protocol import retransmissions
 from decoupled_diloco.syncer.storage.log import entry_key
 from syncer_run import syncer_run
@@ -25,13 +25,13 @@ def test_updates_come_from_the_log_also_behind_a_checkpoint(tmp_path: Path, monk
         for _ in range(2):
             updates.append(a.answer(a.call(after=updates[-1].slot)))
         first, truncated, corrupt = updates
-        assert content(a.fetch("update", first.fragment, first.version, kind=Repair)) == content(first)
+        assert content(a.fetch("update", first.fragment, first.version, kind=Update)) == content(first)
 
         run.stop()
         assert len(run.store.retransmissions._cache) == 1
         run.start()
         epoch = a.wait(SyncerHeartbeat, lambda heartbeat: heartbeat.epoch > first.epoch).epoch
-        again = a.fetch("update", first.fragment, first.version, kind=Repair)
+        again = a.fetch("update", first.fragment, first.version, kind=Update)
         assert (again.epoch, content(again)) == (epoch, content(first))
 
         storage = run.syncer.checkpoints.log.storage

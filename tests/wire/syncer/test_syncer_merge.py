@@ -9,7 +9,7 @@ import pytest
 import torch
 from decoupled_diloco.common.errors import Diverged
 from decoupled_diloco.common.net.frames import split
-from decoupled_diloco.common.net.messages import Welcome
+from decoupled_diloco.common.net.messages import Notice
 from decoupled_diloco.syncer.rounds.open_rounds import FAILED_MERGES
 from scripted_learner import TOKENS, filled
 from states import reader
@@ -130,7 +130,7 @@ def test_three_deltas_in_a_row_that_are_not_finite_reset_the_learner(run: Syncer
     a.join()
     call = a.call(0)
     a.provoke("scale", call, times=3, payload=b"\xc0\x7f" + bytes(a.delta(call).payload)[2:])
-    a.wait(Welcome, lambda w: w.verdict == "reset")
+    a.wait(Notice, lambda w: w.kind == "reset")
     a.answer(call)
 
 
@@ -195,4 +195,4 @@ def test_other_bits_than_the_run_s_are_answered_with_a_reset(run: SyncerRun) -> 
     a.heartbeat(digests=tuple(shas), digest_versions=tuple(held))
     shas[update.fragment] = "0" * 16
     a.heartbeat(digests=tuple(shas), digest_versions=tuple(held))
-    assert "differs from the run's" in a.wait(Welcome, lambda w: w.verdict == "reset").reason
+    assert "differs from the run's" in a.wait(Notice, lambda w: w.kind == "reset").message

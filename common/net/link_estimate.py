@@ -1,0 +1,81 @@
+"""The rate and round trip of one direction of a link, estimated from the transfers on it. No I/O."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from statistics import median_low
+
+from ..numerics import weighted_quantile
+
+MIN_SAMPLES = 5
+"""A median of this many samples ignores two stalls."""
+MEMORY_SECONDS = 10.0
+"""Older transfers are forgotten once the newer ones took this long, so that a link that slows down is noticed soon."""
+RELIABLE_SECONDS = 1.0
+"""Transfers that took this long in total show the link's rate, however few they are."""
+
+
+class LinkEstimate:
+    """Medians of recent samples, which ignore a stall but follow a lasting change. All are 0 until measured.
+
+    Args:
+        samples: Maximum number of recent transfers, and of recent round trips, to keep.
+
+    >>> link = LinkEstimate()
+    >>> for seconds in (0.5, 30.0, 0.5):
+    ...     link.record_transfer(1000, seconds)
+    >>> link.bytes_per_second
+    2000.0
+    """
+
+    def __init__(self, samples: int = 48) -> None:
+        self.seconds_per_byte = 0.0
+        """Half of the recent bytes were transferred at least this fast."""
+        self.round_trip_seconds = 0.0
+        self._transfers: deque[tuple[float, float]] = deque(maxlen=samples)
+        """(bytes, seconds), oldest first."""
+        self._round_trips: deque[float] = deque(maxlen=samples)
+        self._arrived_at = -math.inf
+
+    @property
+    def bytes_per_second(self) -> float:
+        """The rate; infinite if the transfers were too short to time."""
+        if not self._transfers:
+            return 0.0
+        return 1 / self.seconds_per_byte if self.seconds_per_byte else math.inf
+
+    @property
+    def is_reliable(self) -> bool:
+        """Whether there are enough samples to base more than the size of the next request on."""
+        return len(self._transfers) >= MIN_SAMPLES or self._busy_seconds >= RELIABLE_SECONDS
+
+    @property
+    def _busy_seconds(self) -> float:
+        return sum(seconds for _, seconds in self._transfers)
+
+    def record_round_trip(self, seconds: float) -> None:
+        self._round_trips.append(seconds)
+        self.round_trip_seconds = median_low(self._round_trips)
+
+    def record_arrival(self, size: int, due_at: float | None, now: float) -> None:
+        """Time a chunk of `size` bytes that an unlimited link would have delivered at `due_at` (None if unknown).
+
+        The time that it spent queued behind the previous chunk does not count. If two chunks are due at 0 s and arrive
+        at 2 s and 4 s, each took 2 s. So an idle link and a saturated one give the same estimate.
+        """
+        if due_at is not None:
+            began_at = max(due_at, self._arrived_at)
+            self.record_transfer(size, max(0.0, now - began_at))
+        self._arrived_at = now
+
+    def record_transfer(self, size: float, seconds: float) -> None:
+        """Record that the link was busy for `seconds` with `size` bytes."""
+        if size <= 0:
+            return
+        transfers = self._transfers
+        transfers.append((size, seconds))
+        while len(transfers) > MIN_SAMPLES and self._busy_seconds - transfers[0][1] >= MEMORY_SECONDS:
+            transfers.popleft()
+        costs = ((seconds / size, size) for size, seconds in transfers)
+        self.seconds_per_byte = weighted_quantile(costs, 0.5)
