@@ -22,6 +22,7 @@ class ModelExchange:
         self._mailbox = mailbox
         self._captures: dict[int, Capture] = {}
         """The last capture of each fragment, kept where a rebase needs it."""
+        self._keeps_captures = joined.settings.rebases(0)
 
     @property
     def versions(self) -> tuple[int, ...]:
@@ -39,12 +40,15 @@ class ModelExchange:
         buffers = [self.local_model.new_buffer(fragment.length) for fragment in self.plan.fragments[:count]]
         for buffer in buffers:
             buffer.zero_()  # the captures use this memory again; its first use takes ten times as long as a copy
-        self._take([Arrival(p, joined.epoch, public) for p, public in enumerate(joined.public)], "overwrite")
+        self.adopt([Arrival(p, joined.epoch, public) for p, public in enumerate(joined.public)], reset=True)
         return replaced
 
     def adopt(self, arrivals: Sequence[Arrival], *, reset: bool) -> None:
-        """Adopt the arrivals by the run's rule; with `reset` keep none of the learner's own progress."""
-        self._take(arrivals, "overwrite" if reset else self.settings.adopt, may_keep=not reset)
+        """Adopt the arrivals by the run's rule. With `reset`, keep none of the learner's own progress."""
+        for arrival in arrivals:
+            kept_since = self._write(arrival, may_keep_progress=not reset)
+            self.public[arrival.fragment] = arrival.public
+            self.counters.adopted(arrival.fragment, arrival.public.version, kept_since)
         if reset:
             self._captures.clear()
             self.counters.reset()
@@ -64,7 +68,7 @@ class ModelExchange:
         wanted = [call for call in calls if self.counters.may_answer(call, is_idle=is_idle)]
         for call in wanted:
             capture = self._capture(call)
-            if self.settings.rebases(0):
+            if self._keeps_captures:
                 self._captures[call.fragment] = capture
             self._mailbox.put_capture(capture)
         return wanted
@@ -75,35 +79,32 @@ class ModelExchange:
         calls = [call for call in self.counters.last_calls(self.settings.run) if call.fragment not in overwritten]
         self._mailbox.hand_in(UnmergedWork(calls, self._capture, deadline))
 
-    def _take(self, arrivals: Sequence[Arrival], how: str, *, may_keep: bool = False) -> None:
-        for arrival in arrivals:
-            is_delayed = may_keep and arrival.is_delayed and how != "rebase"
-            if is_delayed and self.counters.has_outrun(arrival.fragment, arrival.public.version, arrival.own):
-                since = arrival.own  # only the anchor moves, so the next delta holds the work of the outage
-            else:
-                since = self._write(arrival, how)
-            self.public[arrival.fragment] = arrival.public
-            self.counters.adopted(arrival.fragment, arrival.public.version, since)
-
-    def _write(self, arrival: Arrival, how: str) -> Counts | None:
+    def _write(self, arrival: Arrival, *, may_keep_progress: bool) -> Counts | None:
         """Write one fragment. If local progress was kept, return the counters at which that progress started."""
         fragment, vector = self.plan.fragments[arrival.fragment], arrival.public.vector
+        if may_keep_progress and self._would_lose_outage_work(arrival):
+            return arrival.own  # only the anchor moves, so the next delta holds the work of the outage
         capture = self._captures.pop(arrival.fragment, None)
-        may_rebase = how != "overwrite" and not fragment.is_averaged
-        if (
-            may_rebase
-            and capture is not None
-            and arrival.own == capture.until
-            and self.settings.rebases(self.counters.now.steps - capture.until.steps)
-        ):
+        if may_keep_progress and capture is not None and self._may_rebase(arrival, capture):
             self.local_model.rebase(fragment, vector, capture.theta)
             return capture.until
         self.local_model.overwrite(fragment, vector)
         return None
 
+    def _would_lose_outage_work(self, arrival: Arrival) -> bool:
+        if not arrival.is_delayed or self.settings.adopt == "rebase":  # a rebase keeps any number of steps
+            return False
+        return self.counters.has_outrun(arrival.fragment, arrival.public.version, arrival.own)
+
+    def _may_rebase(self, arrival: Arrival, capture: Capture) -> bool:
+        """Whether to add the progress since `capture` to the arrival. That requires that the capture was merged."""
+        if arrival.own != capture.until or self.plan.fragments[arrival.fragment].is_averaged:
+            return False
+        return self.settings.rebases(self.counters.now.steps - capture.until.steps)
+
     def _capture(self, call: Call) -> Capture:
         fragment, public = self.plan.fragments[call.fragment], self.public[call.fragment]
-        is_read = self._mailbox.sends(call.fragment) or self.settings.rebases(0)
+        is_read = self._mailbox.sends(call.fragment) or self._keeps_captures
         theta = self.local_model.new_buffer(fragment.length if is_read else 0)
         ready = self.local_model.capture(fragment, theta) if is_read else ()
         since, until = self.counters.captured(call)
