@@ -188,16 +188,20 @@ class Mailbox:
     def peek(self) -> Boundary:
         """Return what is pending for the training thread, without taking it."""
         with self._changed:
-            return Boundary(
-                arrivals=tuple(self._arrivals.values()),
-                calls=self._calls,
-                reset=self._reset,
-                nonfinite=self._nonfinite,
-                final=self.final,
-                failure=self.failure,
-                preempted=self.preempted_at is not None,
-                is_over=self._clock.is_over or self._clock.is_probably_over,
-            )
+            return self._pending(None)
+
+    def _pending(self, tokens: int | None) -> Boundary:
+        return Boundary(
+            arrivals=tuple(self._arrivals.values()),
+            calls=self._calls,
+            reset=self._reset,
+            nonfinite=self._nonfinite,
+            final=self.final,
+            failure=self.failure,
+            tokens=tokens,
+            preempted=self.preempted_at is not None,
+            is_over=self._clock.is_over or self._clock.is_probably_over,
+        )
 
     # --- for the network thread --------------------------------------------------------------------------------------
     def post_joined(self, joined: Joined) -> None:
@@ -290,7 +294,7 @@ class Mailbox:
                 self.count_step()
             if not finite:
                 self._nonfinite = True
-            pending = self.peek()._replace(tokens=tokens)
+            pending = self._pending(tokens)
             self._arrivals = {}
             self._reset = self._nonfinite = False
             return pending
