@@ -33,7 +33,7 @@ from .start_gate import StartGate
 
 STUCK_SECONDS = 60.0
 """A chosen learner that sends Hellos but no chunk of version 0 for this long is replaced permanently."""
-STUCK_NAMES = SENDERS = 1000
+STUCK_NAMES = 1000
 COPIES = 2
 """Minimum number of f32 model copies in the syncer: Theta and the error feedback."""
 
@@ -122,15 +122,9 @@ class Admission:
         self.gate = StartGate(config.learners, config.settings.quorum, open_length=config.open_length)
         self._stuck: set[str] = set()
         """Names of learners that were chosen to send version 0 and stopped sending."""
-        self.greeted: dict[str, int] = {}
-        """Name -> incarnation of the last 1,000 senders of a valid Hello."""
 
     def hello(self, hello: Hello, coordinator: Coordinator | None, now: float, *, finished: bool) -> Reply | None:
         """Handle a Hello and return the reply, or None if a file must be read first."""
-        self.greeted.pop(hello.name, None)
-        self.greeted[hello.name] = hello.incarnation
-        if len(self.greeted) > SENDERS:
-            del self.greeted[next(iter(self.greeted))]
         chosen = self.seeding
         reply = self.reply(hello, coordinator.members if coordinator else Membership(), now, finished=finished)
         # A saved adapter lacks the small frozen tensors, so a learner with an adapter sends its model first.

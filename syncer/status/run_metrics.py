@@ -133,8 +133,8 @@ def learner_rows(rounds: Rounds) -> list[LearnerMetrics]:
     ]
 
 
-def learner_metrics(rounds: Rounds, member: Member) -> LearnerMetrics:
-    """Tokens and counters are sums over all incarnations of the member's name."""
+def learner_metrics(rounds: Rounds, member: Member, **more: Any) -> LearnerMetrics:
+    """Tokens and counters are sums over all incarnations of the member's name. `more` are further metrics."""
     account = rounds.accounts.ledger.account(member.name)
     settled = account.merged + account.lost
     return LearnerMetrics(
@@ -153,6 +153,7 @@ def learner_metrics(rounds: Rounds, member: Member) -> LearnerMetrics:
         uplink_mbit=mbit(member.link.bytes_per_second) or None,
         **account.metrics(),
         **rounds.members.counters.of(member.name),
+        **more,
     )
 
 

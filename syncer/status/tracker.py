@@ -106,9 +106,8 @@ class StatusTracker:
             run = run_metrics(rounds, sums, syncer.phase, now)
             awaited = {member.name for member in rounds.members.awaited()}
             learners = [self._learner(rounds, member, awaited) for _, member in sorted(rounds.members.by_name.items())]
-            if rounds.is_running:
+            if rounds.is_running:  # new shares appear in the next status
                 self._shares.update(learners, rounds.clock.schedule.H, _cycle(rounds), now)
-            learners = [replace(row, **self._findings(row.name)) for row in learners]
         waiting_seconds = self._wait.update(waiting_for, progress, real)
         run = replace(run, **about_hub, waiting_for=waiting_for, waiting_seconds=round(waiting_seconds, 1))
         advice = advise(run, learners)
@@ -161,8 +160,9 @@ class StatusTracker:
         answer = oldest_call.answers.get(member.who) if oldest_call else None
         senior = rounds.clock.pacing.limit.senior if rounds.clock.pacing.limit else None
         is_too_fast = member.is_too_fast and member.state == "live"
-        return replace(
-            learner_metrics(rounds, member),
+        return learner_metrics(
+            rounds,
+            member,
             joined_at=member.joined_at,
             heard_at=member.heard_at,
             can_answer=member.name in awaited,
@@ -172,6 +172,7 @@ class StatusTracker:
             duplicate_of=self.duplicates.duplicate_of.get(member.who, ""),
             zero_deltas=self._zero_deltas.are_all_zero(member.name),
             logged=self.logged.of(member.name),
+            **self._findings(member.name),
         )
 
     def _findings(self, name: str) -> dict[str, Any]:
