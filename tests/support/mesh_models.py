@@ -25,7 +25,7 @@ class Model(nn.Module):
         self.frozen = nn.Linear(16, 16).requires_grad_(requires_grad=False)
         self.head = nn.Linear(16, 33, bias=False)
         self.head.weight = self.embedding.weight
-        self.register_buffer("seen", torch.arange(5.0))
+        self.register_buffer("seen_mask", torch.arange(5.0))
 
     def forward(self, tokens: Tensor) -> Tensor:
         x = self.embedding(tokens)
@@ -43,6 +43,7 @@ class OddModel(Model):
         self.none = nn.Parameter(torch.empty(0, 8), requires_grad=is_whole)
         self.one = nn.Parameter(torch.ones(() if is_whole else 1))
         self.prime = nn.Parameter(torch.zeros(257))
+        self.register_buffer("seen", torch.arange(5.0))  # averaged
         self.bias = nn.Embedding(300, 33)
         nn.init.zeros_(self.bias.weight)
 

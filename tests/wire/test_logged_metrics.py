@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 import os
+import subprocess
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -105,3 +107,22 @@ def test_the_syncer_limits_senders_names_steps_and_rate_and_survives_a_full_disk
         wait_for(lambda: run.rejected["rate"] > 100, "the flood is rejected")
         assert len(events("metrics_not_saved")) == 1
         learner.answer(learner.call())
+
+
+WITHOUT_CLOSE = """
+import sys, torch, decoupled_diloco
+model = torch.nn.Linear(4, 4)
+session = decoupled_diloco.join(sys.argv[1], model, None, run="run", steps=6)
+while session.step(1):
+    model.weight.data += 1
+session.log(eval_loss=1.5)
+"""
+
+
+def test_a_script_that_exits_without_close_leaves_the_finished_run(tmp_path: Path) -> None:
+    with syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
+        run.stop()
+        run.start(drain_seconds=600.0)
+        subprocess.run([sys.executable, "-c", WITHOUT_CLOSE, run.address], check=True, timeout=120)
+        wait_for(lambda: run.core.ended, "the syncer exits without waiting for its timeout")
+    assert RunFolder(tmp_path).summary()["logged"] == {"eval_loss": {"step": 6, "value": 1.5}}

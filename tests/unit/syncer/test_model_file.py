@@ -7,10 +7,14 @@ from pathlib import Path
 
 import pytest
 import torch
+from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.flat_vectors import cast_through
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.storage.model_file import read_model, save_model
 from safetensors import safe_open
 from safetensors.torch import load_file, load_model, save_file
@@ -181,3 +185,17 @@ def test_a_folder_that_is_incomplete_is_refused_by_the_file_at_fault(tmp_path: P
         (tmp_path / "model.safetensors.index.json").write_text("{}")
     with pytest.raises(SettingError, match=message):
         read_model(PLAN, tmp_path)
+
+
+def test_an_adapter_folder_takes_its_buffers_from_the_learner(tmp_path: Path) -> None:
+    model = nn.ModuleDict({"norm": nn.BatchNorm1d(4).requires_grad_(False), "head": nn.Linear(4, 2, bias=False)})
+    model["norm"](torch.randn(8, 4))
+    local_model = LocalModel(model, plan := balanced_plan(layout_of(model), 2))
+    own = [local_model.vector(fragment) for fragment in plan.fragments]
+    learners_model = GlobalModel.from_version_zero(plan, RunSettings(), own, local_model.static_bytes())
+    (tmp_path / "adapter_config.json").write_text("{}")
+    save_file({"head.weight": torch.ones(2, 4)}, tmp_path / "adapter_model.safetensors")
+    (trained, buffers), static = read_model(plan, tmp_path, learners_model)
+    assert trained[:8].tolist() == [1] * 8
+    assert torch.equal(buffers, own[1])
+    assert static == learners_model.static

@@ -98,6 +98,7 @@ def test_unusual_tensors_survive_in_a_mesh(found: Found, how: str) -> None:
         "one",
         "prime",
         "seen",
+        "seen_mask",
     }
     assert not any("_orig_mod" in name for name in first["names"])
     for name, values in first["after"].items():
