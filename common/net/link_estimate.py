@@ -69,11 +69,16 @@ class LinkEstimate:
             self.record_transfer(size, max(0.0, now - began_at))
         self._arrived_at = now
 
-    def record_transfer(self, size: float, seconds: float) -> None:
-        """Record that the link was busy for `seconds` with `size` bytes."""
+    def record_transfer(self, size: float, seconds: float, *, replaces_last: bool = False) -> None:
+        """Record that the link was busy for `seconds` with `size` bytes.
+
+        With `replaces_last`, this is a later measurement of the previous transfer, which was still in progress.
+        """
         if size <= 0:
             return
         transfers = self._transfers
+        if replaces_last:
+            transfers.pop()
         transfers.append((size, seconds))
         while len(transfers) > MIN_SAMPLES and self._busy_seconds - transfers[0][1] >= MEMORY_SECONDS:
             transfers.popleft()

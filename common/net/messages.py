@@ -276,12 +276,8 @@ class Call(Message, kind="call"):
     attempt: int = _f(_whole(1))
     contributors: tuple[Who, ...] = _f(_list(_tuple(_name, _incarnation), 10_000), default=())
     """(name, incarnation) of the learners merged into v. One of them must adopt v before it answers."""
-    received: tuple[str, ...] = _f(_list(_name, 10_000), default=())
-    """Learners whose answers to this attempt are complete; the others send theirs again."""
     deferred: tuple[str, ...] = _f(_list(_name, 10_000), default=())
     """Learners that must not answer yet. The Call is repeated without a learner's name when its turn comes."""
-    transit_seconds: float = _f(_seconds, default=0.0)
-    """Upper estimate of the time until a delta is listed as received. Learners add it to their resend timeout."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -123,7 +123,7 @@ def traffic(settings: RunSettings, lengths: Sequence[int], learners: int, task: 
         version=counter,
         attempt=1,
         contributors=tuple(incarnations),
-        received=tuple(names),
+        deferred=tuple(names),
     )
     digest = "0" * 64
 

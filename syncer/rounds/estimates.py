@@ -7,7 +7,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from ...common.config import HEARTBEAT_SECONDS
-from ...common.numerics import weighted_quantile
+from ...common.net.link_estimate import LinkEstimate
 
 SAMPLES = 7
 """Estimates are medians of this many samples: they ignore a stall, and follow a lasting change after four."""
@@ -25,30 +25,38 @@ class _Upload(NamedTuple):
     bytes: int
 
 
-class LinkEstimate:
-    """Round-trip time and upload cost of one learner. Both are 0 until they have been measured.
+class Uplink:
+    """Predicts when one learner's deltas arrive, from its pending calls and an estimate of its link.
 
     The upload cost includes encoding, but not the time that a delta spends queued behind earlier ones.
     """
 
     def __init__(self) -> None:
-        self.rtt_seconds = self.seconds_per_parameter = 0.0
+        self._link = LinkEstimate(SAMPLES)
+        """Its sizes are in parameters instead of bytes, because calls know only those."""
         self.jitter_seconds = 0.0
         """How much longer than predicted the second-slowest recent upload took."""
         self.bytes_per_second = 0.0
         """For display. It keeps its value while uploads are too short to time."""
         self.last_call_at = float("-inf")
-        self._rtts: deque[float] = deque(maxlen=SAMPLES)
         self._uploads: deque[_Upload] = deque(maxlen=SAMPLES)
         self._pending: dict[int, tuple[float, int]] = {}
         """Slot -> (time of the call, parameters), in slot order."""
+
+    @property
+    def rtt_seconds(self) -> float:
+        return self._link.round_trip_seconds
+
+    @property
+    def seconds_per_parameter(self) -> float:
+        return self._link.seconds_per_byte
 
     def to_json(self) -> list[float]:
         return [self.rtt_seconds, self.seconds_per_parameter, self.jitter_seconds, self.bytes_per_second]
 
     def load_json(self, row: list[float]) -> None:
         """Use the previous syncer's estimates until the first new samples replace them."""
-        self.rtt_seconds, self.seconds_per_parameter, self.jitter_seconds, self.bytes_per_second = row
+        self._link.round_trip_seconds, self._link.seconds_per_byte, self.jitter_seconds, self.bytes_per_second = row
 
     @property
     def has_uploads(self) -> bool:
@@ -73,8 +81,7 @@ class LinkEstimate:
         return sum(called_at < before for called_at, _ in self._pending.values())
 
     def record_rtt(self, seconds: float) -> None:
-        self._rtts.append(seconds)
-        self.rtt_seconds = median_low(self._rtts)
+        self._link.record_round_trip(seconds)
 
     def record_call(self, slot: int, at: float, parameters: int) -> None:
         self._pending[slot], self.last_call_at = (at, parameters), at
@@ -86,7 +93,8 @@ class LinkEstimate:
         if slot not in self._pending:
             return
         called_at, parameters = self._pending[slot]
-        if self._uploads and self._uploads[-1].slot == slot:
+        is_continued = bool(self._uploads) and self._uploads[-1].slot == slot
+        if is_continued:
             self._uploads.pop()
         began_at = called_at + self.rtt_seconds + waited_seconds
         if self._uploads:
@@ -94,9 +102,9 @@ class LinkEstimate:
         # No codec needs 8 bytes per parameter, so a forged total size cannot make the share arbitrarily small.
         arrived = max(1.0, share * parameters, min(parameters, size / 8))
         self._uploads.append(_Upload(slot, min(began_at, now), now, arrived, size))
+        self._link.record_transfer(arrived, max(0.0, now - began_at), replaces_last=is_continued)
         self._pending = {s: call for s, call in self._pending.items() if s > slot or (s == slot and share < 1)}
         samples = [(upload.ended_at - upload.began_at, upload.parameters) for upload in self._uploads]
-        self.seconds_per_parameter = weighted_quantile(((seconds / size, size) for seconds, size in samples), 0.5)
         excess = sorted([0.0, 0.0, *(seconds - self.upload_seconds(size) for seconds, size in samples)])
         self.jitter_seconds = excess[-2]
         if total_seconds := self.upload_seconds(sum(upload.parameters for upload in self._uploads)):

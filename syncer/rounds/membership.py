@@ -21,7 +21,7 @@ from typing import Any, Literal
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
 from ...common.net.messages import MAX_COUNT, Delta, LearnerHeartbeat, Who
 from ...common.numerics import weighted_quantile
-from .estimates import LinkEstimate, StepRate
+from .estimates import StepRate, Uplink
 from .ledger import FORGOTTEN
 
 SUMMED = (
@@ -140,7 +140,7 @@ class Member:
     rejected_in_a_row: int = 0
     reset_at: float = float("-inf")
     """Time of its last reset."""
-    link: LinkEstimate = field(default_factory=LinkEstimate, compare=False)
+    link: Uplink = field(default_factory=Uplink, compare=False)
     step_rate: StepRate = field(default_factory=StepRate, compare=False)
     credible_step_seconds: float = 0.0
     """Its reported step time, checked against its step counter."""

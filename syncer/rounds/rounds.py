@@ -21,7 +21,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from ...common.config import RunSettings
-from ...common.net.messages import MAX_SECONDS, Call, LearnerHeartbeat, Who
+from ...common.net.messages import Call, LearnerHeartbeat, Who
 from .accounts import Accounts
 from .clock import Clock
 from .ending import Ending
@@ -370,8 +370,6 @@ class Rounds:
             version=call.version,
             attempt=call.attempt,
             contributors=self.accounts.contributors[call.fragment],
-            received=tuple(sorted({name for name, _ in call.answers})),
-            transit_seconds=min(MAX_SECONDS, call.plan.transit + call.plan.horizon),
             deferred=tuple(sorted({name for name, _ in call.deferred.keys() - call.answers.keys()})),
         )
 

@@ -83,7 +83,6 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "base_version": COUNTS,
     "attempt": INCARNATIONS,
     "incarnation": INCARNATIONS,
-    "received": tuples(NAMES),
     "versions": tuples(COUNTS),
     "step_seconds": SECONDS,
     "settings": SCALARS,
@@ -98,7 +97,6 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "pid": st.integers(0, 2**31),
     "bulk_proven": st.booleans(),
     "deferred": tuples(NAMES),
-    "transit_seconds": SECONDS,
     "waited_seconds": SECONDS,
     "sent_at": SECONDS,
     "downlink": st.tuples(st.integers(0, 2**53), st.integers(0, 2**53)),
@@ -460,7 +458,7 @@ def test_the_largest_heartbeat_and_update_of_the_most_learners_and_calls_can_be_
         fragment=MAX_FRAGMENTS,
         attempt=MAX_COUNT,
         contributors=tuple(names),
-        received=tuple(name for name, _ in names),
+        deferred=tuple(name for name, _ in names),
     )
     heartbeat = SyncerHeartbeat(
         run="r" * 40,

@@ -115,6 +115,15 @@ def test_one_learner_is_chosen_to_seed_until_it_falls_silent() -> None:
     assert [type(action) for action in actions] == [StoreVersionZero]
 
 
+def test_a_marker_of_version_0_gets_its_gaps_and_is_no_progress() -> None:
+    joining, model = admission(), layout(100)
+    marker = replace(seed("a", bytes(512)), chunk=1, payload=b"")
+    for second in range(int(STUCK_SECONDS)):
+        assert joining.reply(hello("a", model), Membership(), second).verdict == "seed"
+        assert joining.seed(marker, second) == {0}
+    assert joining.reply(hello("a", model), Membership(), STUCK_SECONDS).verdict == "wait"
+
+
 def test_a_learner_that_is_chosen_to_seed_and_only_says_hello_gives_way_to_another_for_good() -> None:
     joining, model = admission(), layout(100)
     now = 0.0
