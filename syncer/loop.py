@@ -228,7 +228,7 @@ class Syncer:
             core.store.retransmissions.loaded(entry, updates)
         self._receive(core, now, real)
         self._take_written(core)
-        core.bulk_blocked = self.transport.blocked
+        core.health.bulk_blocked = self.transport.blocked
         core.tick(now, real)
         self._carry_out(core)
 
@@ -246,16 +246,16 @@ class Syncer:
             self.telemetry.log.info("reconnecting", broker=self.config.broker)
 
     def _idle_seconds(self, core: SyncerCore) -> float:
-        core.bulk_blocked = self.transport.blocked
+        core.health.bulk_blocked = self.transport.blocked
         idle = core.idle_seconds(self.clock.now(), time.monotonic())
         return min(idle, SAVED_SECONDS) if core.awaits_save else idle
 
     def _note_broker(self, core: SyncerCore) -> None:
         """Tell the core whether the broker forwards messages, and log once why it does not."""
         kind, message = self.transport.problem
-        if kind not in ("", "broker_absent") and message != core.broker_problem:
+        if kind not in ("", "broker_absent") and message != core.health.broker_problem:
             self.telemetry.warn(kind, message=message)
-        core.broker_problem = message
+        core.health.broker_problem = message
 
     def _take_written(self, core: SyncerCore) -> None:
         """Process the checkpoint writer's results."""
@@ -353,7 +353,7 @@ class Syncer:
     def _take_merged(self, core: SyncerCore) -> None:
         """Process the results of the merge threads."""
         results = self.workers.finished()
-        core.spill_problem, core.spill_aborted = spill.problem(), self.workers.has_aborted
+        core.health.spill_problem, core.health.spill_aborted = spill.problem(), self.workers.has_aborted
         for closed, result, seconds in results:
             core.merged(closed, result, self.clock.now(), seconds)
             self._carry_out(core)
@@ -361,11 +361,11 @@ class Syncer:
     def _take_logged(self, core: SyncerCore, wait_seconds: float = 0.0) -> None:
         """Publish the merges that have become durable. Raises Superseded if another syncer has taken over the log."""
         number, problem = self._log_writer.result(wait_seconds), self._log_writer.error
-        if problem and not core.storage_problem:
+        if problem and not core.health.storage_problem:
             self.telemetry.warn("log_failed", message=describe_storage_outage(problem))
-        elif core.storage_problem and not problem:
+        elif core.health.storage_problem and not problem:
             self.telemetry.event("log_recovered", seconds=round(self.clock.now() - core.wal.began_at, 1))
-        core.storage_problem = problem
+        core.health.storage_problem = problem
         if number is not None:
             merges = core.logged(number, self.clock.now())
             self._carry_out(core)
@@ -387,8 +387,8 @@ class Syncer:
             self._take_logged(core, SAVED_SECONDS)
             seconds = self.clock.now() - core.wal.began_at
             patience = self.config.stop_seconds if self._stop_requested else PATIENCE_SECONDS
-            if core.storage_problem and seconds >= patience:
-                return core.storage_problem
+            if core.health.storage_problem and seconds >= patience:
+                return core.health.storage_problem
             if seconds >= SLOW_SAVE_SECONDS and warnings.due(time.monotonic()):
                 self.telemetry.warn("checkpoint_slow", seconds=round(seconds))
         return ""

@@ -223,7 +223,7 @@ class VirtualNetwork:
 
     def _tick(self) -> None:
         self._tick_at = math.inf
-        self.syncer.broker_problem = ""
+        self.syncer.health.broker_problem = ""
         self.syncer.tick(self.now, self.now)
         self._carry_out()
         self._tick_by(max(self.now + self.syncer.idle_seconds(self.now, self.now), math.nextafter(self.now, math.inf)))

@@ -101,18 +101,19 @@ class LearnerCore:
         if message.run != self.me.run:
             return
         try:
-            if isinstance(message, SyncerHeartbeat):
-                self._on_heartbeat(message, plane, now)
-            elif isinstance(message, Welcome) and self._is_for_me(message):
-                self._on_welcome(message, now)
-            elif isinstance(message, Notice) and self._is_for_me(message):
-                self._on_notice(message)
-            elif isinstance(message, Call):
-                self._on_call(message, now)
-            elif isinstance(message, Receipt) and self._is_for_me(message):
-                self.outbox.sender.receive(message)
-            elif isinstance(message, Update | Keyframe) and self.public_model and self.phase is not Phase.JOINING:
-                self._on_fragment(message, self.public_model, now)
+            match message:
+                case SyncerHeartbeat():
+                    self._on_heartbeat(message, plane, now)
+                case Call():
+                    self._on_call(message, now)
+                case Update() | Keyframe() if self.public_model and self.phase is not Phase.JOINING:
+                    self._on_fragment(message, self.public_model, now)
+                case Welcome() if self._is_for_me(message):
+                    self._on_welcome(message, now)
+                case Notice() if self._is_for_me(message):
+                    self._on_notice(message)
+                case Receipt() if self._is_for_me(message):
+                    self.outbox.sender.receive(message)
             self._take_own_parts(now)
         except Malformed as error:
             self.reject(error)
@@ -173,10 +174,8 @@ class LearnerCore:
         if self.phase is Phase.FINISHED:
             self.epoch = heartbeat.epoch
             return  # nothing is newer than the final model
-        if (heartbeat.epoch, heartbeat.syncer) > (
-            self.epoch,
-            self._syncer,
-        ):  # in a tie of epochs, the higher number wins
+        # Of two syncers with the same epoch, the one with the higher number wins.
+        if (heartbeat.epoch, heartbeat.syncer) > (self.epoch, self._syncer):
             self._syncer = heartbeat.syncer
             self._enter_epoch(heartbeat.epoch)
         if self.public_model is None:

@@ -26,7 +26,7 @@ from ...common.tensors.fragmentation import balanced_plan, default_fragments
 from ...common.tensors.fragments import Layout, Plan, Provenance
 from ..model import spill
 from ..model.global_model import GlobalModel
-from ..rounds.membership import PRIVATE_SITE, SHARED_SITE, SILENCE_SECONDS, Membership
+from ..rounds.membership import PRIVATE_SITE, SHARED_SITE, SILENCE_SECONDS, Membership, Process
 from .actions import Actions, ReadModel, StoreVersionZero
 from .coordinator import Coordinator
 from .start_gate import StartGate
@@ -290,7 +290,7 @@ class Admission:
     def _join(self, hello: Hello, coordinator: Coordinator, now: float) -> None:
         is_new = (known := coordinator.members.get(hello.who)) is None or known.is_restored
         member = coordinator.rounds.join(hello.name, hello.incarnation, now, _site_of(hello), hello.dataset_size)
-        member.host, member.device, member.pid = hello.host, hello.device, hello.pid
+        member.process = Process(hello.host, hello.device, hello.pid)
         if is_new:
             self._actions.event(
                 "joined", learner=hello.name, incarnation=hello.incarnation, host=hello.host, device=hello.device

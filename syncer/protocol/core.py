@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import Enum
 from operator import le
 from statistics import fmean
@@ -40,7 +40,6 @@ from ...common.net.messages import (
 from ...common.net.transfer import receipt_for
 from ...common.printable import printable
 from ...common.run.evaluation import Evaluation
-from ...common.version import __version__
 from ..model.global_model import MergeResult
 from ..rounds.interval import IntervalController
 from ..rounds.membership import PRIVATE_SITE, RESET_AFTER, Member
@@ -65,6 +64,7 @@ from .admission import Admission, Reply
 from .coordinator import Coordinator
 from .end_of_run import EndOfRun, describe_missing_work
 from .fragment_store import FragmentStore
+from .heartbeats import Heartbeats, News
 from .start_gate import run_length
 from .weighting import CLIP_RATIO
 from .write_ahead import REQUEST_SECONDS, Milestone, PendingMerge, Records, WriteAhead, encode_entry
@@ -89,6 +89,22 @@ class Phase(Enum):
     STOPPING = "stopping"
 
 
+@dataclass
+class Health:
+    """What only the syncer's loop can observe. The loop writes it, and the core only reads it."""
+
+    broker_problem: str = "it has not responded yet"
+    """Why the broker is not forwarding messages; '' while it is."""
+    storage_problem: str = ""
+    """Why the log cannot be written; '' while it can."""
+    spill_problem: str = ""
+    """Why a merge is waiting for disk space; '' if none is."""
+    spill_aborted: bool = False
+    """A merge gave up waiting for disk space, because the syncer is stopping."""
+    bulk_blocked: bool = False
+    """The bulk socket is full, so fetches wait and updates go first."""
+
+
 class SyncerCore:
     """The syncer's side of the protocol."""
 
@@ -108,36 +124,13 @@ class SyncerCore:
         self.end_of_run = EndOfRun(config)
         self.status = StatusTracker(config, epoch, real)
         self._interval = IntervalController()
-        self.broker_problem = "it has not responded yet"
-        """Why the broker is not forwarding messages; '' while it is. Set by the caller."""
-        self.storage_problem = ""
-        """Why the log cannot be written; '' while it can. Set by the caller."""
-        self.spill_problem = ""
-        """Why a merge is waiting for disk space; '' if none is. Set by the caller."""
-        self.spill_aborted = False
-        """A merge gave up waiting for disk space, because the syncer is stopping. Set by the caller."""
+        self._heartbeats = Heartbeats(config, epoch, number, heartbeat_seconds, real)
+        self.health = Health()
         self.optional: Callable[[str], AbstractContextManager[object]] = nullcontext
         """Encloses work that merging does not depend on. A syncer logs its failures; a simulation raises them."""
         self._lacked_broker = False
-        self.bulk_blocked = False
-        """The bulk socket is full, so fetches wait and updates go first. Set by the caller."""
         self.ended = False
         """Whether End has been emitted; no further actions follow."""
-        self._about: dict[str, Any] = {
-            "run": config.settings.run,
-            "epoch": epoch,
-            "settings": config.settings.to_map(),
-            "task": config.task.to_map() if config.task else {},
-            "data_hash": config.data_hash,
-            "syncer": number,
-            "package": __version__,
-        }
-        """Heartbeat fields that never change."""
-        self._number, self._heartbeat_seconds = number, heartbeat_seconds
-        self._heartbeat_at = real
-        """When the next heartbeat is due."""
-        self._saved_step = 0
-        self._published = self._announcements()
 
     @property
     def phase(self) -> Phase:
@@ -157,11 +150,11 @@ class SyncerCore:
 
     def serve(self, coordinator: Coordinator, store: FragmentStore, now: float = 0.0) -> None:
         """Start serving a new or resumed model. Learners can be admitted from now on."""
-        self.coordinator, self._store, self._saved_step = coordinator, store, coordinator.rounds.clock.t
+        self.coordinator, self._store, clock = coordinator, store, coordinator.rounds.clock
         self.admission.plan, self.admission.seeding = store.model.plan, None
-        self.admission.gate.is_open = coordinator.rounds.clock.slot > 0 or coordinator.rounds.clock.pacing.starters > 0
+        self.admission.gate.is_open = clock.slot > 0 or clock.pacing.is_counted
         self.wal.durable = Milestone.of(coordinator.rounds)
-        self.wal.start_clock(now)
+        self.wal.start_clock(clock.t, now)
         trained = [fragment.index for fragment in store.model.plan.fragments if not fragment.is_averaged]
         self.status.start(store.model.plan.P, trained, CLIP_RATIO)
 
@@ -190,7 +183,7 @@ class SyncerCore:
         present = (*self.coordinator.members.live(), *self.coordinator.rounds.ending.missing(self.coordinator.members))
         self.end_of_run.finish(model_hash, [member.who for member in present], real, is_resumed=is_resumed or is_alone)
         self.coordinator.finish(model_hash)
-        self._heartbeat_at = real
+        self._heartbeats.make_due(real)
         if not is_resumed:
             self.actions.event("finished", step=self.coordinator.rounds.clock.t, model_hash=model_hash)
             if self.end_of_run.missing_work:
@@ -285,13 +278,13 @@ class SyncerCore:
 
     def _hello(self, hello: Hello, now: float, real: float) -> None:
         reply = self.admission.hello(hello, self.coordinator, now, finished=self.phase is Phase.FINISHED)
-        gets_final_model = reply is not None and reply.verdict == "finished" and hello.role == "learner"
+        gets_final_model = reply is not None and (reply.verdict, hello.role) == ("finished", "learner")
         if gets_final_model and self.end_of_run.wait_for(hello.who):
             self.actions.event("joined_after_end", learner=hello.name)
         if self.coordinator is not None and (starters := self.admission.gate.release()):
             self._start(starters, self.coordinator, now, real)
         elif reply is not None:
-            if self._announcements() != self._published:  # a learner needs the length and pacer for its first step
+            if self._heartbeats.has_news(self._news()):  # a learner needs the length and pacer for its first step
                 self._publish_heartbeat(now, real)
             is_admitted = reply.verdict in ("welcome", "finished")
             self.admission.welcome(hello.who, reply, self.store.model if is_admitted else None)
@@ -299,7 +292,7 @@ class SyncerCore:
     def _start(self, starters: list[Hello], coordinator: Coordinator, now: float, real: float) -> None:
         """Determine the run's length, and welcome its first learners together."""
         length, count = run_length(starters), len(starters)
-        is_news = length.steps or not self.steps
+        is_news = length.steps > 0 or self.steps == 0
         self._fix_length(length.global_steps(count))
         if length.steps:
             has_keys = self.config.key is not None  # without keys, anyone may end the run anyway
@@ -315,7 +308,7 @@ class SyncerCore:
         if not self.steps:
             self.steps = declared or self.settings.steps
             self.settings = replace(self.settings, steps=self.steps)
-            self._about["settings"] = self.settings.to_map()
+            self._heartbeats.set_settings(self.settings)
             self.actions.append(StoreLength(self.steps))
 
     def _choose_interval(self, coordinator: Coordinator, now: float) -> None:
@@ -391,9 +384,9 @@ class SyncerCore:
 
         Syncers that start at the same time can take the same epoch. Their random numbers break the tie.
         """
-        if heartbeat.syncer == self._number:
+        if heartbeat.syncer == self._heartbeats.number:
             self.status.echo_at = real
-        elif (heartbeat.epoch, heartbeat.syncer) > (self.epoch, self._number):
+        elif (heartbeat.epoch, heartbeat.syncer) > (self.epoch, self._heartbeats.number):
             where = (
                 f"another syncer serves run {heartbeat.run} under epoch {heartbeat.epoch}, this one has {self.epoch}"
             )
@@ -494,12 +487,13 @@ class SyncerCore:
 
     def idle_seconds(self, now: float, real: float) -> float:
         """Return the seconds until the next `tick` is due if no message arrives."""
-        due = [self._heartbeat_at - real if self._announcements() == self._published else 0.0]
+        due = [self._heartbeats.due_in(self._news(), real)]
         if self.coordinator is not None and self.phase is not Phase.FINISHED:
             due.append(self.coordinator.rounds.next_deadline(now) - now)
         if self.wal.is_requested and not self.wal.is_writing:
             due.append(self.wal.began_at + REQUEST_SECONDS - now + 1e-3)
-        if self.coordinator is not None and self.store.retransmissions.pending and not self.bulk_blocked:
+        may_serve_fetches = self.coordinator is not None and not self.health.bulk_blocked
+        if may_serve_fetches and self.store.retransmissions.pending:
             return 0.0
         return max(0.0, min(due))
 
@@ -510,21 +504,21 @@ class SyncerCore:
         if self.coordinator is not None:
             if self.phase is not Phase.FINISHED:
                 self._tick_rounds(self.coordinator, now)
-            if not self.bulk_blocked:
+            if not self.health.bulk_blocked:
                 for message in self.store.retransmissions.next_batch(self.coordinator.rounds.clock.t):
                     self.actions.send(message)
                 if (entry := self.store.retransmissions.next_read()) is not None:
                     self.actions.append(ReadLog(entry))
-        if real >= self._heartbeat_at or self._announcements() != self._published:
+        if self._heartbeats.due_in(self._news(), real) <= 0:
             self._publish_heartbeat(now, real)
         if self.coordinator is not None:
             self._log_if_due(self.coordinator, now)
         self._end_if_over(real)
 
     def _tick_rounds(self, coordinator: Coordinator, now: float) -> None:
-        if self._lacked_broker and not self.broker_problem:
+        if self._lacked_broker and not self.health.broker_problem:
             coordinator.rounds.reconnected()
-        self._lacked_broker = bool(self.broker_problem)
+        self._lacked_broker = bool(self.health.broker_problem)
         for action in coordinator.rounds.tick(now):
             match action:
                 case Called(call):
@@ -545,9 +539,7 @@ class SyncerCore:
                         end = self.end_of_run
                         end.missing_work = end.missing_work or describe_missing_work(coordinator.rounds)
                     self.save(now)
-        every = self.settings.checkpoint_every
-        is_step_due = every > 0 and self.wal.durable.t // every > self._saved_step // every
-        if self.wal.needs_checkpoint(coordinator.metrics.parameters, now, is_step_due=is_step_due):
+        if self.wal.needs_checkpoint(coordinator.metrics.parameters, self.settings.checkpoint_every, now):
             self.save(now)
 
     def _start_merge(self, closed: ClosedRound, coordinator: Coordinator) -> None:
@@ -575,9 +567,10 @@ class SyncerCore:
         if is_overdue and not rounds.ending.is_overdue:
             rounds.stop(is_overdue=True)
         # Merging the last deltas has no deadline, since their learners are gone and cannot send them again.
-        is_storage_failing = self.spill_aborted or (is_overdue and bool(self.storage_problem))
+        is_storage_failing = self.health.spill_aborted or (is_overdue and bool(self.health.storage_problem))
         is_merging_last_deltas = bool(rounds.open.last_deltas) and not is_storage_failing
-        if not is_merging_last_deltas and (is_overdue or not rounds.open.calls or rounds.open.is_hopeless()):
+        awaits_rounds = bool(rounds.open.calls) and not (is_overdue or rounds.open.is_hopeless())
+        if not (is_merging_last_deltas or awaits_rounds):
             self._end()
 
     def _end(self, error: DilocoError | None = None) -> None:
@@ -586,17 +579,20 @@ class SyncerCore:
 
     def save(self, now: float) -> None:
         """Write a checkpoint."""
-        if self.coordinator is not None:
-            self._saved_step = self.coordinator.rounds.clock.t
-            self.wal.note_checkpoint(now)
-            digests = [self.store.model.version_digest(p) for p in range(self.store.model.plan.P)]
-            bookkeeping = self._bookkeeping() | {"log_position": self.wal.position, "digests": digests}
-            bookkeeping["log_index"] = self.store.retransmissions.log_index
-            bookkeeping["logged"] = self.status.logged.to_json()
-            bookkeeping["log_bytes"] = self.wal.total_bytes
-            with self.optional("metrics"):
-                bookkeeping["training_loss"] = _training_loss(self.coordinator, now)
-            self.actions.append(Save(self.store.model.snapshot(), bookkeeping, self._saved_step))
+        if self.coordinator is None:
+            return
+        model, step = self.store.model, self.coordinator.rounds.clock.t
+        self.wal.note_checkpoint(step, now)
+        bookkeeping = self._bookkeeping() | {
+            "digests": [model.version_digest(p) for p in range(model.plan.P)],
+            "log_position": self.wal.position,
+            "log_index": self.store.retransmissions.log_index,
+            "log_bytes": self.wal.total_bytes,
+            "logged": self.status.logged.to_json(),
+        }
+        with self.optional("metrics"):
+            bookkeeping["training_loss"] = _training_loss(self.coordinator, now)
+        self.actions.append(Save(model.snapshot(), bookkeeping, step))
 
     def _bookkeeping(self, merges: Sequence[PendingMerge] = ()) -> dict[str, Any]:
         assert self.coordinator is not None  # noqa: S101 nothing is stored before version 0
@@ -612,46 +608,44 @@ class SyncerCore:
     # --- heartbeats --------------------------------------------------------------------------------------------------
     def heartbeat(self, now: float) -> SyncerHeartbeat:
         """Build the heartbeat that announces the run's state."""
-        coordinator = self.coordinator
         model: dict[str, Any] = {"t": self.settings.start_step, "step_seconds": 0.0}
-        if coordinator is not None:
+        if self.coordinator is not None:
+            rounds, durable = self.coordinator.rounds, self.wal.durable
             model = {
-                "t": coordinator.rounds.step(now),
-                "step_seconds": coordinator.rounds.step_seconds,
+                "t": rounds.step(now),
+                "step_seconds": rounds.step_seconds,
                 "versions": tuple(self.store.model.versions),
                 "fingerprint": self.store.model.plan.layout.fingerprint,
                 **self.store.payload_bytes,
-                "calls": coordinator.rounds.wire_calls(),
-                "starters": coordinator.rounds.clock.pacing.starters,
-                "pacer": coordinator.rounds.clock.pacing.pacer and coordinator.rounds.clock.pacing.pacer.who,
-                "ended_early": self.wal.durable.ended_early,
-                "chosen_sync_every": self.wal.durable.sync_every if self.wal.durable.sync_choice else 0,
+                "calls": () if self.ended else rounds.wire_calls(),
+                "starters": rounds.clock.pacing.starters,
+                "pacer": self._news().pacer,
+                "ended_early": durable.ended_early,
+                "chosen_sync_every": durable.sync_every if durable.sync_choice else 0,
             }
-        heartbeat = SyncerHeartbeat(
+        return self._heartbeats.build(
             state=self.phase.value,
             steps=self.steps,
             model_hash=self.end_of_run.model_hash,
             missing_work=self.end_of_run.missing_work,
             sent_at=now,
-            **self._about,
             **model,
         )
-        return replace(heartbeat, calls=()) if self.ended else heartbeat
 
-    def _announcements(self) -> tuple[object, ...]:
-        """Return the state whose changes trigger an immediate heartbeat."""
-        rounds = self.coordinator.rounds if self.coordinator else None
-        # Learning-rate schedules stay at step 0 until a heartbeat says that the clock has started.
-        has_started = rounds is not None and rounds.clock.slot > 0
-        counting = (
-            (rounds.clock.pacing.pacer and rounds.clock.pacing.pacer.who, self.wal.durable.state)
-            if rounds and rounds.clock.pacing.starters
-            else None
+    def _news(self) -> News:
+        if self.coordinator is None:
+            return News(self.steps)
+        clock, durable = self.coordinator.rounds.clock, self.wal.durable
+        return News(
+            self.steps,
+            has_started=clock.slot > 0,
+            sync_choice=durable.sync_choice,
+            pacer=clock.pacing.pacer.who if clock.pacing.pacer else None,
+            counted_state=durable.state if clock.pacing.is_counted else "",
         )
-        return self.steps, has_started, counting, self.wal.durable.sync_choice
 
     def _publish_heartbeat(self, now: float, real: float) -> None:
-        self._published, self._heartbeat_at = self._announcements(), real + self._heartbeat_seconds
+        self._heartbeats.sent(self._news(), real)
         heartbeat, coordinator = self.heartbeat(now), self.coordinator
         self.actions.send(heartbeat, Plane.CONTROL)
         self.actions.send(heartbeat, Plane.BULK)
@@ -677,9 +671,9 @@ class SyncerCore:
             sync_choice=self.wal.durable.sync_choice,
             seeder=seeding.who[0] if seeding else "",
             seed_progress_at=seeding.progress_at if seeding else 0.0,
-            broker_problem=self.broker_problem,
-            storage_problem=self.storage_problem,
-            spill_problem=self.spill_problem,
+            broker_problem=self.health.broker_problem,
+            storage_problem=self.health.storage_problem,
+            spill_problem=self.health.spill_problem,
             writing_seconds=now - self.wal.began_at if self.wal.is_writing else 0.0,
         )
         rounds, sums = (coordinator.rounds, coordinator.metrics) if coordinator else (None, None)

@@ -116,7 +116,7 @@ class WriteAhead:
         """Growth since the last checkpoint."""
         self.total_bytes = 0
         """Size of all updates that the run has logged."""
-        self._checkpoint_at = 0.0
+        self._checkpoint_step, self._checkpoint_at = 0, 0.0
 
     @property
     def is_writing(self) -> bool:
@@ -143,20 +143,23 @@ class WriteAhead:
         self._advance(number, [merge.result.payload for merge in merges])
         return merges
 
-    def needs_checkpoint(self, parameters: int, now: float, *, is_step_due: bool) -> bool:
+    def needs_checkpoint(self, parameters: int, every_steps: int, now: float) -> bool:
         """Whether the log has grown too long, or --checkpoint-every asks for one and the last is old enough.
 
         A checkpoint of 1 M parameters has 8 MB, so it may be written every 4 s; one of 124 M, every 8 minutes.
         """
         is_long = self._entries >= MAX_ENTRIES or self._bytes >= max(MIN_BYTES, MAX_BYTES_PER_PARAMETER * parameters)
+        is_step_due = every_steps > 0 and self.durable.t // every_steps > self._checkpoint_step // every_steps
         pause = min(8 * parameters / CHECKPOINT_BYTES_PER_SECOND, MAX_CHECKPOINT_SECONDS)
         return is_long or (is_step_due and now - self._checkpoint_at >= pause)
 
-    def note_checkpoint(self, now: float) -> None:
-        self._entries, self._bytes, self._checkpoint_at = 0, 0, now
+    def note_checkpoint(self, step: int, now: float) -> None:
+        self._entries = self._bytes = 0
+        self.start_clock(step, now)
 
-    def start_clock(self, now: float) -> None:
-        self._checkpoint_at = now
+    def start_clock(self, step: int, now: float) -> None:
+        """Count --checkpoint-every from this global step and time."""
+        self._checkpoint_step, self._checkpoint_at = step, now
 
     def replay(
         self, store: FragmentStore, bookkeeping: Row | None, entries: Iterable[tuple[int, Records]]

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from functools import reduce
 from operator import attrgetter
 from statistics import median_high, median_low
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
 from ...common.net.messages import MAX_COUNT, Delta, LearnerHeartbeat, Who
@@ -116,6 +116,14 @@ CONTENT_REASONS = frozenset({"nonfinite", "scale", "code", "size", "stale"})
 """Rejection reasons that concern a delta's content. A late or duplicate delta is not the learner's fault."""
 
 
+class Process(NamedTuple):
+    """Where a learner runs. It is only displayed."""
+
+    host: str = ""
+    device: str = ""
+    pid: int = 0
+
+
 @dataclass
 class Member:
     """One learner as the syncer sees it."""
@@ -125,9 +133,7 @@ class Member:
     joined_at: float
     heard_at: float
     state: State = "live"
-    host: str = ""
-    device: str = ""
-    pid: int = 0
+    process: Process = Process()
     site: str = SHARED_SITE
     """Identifies its dataset. Learners of the same site draw from the same data."""
     dataset_size: int = 0

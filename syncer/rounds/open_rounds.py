@@ -23,7 +23,7 @@ from .last_deltas import LastDeltas
 from .lead_times import RoundPlan
 from .membership import Membership
 from .outage import Outage
-from .types import Abandoned, Action, Called, ClosedRound, Contribution, OpenCall
+from .types import Abandoned, Called, ClosedRound, Contribution, Decision, OpenCall
 
 FAILED_MERGES = 8
 """Consecutive failed merges of one call after which the run counts as diverged."""
@@ -162,7 +162,7 @@ class OpenRounds:
         return self._accounts.is_credible(delta, self._members)
 
     # --- closing -----------------------------------------------------------------------------------------------------
-    def settle(self, call: OpenCall, now: float) -> Iterator[Action]:
+    def settle(self, call: OpenCall, now: float) -> Iterator[Decision]:
         """Call the learners whose turn has come, and then close, repeat or abandon the round if it is time to."""
         called = {member.who for member in self._members.awaited()} - call.plan.skipped
         if len(called | call.answers.keys()) < self._quorum:
@@ -299,7 +299,7 @@ class OpenRounds:
         can_merge = len(tally.answered) + len(self.last_deltas.of(call.fragment)) >= self._quorum
         return can_merge or tally.answered == tally.done
 
-    def _close_below_quorum(self, call: OpenCall, tally: _Tally) -> Iterator[Action]:
+    def _close_below_quorum(self, call: OpenCall, tally: _Tally) -> Iterator[Decision]:
         """No more answers will come, so held deltas now count toward the quorum."""
         deltas = {delta.who: delta for delta in (*self.last_deltas.of(call.fragment), *tally.deltas)}
         is_met = self._is_quorum((*deltas, *tally.done))

@@ -15,7 +15,7 @@ from ...common.config import RunSettings
 from ...common.net.messages import LearnerHeartbeat
 from ...common.run.journal import JournalWriter, Row
 from .membership import Member
-from .types import COVERED, Abandoned, Action, Called, ClosedRound, Contribution, Drained, Lost
+from .types import COVERED, Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost
 
 RECORDED: set[str] = set()
 """Names of the recorded methods."""
@@ -52,7 +52,7 @@ class Recorder:
         """Write one call. Polls that have no effect are left out, since they would fill the disk."""
         if method == "forget_oldest" and not result:
             return
-        # The first tick after an input may start a timer without returning an action.
+        # The first tick after an input may start a timer without returning a decision.
         if method == "tick" and not (result or self._has_news):
             return
         self._has_news = method != "tick"
@@ -95,14 +95,14 @@ def to_row(value: Any) -> Any:
         case Member():
             return list(value.who)
         case Called() | ClosedRound() | Abandoned() | Lost() | Drained():
-            return _action_row(value)
+            return _decision_row(value)
         case list():
             return [to_row(each) for each in value]
     return value
 
 
-def _action_row(action: Action) -> list[Any]:
-    match action:
+def _decision_row(decision: Decision) -> list[Any]:
+    match decision:
         case Called(call):
             deferred = sorted(name for name, _ in call.deferred)
             return ["call", call.slot, call.fragment, call.version, call.attempt, call.t, deferred]

@@ -1,8 +1,8 @@
 """The round state machine: the syncer's schedule, quorum and grace window (arXiv 2604.21428, algorithm 2).
 
 It uses no sockets or clocks. The caller (the syncer's loop, a simulator or a test) passes the time in seconds, and
-executes the actions that `tick` returns. The state depends only on the `@recorded` calls, so a tape of them reproduces
-every decision.
+executes the decisions that `tick` returns. The state depends only on the `@recorded` calls, so a tape of them
+reproduces every decision.
 
     members    who takes part, and how fast each one is                membership.py
     clock      the global step, and when the next round opens          clock.py
@@ -32,7 +32,7 @@ from .membership import SHARED_SITE, Member, Membership
 from .open_rounds import OpenRounds
 from .outage import Outage
 from .recording import Recorder, recorded
-from .types import Abandoned, Action, Called, ClosedRound, Contribution, Drained, Lost, OpenCall
+from .types import Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost, OpenCall
 
 MANY_MEMBERS, SURVEY_SECONDS = 64, 0.2
 """With more members than this, the clock and the pacer are updated at this interval instead of at every heartbeat."""
@@ -229,10 +229,10 @@ class Rounds:
 
     # --- time --------------------------------------------------------------------------------------------------------
     @recorded
-    def tick(self, now: float) -> list[Action]:
-        """Advance to `now` and return the actions that are due, in execution order."""
-        actions: list[Action] = [Lost(member) for member in self.members.silent(now)]
-        actions += [Lost(self.members.by_name[name]) for name in self.outage.give_up(now)]
+    def tick(self, now: float) -> list[Decision]:
+        """Advance to `now` and return the decisions that are due, in execution order."""
+        decisions: list[Decision] = [Lost(member) for member in self.members.silent(now)]
+        decisions += [Lost(self.members.by_name[name]) for name in self.outage.give_up(now)]
         if self.clock.pacing.has_lost_pacer:
             self._choose_pacer(now)
 
@@ -242,18 +242,18 @@ class Rounds:
             self._end(now, "all learners ran out of data")
 
         for call in self.open.accepting():
-            actions += self._settle(call, now)
+            decisions += self._settle(call, now)
         opens_at = self._opens_at(now)
         if opens_at is not None and now >= opens_at:
-            actions += self._open_next_slot(now)
+            decisions += self._open_next_slot(now)
         if self.ending.is_stopping:
-            actions += self._merge_last_deltas(now)
+            decisions += self._merge_last_deltas(now)
         elif self.ending.state == "draining" and not self.outage.returning:
-            actions += self._open_last_rounds(now)
+            decisions += self._open_last_rounds(now)
 
         if self.accounts.has_retired:
             self.accounts.close_retired(self.open.senders(), self.members)
-        return actions
+        return decisions
 
     def next_deadline(self, now: float) -> float:
         """Return when the next `tick` is due if no message arrives; at most 1 s after `now`."""
@@ -262,14 +262,14 @@ class Rounds:
             times.append(opens_at)
         return max(now, min(times))
 
-    def _settle(self, call: OpenCall, now: float) -> Iterator[Action]:
-        for action in self.open.settle(call, now):
+    def _settle(self, call: OpenCall, now: float) -> Iterator[Decision]:
+        for decision in self.open.settle(call, now):
             # After a stop, the next syncer repeats an abandoned round. Otherwise it was the fragment's last.
-            if isinstance(action, Abandoned) and not self.ending.is_stopping:
+            if isinstance(decision, Abandoned) and not self.ending.is_stopping:
                 self.accounts.final.add(call.fragment)
-                if action.is_unmet:
+                if decision.is_unmet:
                     self.ending.unmet.add(call.fragment)
-            yield action
+            yield decision
 
     def _opens_at(self, now: float) -> float | None:
         """Return when the next slot opens, or None while it is waiting for something other than time."""
@@ -283,7 +283,7 @@ class Rounds:
             return None
         return self.clock.opens_at(self.members, now)
 
-    def _open_next_slot(self, now: float) -> Iterator[Action]:
+    def _open_next_slot(self, now: float) -> Iterator[Decision]:
         clock = self.clock
         t, fragment, begins_at = clock.next_step, clock.schedule.fragment_of(clock.slot), clock.begins_at(now)
         if t >= self.settings.steps:
@@ -322,7 +322,7 @@ class Rounds:
         self.ending.state, self.ending.ended_at, self.ending.waiting_since = "draining", now, now
         self.ending.ended_early = early_because if self.clock.t < self.settings.steps else ""
 
-    def _open_last_rounds(self, now: float) -> Iterator[Action]:
+    def _open_last_rounds(self, now: float) -> Iterator[Decision]:
         """Call every fragment once more, as many at a time as a heartbeat can list."""
         ending, room = self.ending, self.open.free_calls
         unfinished = [p for p in range(len(self.sizes)) if p not in self.accounts.final]
@@ -338,7 +338,7 @@ class Rounds:
             ending.state = "drained"
             yield Drained()
 
-    def _merge_last_deltas(self, now: float) -> Iterator[Action]:
+    def _merge_last_deltas(self, now: float) -> Iterator[Decision]:
         """Before a stop, give one more round to each fragment that has last deltas, since they are not saved."""
         fragments = {delta.fragment for delta in self.open.last_deltas} - self.open.calls.keys()
         for fragment in sorted(fragments)[: self.open.free_calls]:

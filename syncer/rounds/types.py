@@ -1,4 +1,4 @@
-"""Round types: the contributions that an open call collects, and the actions that `Rounds.tick` returns."""
+"""Round types: the contributions that an open call collects, and the decisions that `Rounds.tick` returns."""
 
 from __future__ import annotations
 
@@ -164,4 +164,4 @@ class Drained:
     """Every fragment has had its last round."""
 
 
-Action = Called | ClosedRound | Abandoned | Lost | Drained
+Decision = Called | ClosedRound | Abandoned | Lost | Drained

@@ -8,7 +8,7 @@ from typing import Any
 from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.net.messages import LearnerHeartbeat, Who
 from decoupled_diloco.syncer.rounds.rounds import Rounds
-from decoupled_diloco.syncer.rounds.types import Action, ClosedRound, Contribution
+from decoupled_diloco.syncer.rounds.types import ClosedRound, Contribution, Decision
 
 P = 4
 
@@ -76,7 +76,7 @@ class RoundsDriver:
     now: float = 100.0
     workers: dict[str, Worker] = field(default_factory=dict)
     merges: list[ClosedRound] = field(default_factory=list)
-    actions: list[Action] = field(default_factory=list)
+    actions: list[Decision] = field(default_factory=list)
 
     def join(self, name: str, incarnation: int, step_seconds: float = 1.0) -> Worker:
         worker = Worker(name, incarnation, versions=list(self.rounds.accounts.versions))
@@ -92,10 +92,10 @@ class RoundsDriver:
     def hear(self, worker: Worker, age: float = 0.0) -> None:
         self.rounds.heartbeat(worker.heartbeat(age), self.now)
 
-    def tick(self, seconds: float = 0.0) -> list[Action]:
+    def tick(self, seconds: float = 0.0) -> list[Decision]:
         """Let `seconds` pass, carry out what the machine wants, and give it back."""
         self.now += seconds
-        done: list[Action] = []
+        done: list[Decision] = []
         while actions := self.rounds.tick(self.now):
             for action in actions:
                 if isinstance(action, ClosedRound):
@@ -134,5 +134,5 @@ def driven(workers: int = 2, **changes: Any) -> RoundsDriver:
     return made
 
 
-def of(actions: list[Action], kind: type[Any]) -> list[Any]:
+def of(actions: list[Decision], kind: type[Any]) -> list[Any]:
     return [a for a in actions if isinstance(a, kind)]

@@ -16,7 +16,7 @@ from decoupled_diloco.learner.session import Session
 from decoupled_diloco.syncer.protocol import end_of_run
 from decoupled_diloco.syncer.rounds import ending, last_deltas
 from decoupled_diloco.syncer.rounds.rounds import Rounds
-from decoupled_diloco.syncer.rounds.types import Action
+from decoupled_diloco.syncer.rounds.types import Decision
 from decoupled_diloco.syncer.status import lost_tokens, tracker
 from decoupled_diloco.syncer.status.telemetry import Telemetry
 from logged import logged
@@ -67,7 +67,7 @@ def cut_off_at_the_end(run: SyncerRun, router: Router, until: Callable[[], objec
         wait_for(until, "the outage ends", 60)
         router.is_up.set()
 
-    def tick_and_cut(self: Rounds, now: float) -> list[Action]:
+    def tick_and_cut(self: Rounds, now: float) -> list[Decision]:
         was_running, actions = self.is_running, tick(self, now)
         if was_running and not self.is_running:
             router.is_up.clear()

@@ -14,7 +14,7 @@ from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import Update
 from decoupled_diloco.common.run.evaluation import Evaluation
-from decoupled_diloco.syncer.protocol.write_ahead import WriteAhead, encode_entry
+from decoupled_diloco.syncer.protocol.write_ahead import Milestone, WriteAhead, encode_entry
 from decoupled_diloco.syncer.storage import retention
 from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.catalog import KeptModel, Wanted, find_model, kept_models
@@ -161,7 +161,8 @@ def test_a_full_disk_loses_no_checkpoint_and_not_the_best_model(
 @pytest.mark.parametrize(("parameters", "seconds"), [(10**5, 1), (124 * 10**6, 500), (7 * 10**9, 3600)])
 def test_larger_models_wait_longer_between_checkpoints(parameters: int, seconds: int) -> None:
     log = WriteAhead()
-    log.note_checkpoint(now=1000.0)
-    assert not log.needs_checkpoint(parameters, 1000.0 + seconds / 3, is_step_due=True)
-    assert log.needs_checkpoint(parameters, 1000.0 + seconds, is_step_due=True)
-    assert not log.needs_checkpoint(parameters, 1000.0 + seconds, is_step_due=False)
+    log.note_checkpoint(step=100, now=1000.0)
+    log.durable = Milestone(t=200)
+    assert not log.needs_checkpoint(parameters, 100, 1000.0 + seconds / 3)
+    assert log.needs_checkpoint(parameters, 100, 1000.0 + seconds)
+    assert not log.needs_checkpoint(parameters, 300, 1000.0 + seconds)

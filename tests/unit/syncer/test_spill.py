@@ -116,7 +116,7 @@ def test_a_syncer_seeds_waits_for_a_full_disk_and_recovers_with_its_state_in_fil
         def is_stuck() -> bool:
             learner.heartbeat()
             learner.bulk.send(learner.delta(learner.newest(call)))
-            return "free up space" in run.core.spill_problem
+            return "free up space" in run.core.health.spill_problem
 
         with failing_writes():
             wait_for(is_stuck, "the merge waits for the disk")

@@ -1,0 +1,69 @@
+"""When the syncer sends a heartbeat, and the part of it that does not depend on the model."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from ...common.config import RunSettings, SyncerConfig
+from ...common.net.messages import SyncerHeartbeat, Who
+from ...common.version import __version__
+
+
+class News(NamedTuple):
+    """The state that learners need at once. A change to it does not wait for the next regular heartbeat."""
+
+    steps: int
+    has_started: bool = False
+    """Learning-rate schedules stay at step 0 until a heartbeat says that the clock has started."""
+    sync_choice: str = ""
+    pacer: Who | None = None
+    counted_state: str = ""
+    """The state of the rounds, in a run that counts its global steps."""
+
+
+class Heartbeats:
+    """Builds the syncer's heartbeats, and says when the next one is due.
+
+    Args:
+        config: The syncer's configuration.
+        epoch: The syncer's epoch.
+        number: A random identifier of this syncer process.
+        interval_seconds: Time between two regular heartbeats.
+        real: When the first one is due.
+    """
+
+    def __init__(self, config: SyncerConfig, epoch: int, number: int, interval_seconds: float, real: float) -> None:
+        self.number = number
+        self._fields: dict[str, Any] = {
+            "run": config.settings.run,
+            "epoch": epoch,
+            "settings": config.settings.to_map(),
+            "task": config.task.to_map() if config.task else {},
+            "data_hash": config.data_hash,
+            "syncer": number,
+            "package": __version__,
+        }
+        self._interval_seconds, self._due_at = interval_seconds, real
+        self._published = News(steps=0 if config.open_length else config.settings.steps)
+
+    def set_settings(self, settings: RunSettings) -> None:
+        """Announce these settings from now on."""
+        self._fields["settings"] = settings.to_map()
+
+    def build(self, **state: Any) -> SyncerHeartbeat:
+        """Return a heartbeat with these further fields."""
+        return SyncerHeartbeat(**self._fields, **state)
+
+    def has_news(self, news: News) -> bool:
+        """Whether `news` differs from the last heartbeat."""
+        return news != self._published
+
+    def due_in(self, news: News, real: float) -> float:
+        """Return the seconds until the next heartbeat; 0 or less if one is due."""
+        return 0.0 if self.has_news(news) else self._due_at - real
+
+    def make_due(self, real: float) -> None:
+        self._due_at = real
+
+    def sent(self, news: News, real: float) -> None:
+        self._published, self._due_at = news, real + self._interval_seconds
