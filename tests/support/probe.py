@@ -52,7 +52,7 @@ class Probe:
 
     def _next_delta(self) -> Delta | None:
         while (message := self._heard.receive()) is not None:
-            if isinstance(message, Delta) and message.sequence:
+            if isinstance(message, Delta) and message.sequence and not message.is_marker:
                 return message
         return None
 
