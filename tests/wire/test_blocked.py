@@ -170,7 +170,7 @@ def test_a_flood_is_answered_by_one_notice_and_who_never_said_hello_by_none(run:
     a.wait(Notice, lambda w: w.kind == "messages_rejected")
     assert a.hello().verdict == "welcome"
     assert not [w for w in a.heard if isinstance(w, Notice) and w.kind == "messages_rejected"][1:]
-    assert not [w for w in stranger.heard if isinstance(w, Welcome)]
+    assert not [w for w in stranger.heard if isinstance(w, Welcome | Notice)]
     assert stranger.hello().verdict == "welcome", "this is the first that it hears"
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.net.messages import SyncerHeartbeat, Welcome
+from decoupled_diloco.common.net.messages import Notice, SyncerHeartbeat, Welcome
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
 from decoupled_diloco.syncer.rounds import membership
 from safetensors.torch import save_file
@@ -142,7 +142,7 @@ def test_a_learner_whose_name_went_to_another_one_meanwhile_is_notified_when_it_
         first.heartbeat()
         second.heartbeat()
         first.listen()
-        return any(m.verdict == "refused" and m.incarnation == 1 for m in first.heard if isinstance(m, Welcome))
+        return any(m.kind == "name_taken" and m.incarnation == 1 for m in first.heard if isinstance(m, Notice))
 
     wait_for(told, "the first one is refused")
     second.answer(second.call())
@@ -160,7 +160,7 @@ def test_a_learner_that_was_silent_so_long_that_it_was_forgotten_is_asked_to_say
     def told() -> bool:
         a.heartbeat()
         a.listen()
-        return any(m.verdict == "wait" for m in a.heard if isinstance(m, Welcome))
+        return any(m.kind == "membership_lost" for m in a.heard if isinstance(m, Notice))
 
     wait_for(told, "it is asked")
     wait_for(lambda: a.hello().verdict == "welcome", "it is welcomed again")
