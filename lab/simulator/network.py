@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import heapq
 import math
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -27,7 +27,7 @@ from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Joined, Mailbox, PublicFragment
 from decoupled_diloco.monitor.plan.request import Machine
 from decoupled_diloco.syncer.model.global_model import GlobalModel, MergeResult
-from decoupled_diloco.syncer.protocol.actions import AppendLog, End, Event, ReadLog, Save, Send, StartMerge
+from decoupled_diloco.syncer.protocol.actions import AppendLog, End, Event, ReadLog, Rejected, Save, Send, StartMerge
 from decoupled_diloco.syncer.protocol.coordinator import Coordinator
 from decoupled_diloco.syncer.protocol.core import SyncerCore
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
@@ -157,6 +157,8 @@ class VirtualNetwork:
         self._error: DilocoError | None = None
         self.outliers: set[str] = set()
         """The learners that the syncer has named as outliers."""
+        self.rejected: Counter[tuple[str, str]] = Counter()
+        """The messages that the syncer has rejected, by learner and reason."""
 
     def at(self, when: float, action: Callable[[], object]) -> None:
         """Schedule `action` at time `when`, or now if that has passed."""
@@ -247,6 +249,8 @@ class VirtualNetwork:
                     self._unless_killed(written_at, partial(self.storage.save, save))
                 case Event("outlier", fields):
                     self.outliers.add(fields["learner"])
+                case Rejected(learner, reason):
+                    self.rejected[learner, reason] += 1
                 case End(error):
                     self._error = error
         if self.syncer.awaits_save:

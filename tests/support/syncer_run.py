@@ -15,8 +15,6 @@ from decoupled_diloco.common.config import BrokerConfig, RunSettings, SyncerConf
 from decoupled_diloco.common.log import get_logger
 from decoupled_diloco.common.registry.registry import Registry
 from decoupled_diloco.common.run.folder import RunFolder, Setup
-from decoupled_diloco.common.tensors.fragmentation import balanced_plan
-from decoupled_diloco.common.tensors.fragments import Layout, Plan
 from decoupled_diloco.syncer.loop import Syncer
 from decoupled_diloco.syncer.protocol.coordinator import Coordinator
 from decoupled_diloco.syncer.protocol.core import SyncerCore
@@ -24,7 +22,7 @@ from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
 from decoupled_diloco.syncer.status.exporters import Exporters
 from decoupled_diloco.syncer.status.telemetry import Telemetry
 from decoupled_diloco.syncer.transport import Transport
-from scripted_learner import LAYOUT, ScriptedLearner
+from learner_thread import LearnerThread
 from transport import free_port
 from waiting import wait_for
 
@@ -44,19 +42,22 @@ def settings(**changes: Any) -> RunSettings:
     return RunSettings(**(defaults | changes))
 
 
+class _Crash(BaseException):
+    """Ends the syncer's loop without being handled."""
+
+
 @dataclass
 class SyncerRun:
-    """One broker and one syncer. `learner()` makes a scripted learner; all end with it."""
+    """One broker and one syncer. The learners that `learner()` starts end with it."""
 
     directory: Path
     port: int
     settings: RunSettings
     redis: str | None = None
-    layout: Layout = LAYOUT
     syncer: Syncer = field(init=False)
     broker: Broker = field(init=False)
     failure: list[BaseException] = field(default_factory=list)
-    _learners: list[ScriptedLearner] = field(default_factory=list)
+    _learners: list[LearnerThread] = field(default_factory=list)
 
     @property
     def address(self) -> str:
@@ -78,8 +79,12 @@ class SyncerRun:
         return self.core.store
 
     @property
-    def plan(self) -> Plan:
-        return balanced_plan(self.layout, self.settings.fragments)
+    def versions(self) -> tuple[int, ...]:
+        return tuple(self.store.model.versions)
+
+    @property
+    def has_exited(self) -> bool:
+        return not self._thread.is_alive()
 
     def start_broker(self) -> None:
         self.broker = Broker(BrokerConfig(port=self.port))
@@ -109,6 +114,8 @@ class SyncerRun:
         syncer = self.syncer
         try:
             self.syncer.run()
+        except _Crash:
+            pass
         except BaseException as failure:  # noqa: BLE001 handed to the test
             self.failure.append(failure)
         else:  # the syncer survives these, but they are bugs
@@ -126,18 +133,22 @@ class SyncerRun:
 
     def crash(self) -> None:
         """End without the last save, as near to a kill as a thread can come."""
-        self.syncer._save_end = lambda core: None  # type: ignore[method-assign]  # noqa: ARG005
-        self.core.ended = True
-        self._thread.join(30)
 
-    def learner(self, name: str, incarnation: int = 1) -> ScriptedLearner:
-        made = ScriptedLearner(self, name, incarnation)
+        def die(*_: object) -> None:
+            raise _Crash
+
+        self.core.tick = die  # type: ignore[assignment]
+        wait_for(lambda: self.has_exited, "the syncer has crashed")
+
+    def learner(self, name: str, **options: Any) -> LearnerThread:
+        """Start a learner. See LearnerThread for the options."""
+        made = LearnerThread(self.address, name, **options)
         self._learners.append(made)
         return made
 
     def close(self) -> None:
         for learner in self._learners:
-            learner.close()
+            learner.leave()
         if self._thread.is_alive():
             self.stop()
 
@@ -152,10 +163,10 @@ class SyncerRun:
 
 @contextmanager
 def syncer_run(
-    directory: Path, redis: str | None = None, layout: Layout = LAYOUT, *, open_length: bool = False, **changes: Any
+    directory: Path, redis: str | None = None, *, open_length: bool = False, **changes: Any
 ) -> Iterator[SyncerRun]:
     """A running broker and syncer; everything is stopped at the end, and a failure of the syncer is raised."""
-    run = SyncerRun(directory, free_port(), settings(**changes), redis, layout)
+    run = SyncerRun(directory, free_port(), settings(**changes), redis)
     if open_length:  # the syncer stores the length there
         RunFolder(directory).write_setup(Setup(settings=run.settings, task=None, data_hash="", open_length=True))
     run.start_broker()

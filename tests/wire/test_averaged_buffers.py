@@ -55,7 +55,7 @@ def test_after_a_restart_of_the_syncer_all_learners_and_the_file_have_the_mean_o
         run.stop()
         run.start()
         wait_for(lambda: run.failure or not any(thread.is_alive() for thread in threads), "both have ended", 120)
-        wait_for(lambda: not run._thread.is_alive(), "the syncer goes")
+        wait_for(lambda: run.has_exited, "the syncer goes")
     (_, first), (_, second) = into.values()
     stored = load_file(tmp_path / "model.safetensors")
     for name in ("0.running_mean", "0.running_var", "3.weight"):
@@ -110,7 +110,7 @@ def test_the_exported_model_evaluates_like_the_final_model_of_every_learner(
         for name in "ab":
             Thread(target=train_residual_net, args=(run.address, name, models), daemon=True).start()
         wait_for(lambda: run.failure or len(models) == 2, "both have ended", 120)
-        wait_for(lambda: not run._thread.is_alive(), "the syncer exits")
+        wait_for(lambda: run.has_exited, "the syncer exits")
         run.start()
         train_residual_net(run.address, "late", models)
         assert not events("buffer_changed") + events("frozen_changed")
@@ -143,13 +143,13 @@ def test_a_learner_cut_off_at_the_end_gets_the_final_model_from_a_restarted_sync
         run.broker.stop()
         run.broker.join()
         cut.set()
-        wait_for(lambda: not run._thread.is_alive(), "the syncer exits, although it reached no learner")
+        wait_for(lambda: run.has_exited, "the syncer exits, although it reached no learner")
         stored = load_file(tmp_path / "model.safetensors")
         assert not models, "it still trains"
 
         run.start_broker()
         run.start(drain_seconds=1000.0)
         wait_for(lambda: models or run.failure, "the learner has ended")
-        wait_for(lambda: not run._thread.is_alive(), "the syncer exits once the learner has left")
+        wait_for(lambda: run.has_exited, "the syncer exits once the learner has left")
     final = {name: values for name, values in models["a"].state_dict().items() if values.is_floating_point()}
     assert all(torch.equal(values, stored[name]) for name, values in final.items())

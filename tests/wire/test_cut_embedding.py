@@ -55,12 +55,12 @@ def test_a_run_continues_with_the_plan_of_its_version_zero_to_one_final_model(
     vectors = [local_model.vector(fragment) for fragment in plan.fragments]
     store.write_version_zero(GlobalModel.from_version_zero(plan, settings(), vectors, b""))
     learned: list[Tied] = []
-    with syncer_run(tmp_path, layout=LAYOUT, steps=12) as run:
+    with syncer_run(tmp_path, steps=12) as run:
         thread = Thread(target=train, args=(run.address, learned), daemon=True)
         thread.start()
         wait_for(lambda: learned or run.failure, "the learner has ended", 120)
         assert run.store.model.plan.digest == plan.digest
-        wait_for(lambda: not run._thread.is_alive(), "the syncer goes")
+        wait_for(lambda: run.has_exited, "the syncer goes")
     stored = load_file(tmp_path / "model.safetensors")
     assert all(torch.equal(tensor, stored[name]) for name, tensor in learned[0].state_dict().items())
     assert not torch.equal(stored["embedding.weight"], Tied().embedding.weight)

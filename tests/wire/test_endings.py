@@ -12,13 +12,15 @@ import pytest
 import torch
 from decoupled_diloco import join
 from decoupled_diloco.common.net import sockets
+from decoupled_diloco.common.net.messages import SyncerHeartbeat
 from decoupled_diloco.learner.session import Session
-from decoupled_diloco.syncer.protocol import end_of_run
+from decoupled_diloco.syncer.protocol import end_of_run, write_ahead
 from decoupled_diloco.syncer.rounds import ending, last_deltas
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from decoupled_diloco.syncer.rounds.types import Decision
 from decoupled_diloco.syncer.status import lost_tokens, tracker
 from decoupled_diloco.syncer.status.telemetry import Telemetry
+from learner_thread import shorten_intervals
 from logged import logged
 from router import Router
 from safetensors.torch import load_file
@@ -156,10 +158,10 @@ def test_a_syncer_whose_router_forgot_it_reconnects(tmp_path: Path, monkeypatch:
         port, run.port = run.port, int(router.address.rpartition(":")[2])
         run.start()
         run.port = port
-        learner = run.learner("a")
-        learner.join()
+        learner = run.learner("a", merges=0)
+        learner.wait_joined()
         router.forget_connections()
-        assert learner.hello().verdict == "welcome"  # within 30 s; libzmq alone takes 60
+        assert learner.merge().version == 1  # within 30 s; libzmq alone takes 60
         run.stop()
 
 
@@ -185,18 +187,14 @@ def test_a_bug_in_advice_or_metrics_does_not_stop_the_merging(
     assert (tmp_path / "model.safetensors").exists()
 
 
-def test_heartbeats_write_no_log_entries(tmp_path: Path) -> None:
+def test_heartbeats_write_no_log_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shorten_intervals(monkeypatch)
     with syncer_run(tmp_path, sync_every=3000, checkpoint_every=0) as run:
+        monkeypatch.setattr(write_ahead, "REQUEST_SECONDS", 0.1)
         learner = run.learner("a")
-        learner.join()
-        learner.answer(learner.call())
+        update = learner.merge()
         position = run.core.wal.position
-
-        def has_advanced() -> bool:
-            learner.step()
-            return run.coordinator.rounds.clock.t > 30
-
-        wait_for(has_advanced, "the run is 30 steps, or 3 s, further")
+        learner.wait_heard(SyncerHeartbeat, lambda heartbeat: heartbeat.t > update.t + 30)
         assert run.core.wal.position <= position + 1  # the join may still be logged
 
 

@@ -77,14 +77,14 @@ def test_the_syncer_waits_for_an_evaluation_of_the_final_model(tmp_path: Path) -
 
 def test_the_syncer_limits_senders_names_steps_and_rate_and_survives_a_full_disk(tmp_path: Path) -> None:
     with logged(tmp_path) as events, syncer_run(tmp_path) as run:
-        learner = run.learner("a")
-        learner.join()
+        learner = run.learner("a", merges=0)
+        own = learner.wait_joined().incarnation
 
-        def send(*names: str, step: int = 1, value: float = 1.0, incarnation: int = 1) -> None:
+        def send(*names: str, step: int = 1, value: float = 1.0, incarnation: int = own) -> None:
             values = tuple((name, step, value) for name in names)
-            learner.control.send(Metrics(run="run", name="a", incarnation=incarnation, values=values))
+            learner.forge(Metrics(run="run", name="a", incarnation=incarnation, values=values))
 
-        send("stranger", incarnation=2)
+        send("stranger", incarnation=own + 1)
         send("<script>")
         send("nan", value=math.nan)
         send(*(f"many{number}" for number in range(MAX_METRIC_NAMES + 1)))
@@ -106,7 +106,7 @@ def test_the_syncer_limits_senders_names_steps_and_rate_and_survives_a_full_disk
             send("m0")
         wait_for(lambda: run.rejected["rate"] > 100, "the flood is rejected")
         assert len(events("metrics_not_saved")) == 1
-        learner.answer(learner.call())
+        learner.merge()
 
 
 WITHOUT_CLOSE = """

@@ -15,13 +15,12 @@ import pytest
 from decoupled_diloco.broker.prometheus import broker_metrics
 from decoupled_diloco.common.config import parse_metrics_address
 from decoupled_diloco.common.errors import SettingError
-from decoupled_diloco.common.net.messages import Metrics
 from decoupled_diloco.common.net.metrics_server import MAX_CONNECTIONS, MetricsServer
+from learner_thread import LOSS, shorten_intervals
 from logged import logged
 from prometheus_client import Metric
 from run import Process
 from scraping import get, samples
-from scripted_learner import TOKENS
 from syncer_run import syncer_run
 from transport import free_port
 from waiting import wait_for
@@ -29,7 +28,10 @@ from waiting import wait_for
 PAGE = (Path(__file__).parents[2] / "docs" / "monitoring.md").read_text("utf-8")
 
 
-def test_syncer_and_broker_serve_the_documented_metrics_with_the_run_s_values(tmp_path: Path) -> None:
+def test_syncer_and_broker_serve_the_documented_metrics_with_the_run_s_values(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shorten_intervals(monkeypatch)
     port, broker_port = free_port(), free_port()
     with (
         syncer_run(tmp_path) as run,
@@ -37,18 +39,21 @@ def test_syncer_and_broker_serve_the_documented_metrics_with_the_run_s_values(tm
     ):
         run.stop()
         run.start(metrics_address=str(port))
-        learner = run.learner("a")
-        learner.join()
-        learner.answer(learner.call())
-        learner.heartbeat(loss=2.5)
-        learner.control.send(Metrics(run="run", name="a", incarnation=1, values=(("acc", 1, 0.5), ("odd", 1, None))))
-        found = wait_for(lambda: "diloco_run_logged acc" in (now := samples(port)) and now, "the status is published")
-        assert found
+        learner = run.learner("a", merges=0)
+        learner.merge()
+        learner.is_training, session = False, learner.wait_joined()
+        session.log(acc=0.5, odd=math.nan)
+
+        def is_current() -> bool:
+            now = samples(port)
+            return "diloco_run_logged acc" in now and now["diloco_learner_trained_tokens_total a"] == session.tokens
+
+        wait_for(is_current, "the logged values and all tokens are published")
+        found = samples(port)
         assert found["diloco_run_state running"] == found["diloco_syncer_leader"] == 1
-        assert (found["diloco_run_logged acc"], found["diloco_learner_loss a"]) == (0.5, 2.5)
+        assert (found["diloco_run_logged acc"], found["diloco_learner_loss a"]) == (0.5, LOSS)
         assert math.isnan(found["diloco_run_logged odd"])
         assert found["diloco_run_merges_total"] == sum(run.store.model.versions) > 0
-        assert found["diloco_learner_trained_tokens_total a"] == learner.steps * TOKENS
         assert found["diloco_run_storage_failing log"] == found["diloco_run_storage_failing checkpoint"] == 0
         assert samples(broker_port)["diloco_broker_forwarded_bytes_total bulk"] > 0
         served = set(re.findall(r"# TYPE (diloco_\w+)", get(port) + get(broker_port)))

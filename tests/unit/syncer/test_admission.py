@@ -208,3 +208,27 @@ def test_a_waiting_learner_sees_the_progress_of_version_0() -> None:
     made.seed(seed("first", bytes(2**21)), 0.3)
     after = made.reply(hello("second", model), Membership(), 0.4)
     assert (after.verdict, after.reason != before.reason) == ("wait", True)
+
+
+FIRST, SECOND, OTHER = (TensorSpec(name=name, shape=(40, 5), dtype="float32") for name in ("first", "second", "other"))
+
+
+@pytest.mark.parametrize(
+    ("tensors", "named"),
+    [
+        ((replace(FIRST, shape=(80, 5)), SECOND), ["first [40, 5]", "first [80, 5]"]),
+        ((replace(FIRST, shape=(5, 40)), SECOND), ["first [40, 5]", "first [5, 40]"]),
+        ((replace(FIRST, dtype="bfloat16"), SECOND), ["first [40, 5]", "float32", "bfloat16"]),
+        ((replace(FIRST, kind="frozen"), SECOND), ["first [40, 5]", "trainable", "frozen"]),
+        ((OTHER, SECOND), ["first [40, 5]", "other [40, 5]"]),
+        ((SECOND, FIRST), ["first [40, 5]", "second [40, 5]"]),
+        ((SECOND,), ["first [40, 5]"]),
+        ((OTHER, FIRST, SECOND), ["other [40, 5]"]),
+    ],
+    ids=["wider", "transposed", "another dtype", "frozen", "another name", "another order", "one less", "one more"],
+)
+def test_another_model_is_refused_with_the_first_difference(tensors: tuple[TensorSpec, ...], named: list[str]) -> None:
+    joining = admission(plan_for(Layout((FIRST, SECOND)), SETTINGS))
+    reply = joining.reply(hello("a", Layout(tensors)), Membership(), 0.0)
+    assert reply.verdict == "refused"
+    assert all(each in reply.reason for each in named)

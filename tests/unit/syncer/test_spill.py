@@ -15,7 +15,7 @@ import pytest
 import torch
 from decoupled_diloco.common.errors import Malformed, SettingError
 from decoupled_diloco.common.net.frames import split
-from decoupled_diloco.common.net.messages import Delta, Seed
+from decoupled_diloco.common.net.messages import Delta, Seed, Update
 from decoupled_diloco.common.process import limits
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.digests import digest
@@ -27,7 +27,7 @@ from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import VectorAssembly
 from decoupled_diloco.syncer.protocol.deltas import DeltaAssembler
 from decoupled_diloco.syncer.storage.model_file import read_model, save_model
-from scripted_learner import filled
+from learner_thread import STEP_SIZE, shorten_intervals, tiny_model
 from states import advance, settings, vectors
 from syncer_run import syncer_run
 from torch import Tensor
@@ -104,33 +104,33 @@ def test_a_spilled_model_has_the_same_bits(codec: str, tmp_path: Path) -> None:
     assert list(map(digest, state_of(on_disk))) == list(map(digest, state_of(in_memory)))
 
 
-def test_a_syncer_seeds_waits_for_a_full_disk_and_recovers_with_its_state_in_files(tmp_path: Path) -> None:
-    with syncer_run(tmp_path, layout=plan_of(LENGTH).layout, checkpoint_every=0, outer_momentum=0.9) as run:
+def test_a_syncer_seeds_waits_for_a_full_disk_and_recovers_with_its_state_in_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shorten_intervals(monkeypatch)
+    with syncer_run(tmp_path, checkpoint_every=0, outer_momentum=0.9) as run:
         run.stop()
         run.start(memory_gb=TINY_GB)
-        learner = run.learner("a")
-        learner.join()
+        learner = run.learner("a", model=tiny_model(shapes=dict.fromkeys("abc", (LENGTH,))), merges=0)
+        learner.wait_joined()
         assert {each.data_ptr() for each in run.store.model.public} <= spilled(tmp_path)
-        call = learner.call(0)
-
-        def is_stuck() -> bool:
-            learner.heartbeat()
-            learner.bulk.send(learner.delta(learner.newest(call)))
-            return "free up space" in run.core.health.spill_problem
-
         with failing_writes():
-            wait_for(is_stuck, "the merge waits for the disk")
-            assert run.store.model.versions[0] == 0
-        wait_for(lambda: run.store.model.versions[0] == 1, "the merge resumes")
+            learner.merges = 1
+            assert str(tmp_path) in wait_for(lambda: run.core.health.spill_problem, "the merge waits for the disk")
+            assert not any(run.versions)
+        update = learner.wait_heard(Update)
+        learner.kill()
         assert not spill.problem()
-        merged = learner.keyframe(0)
-        assert torch.allclose(merged, filled(run.plan, 0, -0.019 * run.settings.outer_lr), rtol=0.03)
+        p, ((*_, steps, _),) = update.fragment, update.contributors
+        merged = run.store.model.public[p].clone()
+        nesterov_step = (1 + 0.9) * steps * STEP_SIZE * run.settings.outer_lr
+        assert torch.allclose(merged, torch.tensor(-nesterov_step), rtol=0.03)
         for end in (run.crash, run.stop):  # from the log, then from a checkpoint
             end()
             run.start(memory_gb=TINY_GB)
             model = run.store.model
-            assert torch.equal(model.public[0], merged)
-            assert {each.data_ptr() for each in (*model.public, *model.optimizer_state[0].values())} <= spilled(
+            assert torch.equal(model.public[p], merged)
+            assert {each.data_ptr() for each in (*model.public, *model.optimizer_state[p].values())} <= spilled(
                 tmp_path
             )
 
@@ -140,7 +140,7 @@ def test_a_full_disk_delays_neither_a_stop_nor_a_delta(tmp_path: Path) -> None:
     with failing_writes():
         tensor = torch.ones(LENGTH)
         assert spill.keep_delta(tensor) is tensor
-        with pytest.raises(spill.SpillAborted, match="free up space"):
+        with pytest.raises(spill.SpillAborted, match=str(tmp_path)):
             spill.keep(tensor)
 
 
@@ -153,7 +153,7 @@ def test_seed_chunks_go_to_the_file_in_any_order_and_stay_missing_if_the_write_f
     )
     assembly = VectorAssembly(vector.nbytes)
     assembly.add(second)
-    with failing_writes(), pytest.raises(Malformed, match="free up space"):
+    with failing_writes(), pytest.raises(Malformed, match=str(tmp_path)):
         assembly.add(first)
     assert assembly.missing == {0}
     assert assembly.add(first)
@@ -182,10 +182,10 @@ def test_the_budget_follows_the_container_and_a_tmpfs_is_not_a_disk(
     assert [spill.budget_bytes(given) for given in (0, 0.05, 4)] == [0.75e8, 0.5e8, 1e8]
     plan, tmpfs = plan_of(10**6, 20), Path("/dev/shm/absent")  # noqa: S108 nothing is written
     spill.check_capacity(plan, 2, tmp_path, 0)
-    with pytest.raises(SettingError, match=r"needs at least 0\.17 GB in /proc, which has 0\.00 GB free"):
+    with pytest.raises(SettingError, match=r"0\.17 GB.*/proc"):
         spill.check_capacity(plan, 2, Path("/proc"), 0)
     monkeypatch.setattr(limits, "OWN_MOUNTS", Path("/proc/self/mountinfo"))
-    with pytest.raises(SettingError, match="is on a tmpfs"):
+    with pytest.raises(SettingError, match="tmpfs"):
         spill.check_capacity(plan, 2, tmpfs, 0)
     spill.configure(tmpfs, stopped=lambda: True)
     assert spill.keep(tensor := torch.ones(LENGTH)) is tensor

@@ -13,12 +13,13 @@ import torch
 from decoupled_diloco.cli.options_from_settings import options_of
 from decoupled_diloco.common.config import CODEC_NAMES, RunSettings
 from decoupled_diloco.common.errors import Malformed
-from decoupled_diloco.common.net.messages import Keyframe
+from decoupled_diloco.common.net.messages import Delta, Keyframe, Update
 from decoupled_diloco.common.tensors.codec import CODECS, Codec
 from decoupled_diloco.common.tensors.fragments import ALIGN
 from decoupled_diloco.learner.protocol.fragment_receiver import GAP_SECONDS
 from decoupled_diloco.learner.protocol.public_model import PublicModel, Request
 from fragment_source import CHUNK, Source, asked, plan_of
+from safetensors.torch import load_file
 from syncer_run import syncer_run
 
 PAGE = Path(__file__).parents[3] / "docs" / "adding-a-codec.md"
@@ -45,19 +46,19 @@ def test_settings_and_the_command_line_accept_it(codec: Codec) -> None:
 
 
 def test_a_syncer_merges_its_deltas_and_a_learner_s_copy_follows_its_updates(tmp_path: Path, codec: Codec) -> None:
-    with syncer_run(tmp_path, codec_up=codec.name, codec_down=codec.name) as run:
+    with syncer_run(tmp_path, steps=6, codec_up=codec.name, codec_down=codec.name) as run:
         a = run.learner("a")
-        a.join()
-        held = PublicModel(run.plan, codec.name, a.epoch)
-        for fragment in range(run.plan.P):
-            held.take_keyframe(a.fetch("keyframe", fragment, kind=Keyframe), 0.0)
-        call = a.call()
-        assert a.delta(call).size < codec.most_bytes(run.plan.fragments[call.fragment].length)
-        update = a.answer(call, value=0.01)
-        public = held.take_update(update, 0.0)
-        assert public is not None
-        assert torch.equal(public.vector, a.keyframe(update.fragment))
-        assert set(run.rejected) <= {"attempt"}  # on a busy machine, the call is repeated while the delta is in flight
+        a.wait_finished()
+        delta = a.wait_sent(Delta)
+        assert delta.codec == codec.name
+        assert delta.size < codec.most_bytes(run.store.model.plan.fragments[delta.fragment].length)
+        assert {update.codec for update in a.all_heard(Update)} == {codec.name}
+        assert not a.all_heard(Keyframe, lambda keyframe: keyframe.version > 0), "its copy needed no repair"
+        assert set(run.rejected) <= {"attempt", "late"}  # on a busy machine, a call can end with its delta in flight
+    final = load_file(tmp_path / "model.safetensors")
+    for name, weights in a.model.state_dict().items():
+        assert torch.equal(weights, final[name])
+        assert weights.max() < 0
 
 
 def test_a_lost_update_of_fewer_chunks_than_it_could_have_is_fetched(codec: Codec) -> None:

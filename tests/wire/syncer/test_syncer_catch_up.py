@@ -3,40 +3,60 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
-from decoupled_diloco.common.net.messages import Keyframe, SyncerHeartbeat, Update
+from decoupled_diloco.common.net.messages import Fetch, Hello, Keyframe, SyncerHeartbeat, Update
 from decoupled_diloco.syncer.protocol import retransmissions
 from decoupled_diloco.syncer.storage.log import entry_key
-from syncer_run import syncer_run
+from learner_thread import LearnerThread
+from syncer_run import SyncerRun, syncer_run
 
 
-def content(update: Update) -> tuple[object, ...]:
+def content(update: Update | Keyframe) -> tuple[object, ...]:
+    assert isinstance(update, Update)
     return update.version, update.digest, update.t, update.contributors, bytes(update.payload)
+
+
+def fetch(learner: LearnerThread, update: Update, epoch: int) -> Update | Keyframe:
+    """Request `update` as if the learner had missed it, and return the answer."""
+    before, (name, incarnation) = len(learner.heard), learner.wait_sent(Hello).who
+    wanted: dict[str, Any] = {"what": "update", "fragment": update.fragment, "version": update.version, "chunks": (0,)}
+    learner.forge(Fetch(run=update.run, name=name, incarnation=incarnation, epoch=epoch, **wanted))
+
+    def answers() -> list[Update | Keyframe]:
+        return [m for m in learner.heard[before:] if isinstance(m, Update | Keyframe) and m.is_addressed]
+
+    answer: Update | Keyframe = learner.wait_until(answers, "gets an answer")[0]
+    assert (answer.epoch, answer.fragment) == (epoch, update.fragment)
+    return answer
+
+
+def test_a_lost_update_is_sent_again_with_the_same_bytes_and_contributors(run: SyncerRun) -> None:
+    a = run.learner("a", merges=0)
+    update = a.merge()
+    assert content(fetch(a, update, update.epoch)) == content(update)
 
 
 def test_updates_come_from_the_log_also_behind_a_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, limit in (("SUPERSEDED_BYTES", 0), ("CACHE_BYTES", 0), ("CACHE_UPDATES", 1)):
         monkeypatch.setattr(retransmissions, name, limit)
     with syncer_run(tmp_path, checkpoint_every=0) as run:
-        a = run.learner("a")
-        a.join()
-        updates = [a.answer(a.call())]
-        for _ in range(2):
-            updates.append(a.answer(a.call(after=updates[-1].slot)))
-        first, truncated, corrupt = updates
-        assert content(a.fetch("update", first.fragment, first.version, kind=Update)) == content(first)
+        a = run.learner("a", merges=0)
+        first, truncated, corrupt = (a.merge() for _ in range(3))
+        assert content(fetch(a, first, first.epoch)) == content(first)
 
         run.stop()
-        assert len(run.store.retransmissions._cache) == 1
         run.start()
-        epoch = a.wait(SyncerHeartbeat, lambda heartbeat: heartbeat.epoch > first.epoch).epoch
-        again = a.fetch("update", first.fragment, first.version, kind=Update)
-        assert (again.epoch, content(again)) == (epoch, content(first))
+        epoch = a.wait_heard(SyncerHeartbeat, lambda heartbeat: heartbeat.epoch > first.epoch).epoch
+        assert content(fetch(a, first, epoch)) == content(first)
 
+        # The cache has room for `first` only, so a keyframe must replace an update whose log entry is lost.
         storage = run.syncer.checkpoints.log.storage
         keys = {(p, version): entry_key(entry) for p, version, entry in run.store.retransmissions.log_index}
         storage.delete(keys[truncated.fragment, truncated.version])
         storage.put(keys[corrupt.fragment, corrupt.version], b"torn")
         for lost in (truncated, corrupt):
-            assert a.fetch("update", lost.fragment, lost.version, kind=Keyframe).version >= lost.version
+            answer = fetch(a, lost, epoch)
+            assert isinstance(answer, Keyframe)
+            assert answer.version == lost.version

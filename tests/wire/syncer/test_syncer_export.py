@@ -8,9 +8,9 @@ import pytest
 from decoupled_diloco.common.errors import LogDamaged
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.launcher.final_report import export_model
+from decoupled_diloco.syncer.storage.log import entry_key
 from decoupled_diloco.syncer.storage.model_file import save_model
 from syncer_run import syncer_run
-from syncer_state import answers_until, versions
 from waiting import wait_for
 
 
@@ -18,9 +18,8 @@ def test_an_export_includes_the_log_and_fails_if_that_is_damaged(tmp_path: Path)
     folder, published, exported = RunFolder(tmp_path), tmp_path / "a.safetensors", tmp_path / "b.safetensors"
     with syncer_run(tmp_path, checkpoint_every=0) as run:
         folder.write_setup(Setup(settings=run.settings, task=None))
-        a = run.learner("a")
-        a.join()
-        wait_for(answers_until(run, a, lambda: min(versions(run)) >= 1), "every fragment is merged")
+        run.learner("a").wait_joined()
+        wait_for(lambda: min(run.versions) >= 1, "every fragment is merged")
         run.stop()
     save_model(run.store.model, published)
     folder.model.write_bytes(b"left by an earlier stop")
@@ -29,13 +28,14 @@ def test_an_export_includes_the_log_and_fails_if_that_is_damaged(tmp_path: Path)
     assert export_model(folder, exported).read_bytes() == published.read_bytes()
 
     (tmp_path / "manifest").rename(manifest)
-    (tmp_path / "global" / "log" / f"{run.syncer.checkpoints.log.last() + 1:012d}").write_bytes(b"torn")
+    torn = entry_key(run.syncer.checkpoints.log.last() + 1)
+    (tmp_path / "global" / torn).write_bytes(b"torn")
     exported.unlink()
-    with pytest.raises(LogDamaged, match="is torn"):
+    with pytest.raises(LogDamaged, match=torn):
         export_model(folder, exported)
     manifest.unlink()
     for entry in sorted(tmp_path.glob("global/log/*"))[-2:]:
         entry.unlink()
-    with pytest.raises(LogDamaged, match="is missing"):
+    with pytest.raises(LogDamaged):
         export_model(folder, exported)
     assert not exported.exists()

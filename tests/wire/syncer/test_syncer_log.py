@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import threading
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.errors import SaveFailed
-from decoupled_diloco.common.net.messages import SyncerHeartbeat, Update
+from decoupled_diloco.common.net.messages import Goodbye, SyncerHeartbeat, Update
 from decoupled_diloco.syncer import loop
 from decoupled_diloco.syncer.status import advice
 from logged import logged
-from scripted_learner import TOKENS
 from syncer_run import syncer_run
-from syncer_state import answers_until, finished, versions
 from waiting import wait_for
 
 
@@ -23,61 +23,61 @@ def test_nothing_is_published_while_the_storage_is_away(
 ) -> None:
     monkeypatch.setattr(advice, "PATIENCE_SECONDS", 1.5)
     with logged(tmp_path) as events, syncer_run(tmp_path / "run", checkpoint_every=0) as run:
-        a = run.learner("a")
-        a.join()
-        first = a.answer(a.call())
-        before, folder = tuple(versions(run)), run.directory / "global"
+        a = run.learner("a", merges=0)
+        first = a.merge()
+        before, folder = run.versions, run.directory / "global"
         folder.rename(tmp_path / "away")
+        a.merges = math.inf
 
         def is_reported() -> bool:
             return bool((run.core.wal.waiting or run.core.wal.writing) and events("log_failed"))
 
-        wait_for(answers_until(run, a, is_reported), "a merge waits for the log, and the outage is reported")
-        a.listen()
+        wait_for(is_reported, "a merge waits for the log, and the outage is reported")
         assert {m.slot for m in a.heard if isinstance(m, Update)} <= {first.slot}
-        assert tuple(versions(run)) == before
+        assert run.versions == before
         assert len(events("log_failed")) == len(events("merged")) == 1
         if is_stopped:
             run.stop()
-            with pytest.raises(SaveFailed, match="log could not be written"):
+            with pytest.raises(SaveFailed, match="--init"):
                 raise run.failure.pop()
             (tmp_path / "away").rename(folder)
             run.start()
-            assert a.wait(SyncerHeartbeat, lambda heartbeat: heartbeat.epoch > first.epoch).versions == before
+            assert a.wait_heard(SyncerHeartbeat, lambda heartbeat: heartbeat.epoch > first.epoch).versions == before
         else:
-            blocked = wait_for(answers_until(run, a, lambda: events("blocked")), "the stall is explained")
-            assert "log cannot be written" in blocked[0]["message"]
+            blocked = wait_for(lambda: events("blocked"), "the stall is explained")
+            assert events("log_failed")[0]["message"] in blocked[0]["message"]
             (tmp_path / "away").rename(folder)
-            a.wait(Update, lambda update: update.slot > first.slot)
+            a.wait_heard(Update, lambda update: update.slot > first.slot)
             wait_for(lambda: events("log_recovered"), "the end of the outage is logged")
 
 
 def test_a_stop_waits_for_a_slow_log_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with logged(tmp_path) as events, syncer_run(tmp_path / "run", checkpoint_every=0) as run:
-        a = run.learner("a")
-        a.join()
+        a = run.learner("a", merges=0)
+        a.wait_joined()
         gate, append, wal = threading.Event(), run.syncer.checkpoints.log.append, run.core.wal
         monkeypatch.setattr(run.syncer.checkpoints.log, "append", lambda records: (gate.wait(60), append(records))[1])
-        wait_for(answers_until(run, a, lambda: wal.waiting or wal.writing), "a merge waits for the log")
+        a.merges = 1
+        wait_for(lambda: wal.waiting or wal.writing, "a merge waits for the log")
         wal.began_at -= loop.SLOW_SAVE_SECONDS
         run.syncer.stop()
         wait_for(lambda: run.failure or events("checkpoint_slow"), "the slow write is reported")
         gate.set()
         run.stop()
         assert [event["saved"] for event in events("syncer_stopped")] == [True]
-        assert any(versions(run))
+        assert any(run.versions)
 
 
 def test_a_goodbye_after_the_end_survives_a_kill(tmp_path: Path) -> None:
     with syncer_run(tmp_path, steps=1) as run:
         a = run.learner("a")
-        a.join()
-        heartbeat = wait_for(answers_until(run, a, lambda: finished(a)), "the run is finished")
+        heartbeat = a.wait_finished()
         run.core.end_of_run.wait_for(("slow", 1))  # keeps the syncer running
-        a.steps += 5
-        a.goodbye("finished")
+        tokens = a.wait_joined().tokens + 50  # more than any heartbeat has reported
+        a.alter = lambda message: replace(message, tokens=tokens) if isinstance(message, Goodbye) else message
+        a.leave()
         wait_for(lambda: run.core.wal.durable.members[0][1] == "left", "the goodbye is durable")
         run.crash()
         run.start()
-        assert run.coordinator.rounds.accounts.ledger.total().reported == a.steps * TOKENS
+        assert run.coordinator.rounds.accounts.ledger.total().reported == tokens
         assert run.core.end_of_run.model_hash == heartbeat.model_hash

@@ -41,5 +41,5 @@ def test_a_learner_is_reported_once_if_no_fragment_changes(
 
             steps = session.local_steps
             wait_for(lambda: int(status().get("local_step", 0)) >= steps, "the status is current")
-            assert ("were zero" in status().get("lost_reason", "")) == bool(warned)
+            assert bool(status().get("zero_deltas")) == bool(warned)
         assert [event["learner"] for event in events("zero_deltas")] == warned
