@@ -234,6 +234,7 @@ class _TappedCore(LearnerCore):
     def __init__(self, learner: LearnerThread, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._learner = learner
+        self._forged: Message | None = None
 
     def receive(self, message: Message, plane: Plane, now: float) -> None:
         self._learner.heard.append(message)
@@ -241,12 +242,17 @@ class _TappedCore(LearnerCore):
 
     def tick(self, now: float, *, control_proven: bool, bulk_proven: bool, traffic: ByteCounts) -> Iterator[Message]:
         while control_proven and self._learner.forged:
-            yield self._learner.forged.popleft()
+            self._forged = self._learner.forged.popleft()
+            yield self._forged
         for message in super().tick(now, control_proven=control_proven, bulk_proven=bulk_proven, traffic=traffic):
             if (altered := self._learner.outgoing(message)) is None:
                 self.sent(message, now)
             else:
                 yield altered
+
+    def sent(self, message: Message, now: float) -> None:
+        if message is not self._forged:  # a forged Goodbye must not end this learner's session
+            super().sent(message, now)
 
     def heartbeat(self, now: float, traffic: ByteCounts) -> Message | None:
         message = super().heartbeat(now, traffic)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.net.frames import split
-from decoupled_diloco.common.net.messages import Delta, Hello, LearnerHeartbeat, Message, Seed, Welcome
+from decoupled_diloco.common.net.messages import Delta, Hello, LearnerHeartbeat, Message, Notice, Seed
 from decoupled_diloco.common.registry.registry import read_status
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.syncer.rounds import membership
@@ -53,8 +53,8 @@ def wait_until_it_moves(run: SyncerRun, learner: LearnerThread) -> None:
     wait_for(lambda: (status := run.core.status.latest) and not status.run.blocked, "the run is no longer blocked")
 
 
-def is_notice(welcome: Welcome) -> bool:
-    return welcome.verdict == "notice"
+def is_rejection(notice: Notice) -> bool:
+    return notice.kind == "messages_rejected"
 
 
 def with_nan_scale(message: Message) -> Message:
@@ -85,7 +85,7 @@ def test_one_of_three_with_invalid_deltas_blocks_a_quorum_of_three_and_is_named_
         assert "scale" in status["learners"]["faulty"]["rejected_reason"]
         assert status["learners"]["faulty"]["rejected"] >= rejections.REPEATED
         assert "scale" not in status["learners"]["a"]["rejected_reason"]
-        assert "scale" in faulty.wait_heard(Welcome, is_notice).reason
+        assert "scale" in faulty.wait_heard(Notice, is_rejection).message
 
         def latest_event() -> str:
             kinds = [event["kind"] for event in read_status(redis.url, "run")["events"]]
@@ -112,10 +112,10 @@ def test_a_learner_whose_heartbeats_cannot_be_read_is_named_and_gets_one_notice(
     with monkeypatch.context() as patch:
         patch.setattr(membership, "SILENCE_SECONDS", 0.5)
         wait_until_blocked(run, "learners", "unreadable", "loss")
-    assert "loss" in learner.wait_heard(Welcome, is_notice).reason
+    assert "loss" in learner.wait_heard(Notice, is_rejection).message
     before = run.rejected["field"]
     wait_for(lambda: run.rejected["field"] >= before + 5, "more heartbeats are rejected")
-    assert len(learner.all_heard(Welcome, is_notice)) == 1
+    assert len(learner.all_heard(Notice, is_rejection)) == 1
     learner.alter = unchanged
     wait_until_it_moves(run, learner)
 
@@ -128,7 +128,8 @@ def test_a_flood_from_somebody_who_never_said_hello_is_not_answered(run: SyncerR
     wait_for(lambda: run.rejected["field"] == 30, "all are rejected")
     member.merge()
     stranger.alter = unchanged
-    assert stranger.wait_heard(Welcome).verdict == "welcome", "this is the first that it hears"
+    stranger.wait_joined()
+    assert not stranger.all_heard(Notice)
 
 
 def test_a_learner_that_was_chosen_to_begin_the_run_and_sends_nothing_is_named(run: SyncerRun) -> None:

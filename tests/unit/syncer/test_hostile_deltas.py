@@ -11,7 +11,7 @@ import pytest
 import torch
 from decoupled_diloco.common.config import MAX_LAG, LearnerConfig, SyncerConfig
 from decoupled_diloco.common.net.frames import split
-from decoupled_diloco.common.net.messages import Delta, LearnerHeartbeat, Message, Update, Welcome
+from decoupled_diloco.common.net.messages import Delta, LearnerHeartbeat, Message, Notice, Update
 from decoupled_diloco.syncer.rounds.membership import RESET_AFTER
 from diloco_lab.simulator.learners import Population
 from diloco_lab.simulator.network import NetworkPath, VirtualLink, VirtualNetwork
@@ -78,7 +78,7 @@ class TamperedRun(VirtualNetwork):
     def record(self, message: Message) -> None:
         if isinstance(message, Update):
             self.updates.setdefault(replace(message, payload=b""), self.store.model.public[message.fragment])
-        elif isinstance(message, Welcome) and message.verdict == "reset":
+        elif isinstance(message, Notice) and message.kind == "reset":
             self.resets.append(message.name)
 
     def contributors(self, slots: Iterable[int]) -> set[str]:
@@ -148,7 +148,9 @@ def test_several_invalid_deltas_in_a_row_reset_their_learner(invalid: int, reset
     remaining = [NAN] * invalid
 
     def alter(message: Message) -> Message:
-        return starting_with(message, remaining.pop()) if isinstance(message, Delta) and remaining else message
+        if not isinstance(message, Delta) or message.is_marker:
+            return message
+        return starting_with(message, remaining.pop()) if remaining else message
 
     run = TamperedRun(alter, codec_up="int4")
     assert run.resets == resets

@@ -33,7 +33,7 @@ def test_a_run_ends_with_one_last_round_of_every_fragment_and_books_without_pend
         a.leave()
         wait_for(lambda: run.has_exited, "the syncer goes when all have left")
         total = run.coordinator.rounds.accounts.ledger.total()
-        assert total.reported == a.wait_joined().tokens
+        assert total.reported == a.wait_sent(Goodbye).tokens
         assert total.pending == 0
         assert total.reported == total.merged + total.lost
         assert (run.directory / "model.safetensors").is_file()
