@@ -130,7 +130,7 @@ def fetch(name: str, revision: str, *, trusted: bool, weights: bool) -> Path:
         raise SettingError(f"model {name} is an adapter; set --model to its base model, or a merged model")
     if not (folder / "config.json").is_file():
         raise SettingError(f"model {name} has no config.json; set --model to a model written by save_pretrained()")
-    _check_references(name, folder, trusted=trusted)
+    check_references(name, folder, trusted=trusted)
     if weights:
         _check_weights(name, folder)
     return folder
@@ -178,7 +178,7 @@ def _diagnosis(error: BaseException, name: str, *, trusted: bool) -> str:
     return f"the Hugging Face Hub cannot be reached ({cause}); check the network, or {copy}"
 
 
-def _check_references(name: str, folder: Path, *, trusted: bool) -> None:
+def check_references(name: str, folder: Path, *, trusted: bool) -> None:
     """Refuse entries that make transformers read files other than those that are checked here."""
     with explained(f"cannot read model {name}"):
         if "configuration_files" in _read_json(folder / "config.json"):

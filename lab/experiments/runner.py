@@ -220,7 +220,7 @@ def run(
                     if (training := next(pending, None)) is None:
                         break
                     started.add((training[0].identity, training[1]))
-                    running[pool.submit(_train_one, *training, data, compiled=compiled)] = training
+                    running[pool.submit(train_one, *training, data, compiled=compiled)] = training
                 if interrupted.is_set() and not is_reported:
                     report("running cells will finish and be kept; Ctrl-C again drops them")
                     is_reported = True
@@ -278,7 +278,7 @@ def _init_worker(parent: int) -> None:
     configure("compare", level="warning")
 
 
-def _train_one(cell: Cell, seed: int, data: Path | None, *, compiled: bool) -> Row:
+def train_one(cell: Cell, seed: int, data: Path | None, *, compiled: bool) -> Row:
     cpu = time.process_time()
     row: Row = {"cell": cell.identity, "name": cell.name, "seed": seed, "inner_lr": cell.task.inner_lr}
     if seed == TUNING_SEED and cell.tuning_steps:

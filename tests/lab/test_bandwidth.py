@@ -46,7 +46,7 @@ def test_a_round_weighs_its_payloads_and_a_little_more() -> None:
     assert up < weights.up_a_round < up + 500
     assert down < weights.down_a_round < down + 1500
     assert weights.keyframes > 4 * sum(lengths)
-    assert weights.down_a_second > 2 * len("the whole of the settings")
+    assert weights.down_a_second > 50, "heartbeats carry the settings"
 
 
 def test_a_fragment_of_many_chunks_pays_for_each_header() -> None:

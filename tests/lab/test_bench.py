@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.process.limits import is_memory_backed
+from facts import assert_mentions
 from waiting import wait_for
 
 SMALL = ("--million", "1", "--fragments", "1")
@@ -142,7 +143,7 @@ def test_a_dead_process_ends_the_benchmark_with_one_message(killed: str) -> None
         os.kill(victim, signal.SIGKILL)
         out, errors = process.communicate()
     assert out == ""
-    assert errors.startswith(f"diloco-lab: the benchmark's process {killed} was killed by signal 9")
+    assert_mentions(errors, "diloco-lab", killed, "signal 9")
     assert errors.count("\n") == 1
     assert process.returncode == 1
     assert not any(Path(f"/proc/{pid}").exists() for pid in started)

@@ -17,6 +17,7 @@ import pytest
 from comparison_cells import OURS, PAIR, TASK, THEIRS, row
 from diloco_lab.experiments import runner
 from diloco_lab.experiments.runner import ResultsFile, run
+from facts import assert_mentions
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +57,7 @@ def test_a_suite_tunes_each_cell_before_it_reports_it(tmp_path: Path) -> None:
 
 
 def test_ctrl_c_keeps_what_is_being_trained(tmp_path: Path) -> None:
-    # two jobs: when one has just ended, another one is under way
+    # two jobs: when one has just ended, another one is running
     command = [sys.executable, "-P", "-c", SHORT_SUITE, "compare", "--jobs", "2", "--out", str(tmp_path)]
     child = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     assert child.stderr is not None
@@ -64,7 +65,7 @@ def test_ctrl_c_keeps_what_is_being_trained(tmp_path: Path) -> None:
     child.send_signal(signal.SIGINT)
     rest = child.communicate()[1]
     assert child.returncode == 130, rest
-    assert "running cells will finish and be kept" in rest
+    assert_mentions(rest, "Ctrl-C")
     assert (tmp_path / "quick.jsonl").read_text().count("\n") == 1 + rest.count(" left)") >= 2
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tracemalloc
 from dataclasses import replace
 from typing import Any
 
@@ -21,6 +22,7 @@ from diloco_lab.simulator.goodput import (
     table_1,
 )
 from diloco_lab.simulator.settings import FailureModel, GoodputPlan
+from facts import assert_mentions, raises_with
 
 NEVER = 1e12
 CALM = FailureModel(mtbi_years=NEVER)
@@ -74,12 +76,15 @@ def test_without_elasticity_the_mean_time_of_a_restart_is_lost_at_each_failure()
 
 
 def test_memory_does_not_grow_with_the_number_of_chips() -> None:
-    def kept(chips: int) -> int:
-        group = ChipGroup(FailureModel(), chips, np.random.default_rng(0))
-        return max(len(group._back) for _ in group.life(2000 * 5.5))
-
-    assert kept(100_000_000) < 1500
-    assert kept(100_000_000) < 20 * kept(100_000) + 1000
+    group = ChipGroup(FailureModel(), 100_000_000, np.random.default_rng(0))
+    tracemalloc.start()
+    try:
+        for _ in group.life(2000 * 5.5):
+            pass
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 300_000, "about twice what it takes"
 
 
 def test_a_group_steps_at_the_pace_of_its_slowest_chip_and_larger_groups_have_slower_ones() -> None:
@@ -159,27 +164,25 @@ def test_what_is_rare_or_daily_is_simulated_for_days() -> None:
 
 
 def test_slices_larger_than_a_learner_are_refused() -> None:
-    with pytest.raises(
-        SettingError, match="--slice-chips 256 exceeds each learner's share when 2 learners split 300 chips; lower"
-    ):
+    with raises_with(SettingError, "--slice-chips 256", "--learners", 300):
         compare_systems(GoodputPlan(chips=300, learners=2), FailureModel())
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "options"),
     [
-        (["goodput", "--table", "--chips", "5"], "--chips cannot be combined with --table or"),
-        (["goodput", "--table", "--sensitivity"], "--table and --sensitivity are mutually exclusive"),
-        (["bandwidth", "--table", "--sites", "3"], "--sites cannot be combined with --table"),
-        (["run", "--cost-only", "--width", "64"], "--width has no effect with --cost-only"),
-        (["run", "--cost-only", "--data", "nowhere"], "--data has no effect with --cost-only"),
+        (["goodput", "--table", "--chips", "5"], ["--chips", "--table"]),
+        (["goodput", "--table", "--sensitivity"], ["--table", "--sensitivity"]),
+        (["bandwidth", "--table", "--sites", "3"], ["--sites", "--table"]),
+        (["run", "--cost-only", "--width", "64"], ["--width", "--cost-only"]),
+        (["run", "--cost-only", "--data", "nowhere"], ["--data", "--cost-only"]),
     ],
 )
 def test_an_option_that_would_be_ignored_is_refused(
-    arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]
+    arguments: list[str], options: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_command(["simulate", *arguments]) == 2
-    assert said in capsys.readouterr().err
+    assert_mentions(capsys.readouterr().err, *options)
 
 
 def test_the_answer_says_how_many_outages_it_rests_on(capsys: pytest.CaptureFixture[str]) -> None:

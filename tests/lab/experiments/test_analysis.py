@@ -10,6 +10,7 @@ import pytest
 from comparison_cells import OURS, PAIR, THEIRS, row
 from diloco_lab.experiments.analysis import differences, interval, markdown, speedups, time_to_loss
 from diloco_lab.experiments.suite_types import Contrast
+from facts import assert_mentions
 
 
 def test_the_interval_is_student_s() -> None:
@@ -76,7 +77,7 @@ def test_a_diverged_seed_is_reported_and_not_averaged_away() -> None:
     rows[1]["diverged"] = True
     (found,) = differences(PAIR, rows)
     assert (found.verdict, found.to_json()["mean"]) == ("diverged", None)
-    assert "| diverged with 1 of 3 seeds |" in markdown(PAIR, rows)
+    assert_mentions(markdown(PAIR, rows), "diverged", "1 of 3")
 
 
 def test_seeds_are_paired() -> None:

@@ -17,6 +17,7 @@ from diloco_lab.experiments.plots import figure_of
 from diloco_lab.experiments.runner import ResultsFile, run, write
 from diloco_lab.experiments.suite_types import Equal
 from diloco_lab.experiments.tuning import reported
+from facts import raises_with
 from torch._inductor import config as inductor_config
 
 
@@ -107,7 +108,7 @@ def test_a_suite_that_asks_again_takes_seeds_of_its_own(tmp_path: Path) -> None:
 def test_two_comparisons_do_not_write_to_one_file(tmp_path: Path) -> None:
     with (
         ResultsFile(tmp_path, PAIR, "text").exclusive(),
-        pytest.raises(SettingError, match="by another comparison; wait"),
+        raises_with(SettingError, "pair.jsonl", "wait", "--out"),
     ):
         run(PAIR, tmp_path, data=None, seeds=1, jobs=1, minutes=math.inf, report=lambda _: None)
     assert (tmp_path / "pair.jsonl").read_bytes() == b""
@@ -116,14 +117,14 @@ def test_two_comparisons_do_not_write_to_one_file(tmp_path: Path) -> None:
 def test_a_foreign_file_is_not_touched(tmp_path: Path) -> None:
     for content in (b"a note without an end", b"{}\nanother", b'{"whose": 1}\n{"cut'):
         (tmp_path / "pair.jsonl").write_bytes(content)
-        with pytest.raises(SettingError, match="not a result of a comparison; choose another --out"):
+        with raises_with(SettingError, "pair.jsonl", "--out"):
             run(PAIR, tmp_path, data=None, seeds=1, jobs=1, minutes=math.inf, report=lambda _: None)
         assert (tmp_path / "pair.jsonl").read_bytes() == content
 
 
 def test_a_file_that_is_no_text_is_one_message(tmp_path: Path) -> None:
     (tmp_path / "pair.jsonl").write_bytes(b"\xff\xfe\n")
-    with pytest.raises(SettingError, match=r"pair\.jsonl cannot be used: it is not text; choose another --out"):
+    with raises_with(SettingError, "pair.jsonl", "text", "--out"):
         ResultsFile(tmp_path, PAIR, "text")
 
 
@@ -152,7 +153,7 @@ def test_a_file_that_is_no_text_is_one_message(tmp_path: Path) -> None:
 )
 def test_a_row_that_no_comparison_wrote_is_named(tmp_path: Path, column: str, value: object) -> None:
     (tmp_path / "pair.jsonl").write_text(json.dumps(row(OURS, 0, 2.0) | {column: value}) + "\n")
-    with pytest.raises(SettingError, match=r"line 1: not a result of a comparison"):
+    with raises_with(SettingError, "pair.jsonl", "line 1"):
         ResultsFile(tmp_path, replace(PAIR, columns=("bytes_sent",)), "text")
 
 
@@ -178,14 +179,14 @@ def test_a_result_that_is_there_twice_counts_once(tmp_path: Path) -> None:
 
 def test_what_is_no_file_is_one_message(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pair.jsonl")
-    with pytest.raises(SettingError, match=r"pair\.jsonl is not a file; choose another --out"):
+    with raises_with(SettingError, "pair.jsonl", "--out"):
         ResultsFile(tmp_path, PAIR, "text")
 
 
 @pytest.mark.parametrize("line", ["nothing", "[]", '{"cell": "x"}', "[" * 100_000])
 def test_a_file_that_holds_something_else_is_named_with_its_line(tmp_path: Path, line: str) -> None:
     (tmp_path / "pair.jsonl").write_text(f"{line}\n")
-    with pytest.raises(SettingError, match=r"pair\.jsonl, line 1: not a result of a comparison"):
+    with raises_with(SettingError, "pair.jsonl", "line 1"):
         ResultsFile(tmp_path, PAIR, "text")
 
 
@@ -231,4 +232,4 @@ def test_a_plot_hides_neither_a_poor_run_nor_a_diverged_one() -> None:
     figure = figure_of(PAIR, [*rows, row(OURS, 1, 2.0) | {"diverged": True}])
     assert figure is not None
     assert figure.axes[0].get_ylim()[1] > 4.0
-    assert figure.get_supxlabel() == "Diverged with at least one seed: ours"
+    assert [cell.name in figure.get_supxlabel() for cell in (OURS, THEIRS)] == [True, False]

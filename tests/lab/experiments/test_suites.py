@@ -10,6 +10,7 @@ from diloco_lab.experiments.catalogue import SUITES, suite
 from diloco_lab.simulator.learner_lifetimes import members_of
 from diloco_lab.simulator.settings import FailureModel
 from diloco_lab.simulator.virtual_run import version_zero
+from facts import assert_mentions
 
 
 @pytest.mark.parametrize("name", sorted(SUITES.keys() - {"pretrained", "full-fine-tuning"}))  # need transformers
@@ -23,17 +24,17 @@ def test_every_cell_of_a_suite_can_be_planned(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "facts"),
     [
-        (["--suite", "nonsense"], "no suite is named 'nonsense'; there are quick, "),
-        (["--seeds", "-1"], "--seeds must be at least 0 and at most 1000"),
-        (["--data", "nowhere.txt"], "cannot read nowhere.txt"),
+        (["--suite", "nonsense"], ["nonsense", "quick"]),
+        (["--seeds", "-1"], ["--seeds", "0", "1000"]),
+        (["--data", "nowhere.txt"], ["nowhere.txt"]),
     ],
 )
 def test_what_cannot_be_compared_is_one_message(
-    arguments: list[str], said: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
+    arguments: list[str], facts: list[str], capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     assert run_command(["compare", "--out", str(tmp_path / "out"), *arguments]) == 2
     message = capsys.readouterr().err
-    assert said in message
+    assert_mentions(message, *facts)
     assert message.count("\n") == 1

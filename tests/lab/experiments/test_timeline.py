@@ -10,6 +10,7 @@ from decoupled_diloco.common.errors import SettingError
 from diloco_lab.experiments.timeline import Timeline
 from diloco_lab.simulator.goodput import simulate
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
+from facts import raises_with
 
 
 def timeline(steps: int = 10, **cluster: Any) -> Timeline:
@@ -29,7 +30,7 @@ def test_data_parallel_hides_a_part_of_its_all_reduce_and_diloco_none() -> None:
 def test_both_wait_for_the_slowest_learner_and_stop_within_the_time() -> None:
     mixed = replace(timeline(31, slowest=3.0), equal_time=True)
     assert [len(steps) for steps in (mixed.lone(), mixed.data_parallel(), mixed.diloco(4, "bf16"))] == [31, 10, 10]
-    with pytest.raises(SettingError, match="not even one step"):
+    with raises_with(SettingError, "2 steps", "link"):
         replace(mixed, steps=2).data_parallel()
 
 

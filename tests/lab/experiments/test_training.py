@@ -22,6 +22,7 @@ from diloco_lab.experiments.runner import run
 from diloco_lab.simulator.learners import DetachedLink, TaskTrainee
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
 from diloco_lab.simulator.virtual_run import in_cluster, training_run, version_zero
+from facts import raises_with
 
 
 def detached(kind: type[TaskTrainee], settings: RunSettings) -> TaskTrainee:
@@ -136,20 +137,20 @@ def test_all_methods_draw_the_same_data_for_a_seed() -> None:
 
 def test_a_text_that_is_too_small_to_hold_anything_out_judges_nobody(tmp_path: Path) -> None:
     (tmp_path / "small.txt").write_text("all that there is, " * 9)
-    with pytest.raises(SettingError, match="too small for a held-out part"):
+    with raises_with(SettingError, "small.txt", "held-out", "--data"):
         run(PAIR, tmp_path, data=tmp_path / "small.txt", seeds=1, jobs=1, minutes=math.inf, report=lambda _: None)
 
 
 @pytest.mark.parametrize(
     ("changes", "idle"),
     [
-        ({"method": "lone", "cluster": {"late": 1}}, "late has no effect on lone"),
-        ({"method": "synchronous", "cluster": {"absent": 0.1}}, "absent has no effect on synchronous"),
-        ({"method": "data-parallel", "equal_tokens": True}, "equal_tokens has no effect on data-parallel"),
+        ({"method": "lone", "cluster": {"late": 1}}, "late"),
+        ({"method": "synchronous", "cluster": {"absent": 0.1}}, "absent"),
+        ({"method": "data-parallel", "equal_tokens": True}, "equal_tokens"),
     ],
 )
 def test_what_would_be_ignored_in_a_cell_is_an_error(changes: dict[str, Any], idle: str) -> None:
-    with pytest.raises(SettingError, match=idle):
+    with raises_with(SettingError, idle, changes["method"]):
         replace(OURS, **changes)
 
 

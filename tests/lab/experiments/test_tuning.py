@@ -9,6 +9,7 @@ from dataclasses import replace
 from comparison_cells import OURS, PAIR, THEIRS, row
 from diloco_lab.experiments.analysis import markdown
 from diloco_lab.experiments.tuning import MAX_FACTOR, Row, next_trainings, reported
+from facts import assert_mentions
 
 START = OURS.task.inner_lr
 SUITE = replace(PAIR, cells=(OURS, replace(THEIRS, rate_from="ours")), tunes=True, first_seed=1)
@@ -45,4 +46,4 @@ def test_the_search_walks_down_from_rates_that_diverge() -> None:
 def test_a_cell_that_always_diverges_is_still_reported() -> None:
     rows = complete(lambda _: math.inf)
     assert min(each["inner_lr"] for each in rows) == START / MAX_FACTOR
-    assert "diverged with 2 of 2 seeds" in markdown(SUITE, rows)
+    assert_mentions(markdown(SUITE, rows), "diverged", "2 of 2")

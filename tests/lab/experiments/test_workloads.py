@@ -12,9 +12,10 @@ from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.recipes.text_task import TextTask
 from diloco_lab.experiments import workloads
 from diloco_lab.experiments.catalogue import suite
-from diloco_lab.experiments.runner import _train_one
+from diloco_lab.experiments.runner import train_one
 from diloco_lab.experiments.tuning import TUNING_SEED
 from diloco_lab.experiments.workloads import EXPERTS, TEXT, Experts, MixtureOfExperts, PostTraining
+from facts import raises_with
 from torch.nn.functional import silu
 
 TINY = replace(TEXT, layers=1, sequence_length=32)
@@ -51,13 +52,13 @@ def test_post_training_fine_tunes_a_copy(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_post_training_rejects_a_corpus_without_docstrings(tmp_path: Path) -> None:
     (tmp_path / "prose.txt").write_text("No functions here. " * 200)
     task = PostTraining(TINY, tmp_path)
-    with pytest.raises(SettingError, match="too few Python functions with docstrings"):
+    with raises_with(SettingError, "docstrings", "--data"):
         task.evaluate(task.model(0), "B", "full", 0)
 
 
 def test_only_the_tuning_runs_are_shortened() -> None:
     cell = replace(suite("mixture-of-experts").cells[0], task=TINY, steps=4, tuning_steps=2)
-    tuning, reported = (_train_one(cell, seed, None, compiled=False) for seed in (TUNING_SEED, 1))
+    tuning, reported = (train_one(cell, seed, None, compiled=False) for seed in (TUNING_SEED, 1))
     assert (tuning["tokens"], reported["tokens"]) == (2 * TINY.tokens_per_step, 4 * TINY.tokens_per_step)
     assert tuning["cell"] == reported["cell"] == cell.identity
     assert reported["lowest_load"] < 1 < reported["highest_load"]

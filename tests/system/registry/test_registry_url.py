@@ -19,6 +19,7 @@ from decoupled_diloco.common.registry import writer as registry_writer
 from decoupled_diloco.common.registry.client import check_redis, redact_url, redis_advice
 from decoupled_diloco.common.registry.registry import Registry, list_runs, read_status
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
+from facts import assert_mentions, raises_with
 from registry_and_redis import RegistryAndRedis, logger_into
 from stores import TlsFront
 from waiting import wait_for
@@ -131,9 +132,9 @@ def test_tls_works_with_the_authority_and_fails_cleanly_without(full_pair: Regis
         trusted = f"{url}?ssl_ca_certs={quote(str(front.certificate))}"
         check_redis(trusted, "run")
         assert read_status(trusted, "run")["epoch"] == 5
-        with pytest.raises(SettingError, match=r"certificate of rediss://localhost.*is not trusted.*ssl_ca_certs"):
+        with raises_with(SettingError, "certificate", url, "ssl_ca_certs"):
             check_redis(url, "run")
-        with pytest.raises(SettingError, match="does not exist"):
+        with raises_with(SettingError, "ssl_ca_certs", "/nowhere.pem"):
             check_redis(f"{url}?ssl_ca_certs=/nowhere.pem", "run")
         with pytest.raises(PeerLost):
             check_redis(f"redis://localhost:{front.port}/0", "run")
@@ -170,9 +171,9 @@ def test_a_malformed_url_is_refused_without_showing_secrets(url: str) -> None:
 
 
 def test_a_host_that_does_not_exist_or_cannot_be_a_name_is_peer_lost() -> None:
-    with pytest.raises(PeerLost, match=r"no Redis answers .* host name nowhere.invalid cannot be resolved"):
+    with raises_with(PeerLost, "nowhere.invalid", "resolved"):
         check_redis("redis://nowhere.invalid:6379/0", "run")
-    with pytest.raises(PeerLost, match="no Redis answers"):
+    with raises_with(PeerLost, "x" * 300):
         check_redis(f"redis://{'x' * 300}:6379/0", "run")
 
 
@@ -246,7 +247,7 @@ def test_a_right_that_a_user_lacks_is_named_before_anything_starts(
     admin: Any = redis.Redis(port=guarded.port, password=SECRET)
     rights = ["+@read", "+@write", "+@transaction", "+ping", "+select"]
     admin.execute_command("ACL", "SETUSER", "poor", "reset", "on", *rights, "~dd:*", *left_out.split(), ">p")
-    with pytest.raises(SettingError, match=f"poor.*lacks permissions that a run needs: .*{named}.*docs/redis.md"):
+    with raises_with(SettingError, "poor", named, "docs/redis.md"):
         check_redis(f"redis://poor:p@127.0.0.1:{guarded.port}/0", "run")
     admin.execute_command("ACL", "SETUSER", "poor", "reset", "on", *rights, "~dd:run:*", ">p")
     check_redis(f"redis://poor:p@127.0.0.1:{guarded.port}/0", "run")
@@ -258,15 +259,14 @@ def test_a_cluster_is_refused_in_one_message_whether_or_not_it_serves_its_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with EmbeddedRedis(tmp_path, options=("--cluster-enabled", "yes")) as store:
-        refused = pytest.raises(SettingError, match="is a cluster, and all keys of a run must be on one server")
-        with refused:
+        with raises_with(SettingError, "cluster", "--redis"):
             check_redis(store.url, "run")
         client: Any = redis.Redis(port=store.port)
         client.response_callbacks.clear()
         client.execute_command("CLUSTER", "ADDSLOTSRANGE", "0", "16383")
         wait_for(lambda: b"cluster_state:ok" in client.execute_command("CLUSTER INFO"), "it serves all keys")
         client.close()
-        with refused:
+        with raises_with(SettingError, "cluster", "--redis"):
             check_redis(store.url, "run")
         lines: list[dict[str, Any]] = []
         registry = Registry(store.url, "run", logger_into(lines))
@@ -274,23 +274,23 @@ def test_a_cluster_is_refused_in_one_message_whether_or_not_it_serves_its_keys(
         registry.event("joined")
         wait_for(lambda: lines, "the refusal is told")
         registry.close()
-        assert "is a cluster" in lines[0]["reason"], "a store that became one while it was away"
+        assert_mentions(lines[0]["reason"], "cluster", "--redis")  # it became one during an outage
         (tmp_path / "here").mkdir()
         monkeypatch.chdir(tmp_path / "here")
         for command in (["up"], ["syncer", "--own-model"]):
             assert run_command([*command, "--redis", store.url]) == 2
-            assert "is a cluster" in capsys.readouterr().err
+            assert_mentions(capsys.readouterr().err, "cluster", "--redis")
         assert list(Path().iterdir()) == [], "before anything is written"
 
 
 def test_a_replica_is_refused_and_a_full_store_is_no_setting_error(pair: RegistryAndRedis) -> None:
     pair.client.config_set("maxmemory", 1)
-    with pytest.raises(DilocoError, match=r"returned an error: .*maxmemory") as caught:
+    with pytest.raises(DilocoError, match="maxmemory") as caught:
         check_redis(pair.store.url, "run")
     assert not isinstance(caught.value, SettingError)
     pair.client.config_set("maxmemory", 0)
     pair.client.execute_command("REPLICAOF", "127.0.0.1", "1")
-    with pytest.raises(SettingError, match="is a replica, which accepts no writes"):
+    with raises_with(SettingError, "replica", pair.store.url):
         check_redis(pair.store.url, "run")
     pair.client.execute_command("REPLICAOF", "NO", "ONE")
     check_redis(pair.store.url, "run")

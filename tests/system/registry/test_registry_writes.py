@@ -85,19 +85,20 @@ def test_two_runs_with_a_common_prefix_do_not_mix(pair: RegistryAndRedis) -> Non
     assert list_runs(pair.store.url) == ["run2"]
 
 
-@pytest.mark.parametrize("pause", ["_begin", "_execute"], ids=["before its check", "after its check"])
+@pytest.mark.parametrize("pause", ["watch", "execute"], ids=["before its check", "after its check"])
 def test_a_deposed_syncer_cannot_overwrite_its_successor(
     full_pair: RegistryAndRedis, monkeypatch: pytest.MonkeyPatch, pause: str
 ) -> None:
     old, paused, resumed = full_pair.registry, threading.Event(), threading.Event()
-    original = getattr(old._writer, pause)
+    original = getattr(redis.client.Pipeline, pause)
 
     def delayed(*arguments: Any) -> Any:
-        paused.set()
-        resumed.wait(60)
+        if not paused.is_set():  # only the old syncer's next transaction
+            paused.set()
+            resumed.wait(60)
         return original(*arguments)
 
-    monkeypatch.setattr(old._writer, pause, delayed)
+    monkeypatch.setattr(redis.client.Pipeline, pause, delayed)
     assert paused.wait(60)
     new = Registry(full_pair.store.url, "run", logger_into([]))
     new.publish_run(step=50)
@@ -171,14 +172,13 @@ def test_no_caller_waits_for_a_frozen_store_and_memory_stays_bounded(full_pair: 
         slowest = max(slowest, time.thread_time() - started)
     wait_for(lambda: full_pair.logged("registry_lost"), "the outage is told once")
     assert slowest < 1, f"one round of updates took {slowest} s of this thread's own time"
-    assert len(registry._events) <= KEPT_EVENTS
-    assert len(registry._rows) == 9, "six hashes, two sets and the epoch"
     full_pair.thaw()
     wait_for(lambda: full_pair.client.hget(KEYS.run, "step") == "9999", "the newest state arrives")
     wait_for(lambda: "registry_back" in full_pair.kinds(), "the events that found room arrive")
     (line,) = full_pair.logged("registry_back")
     arrived = [row["number"] for _, row in full_pair.client.xrange(KEYS.events) if "number" in row]
     assert arrived[-1] == "9999"
+    assert len(arrived) <= 2 * KEPT_EVENTS, "those that waited, and those of a write that the freeze interrupted"
     assert len(set(arrived)) == len(arrived)
     assert line["dropped_events"] == 10_000 - len(arrived)
     assert len(full_pair.logged("registry_lost")) == 1

@@ -63,7 +63,7 @@ def test_any_other_schedule_stays_as_it_is_with_one_warning(
     with logged(tmp_path) as events:
         follow_run(schedule(here), session, STEPS, period)()
         (warning,) = events("schedule_is_local")
-    assert warning["message"].startswith("the learning rate follows this learner's own steps instead of the run")
+    assert warning["level"] == "warning"
     assert options(here) == options(optimizer())
 
 

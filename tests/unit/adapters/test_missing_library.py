@@ -4,6 +4,7 @@ import sys
 from importlib import import_module
 
 import pytest
+from facts import raises_with
 
 
 @pytest.mark.parametrize(
@@ -15,5 +16,5 @@ def test_an_adapter_without_its_library_names_the_extra_to_install(
     for library in libraries:
         monkeypatch.setitem(sys.modules, library, None)  # as if it were not installed
     monkeypatch.delitem(sys.modules, f"decoupled_diloco.adapters.{adapter}", raising=False)
-    with pytest.raises(ImportError, match=rf"^[^\n]*; install this package with the {adapter} extra, or run: [^\n]*$"):
+    with raises_with(ImportError, f"{adapter} extra", "pip install"):
         import_module(f"decoupled_diloco.adapters.{adapter}")

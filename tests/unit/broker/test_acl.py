@@ -274,8 +274,13 @@ def test_whatever_is_asked_and_taken_back_in_whatever_order_nothing_is_kept_fore
     for prefix in asked:
         table.cancel(prefix)
     assert not table.live
-    assert not table._refused
     assert table.others == 0
+    # A denied subscription that was still remembered would absorb the cancellation of a later, permitted one.
+    for user, grant in GRANTS.items():
+        for prefix in asked:
+            table.admit(user, prefix, Rule.of(grant, Plane.CONTROL))
+            table.cancel(prefix)
+    assert not table.live
 
 
 # --- idleness --------------------------------------------------------------------------------------------------------

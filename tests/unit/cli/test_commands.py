@@ -157,7 +157,7 @@ def test_counts_of_zero_and_below_are_refused(refuse: Refuse, option: str, value
         (["--learners", "0", "--", "true"], ["--learners 0", "command"]),
         (["--layers", "1", "--", "true"], ["--layers", "built-in"]),
         (["mine.py", "--lr", "1"], ["diloco up -- python mine.py"]),
-        (["--learners", "0", "--host", "192.0.2.1"], ["--host 192.0.2.1 is not an address"]),
+        (["--learners", "0", "--host", "192.0.2.1"], ["--host 192.0.2.1", "0.0.0.0"]),  # noqa: S104
         (["--grace-seconds", "-1"], ["--grace-seconds"]),
         (["--grace-seconds", "nan"], ["--grace-seconds"]),
         (["--fragments", "30", "--sync-every", "24"], ["--fragments 30", "--sync-every 24"]),
@@ -296,7 +296,7 @@ def test_a_resumed_run_keeps_its_settings_and_may_have_more_steps(stopped: RunFo
         (["--quorum", "2"], "--quorum"),
         (["--width", "64"], "--width"),
         (["--steps", "50"], "--steps 50"),
-        (["--data", "other"], "is not the corpus"),
+        (["--data", "other"], "--data other"),
     ],
 )
 def test_a_resumed_run_refuses_what_would_change_it(

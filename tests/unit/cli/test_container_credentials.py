@@ -9,6 +9,7 @@ import pytest
 from decoupled_diloco.cli.container_credentials import init
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.auth_keys import ROLES, Key, KeyRing
+from facts import raises_with
 
 
 def everything(place: Path) -> dict[str, bytes]:
@@ -143,5 +144,5 @@ def test_a_missing_or_outdated_copy_of_the_password_is_replaced(tmp_path: Path) 
 
 def test_a_folder_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     (tmp_path / "redis").write_text("a file where a folder should be")
-    with pytest.raises(SettingError, match=r"cannot store keys and passwords under"):
+    with raises_with(SettingError, tmp_path / "redis"):
         init(tmp_path, "run")

@@ -49,7 +49,7 @@ def test_every_option_has_a_variable_and_the_help_gives_the_rule(name: str) -> N
     if not options:
         return
     text = command.epilog or ""  # the help breaks lines at hyphens
-    assert "can also be set by an environment variable" in text
+    assert any(str(option.envvar) in text for option in options)
     shown = "".join(command.get_help(command.make_context(name, [], resilient_parsing=True)).split())
     assert shown.endswith("".join(text.split()))
     for option in options:

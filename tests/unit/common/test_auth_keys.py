@@ -18,6 +18,7 @@ import pytest
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.auth_keys import ROLES, Grant, Key, KeyRing, new_key, revoke
+from facts import assert_mentions, raises_with
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -104,13 +105,12 @@ def test_two_holders_do_not_share_a_name_either_when_both_keys_are_made_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bob(tmp_path, "other")
-    both_looked, looks = threading.Barrier(2), KeyRing._look
+    both_looked, looks = threading.Barrier(2), KeyRing.reload
 
-    def look(ring: KeyRing) -> object:
-        found = looks(ring)
+    def look(ring: KeyRing) -> None:
+        looks(ring)
         with suppress(threading.BrokenBarrierError):
             both_looked.wait(1)  # the other one comes too, or is kept waiting
-        return found
 
     def make(name: str) -> bool:
         try:
@@ -119,7 +119,7 @@ def test_two_holders_do_not_share_a_name_either_when_both_keys_are_made_at_once(
             return False
         return True
 
-    monkeypatch.setattr(KeyRing, "_look", look)
+    monkeypatch.setattr(KeyRing, "reload", look)
     with ThreadPoolExecutor(2) as pool:
         assert sorted(pool.map(make, ("bob", "bob-1"))) == [False, True]
 
@@ -183,7 +183,7 @@ def test_missing_and_more_fields_are_refused(tmp_path: Path) -> None:
     rows = json.loads(bob(tmp_path).text())
     for changed in ({**rows, "more": "x"}, {k: v for k, v in rows.items() if k != "broker"}):
         (tmp_path / "it.key").write_text(json.dumps(changed))
-        with pytest.raises(SettingError, match="is not a valid key file"):
+        with raises_with(SettingError, "it.key", "diloco keys new"):
             Key.load(tmp_path / "it.key")
 
 
@@ -289,7 +289,9 @@ def test_a_grant_under_another_s_name_or_copied_opens_nothing(
     rows = json.loads(path.read_text()) | {"role": "syncer", "name": "boss"}
     (tmp_path / "grants" / "run.syncer.boss.json").write_text(json.dumps(rows))
     ring.reload()
-    assert capfd.readouterr().err.count("does not match its file name") == 2
+    warnings = capfd.readouterr().err
+    assert warnings.count("grant_unreadable") == 2
+    assert_mentions(warnings, "run.syncer.bob.json", "run.syncer.boss.json")
     assert ring.grants == [key.grant]
 
 
@@ -330,7 +332,7 @@ def test_keys_are_made_listed_and_revoked_and_no_secret_is_shown(
     assert key.secret not in told.out + told.err
     assert [grant.name for grant in KeyRing(Path("keys")).grants] == ["eve"]
     assert keys("revoke", *ABOUT) == 2
-    assert "no key for learner bob" in capsys.readouterr().err
+    assert_mentions(capsys.readouterr().err, "learner", "bob", "diloco keys list")
 
 
 def test_a_key_on_standard_output_is_a_key_file_and_nothing_else(
@@ -347,7 +349,7 @@ def test_a_key_that_standard_output_does_not_take_is_not_granted_either(tmp_path
     with Path("/dev/full").open("w") as full:
         done = subprocess.run([*diloco, "--out", "-"], stdout=full, stderr=subprocess.PIPE, text=True, check=False)
     assert done.returncode != 0
-    assert "cannot write the key to standard output" in done.stderr
+    assert_mentions(done.stderr, "standard output", "No space left")
     assert KeyRing(tmp_path).grants == []
 
 

@@ -17,6 +17,7 @@ from decoupled_diloco.common.config import CODEC_NAMES
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.tensors.codec import CODECS, Codec
 from decoupled_diloco.common.tensors.fragments import ALIGN
+from facts import raises_with
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from searching import examples
@@ -66,7 +67,7 @@ def test_payloads_are_as_small_as_promised() -> None:
 
 @pytest.mark.parametrize("length", [-128, 1, 127, 129])
 def test_a_flat_vector_that_is_not_whole_blocks_is_a_mistake_of_the_caller(length: int) -> None:
-    with pytest.raises(ValueError, match=f"multiple of 128 elements, not {length}"):
+    with raises_with(ValueError, 128, length):
         CODECS["int4"].most_bytes(length)
 
 
@@ -78,7 +79,7 @@ def test_a_mistake_of_the_caller_is_named() -> None:
         CODECS["int4"].encode_delta(flat, flat.double())
     with pytest.raises(ValueError, match=r"vector, not torch.float32 \[2, 64\]"):
         CODECS["int4"].encode_step(flat.view(2, 64), flat)
-    with pytest.raises(ValueError, match="128 and 256 elements have different lengths"):
+    with raises_with(ValueError, 128, 256):
         CODECS["int4"].encode_step(flat, torch.zeros(2 * ALIGN))
 
 

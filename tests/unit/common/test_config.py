@@ -14,33 +14,36 @@ from decoupled_diloco.common.config import (
     check_schedule,
 )
 from decoupled_diloco.common.errors import Malformed, SettingError
+from facts import raises_with
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "facts"),
     [
-        ({"steps": 0}, "--steps must be at least 1 and at most 1099511627776, not 0"),
-        ({"steps": -5}, "--steps"),
-        ({"quorum": 0}, "--quorum must be at least 1"),
-        ({"sync_every": -2}, "--sync-every"),
-        ({"overlap": 0}, "--overlap"),
-        ({"grace_seconds": -1.0}, "--grace-seconds must be at least 0"),
-        ({"gamma": 1.0}, "--gamma"),
-        ({"outer_lr": 0.0}, "--outer-lr"),
-        ({"outer_momentum": 1.0}, "--outer-momentum"),
-        ({"codec_up": "int3"}, "--codec-up must be one of f32, bf16, int8, int4"),
-        ({"adopt": "keep"}, "--adopt must be one of"),
-        ({"run": "Läufe"}, "must match"),
-        ({"run": "a/b"}, "must match"),
-        ({"fragments": 30, "sync_every": 24}, "--fragments 30 is more than --sync-every 24"),
-        ({"fragments": 1, "overlap": 2}, "--fragments 1 needs --overlap 1"),
-        ({"fragments": 3, "overlap": 3}, "--overlap 3 must be smaller than --fragments 3"),
-        ({"grace_seconds": float("nan")}, "--grace-seconds"),
-        ({"outer_lr": float("inf")}, "--outer-lr"),
+        ({"steps": 0}, ["--steps", 1, 2**40, 0]),
+        ({"steps": -5}, ["--steps", -5]),
+        ({"quorum": 0}, ["--quorum", 1]),
+        ({"sync_every": -2}, ["--sync-every"]),
+        ({"overlap": 0}, ["--overlap"]),
+        ({"grace_seconds": -1.0}, ["--grace-seconds", 0]),
+        ({"gamma": 1.0}, ["--gamma"]),
+        ({"outer_lr": 0.0}, ["--outer-lr"]),
+        ({"outer_momentum": 1.0}, ["--outer-momentum"]),
+        ({"codec_up": "int3"}, ["--codec-up", "int3", "f32", "bf16", "int8", "int4"]),
+        ({"adopt": "keep"}, ["--adopt", "keep", "overwrite"]),
+        ({"run": "Läufe"}, ["--run", "Läufe"]),
+        ({"run": "a/b"}, ["--run", "a/b"]),
+        ({"fragments": 30, "sync_every": 24}, ["--fragments 30", "--sync-every 24"]),
+        ({"fragments": 1, "overlap": 2}, ["--fragments 1", "--overlap 1"]),
+        ({"fragments": 3, "overlap": 3}, ["--overlap 3", "--fragments 3"]),
+        ({"grace_seconds": float("nan")}, ["--grace-seconds"]),
+        ({"outer_lr": float("inf")}, ["--outer-lr"]),
     ],
 )
-def test_a_setting_out_of_its_range_is_one_message_that_names_its_option(changes: dict[str, Any], said: str) -> None:
-    with pytest.raises(SettingError, match=said.replace("(", r"\(")):
+def test_a_setting_out_of_its_range_is_one_message_that_names_its_option(
+    changes: dict[str, Any], facts: list[object]
+) -> None:
+    with raises_with(SettingError, *facts):
         RunSettings(**changes)
 
 

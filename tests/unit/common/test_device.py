@@ -9,6 +9,7 @@ import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.device import CPU, select_device
+from facts import assert_mentions, raises_with
 
 
 @pytest.mark.skipif(torch.accelerator.is_available(), reason="this machine has an accelerator")
@@ -19,7 +20,7 @@ def test_auto_falls_back_to_the_cpu(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["xla", "meta"])
 def test_an_unsupported_backend_is_named(name: str) -> None:
-    with pytest.raises(SettingError, match=f"backend {name}, which is not supported"):
+    with raises_with(SettingError, f"--device {name}", "cpu", "cuda"):
         select_device(name)
 
 
@@ -30,4 +31,4 @@ def test_a_model_on_an_unsupported_backend_cannot_join() -> None:
         "decoupled_diloco.join('tcp://127.0.0.1:1', torch.nn.Linear(2, 2).to('lazy'), None)"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
-    assert "SettingError: weight uses the backend lazy, which is not supported" in done.stderr
+    assert_mentions(done.stderr.splitlines()[-1], "SettingError", "weight", "lazy", "cuda")

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import socket
 import threading
+import time
 from typing import Any
 
 import pytest
 from decoupled_diloco.common.net import connection_monitor
 from decoupled_diloco.common.net.connection_monitor import LOOKUP_INTERVAL_SECONDS, HostWatch
+from facts import assert_mentions
+from waiting import wait_for
 
 
 class Resolver:
@@ -37,8 +40,10 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> Resolver:
 
 
 def look_and_wait(place: HostWatch, now: float) -> None:
+    before = set(threading.enumerate())
     place.look(connected=False, now=now)
-    place._thread.join(60)
+    for lookup in set(threading.enumerate()) - before:
+        lookup.join(60)
 
 
 def test_the_real_resolver_knows_localhost_and_no_invalid_name(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -46,22 +51,22 @@ def test_the_real_resolver_knows_localhost_and_no_invalid_name(monkeypatch: pyte
     here, nowhere = HostWatch("localhost"), HostWatch("nowhere.invalid")
     assert here.unresolved == ""
     assert here.family in (socket.AF_INET, socket.AF_INET6)
-    assert nowhere.unresolved.startswith("host name nowhere.invalid cannot be resolved (")
+    assert_mentions(nowhere.unresolved, "nowhere.invalid")
 
 
 def test_a_name_is_asked_again_and_what_it_leads_to_may_change(resolver: Resolver) -> None:
+    began = time.monotonic()
     place = HostWatch("broker")
-    began = place._started_at
-    assert place.unresolved == "host name broker cannot be resolved (Name or service not known); is it spelled right?"
+    assert_mentions(place.unresolved, "broker", "Name or service not known")
     resolver.addresses["broker"] = (socket.AF_INET6,)
     look_and_wait(place, began + LOOKUP_INTERVAL_SECONDS / 2)
     assert place.unresolved != "", "an answer counts for a while"
-    look_and_wait(place, began + LOOKUP_INTERVAL_SECONDS)
+    look_and_wait(place, time.monotonic() + LOOKUP_INTERVAL_SECONDS)
     assert place.unresolved == ""
     assert place.family is socket.AF_INET6
     del resolver.addresses["broker"]
-    look_and_wait(place, began + 10)
-    assert "cannot be resolved" in place.unresolved
+    look_and_wait(place, time.monotonic() + 10)
+    assert_mentions(place.unresolved, "broker")
 
 
 def test_a_resolver_that_does_not_answer_blocks_no_caller(resolver: Resolver, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -73,7 +78,7 @@ def test_a_resolver_that_does_not_answer_blocks_no_caller(resolver: Resolver, mo
     assert resolver.asked == 1, "one question at a time"
     resolver.addresses["broker"] = (socket.AF_INET,)
     resolver.open.set()
-    place._thread.join(60)
+    wait_for(lambda: place.family, "the resolver answers")
     assert place.unresolved == ""
     assert place.family is socket.AF_INET
 
@@ -87,7 +92,7 @@ def test_a_name_is_only_asked_for_while_the_connection_is_down(resolver: Resolve
     assert resolver.asked == 1
     del resolver.addresses["broker"]
     look_and_wait(place, 2e9)
-    assert "host name broker cannot be resolved" in place.unresolved
+    assert_mentions(place.unresolved, "broker")
     place.look(connected=True, now=2e9 + 0.2)
     assert place.unresolved == ""
 

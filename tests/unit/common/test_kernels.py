@@ -9,6 +9,7 @@ import torch
 from decoupled_diloco.common.tensors import kernels
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.fragments import ALIGN
+from facts import assert_mentions
 
 
 def test_kernels_that_cannot_be_loaded_are_a_warning_and_no_error(
@@ -19,7 +20,7 @@ def test_kernels_that_cannot_be_loaded_are_a_warning_and_no_error(
     monkeypatch.setitem(sys.modules, "decoupled_diloco.common.tensors.int4_kernels", None)
     kernels.load_kernels(kernels.FROM_PARAMETERS)
     assert kernels.int4 is None
-    assert "numba cannot be used, so encoding and merging are slower: " in capsys.readouterr().err
+    assert_mentions(capsys.readouterr().err, "WARNING", "kernels_unavailable", "ModuleNotFoundError")
 
 
 def test_a_small_model_does_not_load_them(monkeypatch: pytest.MonkeyPatch) -> None:

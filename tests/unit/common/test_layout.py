@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.tensors.fragments import Layout
+from facts import assert_mentions
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -38,7 +39,4 @@ def test_whatever_is_in_place_of_a_layout_is_malformed(rows: Any) -> None:
 def test_a_float32_model_that_differs_from_a_bfloat16_one_only_in_that_can_be_converted() -> None:
     rows = [[*GOOD[:2], dtype, *GOOD[3:]] for dtype in ("bfloat16", "float32")]
     run, joiner = (Layout.from_wire([row]) for row in rows)
-    assert run.difference(joiner) == (
-        "the run has a [2, 3] bfloat16 trainable, yours has a [2, 3] float32 trainable "
-        "(convert the model with .to(torch.bfloat16) before you create its optimizer)"
-    )
+    assert_mentions(run.difference(joiner), "a [2, 3] bfloat16", "a [2, 3] float32", ".to(torch.bfloat16)")

@@ -22,6 +22,7 @@ from decoupled_diloco.learner.observer import Observer
 from decoupled_diloco.learner.session import join
 from decoupled_diloco.monitor.doctor.diagnose import diagnose
 from decoupled_diloco.syncer.transport import Transport
+from facts import assert_mentions, raises_with
 from torch import nn
 from transport import free_port
 
@@ -55,26 +56,26 @@ def joins() -> None:
 
 
 NEEDS: dict[str, tuple[Callable[[], object], str]] = {
-    "a join": (joins, "learner me needs"),
-    "an observer": (lambda: Observer(NOWHERE, nn.Linear(2, 2), run="r", name="eye"), "observer eye needs"),
-    "looking for a run": (lambda: discover(NOWHERE), "looking for a run needs"),
-    "a syncer": (lambda: Transport(NOWHERE, "r", lambda *_: None), "the syncer of run r needs"),
-    "a broker": (lambda: Broker(BrokerConfig(port=free_port())).start(), "the broker needs"),
-    "a doctor": (lambda: list(diagnose(NOWHERE)), "diloco doctor needs"),
+    "a join": (joins, "learner me"),
+    "an observer": (lambda: Observer(NOWHERE, nn.Linear(2, 2), run="r", name="eye"), "observer eye"),
+    "looking for a run": (lambda: discover(NOWHERE), "run"),
+    "a syncer": (lambda: Transport(NOWHERE, "r", lambda *_: None), "syncer"),
+    "a broker": (lambda: Broker(BrokerConfig(port=free_port())).start(), "broker"),
+    "a doctor": (lambda: list(diagnose(NOWHERE)), "diloco doctor"),
 }
 
 
 @pytest.mark.parametrize("what", NEEDS)
 def test_a_process_that_opens_sockets_names_the_limit_of_open_files_before_it_opens_any(what: str) -> None:
-    work, said = NEEDS[what]
+    work, who = NEEDS[what]
     before = open_files()
-    with few_files(12), pytest.raises(LimitReached, match=rf"^{said} \d+ more open files: this .* \(ulimit -n\)"):
+    with few_files(12), raises_with(LimitReached, who, "ulimit -n"):
         work()
     assert open_files() == before
 
 
 def test_a_process_that_cannot_be_started_for_want_of_files_reports_it(tmp_path: Path) -> None:
-    with few_files(2), pytest.raises(LimitReached, match=r"cannot start a process .* \(ulimit -n\)"):
+    with few_files(2), raises_with(LimitReached, "ulimit -n"):
         spawn([sys.executable, "-c", "pass"], tmp_path / "err", threads=1)
 
 
@@ -88,12 +89,11 @@ def test_a_want_of_threads_or_processes_is_named() -> None:
         "for work in (lambda: check_room('me', files=0, threads=2),",
         "             lambda: spawn([sys.executable], Path(os.devnull), threads=1)):",
         "    try: work()",
-        "    except LimitReached as wrong: print(wrong)",
+        "    except LimitReached as error: print(error)",
     )
     first, second = said.splitlines()
-    assert first.startswith("me needs 2 more threads: its user may have 1 processes and threads at a time (ulimit -u)")
-    assert second.startswith("cannot start a process of the run (")
-    assert "(ulimit -u)" in second
+    assert_mentions(first, "me", 2, 1, "ulimit -u")
+    assert_mentions(second, "ulimit -u")
 
 
 @pytest.mark.parametrize("command", ["broker", "doctor"])
@@ -107,7 +107,7 @@ def test_a_command_under_a_limit_ends_with_one_message(command: str) -> None:
         "print(code, error.getvalue().splitlines()[-1])",
     )
     assert said.startswith("1 diloco: ")
-    assert "may have 20 files open at a time (ulimit -n)" in said
+    assert_mentions(said, 20, "ulimit -n")
 
 
 def test_room_that_is_there_is_only_looked_at() -> None:

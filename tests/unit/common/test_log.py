@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 import pytest
 from child import output_of
-from decoupled_diloco.common import log as log_module
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.log import configure, get_logger
+from facts import assert_mentions, raises_with
 
 EVIL = 'a\n12:00:00 syncer merged fragment=1\r\x1b[2J\u2028{"event":"merged"}\u202e\ud800 ü 模型'
 
@@ -95,7 +95,7 @@ def test_the_terminal_is_spared_what_happens_all_the_time(
     assert "part=" not in shown
     now = 11.0
     log.info("merged", fragment=10)
-    assert capsys.readouterr().err.endswith(" merged fragment=10 (and 7 like it)\n")
+    assert_mentions(capsys.readouterr().err, "merged fragment=10", 7)  # the number of suppressed lines
     assert sum(event["event"] == "merged" for event in events(tmp_path / "log.jsonl")) == 11
     configure("syncer", level="debug")
     for _ in range(10):
@@ -157,7 +157,7 @@ def test_an_unknown_level_and_an_impossible_file_are_setting_errors(tmp_path: Pa
     with pytest.raises(SettingError, match="debug, info, warning"):
         configure("syncer", level="loud")
     (tmp_path / "file").touch()
-    with pytest.raises(SettingError, match="cannot write the log file"):
+    with raises_with(SettingError, tmp_path / "file" / "log.jsonl"):
         configure("syncer", json_file=tmp_path / "file" / "log.jsonl")
 
 
@@ -167,7 +167,7 @@ def test_a_full_disk_costs_lines_but_not_the_process(capsys: pytest.CaptureFixtu
     configure("syncer", json_file=Path("/dev/full"), terminal=False)
     for _ in range(3):
         get_logger("syncer").info("delta_taken")
-    assert capsys.readouterr().err.count("the log file cannot be written") == 1
+    assert capsys.readouterr().err.count("No space left") == 1
 
 
 def test_a_terminal_that_is_gone_or_narrow_does_not_stop_the_run(
@@ -211,7 +211,6 @@ def test_importing_it_loads_no_torch_and_leaves_structlog_alone() -> None:
 def test_the_name_of_an_unconfigured_logger_stands_for_the_process(capsys: pytest.CaptureFixture[str]) -> None:
     get_logger("session").info("waiting")
     assert " session waiting\n" in capsys.readouterr().err
-    assert log_module._outputs.file is None
 
 
 def test_a_process_that_was_forked_while_another_thread_wrote_an_event_can_write_its_own() -> None:
@@ -219,11 +218,14 @@ def test_a_process_that_was_forked_while_another_thread_wrote_an_event_can_write
         "import threading",
         "from decoupled_diloco.common import log",
         "held, free = threading.Event(), threading.Event()",
-        "def write():",
-        "    with log._outputs._lock:",
-        "        held.set()",
-        "        free.wait()",
-        "writer = threading.Thread(target=write)",
+        "class StuckTerminal:",
+        "    def write(self, text):",
+        "        if threading.current_thread() is writer:",
+        "            held.set()",
+        "            free.wait()",
+        "    def flush(self): pass",
+        "sys.stderr = StuckTerminal()",
+        "writer = threading.Thread(target=lambda: log.get_logger('learner').info('stuck'))",
         "writer.start()",
         "held.wait()",
         "if os.fork() == 0:",

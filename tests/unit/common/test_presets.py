@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.cli.commands import group, run_command
-from decoupled_diloco.cli.options_from_settings import _help, explicit_options
-from decoupled_diloco.common.config import PRESETS, RunSettings, SyncerConfig, TaskSettings, preset
+from decoupled_diloco.cli.options_from_settings import explicit_options
+from decoupled_diloco.common.config import PRESETS, RunSettings, TaskSettings, preset
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.launcher.preflight import syncer_config
+from facts import raises_with
 
 
 @pytest.mark.parametrize("name", PRESETS)
@@ -22,7 +23,7 @@ def test_a_preset_s_settings_go_together(name: Any) -> None:
 
 
 def test_a_wait_for_all_must_know_how_many() -> None:
-    with pytest.raises(SettingError, match="pass their number as --quorum"):
+    with raises_with(SettingError, "--preset diloco", "--quorum"):
         preset("diloco", None)
 
 
@@ -55,8 +56,7 @@ def test_up_continues_with_what_its_run_has(place: Path, capsys: pytest.CaptureF
     assert folder.setup().settings == RunSettings(run="it")
 
 
-def test_the_syncer_s_own_folder_is_the_one_that_its_setting_documents(place: Path) -> None:
+def test_the_syncer_s_own_folder_is_the_global_subfolder_of_the_run(place: Path) -> None:
     context = group.commands["syncer"].make_context("syncer", ["--run", "it", "--own-model"])
     config = syncer_config(explicit_options(context))
     assert config.directory.absolute() == (place / "runs" / "it" / "global").absolute()
-    assert _help(SyncerConfig, "directory").startswith("The global subfolder of the run's folder")

@@ -182,7 +182,7 @@ def test_whatever_prints_cannot_control_the_terminal(more: list[str]) -> None:
     for place in ("Thread", "finalizer", "warning", "another logger", "wrong call", "loop", "lines", "MainThread"):
         assert re.search(rf"from (a )?{place}.*{re.escape(printable(HOSTILE[2]))}", done.stderr), place
     assert "from a print" + printable_lines(ALL_AT_ONCE) in done.stdout
-    assert done.stderr.count("Traceback (most recent call last):") == 4
+    assert done.stderr.count("Traceback (") == 4
 
 
 def test_a_picture_is_drawn_past_the_escapes_in_order_with_what_is_printed() -> None:

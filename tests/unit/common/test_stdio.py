@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from facts import assert_mentions
 
 WORK = """
 import sys, time
@@ -20,15 +21,16 @@ from pathlib import Path
 import click
 from rich.console import Console
 from rich.live import Live
-from decoupled_diloco.cli.commands import _open_log, group, main
-from decoupled_diloco.common.log import get_logger
+from decoupled_diloco.cli.commands import group, main
+from decoupled_diloco.common.log import configure, get_logger
 from decoupled_diloco.common.process.stdio import make_stdout_expendable
 
 @group.command()
 @click.option("--live", is_flag=True)
 @click.pass_context
 def work(context, *, live):
-    _open_log(context, "worker", object())
+    configure("worker", json_file=context.obj["log_file"])
+    get_logger("worker").info("started")
     make_stdout_expendable()
     console = Console(force_terminal=live)
     with Live(console=console, auto_refresh=False) as shown:
@@ -42,8 +44,6 @@ def work(context, *, live):
     print("last words, flushed at the end")
     return 0
 
-import decoupled_diloco.cli.commands as cli
-cli.effective_settings = lambda config, **more: {}
 main(sys.argv[1:])
 """
 
@@ -164,10 +164,8 @@ def test_the_metrics_of_a_run_that_do_not_arrive_are_an_error_once_all_is_saved(
         with descriptor(kind) as nowhere:
             done = run(tmp_path, ["-c", code], out=nowhere)
         assert done.returncode == 1
-        assert done.stderr.decode() == (
-            f"diloco: cannot write the results of runs/it to standard output: {REASONS[kind]}; "
-            "the run is saved, and `diloco status runs/it --json` prints them again\n"
-        )
+        (error,) = done.stderr.decode().splitlines()
+        assert_mentions(error, "standard output", REASONS[kind], "diloco status runs/it --json")
 
 
 def test_a_watch_that_nobody_sees_ends(tmp_path: Path) -> None:

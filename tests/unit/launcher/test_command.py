@@ -22,6 +22,7 @@ from decoupled_diloco.launcher.command import Command, split_gpus
 from decoupled_diloco.launcher.hub import REMOTE, key_file
 from decoupled_diloco.launcher.preflight import prepare
 from decoupled_diloco.launcher.supervisor import Supervisor
+from facts import assert_mentions, raises_with
 from run import wait_until_ended
 from waiting import wait_for
 
@@ -73,18 +74,20 @@ def test_gpus_are_divided_evenly_or_shared(gpus: str, expected: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("script", "message", "starts"),
+    ("script", "kind", "facts", "starts"),
     [
-        ("exit 1", r"learner-1 failed \(exit code 1\) before it joined", 1),
-        ("exit 0", r"learner-1 exited without joining.*DilocoCallback", 1),
-        (syncer_logs("joined") + "exit 1", r"learner-1 failed \(exit code 1\);.*diloco up --resume runs/a", 3),
-        (syncer_logs("joined") + "exit 7", r"exit code 7", 1),
-        (syncer_logs("joined") + "exit 0", r"before the end of the run, with its local weights", 1),
+        ("exit 1", SettingError, ["learner-1", "exit code 1", "joined"], 1),
+        ("exit 0", SettingError, ["learner-1", "DilocoCallback"], 1),
+        (syncer_logs("joined") + "exit 1", DilocoError, ["learner-1", "exit code 1", "--resume runs/a"], 3),
+        (syncer_logs("joined") + "exit 7", DilocoError, ["exit code 7"], 1),
+        (syncer_logs("joined") + "exit 0", DilocoError, ["session.step()", "session.finish()"], 1),
     ],
 )
-def test_a_script_that_cannot_finish_the_run_stops_it(start: Start, script: str, message: str, starts: int) -> None:
+def test_a_script_that_cannot_finish_the_run_stops_it(
+    start: Start, script: str, kind: type[DilocoError], facts: list[str], starts: int
+) -> None:
     supervisor, shown = start(f"printf 'last words' >&2; {script}")
-    with pytest.raises(DilocoError, match=message):
+    with raises_with(kind, *facts):
         supervise(supervisor)
     assert shown == ["[learner-1] last words"] * starts
 
@@ -111,8 +114,10 @@ def test_a_preempted_copy_is_always_restarted(start: Start) -> None:
 
 def test_the_run_continues_for_a_remote_learner(start: Start) -> None:
     supervisor, _ = start(syncer_logs("joined") + syncer_logs("joined", "remote-1"), host="127.0.0.1")
-    messages = wait_for(lambda: supervisor.check_processes(merged=True), "the copy exits")
-    assert messages == ["learner-1 exited before the end of the run"]
+    (message,) = wait_for(lambda: supervisor.check_processes(merged=True), "the copy exits")
+    assert_mentions(message, "learner-1")
+    assert supervisor.processes.children["learner-1"].is_retired
+    assert supervisor.failure is None
 
 
 def test_a_failure_after_the_end_is_reported_and_not_retried(start: Start) -> None:
@@ -126,7 +131,7 @@ def test_a_script_that_does_not_join_gets_a_notice(start: Start, monkeypatch: py
     monkeypatch.setattr("decoupled_diloco.launcher.supervisor.JOIN_NOTICE_SECONDS", 0.01)
     supervisor, _ = start("sleep 600")
     (message,) = wait_for(lambda: supervisor.check_processes(merged=False), "the notice is due")
-    assert message.startswith("learner-1 has not joined after")
+    assert_mentions(message, "learner-1", "DilocoCallback")
 
 
 def test_workers_in_other_sessions_die_with_their_launcher(start: Start) -> None:

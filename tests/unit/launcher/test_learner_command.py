@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.process.outcome import FINISHED, NEVER_JOINED, UNFINISHED, Outcome, conclude
+from facts import assert_mentions
 
 REFUSED, LOST = Outcome(2, "your model differs", is_error=True), Outcome(3, "rank 0 does not answer", is_error=True)
 
@@ -41,7 +42,7 @@ def test_the_error_of_join_survives_a_launcher_that_hides_it(tmp_path: Path) -> 
     launcher = ["sh", "-c", '"$@" || exit 1', "-", sys.executable, "-P", "-c", script]
     file = tmp_path / "termination-log"
     assert run_command(["--error-file", str(file), "learner", "--key", "absent.key", "--", *launcher]) == 2
-    assert file.read_text() == "the key file absent.key cannot be read: No such file or directory\n"
+    assert_mentions(file.read_text(), "absent.key", "No such file")
 
 
 def test_a_script_that_exits_with_0_on_sigterm_counts_as_interrupted() -> None:
@@ -56,4 +57,4 @@ def test_a_script_that_exits_with_0_on_sigterm_counts_as_interrupted() -> None:
 
 def test_options_of_the_built_in_learner_are_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command(["learner", "--device", "cuda", "--", "true"]) == 2
-    assert "--device applies only to the built-in learner" in capsys.readouterr().err
+    assert_mentions(capsys.readouterr().err, "--device", "built-in")

@@ -18,6 +18,7 @@ from decoupled_diloco.launcher.preflight import prepare, syncer_config
 from decoupled_diloco.launcher.run_storage import release
 from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.log import Log
+from facts import raises_with
 from storage_contract import check_contract
 
 
@@ -64,7 +65,7 @@ def test_nothing_is_committed_to_the_empty_mount_point_that_an_unmount_leaves() 
     log.take_over()
     Path("shared").rename("away")
     Path("shared").mkdir()
-    with pytest.raises(OSError, match=r"no longer holds the run"):
+    with raises_with(OSError, "shared", "settings.json"):
         log.append([b"update"])
     Path("shared").rmdir()
     Path("away").rename("shared")
@@ -109,7 +110,7 @@ def test_a_run_moves_by_copying_its_storage_and_never_restarts_silently_without_
     shutil.copytree("a/global", "shared")
     assert start("a", storage="shared").settings.seed == 7
     shutil.rmtree("shared")
-    with pytest.raises(SettingError, match=r"does not hold the run.*--init"):
+    with raises_with(SettingError, "shared", "--init"):
         start("a")
 
 
@@ -118,7 +119,7 @@ def test_up_resumes_from_storage_alone_and_status_names_it(capsys: pytest.Captur
     prepare({"resume": Path("it"), "storage": "shared", "learners": 0}).lock.close()
     assert find_run("it").setup().settings.seed == 7
     assert run_command(["status", "it"]) == 0
-    assert "its state is in" in capsys.readouterr().out
+    assert str(Path("shared").absolute()) in "".join(capsys.readouterr().out.split())  # lines are wrapped
 
 
 def test_the_storage_of_a_run_that_never_began_can_be_used_again() -> None:

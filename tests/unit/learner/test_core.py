@@ -32,6 +32,7 @@ from decoupled_diloco.learner.protocol.core import LearnerCore, Phase
 from decoupled_diloco.learner.protocol.heartbeat import ByteCounts
 from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Mailbox
+from facts import assert_mentions
 from logged import logged
 
 LAYOUT = Layout((TensorSpec(name="w", shape=(150,), dtype="float32"),))
@@ -259,7 +260,7 @@ def test_a_learner_in_training_never_gives_version_0_of_a_run_that_starts_again(
     joined.hear(heartbeat(epoch=2, versions=()), 101.0)
     joined.welcome(101.1, epoch=2, verdict="seed")
     assert isinstance(joined.mailbox.failure, PeerLost)
-    assert "was restarted from version 0" in str(joined.mailbox.failure)
+    assert_mentions(str(joined.mailbox.failure), "version 0")
 
 
 @pytest.mark.parametrize("epoch", [1, 2])
@@ -347,15 +348,14 @@ def test_the_silence_of_the_syncer_is_logged_soon_and_seldom_with_what_the_learn
         assert [row["seconds"] for row in said] == [8, 16, 32]
         assert said[0]["level"] == "warning"
         assert all(part in said[0]["message"] for part in ("tcp://127.0.0.1:5550", "60 s", "--init"))
-        joined.mailbox.connection.note_refusal(
-            "host name broker cannot be resolved (Name or service not known); is it spelled right?"
-        )
+        cause = "host name broker cannot be resolved"
+        joined.mailbox.connection.note_refusal(cause)
         joined.hear(heartbeat(), 150.0)
         joined.tick(150.0)
         assert [row["seconds"] for row in events("syncer_heard_again")] == [49]
         train_on(joined, 150.0, 159.0)
         (*_, last) = events("syncer_silent")
-        assert "for 8 s (host name broker cannot be resolved" in last["message"]
+        assert_mentions(last["message"], "8 s", cause)
         assert len(events("syncer_silent")) == 4
 
 
@@ -377,7 +377,7 @@ def test_a_learner_whose_messages_the_broker_does_not_take_reports_it_although_h
         train_on(joined, 105.0, 130.0, heartbeats=True, proven=False)
         said = events("broker_accepts_nothing")
         assert [round(row["seconds"]) for row in said] == [8, 16]
-        assert "the broker at tcp://127.0.0.1:5550 has accepted no message from me for 8 s" in said[0]["message"]
+        assert_mentions(said[0]["message"], "tcp://127.0.0.1:5550", "me", "8 s")
         train_on(joined, 130.0, 131.0, heartbeats=True)
         assert [round(row["seconds"]) for row in events("broker_accepts_again")] == [25]
         assert events("syncer_silent") == []
@@ -389,7 +389,7 @@ def test_an_observer_says_what_its_model_is_meanwhile_and_a_finished_run_has_no_
         watching.join()
         train_on(watching, 101.0, 112.0)
         (said,) = events("syncer_silent")
-        assert said["message"].endswith("stays at its latest version until heartbeats resume")
+        assert "--init" not in said["message"], "an observer is never orphaned"
         watching.hear(heartbeat(state="finished", versions=(4,), model_hash=model_hash([VECTOR])), 112.0)
         assert watching.mailbox.final
         train_on(watching, 112.0, 200.0)

@@ -1,4 +1,4 @@
-"""No figure that a script, a clock or a machine made costs a learner the message that it stands in."""
+"""A learner's heartbeat stays valid whatever values a script, a clock or a machine reports."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from decoupled_diloco.learner.state.counters import Counts
 from decoupled_diloco.learner.state.identity import Identity, identify, layout_to_send
 from decoupled_diloco.learner.state.mailbox import Mailbox, PublicFragment, TrainingStatus
 from decoupled_diloco.learner.state.timing import StepTimes
+from facts import raises_with
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import nn
@@ -58,7 +59,7 @@ def metrics(counts: Counts = Counts(3, 30), loss: float | None = None, **times: 
 
 
 def told(counters: TrainingStatus | None, traffic: ByteCounts = ByteCounts(), now: float = 10.0) -> LearnerHeartbeat:  # noqa: B008 it is frozen
-    """An alive as the syncer reads it: it decodes, or the test fails."""
+    """Return a heartbeat as the syncer decodes it."""
     mailbox, held = Mailbox(), [PublicFragment(4, torch.zeros(128), "ab" * 32, ())]
     mailbox.status = counters
     reports = Heartbeats(ME, mailbox, SyncerContact(LearnerConfig(name=ME.name), ME, mailbox))
@@ -77,7 +78,7 @@ def told(counters: TrainingStatus | None, traffic: ByteCounts = ByteCounts(), no
     loss=ANY_FLOAT | st.none(),
 )
 @example(counts=[0] * 6, seconds=[math.nan] * 6, loss=1e16)
-def test_an_alive_and_a_goodbye_of_any_metrics_decode(
+def test_a_heartbeat_and_a_goodbye_with_any_metrics_decode(
     counts: list[int], seconds: list[float], loss: float | None
 ) -> None:
     counters = metrics(
@@ -138,5 +139,5 @@ def test_a_hello_from_a_host_of_any_name_decodes(host: str, monkeypatch: pytest.
 def test_a_public_device_that_does_not_hold_the_model_is_refused() -> None:
     model = nn.Linear(2, 2)
     entries = inventory(model, torch.optim.SGD(model.parameters(), lr=0.1), None, None)
-    with pytest.raises(SettingError, match=r"public_device=cuda, but the model is on cpu; pass .* or 'cpu'"):
+    with raises_with(SettingError, "public_device=cuda", "cpu"):
         identify("r", "me", entries, layout_to_send(entries), public_device="cuda")

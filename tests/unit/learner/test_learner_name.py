@@ -16,6 +16,7 @@ from decoupled_diloco.common.net.auth_keys import Key, Role, held_key, new_key
 from decoupled_diloco.learner.net.discovery import default_name, discover, resolve_name
 from decoupled_diloco.learner.observer import Observer
 from decoupled_diloco.learner.session import join
+from facts import raises_with
 from torch import nn
 
 NOBODY = "tcp://127.0.0.1:1"
@@ -104,9 +105,9 @@ def test_what_a_key_does_not_allow_is_said_before_anything_connects(
 def test_a_key_of_another_role_does_not_serve(tmp_path: Path) -> None:
     model = nn.Linear(2, 2)
     file = made(tmp_path, "observer", "eye")
-    with pytest.raises(SettingError, match=r"eye\.key is for observers and cannot be used here; .* --role learner"):
+    with raises_with(SettingError, "eye.key", "observers", "--role learner"):
         join(NOBODY, model, torch.optim.SGD(model.parameters(), lr=1), key=file)
-    with pytest.raises(SettingError, match=r"is for syncers .* --role observer"):
+    with raises_with(SettingError, "syncers", "--role observer"):
         Observer(NOBODY, model, key=made(tmp_path, "syncer", "s"))
-    with pytest.raises(SettingError, match=r"is for observers .* --role syncer"):
+    with raises_with(SettingError, "observers", "--role syncer"):
         held_key(file, "syncer")

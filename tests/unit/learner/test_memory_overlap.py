@@ -8,6 +8,7 @@ import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.learner.model.layout import first_overlap, inventory, overlaps_itself
+from facts import raises_with
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor, nn
@@ -47,7 +48,7 @@ def from_numpy(model: Model) -> None:
 def test_two_views_of_a_trained_tensor_are_refused_by_name(share: Callable[[Model], None]) -> None:
     model = Model()
     share(model)
-    with pytest.raises(SettingError, match=r"^[ab] and [ab] share memory without being the same view .* \.clone\(\)"):
+    with raises_with(SettingError, "a", "b", ".clone()"):
         inventory(model)
 
 
@@ -85,7 +86,7 @@ def test_what_has_its_own_elements_or_never_changes_may_share_a_storage(share: C
 def test_one_master_for_two_parameters_is_refused() -> None:
     model = nn.ModuleDict({name: nn.Linear(2, 2, bias=False).bfloat16() for name in "ab"})
     master = torch.zeros(2, 2)
-    with pytest.raises(SettingError, match=r"the master of a\.weight and the master of b\.weight share memory"):
+    with raises_with(SettingError, "master", "a.weight", "b.weight"):
         inventory(model, masters={"a.weight": master, "b.weight": master})
 
 
@@ -99,7 +100,7 @@ def test_a_tensor_whose_elements_are_the_same_memory_is_refused_by_name(kind: st
         masters["weight"] = torch.zeros(1).expand(8, 2)
     else:
         model.wide = nn.Parameter(wide, requires_grad=kind == "parameter")
-    with pytest.raises(SettingError, match=r"(wide|the master of weight) has elements that share memory"):
+    with raises_with(SettingError, "weight" if kind == "master" else "wide", "expand()"):
         inventory(model, masters=masters)
 
 

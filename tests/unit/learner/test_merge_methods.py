@@ -11,6 +11,7 @@ from decoupled_diloco.common.errors import Malformed, SettingError
 from decoupled_diloco.common.tensors.fragments import tensor_from_wire
 from decoupled_diloco.learner.model.layout import layout_of
 from diloco_lab.experiments.workloads import Captioner, ImageClassification, MixtureOfExperts
+from facts import raises_with
 from torch import nn
 
 TASK = TaskSettings(layers=1, width=32)
@@ -79,7 +80,7 @@ def test_the_user_may_choose_any_method_that_fits_the_shape() -> None:
     model = nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 32))
     assert named(model, merge={"0.weight": "rda", "1.weight": "hidden"}) == {"1"}
     for name, method in (("0.bias", "hidden"), ("0.weight", "experts")):
-        with pytest.raises(SettingError, match="cannot be merged as"):
+        with raises_with(SettingError, name, method):
             named(model, merge={name: method})
     with pytest.raises(Malformed):
         tensor_from_wire(["bias", [32], "float32", "trainable", "hidden", []])

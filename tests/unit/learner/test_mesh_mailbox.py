@@ -21,6 +21,7 @@ from decoupled_diloco.learner.mesh.streams import Stream
 from decoupled_diloco.learner.mesh.topology import DataSplit
 from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Arrival, Joined, PublicFragment
+from facts import raises_with
 from torch.distributed import ProcessGroup
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
@@ -50,9 +51,9 @@ def test_what_has_arrived_waits_on_if_a_process_reports_an_error(streams: tuple[
 
     mailbox.deliver([Arrival(0, 1, second)])
     other.send({"error": packed(SettingError("wrong"))})
-    with pytest.raises(SettingError, match="rank 1 of this learner: wrong"):
+    with pytest.raises(SettingError, match=r"rank 1.*wrong") as caught:
         lockstep.boundary(5)
-    assert other.receive() == {"error": ("SettingError", "rank 1 of this learner: wrong")}
+    assert other.receive() == {"error": packed(caught.value)}
 
     other.send({"tokens": 7, "finite": True, "leaves": False})
     boundary = lockstep.boundary(5)
@@ -78,7 +79,7 @@ def test_a_call_that_is_interrupted_ends_the_learner_in_all_processes(streams: t
             lockstep.boundary(1)
     finally:
         signal.signal(signal.SIGALRM, before)
-    with pytest.raises(DilocoError, match=r"was interrupted, .* join again in all of them"):
+    with raises_with(DilocoError, "interrupted", "join"):
         lockstep.boundary(1)
     with pytest.raises(PeerLost, match="has exited"):
         other.receive()
@@ -105,7 +106,7 @@ def test_a_version_that_comes_again_does_not_replace_those_in_between(streams: t
 
 
 def test_a_process_that_does_not_answer_in_time_is_lost(streams: tuple[Stream, Stream]) -> None:
-    with pytest.raises(PeerLost, match=r"rank 1 of this learner did not answer within 0.01 s"):
+    with raises_with(PeerLost, "rank 1", "0.01 s"):
         streams[0].receive(0.01)
 
 
@@ -125,7 +126,7 @@ def test_a_process_reads_why_the_first_one_has_ended(streams: tuple[Stream, Stre
     first.send({"error": packed(PeerLost("rank 2 of this learner has exited"))})
     first.close()
     mailbox = OtherRankMailbox(lambda *_: torch.zeros(0), lambda _: False)
-    with pytest.raises(PeerLost, match="rank 2 of this learner has exited"):
+    with raises_with(PeerLost, "rank 2"):
         OtherRankLockstep(mailbox, own, ProcessGroup(FakeStore(), 1, 2), DataSplit(1, 2)).boundary(1)
 
 

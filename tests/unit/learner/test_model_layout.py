@@ -9,6 +9,7 @@ import torch
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
 from decoupled_diloco.learner.model.layout import layout_of
+from facts import raises_with
 from tied_model import Tied
 from torch import Tensor, nn
 
@@ -41,7 +42,7 @@ def test_the_merge_kind_can_be_chosen_by_name() -> None:
     tensors = specs(layout_of(Tied(), merge={"embed.weight": "rda", "body.bias": "mean"}))
     assert tensors["embed.weight"].merge == "rda"
     assert tensors["body.bias"].merge == "mean"
-    with pytest.raises(SettingError, match="'nothing', which the model does not have"):
+    with raises_with(SettingError, "merge", "nothing"):
         layout_of(Tied(), merge={"nothing": "mean"})
 
 
@@ -70,7 +71,7 @@ def test_a_compiled_model_has_the_same_fingerprint() -> None:
 def test_a_trainable_parameter_that_no_optimizer_steps_is_named() -> None:
     model = Tied()
     optimizer = torch.optim.SGD([model.embed.weight, model.norm.weight, model.norm.bias, model.body.weight], lr=1)
-    with pytest.raises(SettingError, match=r"body\.bias is trainable, but no optimizer group holds it"):
+    with raises_with(SettingError, "body.bias", "optimizer"):
         layout_of(model, optimizer)
     second = torch.optim.SGD([model.body.bias], lr=1)
     layout_of(model, [optimizer, second])
@@ -84,21 +85,21 @@ def test_an_optimizer_that_holds_copies_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("make", "said"),
+    ("make", "facts"),
     [
-        (lambda: nn.Linear(2, 2).double(), "weight is trainable and float64"),
-        (lambda: nn.Linear(2, 2, device="meta"), "weight has no values yet"),
-        (lambda: nn.LazyLinear(2), "weight has no values yet"),
-        (lambda: nn.Linear(2, 2).requires_grad_(requires_grad=False), "no trainable parameter"),
+        (lambda: nn.Linear(2, 2).double(), ["weight", "float64"]),
+        (lambda: nn.Linear(2, 2, device="meta"), ["weight", "initialize"]),
+        (lambda: nn.LazyLinear(2), ["weight", "initialize"]),
+        (lambda: nn.Linear(2, 2).requires_grad_(requires_grad=False), ["requires_grad=True"]),
     ],
     ids=["float64", "on the meta device", "lazy", "all frozen"],
 )
-def test_a_model_that_cannot_be_shared_is_refused_in_words(make: Callable[[], nn.Module], said: str) -> None:
-    with pytest.raises(SettingError, match=said):
+def test_a_model_that_cannot_be_shared_is_refused_in_words(make: Callable[[], nn.Module], facts: list[str]) -> None:
+    with raises_with(SettingError, *facts):
         layout_of(make())
 
 
 @pytest.mark.parametrize("wrong", [torch.zeros(4, 4, dtype=torch.bfloat16), torch.zeros(4, 3)], ids=["dtype", "shape"])
 def test_a_master_that_does_not_fit_is_refused(wrong: Tensor) -> None:
-    with pytest.raises(SettingError, match=r"master of weight must be float32 of shape \[4, 4\]"):
+    with raises_with(SettingError, "master", "weight", "float32", "[4, 4]"):
         layout_of(nn.Linear(4, 4).bfloat16(), masters={"weight": wrong})

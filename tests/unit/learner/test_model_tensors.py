@@ -6,11 +6,11 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import pytest
 import torch
 import torch.distributed as dist
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.learner.model.layout import layout_of
+from facts import raises_with
 from torch import Tensor, nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
@@ -82,5 +82,5 @@ def test_a_tensor_may_be_named_as_the_model_says_it_or_as_the_run_does() -> None
     for name in ("_orig_mod.module.weight", "module.weight"):
         (named,) = [spec for spec in layout_of(model, merge={name: "mean"}).trainable if spec.merge == "mean"]
         assert named.name == "module.weight"
-    with pytest.raises(SettingError, match="which the model does not have"):
+    with raises_with(SettingError, "merge", "module.nothing"):
         layout_of(model, merge={"_orig_mod.module.nothing": "mean"})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from dataclasses import replace
 
 import pytest
@@ -86,9 +87,15 @@ def test_memory_for_updates_that_cannot_be_applied_is_bounded() -> None:
     source = Source(plan)
     follower = joined(source, plan)
     source.update()
-    for _ in range(50):
-        follower.take_update(source.update()[0], 0.1)
-    assert len(follower._copies[0].updates) == 3
+    updates = [source.update()[0] for _ in range(500)]
+    tracemalloc.start()
+    try:
+        for update in updates:
+            follower.take_update(update, 0.1)
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept_bytes < sum(len(update.payload) for update in updates) / 10
 
 
 def test_a_lost_chunk_of_an_update_is_asked_for_alone() -> None:

@@ -14,6 +14,7 @@ from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net import frames
 from decoupled_diloco.learner.net.discovery import default_name
 from decoupled_diloco.learner.session import join
+from facts import raises_with
 from torch import nn
 
 
@@ -27,18 +28,20 @@ def test_joining_needs_no_redis_and_no_pictures() -> None:
 
 
 @pytest.mark.parametrize(
-    ("address", "more", "said"),
+    ("address", "more", "facts"),
     [
-        ("localhost:5550", {"run": "r"}, "must look like tcp://HOST:5550"),
-        ("tcp://127.0.0.1:5550", {"run": "Run One"}, "--run 'Run One' must match"),
-        ("tcp://127.0.0.1:5550", {"run": "r", "name": "me/you"}, "--name 'me/you' must match"),
-        ("tcp://127.0.0.1:5550", {"run": "r", "join_timeout_seconds": 0}, "--join-timeout must be above 0"),
+        ("localhost:5550", {"run": "r"}, ["localhost:5550", "tcp://HOST:5550"]),
+        ("tcp://127.0.0.1:5550", {"run": "Run One"}, ["--run", "Run One"]),
+        ("tcp://127.0.0.1:5550", {"run": "r", "name": "me/you"}, ["--name", "me/you"]),
+        ("tcp://127.0.0.1:5550", {"run": "r", "join_timeout_seconds": 0}, ["--join-timeout", "0"]),
     ],
     ids=["address", "run", "name", "time-out"],
 )
-def test_wrong_arguments_are_found_before_anything_is_connected(address: str, more: dict[str, str], said: str) -> None:
+def test_wrong_arguments_are_found_before_anything_is_connected(
+    address: str, more: dict[str, str], facts: list[str]
+) -> None:
     model = nn.Linear(2, 2)
-    with pytest.raises(SettingError, match=said):
+    with raises_with(SettingError, *facts):
         join(address, model, torch.optim.SGD(model.parameters(), lr=1), **more)  # type: ignore[call-overload]
 
 
@@ -65,7 +68,7 @@ def test_what_no_syncer_would_understand_is_said_here_and_not_waited_for(
 
 def test_a_model_of_too_many_tensors_is_refused_before_anything_is_connected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frames, "MAX_TENSORS", 7)
-    with pytest.raises(SettingError, match="would reject its layout: more than 7 tensors"):
+    with raises_with(SettingError, "7 tensors"):
         join("tcp://127.0.0.1:1", nn.Sequential(*(nn.Linear(1, 1) for _ in range(4))), None)
 
 
@@ -74,7 +77,7 @@ def test_a_model_whose_names_no_message_can_carry_is_refused_before_anything_is_
     for _ in range(5000):
         name = secrets.token_hex(240)
         model.register_parameter(name, nn.Parameter(torch.zeros(1)))
-    with pytest.raises(SettingError, match=r"5000 tensors take \d+ bytes, but a message holds at most \d+"):
+    with raises_with(SettingError, "5000 tensors", "bytes"):
         join("tcp://127.0.0.1:1", model, None)
 
 

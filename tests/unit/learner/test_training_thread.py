@@ -2,9 +2,9 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
 import torch
 from decoupled_diloco.common.errors import DilocoError
+from facts import raises_with
 from lone_session import Lone, train
 from torch import nn
 
@@ -16,6 +16,6 @@ def test_only_the_thread_that_joined_may_take_a_step() -> None:
     train(model, optimizer)
     with ThreadPoolExecutor(1, "other") as other:
         step = other.submit(session.step, 1)
-        with pytest.raises(DilocoError, match=r"step\(\) in thread other_0, but thread MainThread joined; join in the"):
+        with raises_with(DilocoError, "step()", "other_0", "MainThread"):
             step.result()
     assert session.step(1)

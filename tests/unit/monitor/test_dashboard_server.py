@@ -16,6 +16,7 @@ from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.files import write_json
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.launcher.dashboard import Dashboard
+from facts import assert_mentions
 from http_client import get
 from run import Process
 from transport import free_port
@@ -97,7 +98,7 @@ def test_up_gives_up_a_dashboard_that_cannot_start(tmp_path: Path) -> None:
     dashboard = Dashboard(RunFolder(tmp_path))  # which holds no run
     assert dashboard.start(0, "").startswith("http://127.0.0.1:")
     (message,) = wait_for(dashboard.check, "it is given up", 120)
-    assert "training continues without the dashboard: diloco: " in message
+    assert_mentions(message, "diloco:", "dashboard.err")  # its error, and where to find the rest
 
 
 @pytest.mark.slow

@@ -22,6 +22,7 @@ from decoupled_diloco.monitor.console_without_markup import PlainConsole
 from decoupled_diloco.monitor.dashboard.report import render_report
 from decoupled_diloco.monitor.read_status import find_source
 from decoupled_diloco.monitor.watch import line, table
+from facts import assert_mentions
 from hostile import ALL_AT_ONCE, check_shown
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -191,7 +192,7 @@ def test_a_value_of_ten_megabytes_is_cut_and_one_that_is_no_number_is_named(stor
         client.flushall()
     assert code == 0
     assert len(output) < 10_000
-    assert "in dd:it:run seconds, step should be a number and is left out" in " ".join(output.split())
+    assert_mentions(output, KEYS.run, "seconds", "step", "number")
 
 
 @pytest.mark.parametrize("key", [KEYS.run, KEYS.events, KEYS.learners])
@@ -206,7 +207,7 @@ def test_a_syncer_names_a_key_of_another_type_and_writes_all_others(
         registry.publish_learner("a", 1.5, state="live")
         registry.event("seeded")
         [lost] = wait_for(lambda: events("registry_lost")[:1], "it is noticed")
-        assert f"{key} has a type that no run writes; delete it (redis-cli DEL {key})" in lost["reason"]
+        assert_mentions(lost["reason"], f"redis-cli DEL {key}")
         assert wait_for(lambda: client.hget(KEYS.learner("a"), "state"), "the rest is written") == "live"
         client.delete(key)
         wait_for(lambda: client.exists(key), "it is written anew")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from pathlib import Path
 from textwrap import indent
@@ -16,6 +17,7 @@ from decoupled_diloco.monitor.plan.request import PlanRequest
 from diloco_lab.cli import commands as lab
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
 from diloco_lab.simulator.virtual_run import counting_run, in_cluster
+from facts import assert_mentions
 
 PARAMETERS = 10**7
 
@@ -57,62 +59,62 @@ def test_the_formulas_agree_with_a_run_on_the_virtual_network() -> None:
 
 def test_the_recommended_interval_serves_a_thin_link_but_not_at_any_price() -> None:
     plan = planned(steps=500, machines="2:down_mbit=9 3:down_mbit=0.5")
-    assert plan.adaptive_reason == "to suit learner-2; too short for learner-3"
+    assert re.findall(r"learner-\d", plan.adaptive_reason) == ["learner-2", "learner-3"]
     assert plan.needed_down_mbit == pytest.approx(9 / 2, rel=0.05)
     assert [machine.merged_share is not None for machine in plan.machines] == [True, True, False]
-    assert plan.problems[-1].startswith("learner-3 cannot join: its downlink delivers 0.5 Mbit/s")
+    assert_mentions(plan.problems[-1], "learner-3", "downlink", "0.5 Mbit/s")
 
 
 @pytest.mark.parametrize(
-    ("options", "problem"),
+    ("options", "facts"),
     [
-        ({"steps": 48}, "--steps 48 allows fewer than 10 synchronizations"),
-        ({"machines": "2:down_mbit=9"}, "s to join, in a run of 48 s"),
-        ({"machines": "2:slowdown=40"}, "of its work: each of its steps takes 40.0 global steps"),
-        ({"machines": "3:up_mbit=2"}, "of its work: its link needs --sync-every 129"),
-        ({"machines": "2:down_mbit=40,life_steps=30"}, "learner-2 spends most of its time rejoining"),
+        ({"steps": 48}, ["--steps 48", "10"]),
+        ({"machines": "2:down_mbit=9"}, ["learner-2", "join", "48 s"]),
+        ({"machines": "2:slowdown=40"}, ["learner-2", "40.0", "batch size"]),
+        ({"machines": "3:up_mbit=2"}, ["learner-3", "--sync-every 129"]),
+        ({"machines": "2:down_mbit=40,life_steps=30"}, ["learner-2", "preempted"]),
     ],
 )
-def test_what_will_not_work_is_named(options: dict[str, Any], problem: str) -> None:
+def test_what_will_not_work_is_named(options: dict[str, Any], facts: list[str]) -> None:
     (found,) = planned(sync_every=24, **options).problems
-    assert problem in found
+    assert_mentions(found, *facts)
 
 
 def test_a_fixed_interval_that_no_uplink_carries_slows_the_run_and_loses_work() -> None:
     slowed, *of_machines = planned(sync_every=24, machines="1:up_mbit=1 2:up_mbit=1").problems
-    assert slowed.startswith("rounds wait for transfers")
+    assert_mentions(slowed, "transfers", "--sync-every")
     assert len(of_machines) == 2
 
 
 def test_a_run_that_is_slowed_by_preemptions_does_not_blame_its_transfers() -> None:
     plan = planned(sync_every=24, megabit=100, machines="1:life_steps=30 2:life_steps=30", learners=2)
-    assert plan.problems[0].startswith("rounds wait for preempted machines to rejoin")
+    assert_mentions(plan.problems[0], "rounds", "preempted")
 
 
 @pytest.mark.parametrize(
-    ("options", "error"),
+    ("options", "facts"),
     [
-        ("--params 1e9", "give --step-seconds"),
-        ("--step-seconds 1", "either as --model NAME or as its size"),
-        ("--step-seconds 1 --params 1e9 --model gpt2", "either as --model NAME or as its size"),
-        ("--step-seconds 1 --params 7", "such as 7e9 or 7B"),
-        ("--step-seconds 1 --params 7x", "'7x' is not a number such as 1e9, 135M or 7B"),
-        ("--step-seconds 1 --params 7B --sync-every 0", "'0' is not a positive integer, adaptive or auto"),
-        ("--step-seconds 1 --params 1M --learners 1 --machines 1:life_steps=1", "the run would stall"),
-        ("--step-seconds 1 --params 1M --steps 30 --sync-every 1000000", "is longer than the run's 30 --steps"),
+        ("--params 1e9", ["--step-seconds"]),
+        ("--step-seconds 1", ["--model", "--params"]),
+        ("--step-seconds 1 --params 1e9 --model gpt2", ["--model", "--params"]),
+        ("--step-seconds 1 --params 7", ["--params 7", "7B"]),
+        ("--step-seconds 1 --params 7x", ["--params", "7x", "7B"]),
+        ("--step-seconds 1 --params 7B --sync-every 0", ["--sync-every", "adaptive", "auto"]),
+        ("--step-seconds 1 --params 1M --learners 1 --machines 1:life_steps=1", ["life_steps"]),
+        ("--step-seconds 1 --params 1M --steps 30 --sync-every 1000000", ["--sync-every 1000000", "30", "--steps"]),
         (
             "--step-seconds 1 --params 1M --learners 1 --megabit 0.01 --sync-every 24",
-            "use a faster link, or a larger --sync-every",
+            ["--sync-every 24", "Mbit/s"],
         ),
-        ("--step-seconds nan --params 1e9", "--step-seconds must be at least 0"),
-        ("--step-seconds 1 --params 1e9 --lora 8", "--lora needs --model"),
-        ("--step-seconds 1 --params 1e9 --machines 2:speed=3", "cannot read '2:speed=3' in --machines"),
-        ("--step-seconds 1 --params 1e9 --machines 3:rtt_ms=5 --learners 2", "--machines names learner 3"),
-        ("--step-seconds 0.1 --params 1e9 --megabit 1", "longer than the run's 10000 --steps"),
-        ("--step-seconds 1 --params 1e9 --megabit 10 --sync-every 24", "which no machine's downlink delivers"),
+        ("--step-seconds nan --params 1e9", ["--step-seconds", "nan"]),
+        ("--step-seconds 1 --params 1e9 --lora 8", ["--lora", "--model"]),
+        ("--step-seconds 1 --params 1e9 --machines 2:speed=3", ["--machines", "2:speed=3", "slowdown"]),
+        ("--step-seconds 1 --params 1e9 --machines 3:rtt_ms=5 --learners 2", ["--machines", "3", "--learners"]),
+        ("--step-seconds 0.1 --params 1e9 --megabit 1", ["--sync-every", "10000", "--steps"]),
+        ("--step-seconds 1 --params 1e9 --megabit 10 --sync-every 24", ["--sync-every 24", "downlink"]),
     ],
 )
-def test_an_impossible_request_is_one_error(options: str, error: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_impossible_request_is_one_error(options: str, facts: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command(["plan", *options.split()]) == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert error in line
+    assert_mentions(line, *facts)

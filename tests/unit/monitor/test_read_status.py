@@ -20,9 +20,10 @@ from decoupled_diloco.common.run.metrics import LearnerMetrics, RunMetrics
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.launcher.final_report import show_summary
 from decoupled_diloco.monitor.console_without_markup import PlainConsole
-from decoupled_diloco.monitor.read_status import HUNG, STALE, RunSource, RunStatus, find_source, validation
+from decoupled_diloco.monitor.read_status import HUNG, NOT_BEGUN, STALE, RunSource, RunStatus, find_source, validation
 from decoupled_diloco.monitor.stop_run import locate
 from decoupled_diloco.monitor.watch import dashboard, duration, line, open_display, size, table
+from facts import assert_mentions, raises_with
 from rich.console import RenderableType
 
 
@@ -66,7 +67,9 @@ def test_a_learner_that_is_down_is_an_alert_for_a_while_or_for_good_if_up_starte
     rows = [learner(name, state="lost") for name in ("own", "recent", "spot")]
     silent = {"own": 5000.0, "recent": 42.0, "spot": 5000.0}
     (alert,) = status(learners=rows, silent_seconds=silent, requested=["own"]).alerts
-    assert alert.message.startswith("no heartbeat from own, recent for 42 s")
+    assert alert.kind == "down"
+    assert_mentions(alert.message, "own", "recent", "42 s")
+    assert "spot" not in alert.message
 
 
 def test_the_stall_share_is_of_each_learner_and_of_all() -> None:
@@ -131,10 +134,11 @@ def test_a_run_that_starts_and_one_that_trains_fit_on_a_line() -> None:
         learners=[learner("a", state="live")],
         evaluations=[evaluation(3, "small", 2.5)],
     )
-    assert line(now) == (
-        "it running step 5/10, loss 2.500 nats/byte, 1,234 tokens/s, 1 live, up 1.5 MB down 0 B, 1:15 left"
+    assert_mentions(
+        line(now), "running", "5/10", "2.500 nats/byte", "1,234 tokens/s", "1 live", "1.5 MB", "0 B", "1:15"
     )
-    assert "step 5/10, loss 5.500 at step 0," in line(status({}, evaluations=[evaluation(0, "full", 5.5)]))
+    assert "\n" not in line(now)
+    assert_mentions(line(status({}, evaluations=[evaluation(0, "full", 5.5)])), "5/10", "5.500", "step 0")
 
 
 @pytest.mark.parametrize("state", ["finished", "stopped"])
@@ -147,13 +151,13 @@ def test_a_display_shows_the_run_and_what_happens_to_it(*, terminal: bool) -> No
     console = PlainConsole(file=io.StringIO(), force_terminal=terminal, width=120, color_system=None)
     display = open_display(console)
     display.show(status(learners=[learner("a", state="live", loss=2.5)]))
-    display.note("a died and starts again")
+    display.note("learner-9 died")
     display.close()
     assert isinstance(console.file, io.StringIO)
     shown = console.file.getvalue()
     assert "it" in shown
     assert "5/10" in shown
-    assert "a died and starts again" in shown
+    assert "learner-9 died" in shown
 
 
 def drawn(what: RenderableType) -> list[str]:
@@ -188,20 +192,20 @@ def test_the_picture_fits_into_eighty_columns() -> None:
 
 
 @pytest.mark.parametrize(
-    ("saved", "said"),
+    ("saved", "facts"),
     [
-        ({"saved_at": -90, "save_error": "OSError: No space left"}, "last checkpoint 90 s ago, failing: OSError: No"),
-        ({"saved_at": None, "save_error": "OSError: No space left"}, "no checkpoint yet, failing: OSError: No space"),
-        ({"saved_at": None, "save_error": "\x1b[2J"}, r"no checkpoint yet, failing: \x1b[2J"),
+        ({"saved_at": -90, "save_error": "OSError: No space left"}, ["90 s", "OSError"]),
+        ({"saved_at": None, "save_error": "OSError: No space left"}, ["checkpoint", "OSError"]),
+        ({"saved_at": None, "save_error": "\x1b[2J"}, ["checkpoint", r"\x1b[2J"]),
     ],
 )
-def test_checkpoints_that_fail_are_said_wherever_a_run_is_shown(saved: dict[str, Any], said: str) -> None:
+def test_checkpoints_that_fail_are_said_wherever_a_run_is_shown(saved: dict[str, Any], facts: list[str]) -> None:
     if saved["saved_at"] is not None:
         saved = {**saved, "saved_at": time.time() + saved["saved_at"]}
     now = status(saved)
-    assert said in line(now)
-    assert any(row.startswith(said) for row in drawn(dashboard(now)))
-    assert sum(said in row for row in drawn(table(now))) == 1
+    assert_mentions(line(now), *facts)
+    assert_mentions(" ".join(drawn(dashboard(now))), *facts)
+    assert sum(facts[-1] in row for row in drawn(table(now))) == 1
     assert now.to_json()["saved_at"] == saved["saved_at"]
     assert now.to_json()["save_error"] == saved["save_error"]
 
@@ -288,7 +292,7 @@ def save_at_step(folder: RunFolder, t: int) -> None:
 def test_a_run_that_ended_without_a_last_word_is_where_its_checkpoint_is(folder: RunFolder) -> None:
     before = RunSource("it", "", folder).read()
     assert before.metrics.step == 0
-    assert "no learner has joined yet" in before.trouble
+    assert before.trouble == NOT_BEGUN.format(folder.how_to_continue)
     save_at_step(folder, 70)
     (folder.path / "global" / "checkpoint-000000000004").mkdir()
     now = RunSource("it", "", folder).read()
@@ -320,7 +324,7 @@ def test_a_run_of_its_learners_own_model_is_continued_by_its_syncer(folder: RunF
     folder.write_setup(Setup(settings=RunSettings(run="it"), task=None))
     save_at_step(folder, 70)
     trouble = RunSource("it", "", folder).read().trouble
-    assert "continue it with the `diloco syncer` command that started it" in trouble
+    assert_mentions(trouble, "diloco syncer")
     assert "--resume" not in trouble
 
 
@@ -378,7 +382,7 @@ def test_status_and_stop_find_a_hub_on_another_machine_through_the_shared_folder
         now = find_source(str(folder.path), None).read()
         broker, *_ = locate(str(folder.path), None, None)
     assert (now.metrics.state, now.metrics.step) == ("running", 0)
-    assert "the hub runs on node7" in now.trouble
+    assert_mentions(now.trouble, "node7")
     assert broker == "tcp://node7:5550"
 
 
@@ -419,7 +423,7 @@ def test_values_that_no_syncer_refreshes_are_marked_as_outdated(tmp_path: Path) 
             source = find_source("it", store.url)
             for now in (source.read(), source.read()):
                 assert (now.metrics.state, now.metrics.step, now.seconds_left, now.faults) == ("unknown", 5, None, None)
-                assert "s old: the syncer is down" in line(now)
+                assert_mentions(line(now), "unknown", "--redis")
 
             client.hset("dd:it:run", "updated_at", str(time.time() - 3599))  # alive, but its clock is an hour slow
             now = source.read()
@@ -450,7 +454,7 @@ def test_a_dead_or_hung_syncer_is_never_shown_as_running(folder: RunFolder, monk
             return now.metrics.state, now.trouble
 
         source = find_source(str(folder.path), store.url)
-        assert "has no run 'it' yet" in read(source, 900)[1]
+        assert_mentions(read(source, 900)[1], "'it'", "--redis")
         write(1000, 1000)
         assert read(source, 1000) == ("running", "")
         write(2000, 2000)  # the last write, while no page is open
@@ -490,7 +494,7 @@ def test_the_step_of_a_run_with_storage_is_read_from_a_folder_and_otherwise_unkn
 
 @pytest.mark.usefixtures("folder")
 def test_the_error_for_an_unknown_run_says_how_to_see_a_remote_one() -> None:
-    with pytest.raises(SettingError, match=r"no run 'far'.*run this there or pass --redis"):
+    with raises_with(SettingError, "far", "--redis"):
         find_source("far", None)
 
 

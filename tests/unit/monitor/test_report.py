@@ -24,6 +24,7 @@ from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.monitor.dashboard.report import write_report
 from decoupled_diloco.monitor.dashboard.view import MAX_POINTS, RunView, history_view
 from decoupled_diloco.monitor.read_status import find_source, validation
+from facts import assert_mentions
 from waiting import wait_for
 
 ROWS: list[dict[str, Any]] = [
@@ -168,7 +169,9 @@ def test_redis_alone_has_the_history_also_after_a_flush_but_not_that_of_a_run_wi
     def steps() -> Any:
         return RunView(find_source("it", url, may_wait=True)).read()["history"]["step"]
 
-    assert "has no run 'it' yet" in RunView(find_source("it", url, may_wait=True)).read()["alerts"][0]["message"]
+    alert = RunView(find_source("it", url, may_wait=True)).read()["alerts"][0]
+    assert alert["kind"] == "source"
+    assert_mentions(alert["message"], "'it'", "--redis")
     with closing(Registry(url, "it", get_logger("syncer"))) as registry, redis.Redis.from_url(url) as client:
         for times in ((1, 2), (11, 12, 13)):
             recorder = HistoryRecorder()

@@ -14,13 +14,13 @@ from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.launcher.final_report import judge_final, sample_text
-from decoupled_diloco.launcher.preflight import _hash_text
 from decoupled_diloco.recipes.catalogue import ENTRY_POINTS, TASKS, make_task
 from decoupled_diloco.recipes.evaluator import Evaluator
 from diloco_lab.experiments.methods import METHODS, Cell, train
 from diloco_lab.simulator.replay import replay
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
 from diloco_lab.simulator.virtual_run import run
+from facts import raises_with
 from safetensors.torch import save_file
 
 PAGE = Path(__file__).parents[3] / "docs" / "adding-a-task.md"
@@ -49,7 +49,7 @@ def test_every_method_of_the_comparisons_trains_it(method: Any) -> None:
 
 
 def test_a_finished_run_of_it_is_evaluated_and_has_no_sample(tmp_path: Path) -> None:
-    setup = Setup(settings=RunSettings(), task=SETTINGS, data_hash=_hash_text(None, SETTINGS))
+    setup = Setup(settings=RunSettings(), task=SETTINGS, data_hash=make_task(SETTINGS).data.sha256)
     folder, task = RunFolder.create(tmp_path / "it", setup), make_task(SETTINGS)
     assert folder.setup() == setup
     save_file(task.model(setup.settings.seed).state_dict(), folder.model)
@@ -63,12 +63,12 @@ def test_a_finished_run_of_it_is_evaluated_and_has_no_sample(tmp_path: Path) -> 
     Evaluator(folder.path, task, task.model(0), 0).write_data_facts()
     facts = json.loads((folder.path / "text.json").read_text())
     assert (facts["sha256"], facts["baselines"]) == (setup.data_hash, {"A": {}, "B": {}})
-    with pytest.raises(SettingError, match="a model of task parabola does not generate text"):
+    with raises_with(SettingError, "parabola", "diloco export"):
         sample_text(folder, "", 5)
 
 
 def test_a_task_that_this_version_lacks_is_named() -> None:
-    with pytest.raises(SettingError, match="task hyperbola is not installed; choose one of text, parabola"):
+    with raises_with(SettingError, "hyperbola", "text", "parabola"):
         make_task(TaskSettings(task="hyperbola"))
 
 
@@ -83,7 +83,7 @@ def test_an_installed_package_brings_its_own(
     (tmp_path / "own_broken.py").write_text("import a_module_that_is_missing\n")
     monkeypatch.syspath_prepend(tmp_path)
     assert make_task(TaskSettings(task="line")).data.source == "a parabola"
-    with pytest.raises(SettingError, match=r"task broken cannot be imported from own_broken:Line: ModuleNotFoundError"):
+    with raises_with(SettingError, "broken", "own_broken:Line", "ModuleNotFoundError"):
         make_task(TaskSettings(task="broken"))
     assert 'own_broken.py", line 1' in capsys.readouterr().err
 

@@ -109,7 +109,8 @@ def test_an_evaluator_that_comes_too_late_for_version_zero_reads_it_from_the_run
     follow(cast("Observer", run), evaluator, 0.0)
     evaluations = RunFolder(tmp_path).evaluations()
     assert [row["t"] for row in evaluations] == [0, 0, 80, 80, 80]
-    assert evaluations[1]["val_loss"] == pytest.approx(evaluator._task.evaluate(initial, "B", "full", 0), abs=1e-6)
+    expected = TextTask(TASK, tmp_path / "text").evaluate(initial, "B", "full", 0)
+    assert evaluations[1]["val_loss"] == pytest.approx(expected, abs=1e-6)
 
 
 def test_a_late_evaluator_on_another_machine_leaves_version_zero_out(tmp_path: Path) -> None:

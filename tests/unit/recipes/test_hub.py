@@ -11,7 +11,8 @@ from decoupled_diloco.common.config import LocalOptions, TaskSettings, is_hub_da
 from decoupled_diloco.common.errors import MissingLibrary, SettingError
 from decoupled_diloco.launcher.preflight import syncer_config
 from decoupled_diloco.recipes.catalogue import make_task
-from decoupled_diloco.recipes.hub import _check_references, model_folder, new_task_settings
+from decoupled_diloco.recipes.hub import check_references, model_folder, new_task_settings
+from facts import raises_with
 
 
 @pytest.fixture
@@ -32,51 +33,53 @@ def test_defaults_suit_the_model(settings: TaskSettings) -> None:
 
 def test_a_syncer_needs_no_data_and_restarts_only_with_the_same_rank(settings: TaskSettings) -> None:
     assert syncer_config({"model": "m", "lora": 8}) == syncer_config({"model": "m", "lora": 8})
-    with pytest.raises(SettingError, match="--lora 4 cannot change runs/run, which has 8"):
+    with raises_with(SettingError, "--lora 4", "runs/run", 8):
         syncer_config({"model": "m", "lora": 4})
 
 
 def test_a_folder_is_read_only_if_the_learners_owner_names_it(settings: TaskSettings) -> None:
-    with pytest.raises(SettingError, match="pass the path of your own copy as --model"):
+    with raises_with(SettingError, settings.model, "--model"):
         model_folder(settings, "", weights=True)
     Path("m/config.json").write_text('{"rope_parameters": {"rope_theta": 10.0}, "dtype": "float32", "head_dim": 8}')
     assert model_folder(settings, "m", weights=True) == Path("m"), "saved again by a newer transformers"
 
 
 @pytest.mark.parametrize(
-    ("file", "content", "expected"),
+    ("file", "content", "facts"),
     [
-        ("config.json", '{"rope_parameters": {"rope_theta": 5}}', r"in its rope_theta \(5, not 10\)"),
-        ("config.json", "{", "cannot read model m"),
-        ("tokenizer.json", '{"model": {"vocab": {"a": 1, "b": 0}}}', "in its vocabulary"),
-        ("chat_template.jinja", "other", "in its chat template"),
-        ("config.json", '{"configuration_files": ["config.1.0.0.json"]}', "sets configuration_files"),
-        ("adapter_config.json", "{}", "is an adapter"),
-        ("config.json", '{"transformers_weights": "adapter_model.bin"}', "no safetensors file adapter_model.bin"),
-        ("model.safetensors.index.json", '{"weight_map": {"w": "config.json"}}', "no safetensors file config.json"),
+        ("config.json", '{"rope_parameters": {"rope_theta": 5}}', ["rope_theta", "5", "10"]),
+        ("config.json", "{", ["m", "line 1"]),
+        ("tokenizer.json", '{"model": {"vocab": {"a": 1, "b": 0}}}', ["vocabulary"]),
+        ("chat_template.jinja", "other", ["chat template"]),
+        ("config.json", '{"configuration_files": ["config.1.0.0.json"]}', ["configuration_files"]),
+        ("adapter_config.json", "{}", ["adapter"]),
+        ("config.json", '{"transformers_weights": "adapter_model.bin"}', ["safetensors", "adapter_model.bin"]),
+        ("model.safetensors.index.json", '{"weight_map": {"w": "config.json"}}', ["safetensors", "config.json"]),
     ],
 )
-def test_a_different_or_unsafe_copy_is_refused(settings: TaskSettings, file: str, content: str, expected: str) -> None:
+def test_a_different_or_unsafe_copy_is_refused(
+    settings: TaskSettings, file: str, content: str, facts: list[str]
+) -> None:
     Path("m", file).write_text(content)
-    with pytest.raises(SettingError, match=expected):
+    with raises_with(SettingError, *facts):
         model_folder(settings, "m", weights=True)
 
 
 @pytest.mark.parametrize(
-    ("given", "expected"),
+    ("given", "facts"),
     [
-        ({"lora": 8}, "--lora needs --model"),
-        ({"eval_data": Path("a")}, "omit --eval-data"),
-        ({"model": "./none"}, "neither a folder nor a name"),
-        ({"model": "m", "width": 64}, "--width has no effect"),
-        ({"model": "m", "lora_alpha": 8}, "--lora-alpha needs --lora"),
-        ({"model": "m", "lora": 8, "from_scratch": True}, "freeze the random weights"),
-        ({"model": "m", "columns": "question=prompt"}, "must map text"),
-        ({"model": "m", "model_commit": "../other"}, "not a commit hash"),
+        ({"lora": 8}, ["--lora", "--model"]),
+        ({"eval_data": Path("a")}, ["--eval-data"]),
+        ({"model": "./none"}, ["--model ./none"]),
+        ({"model": "m", "width": 64}, ["--width", "--model"]),
+        ({"model": "m", "lora_alpha": 8}, ["--lora-alpha", "--lora"]),
+        ({"model": "m", "lora": 8, "from_scratch": True}, ["--lora", "--from-scratch"]),
+        ({"model": "m", "columns": "question=prompt"}, ["--columns question=prompt"]),
+        ({"model": "m", "model_commit": "../other"}, ["--model", "commit"]),
     ],
 )
-def test_contradictory_options_are_refused(given: dict[str, Any], expected: str) -> None:
-    with pytest.raises(SettingError, match=expected):
+def test_contradictory_options_are_refused(given: dict[str, Any], facts: list[str]) -> None:
+    with raises_with(SettingError, *facts):
         make_task(new_task_settings(given), None, LocalOptions.of(given))
 
 
@@ -84,9 +87,9 @@ def test_contradictory_options_are_refused(given: dict[str, Any], expected: str)
 @pytest.mark.parametrize("key", ["gguf_file", "fast_tokenizer_files", "vocab", "tokenizer_file"])
 def test_the_runs_tokenizer_cannot_name_local_files(settings: TaskSettings, file: str, key: str) -> None:
     Path("m", file).write_text(f'{{"merges_file": "/stale/path", "{key}": "m/config.json"}}')
-    _check_references("m", Path("m"), trusted=True)
-    with pytest.raises(SettingError, match=f"local files through '{key}'"):
-        _check_references("m", Path("m"), trusted=False)
+    check_references("m", Path("m"), trusted=True)
+    with raises_with(SettingError, file, key):
+        check_references("m", Path("m"), trusted=False)
 
 
 def test_a_missing_extra_is_named(settings: TaskSettings, monkeypatch: pytest.MonkeyPatch) -> None:

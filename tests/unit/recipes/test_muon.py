@@ -16,6 +16,7 @@ from decoupled_diloco.recipes.text_task import TextTask
 from diloco_lab.cli.commands import group as lab
 from diloco_lab.experiments.methods import train
 from diloco_lab.experiments.suite_types import Suite
+from facts import assert_mentions, raises_with
 
 SETTINGS = TaskSettings(layers=1, width=32, sequence_length=8, batch_sequences=2, inner_optimizer="muon", inner_lr=0.01)
 TASK = TextTask(SETTINGS, Path(__file__))
@@ -47,7 +48,7 @@ def test_a_task_without_hidden_matrices_refuses_muon() -> None:
     class Plain(TextTask):
         hidden_matrices = Task.hidden_matrices
 
-    with pytest.raises(SettingError, match="task text trains no hidden matrices"):
+    with raises_with(SettingError, "text", "--inner-optimizer muon"):
         Plain(SETTINGS).optimizers(TASK.model(0))
 
 
@@ -60,5 +61,5 @@ def test_pytorch_without_muon_is_one_error_before_anything_is_written(
     program = group if command.startswith("up") else lab
     assert run_command([*command.split(), "--inner-optimizer", "muon", "--data", __file__], program) == 2
     (error,) = capsys.readouterr().err.splitlines()
-    assert "--inner-optimizer muon requires PyTorch 2.9 or later" in error
+    assert_mentions(error, "--inner-optimizer muon", "PyTorch 2.9")
     assert not any(tmp_path.iterdir())

@@ -10,6 +10,7 @@ import torch
 from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.recipes.text_task import Corpus, TextTask, load_corpus
+from facts import raises_with
 
 LENGTH = 16
 
@@ -101,12 +102,12 @@ def test_a_folder_called_tests_in_ones_own_text_is_read(tmp_path: Path) -> None:
 
 
 def test_what_is_neither_file_nor_folder_is_refused_before_it_is_read() -> None:
-    with pytest.raises(SettingError, match="/dev/zero is neither a file nor a folder"):
+    with raises_with(SettingError, "/dev/zero", "--data"):
         load_corpus(Path("/dev/zero"), LENGTH)
 
 
 def test_a_missing_file_is_refused_by_name(tmp_path: Path) -> None:
-    with pytest.raises(SettingError, match=r"cannot read .*nowhere\.txt: No such file"):
+    with raises_with(SettingError, "nowhere.txt", "No such file"):
         load_corpus(tmp_path / "nowhere.txt", LENGTH)
 
 

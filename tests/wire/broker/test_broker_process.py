@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import select
 import signal
 import socket as network
 import subprocess
@@ -15,16 +14,16 @@ import pytest
 import zmq
 from broker_clients import BrokerClients
 from decoupled_diloco.broker.broker import Broker
-from decoupled_diloco.broker.forwarder import Forwarder
+from decoupled_diloco.broker.forwarder import Forwarder, NewestHeartbeats
 from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.messages import Delta, Plane, Update, prefix
-from decoupled_diloco.common.net.sockets import Address, PublishSocket
+from decoupled_diloco.common.net.sockets import Address, PublishSocket, Socket
+from facts import raises_with
 from transport import (
     HWM,
     BrokerChild,
     LinkThread,
-    broker_here,
     context,
     delta,
     downlink,
@@ -148,12 +147,12 @@ def select_reader(stream: Any) -> Any:
 
 def test_a_taken_port_is_named() -> None:
     port = free_port()
-    with network.create_server(("127.0.0.1", port)), pytest.raises(SettingError, match=f"port {port} is in use"):
+    with network.create_server(("127.0.0.1", port)), raises_with(SettingError, port, "--port", "in use"):
         Broker(BrokerConfig(port=port)).start()
 
 
 def test_a_second_broker_on_the_same_port_is_refused_and_the_first_continues(clients: BrokerClients) -> None:
-    with pytest.raises(SettingError, match="is in use"):
+    with raises_with(SettingError, port, "--port", "in use"):
         Broker(BrokerConfig(port=clients.address.port)).start()
     clients.works()
 
@@ -211,13 +210,18 @@ def test_a_broker_that_was_stopped_can_be_started_again_on_the_same_port_at_once
             down.close()
 
 
-def test_half_a_broker_is_none_a_plane_that_fails_ends_it_with_its_reason() -> None:
+def test_the_failure_of_one_plane_is_reported_with_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    errors = iter([ZeroDivisionError()])
+
+    def fail_once(*_: object) -> list[object]:
+        if error := next(errors, None):
+            raise error
+        return []
+
+    monkeypatch.setattr(NewestHeartbeats, "due", fail_once)
     told = threading.Event()
     broker = Broker(BrokerConfig(port=free_port()), on_failure=told.set)
     broker.start()
-    failing = broker._planes[1]
-    failing._log_drops = lambda: 1 / 0  # type: ignore[method-assign,assignment]
-    failing._waker.wake()
     assert told.wait(30), "the failure is told"
     assert isinstance(broker.failure, ZeroDivisionError)
     broker.stop()
@@ -231,24 +235,22 @@ def test_the_largest_update_passes(clients: BrokerClients) -> None:
     assert arrived.contributors == message.contributors
 
 
-def test_a_plane_that_was_woken_for_nothing_sleeps_again() -> None:
-    with broker_here() as (broker, _):
-        for plane in broker._planes:
-            plane._waker.wake()
-            wait_for(lambda plane=plane: not select.select([plane._waker], [], [], 0)[0], "the wish is read")  # type: ignore[misc]
+def test_a_request_to_reopen_during_another_one_is_not_lost() -> None:
+    opened = 0
 
-
-def test_a_request_to_reopen_during_another_one_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    with context() as made:
-        plane = Forwarder(Plane.BULK, lambda: (made.socket(zmq.XSUB), made.socket(zmq.XPUB)), lambda: None)
-        clear = plane._waker.clear
-
-        def wished_meanwhile() -> None:
-            clear()
+    def open_pair() -> tuple[Socket, Socket]:
+        nonlocal opened
+        opened += 1
+        if opened == 2:
             plane.reopen()
+        return made.socket(zmq.XSUB), made.socket(zmq.XPUB)
 
-        monkeypatch.setattr(plane._waker, "clear", wished_meanwhile)
-        plane.reopen()
-        plane._reopen()
-        assert plane._reopening
-        plane.close()
+    with context() as made:
+        plane = Forwarder(Plane.BULK, open_pair, lambda: None)
+        plane.start()
+        try:
+            plane.reopen()
+            wait_for(lambda: opened == 3, "the sockets are reopened twice")
+        finally:
+            plane.stop()
+            plane.join()

@@ -18,6 +18,7 @@ import zmq
 from decoupled_diloco.broker import relay
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig
+from decoupled_diloco.common.log import configure
 from decoupled_diloco.common.net.auth_keys import Key, new_key
 from decoupled_diloco.common.net.channels import Channel
 from decoupled_diloco.common.net.sockets import Address
@@ -27,9 +28,9 @@ from waiting import wait_for
 
 
 @pytest.fixture(autouse=True)
-def unthrottled_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The brokers of earlier tests have logged the same events in this process."""
-    monkeypatch.setattr("decoupled_diloco.common.log._THROTTLE_SECONDS", 0)
+def fresh_log() -> None:
+    """Reset the terminal's rate limit: the brokers of earlier tests have logged the same events in this process."""
+    configure("")
 
 
 @contextmanager
@@ -77,15 +78,21 @@ def test_requests_to_relay_elsewhere_are_dropped_without_an_answer(tmp_path: Pat
         wait_for(lambda: dropped(broker) == {"unknown_protocol": len(requests)}, "all are counted")
 
 
-def test_a_signature_may_arrive_byte_by_byte(tmp_path: Path) -> None:
-    with keyed_broker(tmp_path) as (broker, peers), connect(peers.address) as peer:
-        running = broker._relay
-        assert running is not None
+def test_a_signature_may_arrive_byte_by_byte() -> None:
+    address, signature = Address("127.0.0.1", free_port()), Channel.BULK_OUT.signature
+    with network.socket(network.AF_UNIX) as listener, ExitStack() as stack:
+        listener.bind("")
+        listener.listen()
+        listener.settimeout(60)
+        running = relay.Relay(address.host, address.port, {Channel.BULK_OUT: listener.getsockname()}, 4, lambda: None)
+        running.start()
+        stack.callback(running.stop)
+        peer = stack.enter_context(connect(address))
         (connection,) = wait_for(lambda: list(running.connections), "it is accepted")
-        for count, byte in enumerate(Channel.BULK_OUT.signature, 1):
+        for count, byte in enumerate(signature, 1):
             peer.sendall(bytes([byte]))
             wait_for(lambda count=count: len(connection.received) == count, "it is read")  # type: ignore[misc]
-        assert peer.recv(1) == b"\xff"
+        assert stack.enter_context(listener.accept()[0]).recv(64) == signature
 
 
 def test_only_unfinished_handshakes_time_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,12 +145,25 @@ def test_a_key_of_a_different_broker_is_reported_by_the_first_handshake(tmp_path
         wait_for(lambda: watch.seen(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL), "the client cannot decrypt the answer")
 
 
+def own_abstract_sockets() -> set[str]:
+    """Return the names of this process's abstract Unix sockets, which any local user can look up."""
+    own = set()
+    for descriptor in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):  # closed meanwhile
+            own.add(str(descriptor.readlink()))
+    sockets = [line.split()[-2:] for line in Path("/proc/net/unix").read_text(errors="replace").splitlines()]
+    return {path[1:] for inode, path in sockets if path.startswith("@") and f"socket:[{inode}]" in own}
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, a private folder protects the sockets")
 def test_a_local_process_cannot_bypass_the_relay(tmp_path: Path) -> None:
     program = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect('\\0' + sys.argv[1]); print(s.recv(1))"
-    with keyed_broker(tmp_path) as (broker, _):
-        name = broker._backends[Channel.BULK_IN][1:]
-        assert subprocess.check_output([sys.executable, "-S", "-c", program, name], text=True) == "b''\n"
+    before = own_abstract_sockets()
+    with keyed_broker(tmp_path):
+        backends = own_abstract_sockets() - before
+        assert len(backends) == len(Channel)
+        for name in backends:
+            assert subprocess.check_output([sys.executable, "-S", "-c", program, name], text=True) == "b''\n"
 
 
 def test_a_full_broker_says_so_and_admits_a_client_once_another_leaves(
@@ -289,7 +309,7 @@ def test_a_blocked_bulk_connection_does_not_delay_control_messages() -> None:
 
         def is_blocked() -> bool:
             bulk_up.send(update(payload=bytes(2**20)))
-            return broker._relay is not None and any(each.client.unsent for each in list(broker._relay.connections))
+            return bool(broker.counters()["bulk"]["bytes"] > 2**26)  # far more than the queues and TCP buffers hold
 
         wait_for(is_blocked, "the receiver's connection is full")
         assert all(up.send(HEARTBEAT) for _ in range(100))

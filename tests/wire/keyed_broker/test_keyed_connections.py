@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 import zmq
-from decoupled_diloco.common.net.auth_keys import new_key, revoke
+from decoupled_diloco.broker.forwarder import Forwarder
+from decoupled_diloco.common.net.auth_keys import KeyRing, new_key, revoke
 from decoupled_diloco.common.net.sockets import Socket
 from keyed_broker import BULK, CONTROL, HEARTBEAT, PLANE, KeyedBroker, barred, frames, heartbeat, pass_on, read
 from waiting import wait_for
@@ -104,8 +105,7 @@ def test_between_being_revoked_and_cut_off_nothing_passes_either(
 ) -> None:
     up, down = keyed.sender("bob"), keyed.receiver("syncer", CONTROL, b"run/learner_heartbeat/")
     pass_on(up, down, heartbeat("bob"))
-    assert keyed.broker._authenticator is not None
-    monkeypatch.setattr(keyed.broker._authenticator, "_reconnect", lambda: None)
+    monkeypatch.setattr(Forwarder, "reopen", lambda _: None)  # keeps the connection open
     revoke(keyed.directory, role="learner", run="run", name="bob")
 
     def dropped() -> bool:
@@ -138,11 +138,10 @@ def test_a_replaced_key_opens_and_the_old_one_does_not(keyed: KeyedBroker) -> No
 def test_a_folder_that_cannot_be_looked_at_keeps_those_in_who_are_and_is_reported(
     keyed: KeyedBroker, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    def fails() -> None:
+    def fails(_ring: KeyRing) -> None:
         raise PermissionError(13, "Permission denied")
 
-    assert keyed.broker._authenticator is not None
-    monkeypatch.setattr(keyed.broker._authenticator._ring, "reload", fails)
+    monkeypatch.setattr(KeyRing, "reload", fails)
     seen = ""
 
     def told() -> bool:

@@ -31,28 +31,27 @@ PART: dict[str, Any] = {"run": "run", "epoch": 1, "fragment": 3, "digest": "", *
 
 def test_what_somebody_called_ping_says_is_no_ping(keyed: KeyedBroker) -> None:
     key = new_key(keyed.directory, role="learner", run="run", name="ping")
-    up, down, plane = (
-        keyed.sender(key),
-        keyed.receiver("syncer", CONTROL, b"run/learner_heartbeat/"),
-        keyed.broker._planes[0],
-    )
-    pass_on(up, down, heartbeat("ping"))
-    plane.visited = False
-    pass_on(up, down, heartbeat("ping"))
-    wait_for(lambda: plane.visited, "its message counts as use of the broker")
+    up = keyed.sender(key)  # and no receiver, whose subscription would count as use too
+    assert not keyed.broker.in_use()
+
+    def is_in_use() -> bool:
+        up.send_multipart(frames(heartbeat("ping")))
+        return keyed.broker.in_use()
+
+    wait_for(is_in_use, "its message counts as use of the broker")
 
 
 FORGED: dict[str, tuple[str, int, Message]] = {
     "a learner calls": ("bob", CONTROL, CALL),
-    "a learner heartbeats": ("bob", CONTROL, HEARTBEAT),
-    "a learner heartbeats among bulk": ("bob", BULK, HEARTBEAT),
+    "a learner sends a syncer's heartbeat": ("bob", CONTROL, HEARTBEAT),
+    "a learner sends a syncer's heartbeat among bulk": ("bob", BULK, HEARTBEAT),
     "a learner welcomes": ("bob", CONTROL, welcome("eve")),
     "a learner welcomes itself": ("bob", CONTROL, welcome("bob")),
     "a learner publishes a fragment": ("bob", BULK, update()),
     "a learner publishes a keyframe": ("bob", BULK, Keyframe(name="eve", t=1, version=1, version_digest="", **PART)),
     "a learner says hello as another": ("bob", CONTROL, hello("eve")),
     "a learner says hello as one whose name begins alike": ("bob", CONTROL, hello("bobby")),
-    "a learner is alive as another": ("bob", CONTROL, heartbeat("eve")),
+    "a learner sends another's heartbeat": ("bob", CONTROL, heartbeat("eve")),
     "a learner's delta under another's name": ("bob", BULK, delta(name="eve")),
     "a learner's seed under another's name": ("bob", BULK, Seed(name="eve", incarnation=1, **PART)),
     "a learner pings as another": ("bob", CONTROL, Ping(run="run", name="eve", nonce=1)),
@@ -60,13 +59,13 @@ FORGED: dict[str, tuple[str, int, Message]] = {
     "a learner's hello for another run": ("bob", CONTROL, hello("bob", run="run1")),
     "an observer's delta": ("owl", BULK, delta(name="owl")),
     "an observer's seed": ("owl", BULK, Seed(name="owl", incarnation=1, **PART)),
-    "an observer is alive": ("owl", CONTROL, heartbeat("owl")),
+    "an observer sends a heartbeat": ("owl", CONTROL, heartbeat("owl")),
     "an observer says hello as a learner": ("owl", CONTROL, hello("owl", role="learner")),
     "an observer calls": ("owl", CONTROL, CALL),
     "an observer publishes a fragment": ("owl", BULK, update()),
     "another run's syncer calls": ("far syncer", CONTROL, CALL),
     "another run's syncer publishes a fragment": ("far syncer", BULK, update()),
-    "another run's syncer heartbeats": ("far syncer", CONTROL, HEARTBEAT),
+    "another run's syncer sends a heartbeat": ("far syncer", CONTROL, HEARTBEAT),
     "a syncer sends a delta": ("syncer", BULK, delta(name="bob")),
 }
 

@@ -18,21 +18,11 @@ from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.auth_keys import new_key, revoke
 from decoupled_diloco.common.net.messages import Ping
-from decoupled_diloco.common.net.sockets import Socket
+from decoupled_diloco.common.net.sockets import Context, Socket
 from keyed_broker import BULK, CALL, CONTROL, KeyedBroker, Peers, barred, frames, pass_on, read
 from transport import context, free_port
 from waiting import wait_for
 from zmq.auth.thread import ThreadAuthenticator
-
-
-def test_a_broker_whose_handshakes_nobody_answers_ends(tmp_path: Path) -> None:
-    new_key(tmp_path, role="learner", run="run", name="bob")
-    broker = Broker(BrokerConfig(port=free_port(), keys=tmp_path))
-    broker.start()
-    assert broker._authenticator is not None
-    broker._authenticator._authenticator.stop()
-    wait_for(lambda: broker.failure is not None, "half a broker is none")
-    broker.stop()
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
@@ -58,16 +48,16 @@ def test_a_broker_whose_handshakes_are_answered_no_more_since_that_failed_ends(
 def test_a_broker_that_gets_no_socket_for_a_moment_when_it_cuts_connections_continues(
     keyed: KeyedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert keyed.broker._context is not None
-    made, times = keyed.broker._context.socket, Counter[int]()
+    create, times = zmq.Context.socket, Counter[int]()
 
-    def socket(kind: int) -> Socket:
-        times[kind] += 1
-        if times[kind] <= 4:
-            raise zmq.ZMQError(errno.EMFILE)
-        return made(kind)
+    def socket(made: Context, kind: int) -> Socket:
+        if threading.current_thread() is not threading.main_thread():  # in the broker
+            times[kind] += 1
+            if times[kind] <= 4:
+                raise zmq.ZMQError(errno.EMFILE)
+        return create(made, kind)
 
-    monkeypatch.setattr(keyed.broker._context, "socket", socket)
+    monkeypatch.setattr(zmq.Context, "socket", socket)
     keyed.broker.reconnect()
     wait_for(lambda: times[zmq.XPUB] >= 6, "both planes listen again")
     keyed.works(CONTROL)

@@ -8,6 +8,7 @@ import pytest
 import torch
 from checked_model import Model, Optimizer, step
 from decoupled_diloco.learner.checks.step_counter import PendingTokens
+from facts import assert_mentions
 from lone_session import Lone, backward
 from torch import nn
 
@@ -32,7 +33,7 @@ def test_tokens_of_micro_batches_are_booked_with_the_step_that_learns_from_them(
     ]
     said = capsys.readouterr().err
     assert said.count("calls_without_step") == 1
-    assert "call session.step() once per optimizer step" in said
+    assert_mentions(said, "session.step()", "micro-batches")
 
 
 def scaled_steps(lone: Lone, model: nn.Module, optimizer: Optimizer, scale: Callable[[int], float], times: int) -> int:
@@ -66,7 +67,7 @@ def test_steps_that_a_gradient_scaler_skips_are_not_counted(
     assert len(lone.answers()) == 5
     said = capsys.readouterr().err
     assert said.count("steps_skipped") == 1
-    assert "a gradient scaler or the script skipped the step" in said
+    assert_mentions(said, "scaler", "bf16")
 
 
 def test_a_run_of_skipped_steps_alone_answers_nothing(lone: Lone, model: Model, optimizer: Optimizer) -> None:
@@ -124,7 +125,7 @@ def test_a_learner_that_passes_no_tokens_answers_nothing_and_reports_it_once(
     assert not lone.answers()
     said = capsys.readouterr().err
     assert said.count("no_tokens") == 1
-    assert "(or samples) in each step to session.step(tokens=...)" in said
+    assert_mentions(said, "session.step(tokens=...)")
     step(lone, model, optimizer, tokens=7)
     (answer,) = lone.answers()
     assert answer.until.tokens - answer.since.tokens == 7

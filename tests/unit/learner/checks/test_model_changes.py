@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from checked_model import Model, Optimizer, step
 from decoupled_diloco.common.errors import SettingError
+from facts import raises_with
 from lone_session import Lone
 from torch import nn
 from torch.nn.utils import parametrize
@@ -59,7 +60,7 @@ def test_processes_that_become_one_learner_after_join_are_refused(
     step(lone, model, optimizer)
     dist.init_process_group("fake", rank=0, world_size=2, store=FakeStore())
     try:
-        with pytest.raises(SettingError, match=r"was initialized after join\(\); .* initialize it before join\(\)"):
+        with raises_with(SettingError, "initialized", "join()"):
             lone.session.step(tokens=10)
     finally:
         dist.destroy_process_group()
@@ -126,7 +127,7 @@ def test_tied_weights_that_are_two_objects_must_stay_one_memory() -> None:
     lone = Lone(model, optimizer)
     assert step(lone, model, optimizer)
     second.weight.data = second.weight.data.clone()
-    with pytest.raises(SettingError, match=r"0\.weight stopped sharing its memory"):
+    with raises_with(SettingError, "0.weight", "memory"):
         lone.session.step(tokens=1)
     lone.session.close("failed")
 
@@ -144,6 +145,6 @@ def test_a_change_inside_a_wrapper_is_refused(model: Model, optimizer: Optimizer
     lone = Lone(wrap(model), optimizer)
     assert step(lone, model, optimizer)
     model.body.append(nn.Linear(1, 1))
-    with pytest.raises(SettingError, match=r"body\.2\.weight was added to the model"):
+    with raises_with(SettingError, "body.2.weight", "added"):
         lone.session.step(tokens=10)
     lone.session.close("failed")

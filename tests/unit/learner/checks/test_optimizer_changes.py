@@ -13,6 +13,7 @@ import torch
 from checked_model import Model, Optimizer, step
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.learner.checks import step_checks
+from facts import raises_with
 from lone_session import Lone, backward, train
 from torch import Tensor, nn
 
@@ -21,20 +22,20 @@ def test_an_optimizer_that_steps_more_than_the_model_is_refused_at_join() -> Non
     model = nn.Linear(2, 2)
     temperature = nn.Parameter(torch.ones(1))
     groups: list[dict[str, Any]] = [{"params": model.parameters()}, {"params": [temperature]}]
-    with pytest.raises(SettingError, match=r"group 1 of Adam holds a tensor of shape \[1\], which is not part of"):
+    with raises_with(SettingError, "group 1", "Adam", "[1]"):
         Lone(model, torch.optim.Adam(groups))
     named: list[tuple[str, Tensor]] = [("temperature", temperature), *model.named_parameters()]
-    with pytest.raises(SettingError, match="group 0 of Adam holds temperature, which is not part of the model"):
+    with raises_with(SettingError, "group 0", "Adam", "temperature"):
         Lone(model, torch.optim.Adam(named))
     second = torch.optim.SGD(nn.Linear(1, 1).parameters(), lr=1)
-    with pytest.raises(SettingError, match=r"group 0 of SGD holds a tensor of shape \[1, 1\]"):
+    with raises_with(SettingError, "group 0", "SGD", "[1, 1]"):
         Lone(model, [torch.optim.Adam(model.parameters()), second])
 
 
 def test_a_buffer_that_would_be_trained_is_refused_at_join() -> None:
     model = nn.Linear(2, 2)
     model.register_buffer("gain", torch.ones(1, requires_grad=True))
-    with pytest.raises(SettingError, match="would train gain, which is a buffer"):
+    with raises_with(SettingError, "gain", "buffer"):
         Lone(model, torch.optim.SGD([*model.parameters(), model.get_buffer("gain")], lr=1))
 
 
@@ -42,7 +43,7 @@ def test_a_parameter_and_its_master_in_one_optimizer_are_refused_at_join() -> No
     model = nn.Linear(2, 2).bfloat16()
     masters = {name: p.detach().clone().float() for name, p in model.named_parameters()}
     Lone(model, torch.optim.SGD(masters.values(), lr=1), masters).session.close("stopped")
-    with pytest.raises(SettingError, match="weight itself, but the parameter has a master"):
+    with raises_with(SettingError, "weight", "master"):
         Lone(model, torch.optim.SGD([*masters.values(), model.weight], lr=1), masters)
 
 
@@ -74,7 +75,7 @@ def test_a_strange_tensor_in_the_groups_after_join_is_refused(
 ) -> None:
     step(lone, model, optimizer)
     change(optimizer, nn.Parameter(torch.ones(3)))
-    with pytest.raises(SettingError, match=r"of AdamW holds a tensor of shape \[3\], which is not part of the model"):
+    with raises_with(SettingError, "AdamW", "[3]"):
         lone.session.step(tokens=10)
 
 
@@ -85,7 +86,7 @@ def test_a_new_layer_that_a_new_optimizer_steps_is_refused_at_once_by_its_name(
     lone = Lone(model, optimizer)
     model.body.append(nn.Linear(1, 1))
     anew = torch.optim.Adam(model.body.parameters(), lr=0.1)
-    with pytest.raises(SettingError, match=r"body\.2\.weight was added to the model"):
+    with raises_with(SettingError, "body.2.weight", "added"):
         step(lone, model, anew)
     lone.session.close("failed")
 
@@ -108,13 +109,13 @@ def test_an_optimizer_made_anew_is_taken_over_with_its_moments(lone: Lone, model
     assert len(saved) == 2
     assert all("exp_avg" in state for state in saved["1"]["state"].values())
     add_group(anew, nn.Parameter(torch.ones(3)))
-    with pytest.raises(SettingError, match="group 1 of Adam holds"):
+    with raises_with(SettingError, "group 1", "Adam", "[3]"):
         lone.session.step(tokens=10)
 
 
 def test_an_optimizer_made_anew_for_more_than_the_model_is_refused(lone: Lone, model: Model) -> None:
     anew = torch.optim.Adam([*model.body.parameters(), nn.Parameter(torch.ones(3))])
-    with pytest.raises(SettingError, match="group 0 of Adam holds"):
+    with raises_with(SettingError, "group 0", "Adam", "[3]"):
         step(lone, model, anew)
 
 
@@ -286,9 +287,7 @@ def test_an_optimizer_of_another_kind_will_do_and_what_is_none_is_refused() -> N
         assert lone.session.ramp < 1
         lone.session.close("stopped")
     for wrong in (model, model.parameters(), 3):
-        with pytest.raises(
-            SettingError, match="optimizer must be a torch optimizer, a sequence of optimizers, or None"
-        ):
+        with raises_with(SettingError, "optimizer", "param_groups"):
             Lone(model, wrong)  # type: ignore[arg-type]
 
 

@@ -8,6 +8,7 @@ import pytest
 import torch
 from checked_model import step
 from decoupled_diloco.learner.checks.training_checks import LowPrecisionCheck
+from facts import assert_mentions
 from lone_session import Lone
 from torch import nn
 
@@ -40,7 +41,7 @@ def still_after(
 def test_16_bit_parameters_that_never_move_are_named_once(capsys: pytest.CaptureFixture[str]) -> None:
     said = still_after(80, Halves(), 1e-4, capsys)
     assert said.count("\n") == 0
-    assert "1 of 2 16-bit parameters, starting with gain (bfloat16), have not changed" in said
+    assert_mentions(said, "1 of 2", "gain", "bfloat16")
     assert "join(masters=...)" in said
 
 
@@ -89,7 +90,7 @@ def test_a_parameter_in_several_fragments_is_watched_through_their_adoptions() -
             model.gain[fragment] += 1
     assert [check.stepped(1e-6) for _ in range(LowPrecisionCheck.STEPS)][-1]
     model.gain.grad = torch.ones_like(model.gain)
-    assert "1 of 1 16-bit parameters, starting with gain" in check.verdict(optimizer)
+    assert_mentions(check.verdict(optimizer), "1 of 1", "gain")
 
 
 def test_masters_and_float32_are_not_watched_for_standing_still(capsys: pytest.CaptureFixture[str]) -> None:
