@@ -15,7 +15,7 @@ from .broker import Broker
 
 log = get_logger("broker")
 
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 STATS_SECONDS = 10.0
 
 
@@ -50,7 +50,7 @@ def _forward(broker: Broker, stop: Waker) -> int:
         "broker_ready", host=config.host, port=config.port, queue_mib=config.queue_mib, keyed=config.keys is not None
     )
     idle, stats_at = IdleTimeout(config.exit_when_idle_seconds), time.monotonic() + STATS_SECONDS
-    while not select.select([stop], [], [], LOOK_SECONDS)[0]:
+    while not select.select([stop], [], [], POLL_SECONDS)[0]:
         now = time.monotonic()
         if now >= stats_at:
             stats_at = now + STATS_SECONDS

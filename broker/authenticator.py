@@ -17,8 +17,8 @@ from ..common.net.sockets import Context, Socket
 log = get_logger("broker")
 
 DOMAIN = "diloco"
-LOOK_SECONDS = 1.0
-HASTY_SECONDS = 0.05
+RELOAD_SECONDS = 1.0
+MIN_RELOAD_SECONDS = 0.05
 """An unknown key triggers an immediate reload, at most this often. The key may be new, and libzmq does not retry a
 rejected handshake.
 """
@@ -35,8 +35,8 @@ class Authenticator(threading.Thread):
         self._ring, self._on_failure, self._reconnect = ring, on_failure, reconnect
         self._barred: set[str] = set()
         self._is_readable = True
-        self._looked_at = 0.0
-        self._looking = threading.Lock()
+        self._reloaded_at = 0.0
+        self._reload_lock = threading.Lock()
         self._wake = threading.Event()
         self._stopping = False
         self._known = self._grants()
@@ -48,9 +48,9 @@ class Authenticator(threading.Thread):
         """Whether to accept a client that has proven this public key. Called from zmq.auth's thread."""
         public = key.decode("ascii", "replace")
         if self.grant_of(public) is None and public not in self._barred:
-            with self._looking:
-                if time.monotonic() - self._looked_at > HASTY_SECONDS:
-                    self._look()
+            with self._reload_lock:
+                if time.monotonic() - self._reloaded_at > MIN_RELOAD_SECONDS:
+                    self._reload()
         return self.grant_of(public) is not None
 
     def grant_of(self, public: str) -> Grant | None:
@@ -65,7 +65,7 @@ class Authenticator(threading.Thread):
 
     def bar(self, public: str, why: str) -> None:
         """Reject a key until the broker restarts, and close all connections. Thread-safe."""
-        with self._looking:
+        with self._reload_lock:
             if public in self._barred:  # by the other plane
                 return
             log.warning("key_barred", key=str(self._ring.grant_of(public) or "a revoked key"), why=why)
@@ -95,10 +95,10 @@ class Authenticator(threading.Thread):
     def run(self) -> None:
         try:
             while not self._stopping:
-                self._wake.wait(LOOK_SECONDS)
+                self._wake.wait(RELOAD_SECONDS)
                 self._wake.clear()
-                with self._looking:
-                    self._look()
+                with self._reload_lock:
+                    self._reload()
                 if not self._authenticator.is_alive():
                     raise RuntimeError("the authentication thread has exited")
         except BaseException as failure:  # stop the broker, which must not run without checking keys
@@ -106,14 +106,14 @@ class Authenticator(threading.Thread):
             log.exception("authenticator_failed")
             self._on_failure()
 
-    def _look(self) -> None:
-        self._looked_at = time.monotonic()
+    def _reload(self) -> None:
+        self._reloaded_at = time.monotonic()
         try:
             self._ring.reload()
             self._is_readable = True
-        except OSError as wrong:  # known keys stay valid
+        except OSError as error:  # known keys stay valid
             if self._is_readable:
-                log.warning("keys_unreadable", directory=str(self._ring.directory), why=wrong.strerror)
+                log.warning("keys_unreadable", directory=str(self._ring.directory), why=error.strerror)
             self._is_readable = False
         before, self._known = self._known, self._grants()
         for event, grants in (("key_added", self._known - before), ("key_revoked", before - self._known)):

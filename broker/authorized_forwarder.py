@@ -51,8 +51,9 @@ class AuthorizedForwarder(Forwarder):
     def _admit(self, user: str | None, prefix: bytes) -> None:
         if user is None:
             return
-        if self.subscriptions.full(user) and time.monotonic() - self.subscriptions.opened_at > SUBSCRIPTIONS_SECONDS:
-            self._reopening = True
+        filled_slowly = time.monotonic() - self.subscriptions.opened_at > SUBSCRIPTIONS_SECONDS
+        if self.subscriptions.full(user) and filled_slowly:
+            self._reopening = True  # resets the count
             return
         rule = self._access.rule(user)
         if self.subscriptions.admit(user, prefix, rule):
@@ -75,8 +76,10 @@ class AuthorizedForwarder(Forwarder):
     def _refusal(self, first: zmq.Frame, topic: bytes, header: bytes) -> str:
         rule = self._access.rule(_user_of(first))
         reason = self._access.refusal(rule, topic, header)
-        if reason or rule is None or self._rate_limit is None or rule.grant.role == "syncer":
+        if reason or rule is None:
             return reason
+        if self._rate_limit is None or rule.grant.role == "syncer":
+            return ""
         # Replicas share a key. When hundreds of them join at once, their Hellos must not displace the heartbeats.
         bucket = rule.grant.public + ("/hello" if topic.split(b"/")[1] == b"hello" else "")
         return "" if self._rate_limit.take(bucket, time.monotonic()) else "rate"

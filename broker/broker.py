@@ -38,6 +38,8 @@ BULK_IO_THREADS = min(8, usable_cores())
 """libzmq I/O threads that copy and encrypt bulk messages, once per subscriber. New connections go to the least loaded
 thread. The control plane has its own thread.
 """
+CONTROL_AFFINITY, BULK_AFFINITY = 1, (2**BULK_IO_THREADS - 1) << 1
+"""Bit masks of I/O threads: thread 0 serves the control plane, and all others the bulk plane."""
 RESERVED_FILES, FILES_PER_CONNECTION = 64, 4
 """A connection uses three file descriptors. The fourth covers closed connections that libzmq has not released yet."""
 
@@ -164,7 +166,7 @@ class Broker:
                 made.append(socket := self._context.socket(kind))
                 messages = self.config.queue_mib * 2**20 // CHUNK_BYTES if bulk else CONTROL_MESSAGES
                 configure(socket, hwm_messages=messages, message_bytes=frame_bytes)
-                socket.setsockopt(zmq.AFFINITY, ((1 << BULK_IO_THREADS) - 1) << 1 if bulk else 1)
+                socket.setsockopt(zmq.AFFINITY, BULK_AFFINITY if bulk else CONTROL_AFFINITY)
                 if kind == zmq.XPUB:  # report each subscription, not only the first one to a prefix
                     socket.setsockopt(zmq.XPUB_VERBOSE if self._authenticator is None else zmq.XPUB_MANUAL, 1)
                 if self._authenticator is not None:

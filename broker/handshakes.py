@@ -58,6 +58,7 @@ class EvictionQueue(Generic[T]):
 
     def victim(self) -> T | None:
         """Return the oldest connection of the flooding host or, without one, of all hosts; None if there is none."""
-        # If a flood uses a new address for each connection, the busiest host is a learner with its four.
+        # If a flood uses a new address for each connection, the busiest host is a learner with four connections.
         busiest = max(self._by_host.values(), key=len, default=self._by_age)
-        return next(iter(busiest if len(busiest) > FLOOD_SHARE * len(self._by_age) else self._by_age), None)
+        is_flood = len(busiest) > FLOOD_SHARE * len(self._by_age)
+        return next(iter(busiest if is_flood else self._by_age), None)

@@ -32,7 +32,7 @@ SLICE_BYTES = 2**18
 """Bytes moved for one connection before the others have their turn, so that bulk traffic cannot starve control."""
 ACCEPTS_PER_TURN = 16
 YOUNG_SECONDS, PAUSE_SECONDS = 2.0, 0.004
-"""After evicting a younger connection, the relay pauses accepting. A flood then waits in the kernel's backlog, and a
+"""After evicting a connection younger than YOUNG_SECONDS, the relay pauses. A flood then waits in the backlog, and a
 distant client behind the same proxy has time for its handshake."""
 SWEEP_SECONDS = 0.25
 LOG_SECONDS = 10.0
@@ -104,7 +104,7 @@ class Relay(threading.Thread):
         self._closing: set[_Side] = set()
         """Backends of closed connections, until libzmq has closed its end. It aborts if it runs out of files."""
         self._paused_until: float | None = 0.0
-        """When the listener is polled again; None while it is."""
+        """When to resume accepting connections; None while they are being accepted."""
         self._buffer = memoryview(bytearray(SLICE_BYTES))
         self._waker = Waker()
         self._selector = selectors.DefaultSelector()
@@ -228,7 +228,8 @@ class Relay(threading.Thread):
     def _select_channel(self, connection: _Connection, data: memoryview) -> None:
         connection.received += data
         signature = connection.received[:SIGNATURE_BYTES]
-        if len(connection.received) > HANDSHAKE_BYTES or not any(each.startswith(signature) for each in CHANNELS):
+        may_match = any(each.startswith(signature) for each in CHANNELS)  # the signature may still be incomplete
+        if not may_match or len(connection.received) > HANDSHAKE_BYTES:
             self._drop(connection, "unknown_protocol")
         elif signature in CHANNELS:
             try:
@@ -279,8 +280,11 @@ class Relay(threading.Thread):
         """Register the events that the connection's sockets now wait for."""
         if connection in self.connections:
             for side, other in zip(connection.sides, reversed(connection.sides), strict=True):
-                events = 0 if side.at_eof or other.unsent else selectors.EVENT_READ
-                self._register(side, events | (selectors.EVENT_WRITE if side.unsent else 0))
+                can_read = not side.at_eof and not other.unsent  # backpressure: wait until the other side has caught up
+                events = selectors.EVENT_READ if can_read else 0
+                if side.unsent:
+                    events |= selectors.EVENT_WRITE
+                self._register(side, events)
 
     def _register(self, side: _Side, events: int) -> None:
         if events != side.events:

@@ -579,8 +579,10 @@ def main(arguments: list[str] | None = None, program: click.Group = group) -> No
     # torch, which adds up when all processes of a run exit at once.
     atexit._run_exitfuncs()  # noqa: SLF001 the only public way is the slow one
     sys.stdout.flush()
-    if output.failure is not None and not (code or output.expendable or output.failure.errno == errno.EPIPE):
-        code = _fail(program, f"cannot write to standard output: {output.failure.strerror}", 1)
+    if code == 0 and output.failure is not None:
+        reader_has_left = output.failure.errno == errno.EPIPE  # as in `diloco status | head`
+        if not (output.expendable or reader_has_left):
+            code = _fail(program, f"cannot write to standard output: {output.failure.strerror}", 1)
     sys.stderr.flush()
     os._exit(code)
 

@@ -83,9 +83,12 @@ def _ensure_client_key(directory: Path, role: Role, run: str) -> bool:
     """Create the key for `role` if it is missing, incomplete or for a different run. Returns True if created."""
     ring, path = directory / "broker", directory / role / "key"
     if (ring / "broker.key").exists():
-        known, key = KeyRing(ring), _valid(Key.load, path) if path.exists() else None
-        if key and (key.run, key.role, key.broker, key.grant) == (run, role, known.public, known.grant_of(key.public)):
-            return False
+        known = KeyRing(ring)
+        key = _valid(Key.load, path) if path.exists() else None
+        if key is not None and (key.run, key.role) == (run, role):
+            is_accepted = key.broker == known.public and key.grant == known.grant_of(key.public)
+            if is_accepted:
+                return False
         if any((grant.run, grant.role, grant.name) == (run, role, role) for grant in known.grants):
             revoke(ring, role=role, run=run, name=role)  # the key file was lost or replaced by a different run's key
     key = new_key(ring, role=role, run=run, name=role)

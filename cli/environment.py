@@ -92,12 +92,10 @@ def _name_variables(ctx: click.Context, message: str) -> str:
         flags = "|".join(map(re.escape, (*option.opts, *option.secondary_opts)))
         message, replaced = re.subn(rf"(?<![\w-])(?:{flags})(?![\w-])", variable(name), message)
         value = ctx.params.get(name)
-        if (
-            not replaced
-            and isinstance(value, str | Path)
-            and name != "run"  # a run's name may occur in the message by chance
-            and re.search(rf"(?<!\w){re.escape(printable(str(value)))}(?!\w)", message)
-        ):
+        # A run's name may occur in the message by chance.
+        if replaced or name == "run" or not isinstance(value, str | Path):
+            continue
+        if re.search(rf"(?<!\w){re.escape(printable(str(value)))}(?!\w)", message):
             message = f"{message.removesuffix('.')} (from {variable(name)})"
     return message
 
@@ -121,12 +119,12 @@ def _variables(command: click.Command) -> set[str]:
 
 def effective_settings(config: Any, **more: Any) -> dict[str, Any]:
     """Flatten `config` and its nested settings into one dict for logging, with passwords redacted."""
-    rows: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for name, value in vars(config).items():
-        rows |= effective_settings(value) if is_dataclass(value) else {name: value}
-    rows |= more
-    if rows.get("redis"):
+        values |= effective_settings(value) if is_dataclass(value) else {name: value}
+    values |= more
+    if values.get("redis"):
         from ..common.registry.client import redact_url
 
-        rows["redis"] = redact_url(rows["redis"])
-    return rows
+        values["redis"] = redact_url(values["redis"])
+    return values

@@ -97,7 +97,8 @@ def list_keys(keys: Path) -> None:
     from ..common.net.auth_keys import KeyRing
 
     for grant in KeyRing(keys).grants:
-        echo(f"{grant.run:<20} {grant.role:<10} {grant.name}{'  (may stop the run)' * grant.may_stop}")
+        note = "  (may stop the run)" if grant.may_stop else ""
+        echo(f"{grant.run:<20} {grant.role:<10} {grant.name}{note}")
 
 
 @keys.command()

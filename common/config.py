@@ -27,8 +27,7 @@ CHUNK_BYTES = 2**20
 MESSAGE_BYTES = CHUNK_BYTES + 2**16
 """Maximum size of any message, in bytes: a chunk and its header."""
 MAX_FRAGMENTS = 16_384
-"""Maximum number of fragments in a plan. A LearnerHeartbeat must fit in one message, and takes 35 bytes per fragment.
-"""
+"""Maximum number of fragments in a plan. A learner's heartbeat takes 35 bytes for each, and must fit in a message."""
 MAX_STEPS = 2**40
 MAX_DATASET_SIZE = 2**53
 MAX_SYNC_EVERY = 1_000_000
@@ -38,7 +37,7 @@ SYNC_EVERY_NAMES = {ADAPTIVE: "adaptive", AUTO: "auto"}
 USUAL_SYNC_EVERY = 24
 """The paper's H. An adaptive run starts with it unless the run is short, and has this many fragments."""
 SHORT_RUN_CYCLES, SHORT_RUN_SYNC_EVERY = 40, 12
-"""A short run lowers H until it has this many cycles, but only to this many steps, since a merge overwrites one."""
+"""A short run lowers H to get 40 cycles, but not below 12 steps, because each merge overwrites a step of work."""
 AUTO_SYNC_EVERY, AUTO_FRAGMENTS = 3, 12
 """The shortest H of --sync-every auto, and its default P. A learner needs a step to answer a call, a step to adopt the
 merge, and a step of new work. More fragments would cost too many rounds per step."""
@@ -140,8 +139,10 @@ def parse_metrics_address(address: str) -> tuple[str, int]:
     match = re.fullmatch(r"(?:([\w.-]*|\[[0-9a-fA-F:.]+\]):)?([0-9]{1,5})", address)
     if match is None or not 0 < int(match[2]) < 2**16:
         raise SettingError(f"--metrics-address must be PORT or HOST:PORT, such as 0.0.0.0:9551, not {address[:80]!r}")
-    host = "127.0.0.1" if match[1] is None else match[1].strip("[]") or "0.0.0.0"  # noqa: S104 as in Prometheus
-    return host, int(match[2])
+    host, port = match[1], int(match[2])
+    if host is None:
+        return "127.0.0.1", port
+    return host.strip("[]") or "0.0.0.0", port  # noqa: S104 as in Prometheus
 
 
 def flag(name: str) -> str:
@@ -191,6 +192,15 @@ def choices(kind: Any) -> Sequence[str]:
     return get_args(kind)[1] if get_origin(kind) is Annotated else ()
 
 
+def _has_type(value: object, kind: Any) -> bool:
+    """Return whether a parsed value suits a field of type `kind`. A bool is not accepted as a number."""
+    if kind is bool or isinstance(value, bool):
+        return kind is bool and isinstance(value, bool)
+    if kind is float:
+        return isinstance(value, int | float)
+    return isinstance(value, int if kind is int else str)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Settings:
     """Base class of all settings. Validates numbers against their bounds, and names against their type's choices."""
@@ -220,18 +230,16 @@ class Settings:
         return asdict(self)
 
     @classmethod
-    def from_map(cls, rows: Mapping[str, Any]) -> Self:
+    def from_map(cls, values: Mapping[str, Any]) -> Self:
         """Parse the result of to_map(). Raise Malformed for a missing or unknown key, or an invalid value."""
         types = cls.types()
-        if rows.keys() != types.keys():
+        if values.keys() != types.keys():
             raise Malformed("settings", f"expected exactly {', '.join(types)}")
-        for name, value in rows.items():
-            kind = types[name]
-            permitted = (float, int) if kind is float else (kind,) if kind in (int, bool) else (str,)
-            if not isinstance(value, permitted) or isinstance(value, bool) != (types[name] is bool):
+        for name, value in values.items():
+            if not _has_type(value, types[name]):
                 raise Malformed("settings", f"{name} has the wrong type")
         try:
-            return cls(**{name: float(value) if types[name] is float else value for name, value in rows.items()})
+            return cls(**{name: float(value) if types[name] is float else value for name, value in values.items()})
         except (SettingError, OverflowError) as error:
             raise Malformed("settings", str(error)) from error
 
@@ -372,21 +380,22 @@ class ScriptLength(NamedTuple):
     def describe(self, steps: int, learners: int) -> str:
         """Describe a run of this script that has `steps` global steps and starts with `learners` learners."""
         passes, data = steps * self.passes_per_step(learners), "the" if self.shared_data else "a learner's own"
-        text = f"the run has {steps} global steps and started with {learners} learner{'s' * (learners > 1)}"
-        if passes:
-            text = f"{text}: {passes:.3g} passes over {data} data"
-        if (
-            passes
-            and self.shared_data
-            and learners > 1
-            and (unseen := max(0.0, 1 - passes / learners) ** learners) >= 0.01
-        ):
-            text += f"; learners that shuffle independently leave about {unseen:.0%} of the rows unseen"
+        noun = "learners" if learners > 1 else "learner"
+        text = f"the run has {steps} global steps and started with {learners} {noun}"
+        if not passes:
+            return text
+        text += f": {passes:.3g} passes over {data} data"
+        if self.shared_data and learners > 1:
+            # Each learner misses a row with probability 1 - passes / learners, independently of the others.
+            unseen = max(0.0, 1 - passes / learners) ** learners
+            if unseen >= 0.01:
+                text += f"; learners that shuffle independently leave about {unseen:.0%} of the rows unseen"
         return text
 
     def trade_off(self, steps: int, learners: int) -> str:
         """Explain the cost of dividing the epochs, if that is why the run has `steps` global steps; else ''."""
-        if not steps == self.global_steps(learners) < self.steps:
+        is_shortened_by_division = steps == self.global_steps(learners) and steps < self.steps
+        if not is_shortened_by_division:
             return ""
         return (
             f"{learners} learners divide the script's epochs, so the run has {steps} steps instead of {self.steps}, "
@@ -670,7 +679,9 @@ def without_options(environment: Mapping[str, str]) -> dict[str, str]:
 def storage_location(given: str) -> str:
     """Normalize --storage to an absolute path or a bucket URL. Errors omit the value, which may contain a secret."""
     scheme, is_url, rest = given.partition("://")
-    if not (is_url or re.match(r"\w+:/", given)) or (scheme == "file" and rest.startswith("/")):
+    looks_like_url = is_url or re.match(r"\w+:/", given)  # also a mistyped one, such as s3:/bucket
+    is_file_url = scheme == "file" and rest.startswith("/")
+    if is_file_url or not looks_like_url:
         return str(Path(rest if is_url else given).absolute())
     if scheme not in ("s3", "gs", "az") or not re.fullmatch(r"[\w.-]+(/[^@?#]*)?", rest):
         raise SettingError(

@@ -1,4 +1,4 @@
-"""The package's exceptions. Each message is one message that says what happened, where, and what to do."""
+"""The package's exceptions. Each message is a single line that says what happened, where, and what to do."""
 
 from __future__ import annotations
 

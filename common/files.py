@@ -19,26 +19,26 @@ def replacing(path: Path) -> Iterator[Path]:
 
     Raises OSError if that fails. After any error, `path` is unchanged and the temporary file is removed.
     """
-    aside = path.with_name(WRITING + path.name)
-    aside.unlink(missing_ok=True)  # a killed process left it, perhaps with other permissions
+    temporary = path.with_name(WRITING + path.name)
+    temporary.unlink(missing_ok=True)  # a killed process left it, perhaps with other permissions
     try:
-        yield aside
-        sync(aside)
-        aside.replace(path)
+        yield temporary
+        sync(temporary)
+        temporary.replace(path)
     finally:
-        aside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
     sync(path.parent)
 
 
 def write_text(path: Path, text: str, mode: int = 0o666) -> None:
     """Replace a file atomically. It has the permissions `mode`, minus the umask, from the start."""
-    with replacing(path) as aside:
-        aside.touch(mode)
-        aside.write_text(text, "utf-8")
+    with replacing(path) as temporary:
+        temporary.touch(mode)
+        temporary.write_text(text, "utf-8")
 
 
-def write_json(path: Path, rows: Mapping[str, Any]) -> None:
-    write_text(path, json.dumps(rows, indent=2) + "\n")
+def write_json(path: Path, content: Mapping[str, Any]) -> None:
+    write_text(path, json.dumps(content, indent=2) + "\n")
 
 
 def append_lines(path: Path, lines: Iterable[str]) -> None:
@@ -46,7 +46,8 @@ def append_lines(path: Path, lines: Iterable[str]) -> None:
     with path.open("a+b") as file:
         size = file.tell()
         is_mid_line = size > 0 and os.pread(file.fileno(), 1, size - 1) != b"\n"
-        file.write(b"\n" * is_mid_line + "".join(f"{line}\n" for line in lines).encode())
+        separator = "\n" if is_mid_line else ""
+        file.write((separator + "".join(f"{line}\n" for line in lines)).encode())
 
 
 class LineTail:

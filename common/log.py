@@ -236,7 +236,10 @@ class Repeats:
         self._pause, self._due_at = first_seconds, due_at
 
     def due(self, now: float) -> bool:
-        """Return whether a report is due. The backoff resets if a due report goes unclaimed for a whole interval."""
+        """Return whether a report is due. Call it only while the condition holds.
+
+        If no call comes for a whole interval after a report was due, the condition has ended, and the backoff resets.
+        """
         if now < self._due_at:
             return False
         if now >= self._due_at + self._pause:
@@ -255,7 +258,7 @@ class Silence:
         self._repeats = self._fresh()
 
     def report_due(self, seconds: float) -> bool:
-        """Whether to report now a silence that has lasted `seconds`."""
+        """Return whether a report is due, given that the silence has lasted `seconds`."""
         is_due = self._repeats.due(seconds)
         self._was_reported |= is_due
         return is_due

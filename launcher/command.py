@@ -43,16 +43,16 @@ class Command:
 
     def save(self, folder: RunFolder) -> None:
         """Save the command for --resume. Only the owner can read the file, because arguments may contain secrets."""
-        rows = {"words": list(self.words), "directory": str(self.directory), "folder": _identity(folder)}
-        write_text(folder.path / _FILE, json.dumps(rows), 0o600)
+        saved = {"words": list(self.words), "directory": str(self.directory), "folder": _identity(folder)}
+        write_text(folder.path / _FILE, json.dumps(saved), 0o600)
 
     @classmethod
     def load(cls, folder: RunFolder) -> Self | None:
         """Load the saved command. Returns None for a copied folder: resuming a downloaded run must not run its code."""
         with suppress(OSError, ValueError, KeyError, TypeError, IndexError, RecursionError):
-            rows = json.loads((folder.path / _FILE).read_text("utf-8"))
-            if rows["folder"] == _identity(folder):
-                return cls([str(word) for word in rows["words"]], Path(rows["directory"]))
+            saved = json.loads((folder.path / _FILE).read_text("utf-8"))
+            if saved["folder"] == _identity(folder):
+                return cls([str(word) for word in saved["words"]], Path(saved["directory"]))
         return None
 
 

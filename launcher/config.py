@@ -107,12 +107,14 @@ class UpConfig(LocalOptions):
 
     def remembered(self) -> dict[str, Any]:
         """Return the values that settings.json stores for --resume."""
-        names = ("learners", "host", "device", "threads", "eval_every", "eval_device", "evaluator", "tape", "memory_gb")
+        names = ["learners", "host", "device", "threads", "eval_every", "eval_device", "evaluator", "tape", "memory_gb"]
         paths = {"data": self.data, "eval_data": self.eval_data, "init": self.init}
-        absolute = {
-            name: path and str(path if is_hub_dataset(path) or ":/" in str(path) else path.absolute())
-            for name, path in paths.items()
-        }
-        return {
-            name: getattr(self, name) for name in (*names, "save_state", "metrics_address", "tensorboard", "keep_gb")
-        } | absolute
+        names += ["save_state", "metrics_address", "tensorboard", "keep_gb"]
+        values = {name: getattr(self, name) for name in names}
+        return values | {name: None if path is None else _absolute(path) for name, path in paths.items()}
+
+
+def _absolute(path: Path) -> str:
+    """Return a form of `path` that is valid in any working directory."""
+    is_remote = is_hub_dataset(path) or ":/" in str(path)
+    return str(path if is_remote else path.absolute())

@@ -92,12 +92,11 @@ class EmbeddedRedis:
                 self.stop()
         port, self.port = self.port, wanted
         log = self.directory / "redis.log"
-        last = last_line(log)
-        raise SettingError(
-            f"the embedded Redis did not start on 127.0.0.1:{port}"
-            + (" (the port is in use)" if is_taken(port) else "")
-            + f"; its log is {log}{last and f', last line: {last}'}"
-        )
+        cause = " (the port is in use)" if is_taken(port) else ""
+        message = f"the embedded Redis did not start on 127.0.0.1:{port}{cause}; its log is {log}"
+        if last := last_line(log):
+            message += f", last line: {last}"
+        raise SettingError(message)
 
     def stop(self) -> None:
         """Stop the server and wait until it has exited; kill it if it does not respond."""

@@ -81,7 +81,8 @@ def write_folder(run: RunFolder, file: Path, target: Path, model: str, *, merge:
     with explained(f"cannot export to {target}"):
         if is_adapter:
             _write_adapter(run, file, config | {"base_model_name_or_path": name, "revision": adapter_revision}, target)
-            if name and not (task is None and any(target.glob("tokenizer*"))):  # a script may have saved its own
+            has_scripts_tokenizer = task is None and any(target.glob("tokenizer*"))
+            if name and not has_scripts_tokenizer:
                 _add_tokenizer(source, name, target)
         elif not name and base.provenance.model_config and not base.tensors:
             with TemporaryDirectory() as folder:

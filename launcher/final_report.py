@@ -78,7 +78,7 @@ def show_verdict(source: RunSource, console: PlainConsole) -> None:
     view = RunView(source)
     view.read()
     metrics, alert, folder = view.status.metrics, view.verdict.alert, source.folder
-    for message in (metrics.missing_work, alert and alert.message):
+    for message in (metrics.missing_work, alert.message if alert else None):
         if message:
             console.print(f"warning: {printable(message)}", style="yellow", soft_wrap=True)
     if folder is None:
@@ -210,7 +210,8 @@ def export_folder(
     """
     from .export import write_folder
 
-    target = to or folder.path / (("merged" if merge else "hf") + (f"-step-{kept.step}" if kept else ""))
+    name = "merged" if merge else "hf"
+    target = to or folder.path / (f"{name}-step-{kept.step}" if kept else name)
     if kept is None:
         write_folder(folder, _newest_model(folder), target, model, merge=merge)
         return target

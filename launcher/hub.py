@@ -16,6 +16,7 @@ REMOTE = "remote"
 """Name of the key shared by remote learners."""
 FIRST_LEARNER = "learner-1"
 """The learner that is allowed to stop the run."""
+_ROLES: dict[str, Role] = {"syncer": "syncer", "evaluator": "observer"}
 _LOOPBACK_OF = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104 only compared
 
 
@@ -34,7 +35,7 @@ def key_file(folder: RunFolder, name: str) -> Path:
     path = folder.path / "learner.key" if name == REMOTE else folder.keys / f"{name}.key"
     if not path.exists():
         run = folder.setup().settings.run
-        role: Role = "syncer" if name == "syncer" else "observer" if name == "evaluator" else "learner"
+        role = _ROLES.get(name, "learner")
         with suppress(SettingError):  # a grant exists only if the key file was deleted
             revoke(folder.keys, role=role, run=run, name=name)
         new_key(folder.keys, role=role, run=run, name=name, may_stop=name == FIRST_LEARNER).save(path)

@@ -121,7 +121,8 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
         own_model = origin.setup.task is None
     else:
         command = _given_command(given, config)
-        own_model = command is not None or not (config.learners or _task_options(given))
+        is_hub_without_task = not config.learners and not _task_options(given)
+        own_model = command is not None or is_hub_without_task
     has_only_remote_data = bool(config.model) and not (config.data or config.eval_data)
     if own_model or has_only_remote_data:
         config = replace(config, evaluator=False)
@@ -174,11 +175,13 @@ def _inherited_command(
     if setup.task is not None:
         if command is not None:
             raise SettingError(f"{name} is trained by the built-in learner; omit the command")
-    elif config.learners and (command := command or (Command.load(folder) if folder else None)) is None:
-        raise SettingError(
-            f"the learners of {name} bring their own model; add `-- COMMAND` to start them here, or "
-            "--learners 0 if they are started elsewhere"
-        )
+    elif config.learners and command is None:
+        command = Command.load(folder) if folder else None
+        if command is None:
+            raise SettingError(
+                f"the learners of {name} bring their own model; add `-- COMMAND` to start them here, or "
+                "--learners 0 if they are started elsewhere"
+            )
     return command
 
 
@@ -231,8 +234,9 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
     key = held_key(given.get("key"), "syncer")
     storage, directory = given.get("storage", ""), given.get("directory")
     run = run_of(key, given.get("run", ""), given.get("key")) or given.get("run", RunSettings.run)
-    if key is None and "run" not in given and not directory and (named := stored_setup(storage)):
-        run = named.settings.run
+    is_run_specified = key is not None or "run" in given or bool(directory)
+    if not is_run_specified and (stored := stored_setup(storage)):
+        run = stored.settings.run
     folder = RunFolder((directory or RUNS / check_name("--run", run)).absolute())
     is_new = not folder.holds_run
     before = stored_setup(storage) if is_new else current_setup(folder, storage, waits=True)
@@ -335,18 +339,19 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup
     """
     if (init := split_init(given.get("init"))) is not None:
         # A restart repeats the --init that created the run. Any other one would be ignored without notice.
-        start, is_itself = setup.settings.start_step, init[0].rstrip("/").rpartition("/")[2] == setup.settings.run
-        if is_itself or init[1] not in ("best", start):
+        source, step = init
+        is_itself = source.rstrip("/").rpartition("/")[2] == setup.settings.run
+        if is_itself or step not in ("best", setup.settings.start_step):
             raise SettingError(
-                f"--init {init[0]}@{init[1]} starts a new run, but {where} exists already; choose a different --run"
+                f"--init {source}@{step} starts a new run, but {where} exists already; choose a different --run"
             )
     implied = preset(given.get("preset", "decoupled"), setup.settings.quorum)
     if any(name not in given and getattr(setup.settings, name) != value for name, value in implied.items()):
         raise SettingError(f"{where} continues with its own settings; omit --preset")
     if "model" in given:
         given = {**given, "model": full_name(given["model"])}
-    for name, has in {**vars(setup.settings), **(vars(setup.task) if setup.task else {})}.items():
-        if name != "steps" and given.get(name, has) != has:
+    for name, current in {**vars(setup.settings), **(vars(setup.task) if setup.task else {})}.items():
+        if name != "steps" and given.get(name, current) != current:
             option = flag(name)
             remedy = f"omit {option}"
             if name != "run" and name in vars(setup.settings):
@@ -356,7 +361,7 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup
                 )
             if name not in ("run", *_MODEL_SHAPE):
                 remedy += f", or continue from a checkpoint in a new run, with --init {setup.settings.run}@STEP"
-            new, old = (SYNC_EVERY_NAMES.get(v, v) if name == "sync_every" else v for v in (given[name], has))
+            new, old = (SYNC_EVERY_NAMES.get(v, v) if name == "sync_every" else v for v in (given[name], current))
             raise SettingError(f"{option} {new} cannot change {where}, which has {old}; {remedy}")
     before = setup.settings.steps
     steps = given.get("steps", before)

@@ -120,7 +120,7 @@ def _decide_for_learner(role: Role, ended: Exit, history: History, phase: Phase)
     if ended.code in STOP_EXIT_CODES:  # preempted, which may happen any number of times
         return Verdict.RESTART
     has_never_worked = history.exits == 1 and not ended.has_joined
-    if role is Role.SCRIPT and has_never_worked:  # most likely a typo, which the user wants to hear of at once
+    if role is Role.SCRIPT and has_never_worked:  # most likely a typo, so report it at once
         return Verdict.ABORT
     if ended.code == 0 or ended.code in PERMANENT_EXIT_CODES:
         return Verdict.GIVE_UP

@@ -84,7 +84,9 @@ def current_setup(folder: RunFolder, given: str, *, waits: bool = False) -> Setu
     with reported(open_storage(location or folder.path / "global")) as storage:
         retry = persistently if waits and location == local.storage else patiently
         stored = retry(lambda: read_setup(storage))
-    if not (location or local.storage or (stored and local.open_length)):
+    uses_default_storage = not location and not local.storage
+    may_have_new_length = stored is not None and local.open_length
+    if uses_default_storage and not may_have_new_length:
         return local
     if stored is None:
         remedy = f"restore it, or {LOST_STORAGE_ADVICE}"
@@ -92,7 +94,8 @@ def current_setup(folder: RunFolder, given: str, *, waits: bool = False) -> Setu
             remedy = f"omit --storage, or stop the run and copy everything from {folder.storage_location} there"
         raise SettingError(f"{storage} does not hold the run in {folder.name}; {remedy}")
     setup = replace(stored, local=local.local, storage=location)
-    if replace(local.with_length(stored.settings.steps), open_length=stored.open_length, storage=location) != setup:
+    expected = replace(local.with_length(stored.settings.steps), open_length=stored.open_length, storage=location)
+    if setup != expected:  # they differ in more than their length
         raise SettingError(
             f"{storage} holds a different run ({stored.settings.run}) than {folder.name}; "
             "correct --storage, or continue that run in an empty --dir"

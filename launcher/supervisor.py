@@ -134,7 +134,7 @@ class Supervisor:
         If the write fails, for example on a full disk, the run continues and the next check retries.
         """
         pids = self.processes.running()
-        rows = {
+        run_map = {
             "run": self.prepared.setup.settings.run,
             "host": socket.gethostname(),
             "pid": os.getpid(),
@@ -145,7 +145,7 @@ class Supervisor:
             "processes": pids,
         }
         try:
-            self.folder.write_run_map(rows)
+            self.folder.write_run_map(run_map)
             self._published_pids = pids
         except OSError as error:
             if self._published_pids is not None:
@@ -338,6 +338,6 @@ class Supervisor:
         else:  # it was down, awaiting a restart or done
             code = -signal.SIGKILL if self.has_begun and not self.finished else None
         if code not in (None, 0, -signal.SIGTERM, *STOP_EXIT_CODES):
-            is_told = code == SaveFailed.exit_code
-            how = self._last_error("syncer") if is_told else f"the syncer failed (exit code {code})"
+            has_own_message = code == SaveFailed.exit_code
+            how = self._last_error("syncer") if has_own_message else f"the syncer failed (exit code {code})"
             raise SaveFailed(f"{how}; continue from the last checkpoint with `diloco up --resume {self.folder.name}`")

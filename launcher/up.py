@@ -62,7 +62,8 @@ def up(given: Mapping[str, Any], logging: Mapping[str, Any]) -> int:
             try:
                 _serve(supervisor, dashboard, stop_request, console)
             except DilocoError as error:
-                if not (isinstance(error, SettingError) and _remove_if_never_started(supervisor)):
+                is_removed = isinstance(error, SettingError) and _remove_if_never_started(supervisor)
+                if not is_removed:
                     supervisor.stop()
                     with suppress(DilocoError):  # a syncer that failed has written no summary
                         show_verdict(RunSource.of_summary(prepared.folder), console)
@@ -147,9 +148,15 @@ def join_inputs(task: TaskSettings, config: UpConfig) -> list[str]:
     Remote machines get placeholders, since their paths differ.
     """
     is_remote, data = config.host is not None, config.data
-    words = ["--model", "FOLDER" if is_remote else task.model] if task.model and not task.model_commit else []
-    if data is not None or task.model:
-        words += ["--data", "FILE" if data is None or (is_remote and not is_hub_dataset(data)) else str(data)]
+    words = []
+    is_model_folder = bool(task.model) and not task.model_commit
+    if is_model_folder:
+        words += ["--model", "FOLDER" if is_remote else task.model]
+    if data is not None:
+        is_out_of_reach = is_remote and not is_hub_dataset(data)
+        words += ["--data", "FILE" if is_out_of_reach else str(data)]
+    elif task.model:
+        words += ["--data", "FILE"]
     return words
 
 

@@ -93,12 +93,13 @@ def down_alerts(
         names, seconds = first_names([row.name for row in down]), min(silent_seconds[row.name] for row in down)
         known = sorted({printable(row.host) for row in down if row.host})
         hosts = first_names(known) if len(known) <= MAX_PER_KIND else f"their {len(known)} machines"
+        where = f" on {hosts}" if hosts else ""
         yield Alert(
             "down",
             "warning",
             f"{names} is down" if len(down) == 1 else f"{len(down)} learners are down",
             f"no heartbeat from {names} for {seconds:.0f} s; check the process and the network"
-            f"{hosts and f' on {hosts}'}. A restarted learner rejoins by itself",
+            f"{where}. A restarted learner rejoins by itself",
         )
 
 

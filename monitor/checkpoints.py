@@ -30,8 +30,8 @@ def to_json(model: KeptModel) -> dict[str, Any]:
         "step": model.step,
         "bytes": model.size_bytes,
         "training_loss": model.training_loss,
-        "evaluation_loss": evaluation and evaluation.loss,
-        "evaluation_step": evaluation and evaluation.step,
+        "evaluation_loss": evaluation.loss if evaluation else None,
+        "evaluation_step": evaluation.step if evaluation else None,
         "best": model.is_best,
     }
 
@@ -45,5 +45,6 @@ def checkpoint_table(models: Sequence[KeptModel]) -> Table:
         if (evaluation := model.evaluation) is not None:
             evaluated = f"{evaluation.loss:.4g}" + ("" if model.is_evaluated else f" at step {evaluation.step}")
         training = "-" if model.training_loss is None else f"{model.training_loss:.4g}"
-        table.add_row(str(model.step), size(model.size_bytes or None), training, evaluated, "best" * model.is_best)
+        mark = "best" if model.is_best else ""
+        table.add_row(str(model.step), size(model.size_bytes or None), training, evaluated, mark)
     return table

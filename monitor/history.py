@@ -69,4 +69,6 @@ def _parse(line: str | bytes) -> Record | None:
 
 def finite(value: Any) -> float | None:
     """Return `value` if it is a number that can be plotted, and otherwise None."""
-    return +value if isinstance(value, int | float) and abs(value) < 1e100 else None  # +True is 1
+    if isinstance(value, bool):
+        return int(value)
+    return value if isinstance(value, int | float) and abs(value) < 1e100 else None

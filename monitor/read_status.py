@@ -38,7 +38,7 @@ SYNCER_METRICS = (
     "model_hash",
     "seconds",
 )
-"""Metrics that `--json` has as the syncer made them."""
+"""The syncer's metrics that `--json` passes on unchanged."""
 TRAINING = ("running", "draining", "stopping", "finished")
 """States in which Redis has the run's step and tokens."""
 NOTES = 3
@@ -111,7 +111,7 @@ class RunStatus:
         saved_at, error = self.metrics.saved_at, self.metrics.save_error
         failing = f", failing: {printable(error)}" if error else ""
         if saved_at is None:
-            return failing and f"no checkpoint yet{failing}"
+            return f"no checkpoint yet{failing}" if error else ""
         return f"last checkpoint {max(0.0, time.time() - saved_at):.0f} s ago{failing}"
 
     @property
@@ -148,9 +148,11 @@ class RunStatus:
     def outdated_val_step(self) -> int | None:
         """The step of `val_loss`, if it predates half of the training so far, or a quarter of the whole run."""
         steps = [row["t"] for row in self.evaluations if row["part"] == REPORTED_PART]
-        if not steps or (self.metrics.step or 0) - steps[-1] <= min(steps[-1], (self.metrics.steps_total or 0) / 4):
+        if not steps:
             return None
-        return int(steps[-1])
+        age = (self.metrics.step or 0) - steps[-1]
+        max_age = min(steps[-1], (self.metrics.steps_total or 0) / 4)
+        return int(steps[-1]) if age > max_age else None
 
     @property
     def training_loss(self) -> float | None:
@@ -249,7 +251,7 @@ class RunSource:
         """The URL of Redis if the last reading came from there, and otherwise empty."""
         self._has_ended = False
         self._evaluations: list[dict[str, Any]] = []
-        self._tail = folder and LineTail(folder.evaluations_file)
+        self._tail = LineTail(folder.evaluations_file) if folder else None
         self._last = RunStatus(metrics=RunMetrics(run=run, state="starting"))
         self._seen: deque[tuple[float, int, int]] = deque()
         """(seconds, global step, tokens reported) of recent readings."""
@@ -296,9 +298,14 @@ class RunSource:
         return self._last
 
     def _read_evaluations(self) -> list[dict[str, Any]]:
-        if self._tail and ((lines := self._tail.read()) or not self._tail.count):
-            earlier = self._evaluations if self._tail.count > len(lines) else []
-            self._evaluations = earlier + parse_evaluations(lines)
+        if self._tail is None:
+            return []
+        lines = self._tail.read()
+        has_started_over = self._tail.count == len(lines)  # the file is new, or was replaced or deleted
+        if has_started_over:
+            self._evaluations = parse_evaluations(lines)
+        elif lines:
+            self._evaluations = self._evaluations + parse_evaluations(lines)  # earlier statuses keep the old list
         return self._evaluations
 
     def _from_redis(self, stored: Mapping[str, Any], local: Mapping[str, Any]) -> RunStatus:
@@ -351,17 +358,17 @@ class RunSource:
         while len(self._seen) > 2 and now - self._seen[0][0] > RATE_SECONDS:
             self._seen.popleft()
         began, t_then, tokens_then = self._seen[0]
-        seconds = now - began
-        if t <= t_then or tokens < tokens_then:
+        seconds, steps_left = now - began, (metrics.steps_total or 0) - t
+        has_advanced = t > t_then and tokens >= tokens_then
+        if not has_advanced:
             if metrics.typical_step_seconds and metrics.state == "running":
                 speed = sum(tokens_per_second(row) or 0 for row in learners if row.state == "live")
-                return speed, None if metrics.blocked else (
-                    (metrics.steps_total or 0) - t
-                ) * metrics.typical_step_seconds
+                seconds_left = steps_left * metrics.typical_step_seconds
+                return speed, None if metrics.blocked else seconds_left
             t_then, tokens_then, seconds = 0, 0, metrics.seconds or 0.0
         if t <= t_then or not seconds:
             return None, None
-        return (tokens - tokens_then) / seconds, ((metrics.steps_total or 0) - t) * seconds / (t - t_then)
+        return (tokens - tokens_then) / seconds, steps_left * seconds / (t - t_then)
 
 
 def read_summary(folder: RunFolder) -> RunStatus:
@@ -384,13 +391,14 @@ def _summarized(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
 
 
 def _ended(folder: RunFolder, local: Mapping[str, Any]) -> RunStatus:
-    """The status of a run that is not up: from its summary, or from its last checkpoint if it has none or goes on."""
+    """The status of a run that is not up: from its summary if that is current, or else from its last checkpoint."""
     status, served = _summarized(folder, local), folder.is_served()
     metrics = _at_last_checkpoint(folder, "running" if served else "stopped")
     is_stopped, step = status.metrics.state == "stopped", status.metrics.step
     # A later checkpoint or a greater length means that the run was continued after this summary, and then crashed.
     is_extended = not is_stopped and (status.metrics.steps_total or 0) < folder.setup().settings.steps
-    if step is not None and not served and step >= (metrics.step or 0) and not is_extended:
+    covers_last_checkpoint = step is not None and step >= (metrics.step or 0)
+    if covers_last_checkpoint and not (served or is_extended):
         return replace(status, metrics=replace(status.metrics, saved_at=metrics.saved_at)) if is_stopped else status
     if storage := folder.setup().storage:
         trouble = f"its state is in {storage}; pass the syncer's --redis URL to see the current step"

@@ -35,7 +35,7 @@ class Verdict(NamedTuple):
     """What `loss` is."""
     note: str
     alert: Alert | None = None
-    """What is wrong, and the way back."""
+    """What is wrong, and how to recover."""
     has_risen: bool = False
     """The loss is clearly above its lowest value."""
 
@@ -55,8 +55,8 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     start = samples[0]["step"] if samples else 0  # above 0 with --init RUN@STEP
     if status.learners and all(learner.diverged for learner in status.learners):
         # The merges just before may have damaged the model, and no learner is left to report its loss.
-        way_back = _best_way_back(run) if curve else _way_back(run)
-        message = f"every learner has diverged, so the model may be damaged; {way_back}"
+        remedy = _best_checkpoint_remedy(run) if curve else _checkpoint_remedy(run)
+        message = f"every learner has diverged, so the model may be damaged; {remedy}"
         return Verdict("critical", None, "", "No loss is finite", Alert("model", "critical", _DIVERGED, message))
     # A run that starts from a checkpoint may have converged already.
     is_late = not start and (status.metrics.state == "finished" or step >= WARM_UP_SHARE * steps)
@@ -67,7 +67,7 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
         return of_training
     known = [(at, loss) for at, loss in curve if loss is not None]
     if curve[-1][1] is None or shown is None:
-        alert = Alert("model", "critical", _DIVERGED, f"the {name} is not finite; {_best_way_back(run)}")
+        alert = Alert("model", "critical", _DIVERGED, f"the {name} is not finite; {_best_checkpoint_remedy(run)}")
         return Verdict("critical", None, name, "The last evaluation is not finite", alert)
     # The last result of a dead evaluator must not vouch for the model.
     is_outdated = step - curve[-1][0] > min(curve[-1][0], steps / 4)
@@ -81,7 +81,7 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     expects_fall = known[0][0] <= EARLY_SHARE * steps or of_training.tone == "warning"
     low = min(known, key=lambda point: point[1])
     trend = _Trend(name, known[0][1], low, known[-1][1], shown)
-    verdict = trend.verdict(_best_way_back(run), run, expects_fall=is_late and expects_fall)
+    verdict = trend.verdict(_best_checkpoint_remedy(run), run, expects_fall=is_late and expects_fall)
     # The model can break between two evaluations, or after the last one.
     is_newer = bool(training) and training[-1][0] > curve[-1][0] and of_training.has_risen
     is_unevaluated_end = status.metrics.state in OVER and is_newer and verdict.alert is None
@@ -96,11 +96,11 @@ class _Trend(NamedTuple):
     shown: float
     noise: float = 0.0
 
-    def verdict(self, way_back: str, run: str, *, expects_fall: bool) -> Verdict:
+    def verdict(self, remedy: str, run: str, *, expects_fall: bool) -> Verdict:
         name, first, (low_step, low), last, shown, noise = self
         if last - low > max(MIN_RISE * abs(low), MIN_RISE_OF_FALL * (first - low), noise):
             low_point = f"a low of {_text(low)} around step {low_step:,}"
-            message = f"the {name} has risen to {_text(shown)} from {low_point}; {way_back}"
+            message = f"the {name} has risen to {_text(shown)} from {low_point}; {remedy}"
             alert = Alert("model", "warning", "The model has become worse", message)
             return Verdict("warning", shown, name, f"Up from {low_point}", alert, has_risen=True)
         if first - last > MIN_FALL * abs(first):
@@ -109,7 +109,7 @@ class _Trend(NamedTuple):
             return Verdict("neutral", shown, name, f"Started at {_text(first)}")
         message = (
             f"the {name} has barely changed, from {_text(first)} to {_text(shown)}; check the learning rate and the "
-            f"data, and {_way_back(run)}"
+            f"data, and {_checkpoint_remedy(run)}"
         )
         alert = Alert("model", "warning", "The model is not learning", message)
         return Verdict("warning", shown, name, f"Barely changed from {_text(first)}", alert)
@@ -126,7 +126,9 @@ def _judge_training(points: Sequence[tuple[int, float]], run: str, *, is_late: b
     noise = NOISE_FACTOR * median(abs(after - before) for before, after in pairwise(losses))
     # The average hides a jump at the very end, and the last points alone may be noise.
     last = max(min(losses[-RECENT_POINTS:]), min(averages[-1][1], losses[-1]))
-    return _Trend(name, losses[0], low, last, losses[-1], noise).verdict(_way_back(run), run, expects_fall=is_late)
+    return _Trend(name, losses[0], low, last, losses[-1], noise).verdict(
+        _checkpoint_remedy(run), run, expects_fall=is_late
+    )
 
 
 def _evaluations(status: RunStatus, samples: Sequence[Record]) -> tuple[str, Curve, float | None]:
@@ -152,14 +154,14 @@ def _evaluations(status: RunStatus, samples: Sequence[Record]) -> tuple[str, Cur
     return name, points, points[-1][1] if points else None
 
 
-def _best_way_back(run: str) -> str:
+def _best_checkpoint_remedy(run: str) -> str:
     return (
         f"export the best checkpoint with `diloco export {run} --best`, or lower the learning rate and continue from "
         f"it with `diloco up --init {run}@best`"
     )
 
 
-def _way_back(run: str) -> str:
+def _checkpoint_remedy(run: str) -> str:
     return f"go back to a checkpoint that `diloco status {run}` lists, with `diloco up --init {run}@STEP`"
 
 

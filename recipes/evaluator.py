@@ -92,8 +92,10 @@ def follow(observer: Observer, evaluator: Evaluator, every_seconds: float) -> No
 
     If merging has begun, version 0 is read from the run's folder; on a different machine it is skipped.
     """
-    if not evaluator.has_version_zero and (not any(observer.load()) or evaluator.load_version_zero()):
-        evaluator.evaluate_in_full([REPORTED_PART], evaluator.start_step, [0] * len(observer.versions))
+    if not evaluator.has_version_zero:
+        is_at_version_zero = not any(observer.load())
+        if is_at_version_zero or evaluator.load_version_zero():
+            evaluator.evaluate_in_full([REPORTED_PART], evaluator.start_step, [0] * len(observer.versions))
     while not observer.finished:
         due = time.monotonic() + every_seconds
         while not observer.finished and time.monotonic() < due:
@@ -148,7 +150,7 @@ class Evaluator:
         return True
 
     def evaluate_in_full(self, parts: Sequence[Part], t: int, versions: Sequence[int]) -> None:
-        """Evaluate the first or the last model on `parts`, and once such that it compares with those in between."""
+        """Evaluate the first or the last model on `parts`. One result is comparable with the periodic evaluations."""
         if self._task.has_small_evaluations:
             self.evaluate(REPORTED_PART, "small", t, versions)
         for part in parts:

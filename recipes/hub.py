@@ -75,8 +75,9 @@ def new_task_settings(given: Mapping[str, Any]) -> TaskSettings:
     folder = fetch(settings.model, settings.revision, trusted=True, weights=False)
     facts = _signature(folder)
     positions = int(float(facts.get("max_position_embeddings", facts.get("n_positions", "0"))))
+    full_lr = SCRATCH_LR if settings.from_scratch else FULL_LR
     defaults = {
-        "inner_lr": LORA_LR if settings.lora else SCRATCH_LR if settings.from_scratch else FULL_LR,
+        "inner_lr": LORA_LR if settings.lora else full_lr,
         "sequence_length": positions if 0 < positions < SEQUENCE_LENGTH else SEQUENCE_LENGTH,
         "batch_sequences": BATCH_SEQUENCES,
         "hold_out": given.get("eval_data") is None,
@@ -188,7 +189,8 @@ def check_references(name: str, folder: Path, *, trusted: bool) -> None:
         for file in () if trusted else ("tokenizer_config.json", "special_tokens_map.json"):
             for key, value in _read_json(folder / file).items():
                 # Many published tokenizers contain stale paths from their author's machine, which are harmless.
-                if value and (key in _TOKENIZER_PATHS or (key.endswith("_file") and os.path.lexists(str(value)))):
+                names_local_file = key.endswith("_file") and os.path.lexists(str(value))
+                if value and (key in _TOKENIZER_PATHS or names_local_file):
                     raise SettingError(
                         f"{file} of model {name} can read local files through {key!r}; if you trust the model, pass "
                         f"--model {name}"

@@ -1,5 +1,4 @@
-"""Built-in learner process: discovers a run at the broker's address, joins it, and trains its task until the run
-finishes.
+"""Built-in learner process: discovers a run at the broker's address, joins it, and trains its task to the end.
 
 `train` uses only the public session API, as a user's own script would.
 """
@@ -81,7 +80,7 @@ def main(
             name=config.name,
             run=heartbeat.run,
             # The default text differs slightly between versions of Python. Without a size, it still counts as shared.
-            dataset_size=None if data is None else work.data.tokens or None,
+            dataset_size=work.data.tokens if data is not None and work.data.tokens else None,
             data_hash=work.data.sha256,
             key=config.key,
             join_timeout_seconds=config.join_timeout_seconds,

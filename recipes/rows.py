@@ -103,7 +103,8 @@ class Rows:
     def includes(self, path: Path) -> bool:
         """Whether every file of `path` is read as a part of this source."""
         own, other = self._path.resolve(), path.resolve()
-        return own == other or (other.exists() and other.is_relative_to(own) and not _is_dataset_repository(own))
+        is_inside = other.exists() and other.is_relative_to(own)
+        return own == other or (is_inside and not _is_dataset_repository(own))
 
     def shuffled(self, random: np.random.Generator) -> Iterator[Row]:
         """Yield training rows forever."""
@@ -251,7 +252,12 @@ def _pieces(file: Path, characters: int) -> Iterator[Row]:
         text, start = text + line, 0
         while len(text) - start > characters:
             middle, limit = start + characters // 2, start + characters
-            stop = text.rfind("\n", middle, limit) + 1 or max(0, text.rfind(" ", middle, limit)) or limit
+            if (line_break := text.rfind("\n", middle, limit)) >= 0:
+                stop = line_break + 1
+            elif (space := text.rfind(" ", middle, limit)) > 0:
+                stop = space
+            else:
+                stop = limit
             yield Row(place, text=text[start:stop], continues=True)
             start = stop
         text = text[start:]

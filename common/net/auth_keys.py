@@ -129,9 +129,12 @@ class KeyRing:
         """
         grants: dict[str, Grant] = {}
         files = {}
-        for name, stamp in sorted(self._look().items()):
+        for name, stamp in sorted(self._stat_grants().items()):
             stamp_before, before = self._files.get(name, (None, None))
-            grant = self._read_grant(name) if before is None or stamp != stamp_before or _may_pass(before) else before
+            if before is None or stamp != stamp_before or _is_transient(before):
+                grant = self._read_grant(name)
+            else:
+                grant = before
             if isinstance(grant, Grant) and (grant.file_name != name or grant.public in grants):
                 path = self.directory / "grants" / name
                 grant = SettingError(f"the content of the grant {path} does not match its file name; create a new key")
@@ -148,7 +151,7 @@ class KeyRing:
         except SettingError as error:
             return error
 
-    def _look(self) -> dict[str, tuple[int, int, int]]:
+    def _stat_grants(self) -> dict[str, tuple[int, int, int]]:
         """Inode, modification time and size of each grant's file."""
         found = {}
         with suppress(FileNotFoundError), os.scandir(self.directory / "grants") as entries:
@@ -184,7 +187,8 @@ def new_key(directory: Path, *, role: Role, run: str, name: str, may_stop: bool 
 def _share_names(held: Grant, role: Role, name: str) -> bool:
     """Whether both keys would permit a name. A syncer sends no message under a learner's name."""
     own, other = f"{held.name}-", f"{name}-"
-    return (held.role == "syncer") == (role == "syncer") and (own.startswith(other) or other.startswith(own))
+    is_same_namespace = (held.role == "syncer") == (role == "syncer")
+    return is_same_namespace and (own.startswith(other) or other.startswith(own))
 
 
 @contextmanager
@@ -224,9 +228,9 @@ def revoke(directory: Path, *, role: Role, run: str, name: str) -> Grant:
 
 
 # --- files -----------------------------------------------------------------------------------------------------------
-def _text(rows: Mapping[str, object]) -> str:
-    rows = {name: value for name, value in rows.items() if value is not False}  # only granted rights are listed
-    return json.dumps({"diloco_key": FORMAT, **rows}, indent=1) + "\n"
+def _text(fields: Mapping[str, object]) -> str:
+    fields = {name: value for name, value in fields.items() if value is not False}  # only granted rights are listed
+    return json.dumps({"diloco_key": FORMAT, **fields}, indent=1) + "\n"
 
 
 def _warn(message: str) -> None:
@@ -235,7 +239,7 @@ def _warn(message: str) -> None:
     get_logger("keys").warning("grant_unreadable", why=message)
 
 
-def _may_pass(read: Grant | SettingError) -> bool:
+def _is_transient(read: Grant | SettingError) -> bool:
     """Return whether the failure was a read error, which may be transient, rather than invalid content."""
     return isinstance(read, SettingError) and isinstance(read.__cause__, OSError)
 
@@ -247,33 +251,35 @@ def _read(path: Path, *names: str) -> dict[str, Any]:
             octets = file.read(FILE_BYTES + 1)
     except OSError as cause:
         raise SettingError(f"the key file {path} cannot be read: {cause.strerror}") from cause
-    wrong = SettingError(f"{path} is not a valid key file; create one with diloco keys new")
+    invalid = SettingError(f"{path} is not a valid key file; create one with diloco keys new")
     try:
-        rows = json.loads(octets) if len(octets) <= FILE_BYTES else None
+        fields = json.loads(octets) if len(octets) <= FILE_BYTES else None
     except (ValueError, RecursionError):
-        raise wrong from None  # the cause would quote the content
-    if not isinstance(rows, dict) or rows.pop("diloco_key", None) != FORMAT:
-        raise wrong
-    rights = {"may_stop": rows.pop("may_stop")} if "role" in names and rows.get("may_stop") is True else {}
-    if rows.keys() != set(names):
-        raise wrong
-    for name, value in rows.items():
-        fits = KEY_PATTERN if name in ("public", "secret", "broker") else NAME_PATTERN
-        if not isinstance(value, str) or not fits.fullmatch(value) or (name == "role" and value not in ROLES):
-            raise wrong
-    return cast("dict[str, Any]", rows | rights)
+        raise invalid from None  # the cause would quote the content
+    if not isinstance(fields, dict) or fields.pop("diloco_key", None) != FORMAT:
+        raise invalid
+    rights = {"may_stop": fields.pop("may_stop")} if "role" in names and fields.get("may_stop") is True else {}
+    if fields.keys() != set(names):
+        raise invalid
+    for name, value in fields.items():
+        pattern = KEY_PATTERN if name in ("public", "secret", "broker") else NAME_PATTERN
+        if not isinstance(value, str) or not pattern.fullmatch(value):
+            raise invalid
+        if name == "role" and value not in ROLES:
+            raise invalid
+    return cast("dict[str, Any]", fields | rights)
 
 
 def _write_new(path: Path, text: str, mode: int) -> None:
     """Create a file atomically, and its folder if needed. Raise SettingError if the file exists."""
-    aside = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o755)
         try:
-            write_text(aside, text, mode)
-            os.link(aside, path)  # unlike a rename, it never replaces a file
+            write_text(temporary, text, mode)
+            os.link(temporary, path)  # unlike a rename, it never replaces a file
         finally:
-            aside.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
     except FileExistsError as cause:
         raise SettingError(
             f"{path} already exists and was not changed; choose a different name or remove it"

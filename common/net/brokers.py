@@ -78,15 +78,14 @@ class BrokerList:
         for address, heartbeat in sorted(self.heartbeats(), key=lambda each: (-each[1].epoch, each[0] != self.leader)):
             # Two addresses may be different routes to one broker.
             is_usable = address == self.leader or not self.has_leader
-            if not ignores(heartbeat) and (
-                heartbeat.epoch > self.epoch or (heartbeat.epoch == self.epoch and is_usable)
-            ):
+            is_from_leader = heartbeat.epoch > self.epoch or (heartbeat.epoch == self.epoch and is_usable)
+            if not ignores(heartbeat) and is_from_leader:
                 self.leader, self.epoch, self._heard_at = address, heartbeat.epoch, now
                 heartbeats.append(heartbeat)
         return heartbeats
 
     def problems(self, key: Path | None) -> list[str]:
-        """Return a message for each broker that rejects the key in the file `key`, or cannot be resolved."""
+        """Return an error message for each broker that rejects the key in the file `key`, or cannot be resolved."""
         found = (refusal_of([each], str(address), key) or each.unresolved for address, each in self.downlinks.items())
         return [problem for problem in found if problem]
 

@@ -24,8 +24,8 @@ def merged_share(settings: RunSettings, sync_every: int, delay_steps: float, upl
     """Estimate the share of a learner's work that reaches the model, if its deltas arrive in time.
 
     An update overwrites the steps since the fragment was captured, unless the learner rebases. With H = 24 and a delay
-    of 3 steps, 21 of 24 steps are merged. If the uplink carries only half of the fragments in a cycle, so are half of
-    those.
+    of 3 steps, 21 of 24 steps are merged. If the uplink carries only half of the fragments in a cycle, the share is
+    halved again.
 
     Args:
         settings: The run's settings.
@@ -41,7 +41,7 @@ def merged_share(settings: RunSettings, sync_every: int, delay_steps: float, upl
 
 
 def max_transit_steps(settings: RunSettings, sync_every: int) -> float:
-    """Return the longest round trip plus upload of one delta, in global steps, for which a lead time makes up."""
+    """Return the longest round trip plus upload of one delta, in global steps, that a lead time can hide."""
     return settings.max_lead * sync_every + 1
 
 

@@ -48,9 +48,9 @@ def mechanism_of(endpoint: Endpoint) -> str:
     return greeting[MECHANISM].rstrip(b"\0").decode("ascii", "replace") if len(greeting) >= MECHANISM.stop else ""
 
 
-AGAIN_SECONDS = 2.0
+RETRY_SECONDS = 2.0
 """Delay before reconnecting after a rejection: the broker may know the key by then."""
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 """Minimum interval between reads of the events, because the caller's loop may run a thousand times per second."""
 BROKEN_OFF = 3
 """Consecutive connections cut in the handshake after which the broker's mechanism is probed. If only one side has a
@@ -68,7 +68,7 @@ NUMBERS = itertools.count(1)
 
 
 class Refusal(Enum):
-    """Why a reachable broker rejects a connection. Each value completes the message "the broker at ADDRESS ..."."""
+    """Why a reachable broker rejects a connection. Each value completes the error "the broker at ADDRESS ..."."""
 
     WANTS_KEY = "requires a key: pass --key FILE or set DILOCO_KEY (the hub's learner.key, or see diloco keys new)"
     TAKES_NO_KEYS = "does not use keys: omit --key {file}, or start the broker with --keys"
@@ -107,7 +107,7 @@ class ConnectionMonitor:
         now = time.monotonic()
         if now < self._look_at:
             return
-        self._look_at = now + LOOK_SECONDS
+        self._look_at = now + POLL_SECONDS
         while int(self._events.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
             event = parse_monitor_message(self._events.recv_multipart(zmq.NOBLOCK))
             self._take(int(event["event"]), int(event["value"]))
@@ -141,7 +141,7 @@ class ConnectionMonitor:
         if event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_CLOSED):  # CLOSED: no peer at the endpoint
             self.refusal = None
             return
-        self._reconnect_at = time.monotonic() + AGAIN_SECONDS
+        self._reconnect_at = time.monotonic() + RETRY_SECONDS
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
             self.refusal = Refusal.UNKNOWN_KEY
         elif value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
@@ -173,7 +173,7 @@ class HostWatch:
         self.family: network.AddressFamily | None = None
         """IPv4 if the host has such an address, else IPv6; None before the first successful resolution."""
         self.unresolved = ""
-        """A message that says why the name cannot be resolved; "" if it can, or if the connection is up."""
+        """Why the name cannot be resolved; "" if it can, or if the connection is up."""
         self._host = host
         self._thread = threading.Thread()
         self._started_at = -math.inf
@@ -196,8 +196,8 @@ class HostWatch:
         for family in (network.AF_INET, network.AF_INET6):
             try:
                 network.getaddrinfo(self._host, None, family, network.SOCK_STREAM)
-            except (OSError, UnicodeError) as wrong:
-                errors.append(getattr(wrong, "strerror", None) or wrong)
+            except (OSError, UnicodeError) as error:
+                errors.append(getattr(error, "strerror", None) or error)
             else:
                 self.family, self.unresolved = family, ""
                 return

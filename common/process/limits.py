@@ -90,8 +90,8 @@ def check_room(who: str, *, files: int, threads: int) -> None:
     try:
         while len(opened) < files:
             opened.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
-    except OSError as wrong:
-        raise LimitReached(f"{who} needs {files} more open files: {_files_message()}") from wrong
+    except OSError as error:
+        raise LimitReached(f"{who} needs {files} more open files: {_files_message()}") from error
     finally:
         for descriptor in opened:
             os.close(descriptor)
@@ -100,8 +100,8 @@ def check_room(who: str, *, files: int, threads: int) -> None:
     try:
         for thread in waiting:
             thread.start()
-    except RuntimeError as wrong:
-        raise LimitReached(f"{who} needs {threads} more threads: {_threads_message()}") from wrong
+    except RuntimeError as error:
+        raise LimitReached(f"{who} needs {threads} more threads: {_threads_message()}") from error
     finally:
         end.set()
         for thread in waiting:
@@ -109,13 +109,13 @@ def check_room(who: str, *, files: int, threads: int) -> None:
                 thread.join()
 
 
-def limit_of(wrong: BaseException) -> str:
-    """Return a message that names the resource limit behind the error `wrong`, or "" if no limit caused it."""
-    number = getattr(wrong, "errno", None)  # ZeroMQ's errors have it, too
+def limit_of(error: BaseException) -> str:
+    """Return a message that names the resource limit behind `error`, or "" if no limit caused it."""
+    number = getattr(error, "errno", None)  # ZeroMQ's errors have it, too
     if number in (errno.EMFILE, errno.ENFILE):
         return _files_message()
-    no_process = isinstance(wrong, BlockingIOError) and wrong.filename is None
-    if no_process or (isinstance(wrong, RuntimeError) and NO_THREAD in str(wrong)):
+    no_process = isinstance(error, BlockingIOError) and error.filename is None
+    if no_process or (isinstance(error, RuntimeError) and NO_THREAD in str(error)):
         return _threads_message()
     return ""
 

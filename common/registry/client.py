@@ -49,7 +49,7 @@ EVICTS_ANY_KEY = "allkeys-"
 
 def redact_url(url: str) -> str:
     """Return `url` with its password replaced by ***. For a malformed URL, it errs on the side of hiding too much."""
-    scheme, mark, rest = url.rpartition("://") if url.count("://") == 1 else url.partition("://")
+    scheme, mark, rest = url.partition("://")
     if not mark:
         scheme, rest = "", url
     login, at, place = rest.rpartition("@")

@@ -32,7 +32,7 @@ KEPT_EVENTS = 1_000
 stream; the newest are kept."""
 TEXT_CHARACTERS = 1_000
 
-_WHOLE = re.compile(r"-?[0-9]{1,20}")
+_INTEGER = re.compile(r"-?[0-9]{1,20}")
 _REAL = re.compile(r"-?[0-9]{1,40}(\.[0-9]{1,40})?(e[+-]?[0-9]{1,4})?")
 _TEXTS = {"kind", "learner", "learners", "reason", "message", *TEXTS}
 """Fields that are text, even if their value looks like a number. All other fields of a hash are numbers."""
@@ -47,7 +47,7 @@ class Registry:
         self._keys = RedisKeys(run)
         self._url, self._log = url, log
         self._lock = threading.Lock()
-        self._rows: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        self._values: defaultdict[str, dict[str, str]] = defaultdict(dict)
         self._events: deque[dict[str, str]] = deque(maxlen=KEPT_EVENTS)
         self._event_count, self._last_event_at = 0, 0.0
         self._history: deque[tuple[str, float]] = deque(maxlen=HISTORY_RECORDS)
@@ -82,8 +82,8 @@ class Registry:
     def forget_learner(self, name: str) -> None:
         """Remove its hash and its entry in the set; a later publish_learner creates them again."""
         with self._lock:
-            self._rows.pop(self._keys.learner(name), None)
-            self._rows[self._keys.learners].pop(name, None)
+            self._values.pop(self._keys.learner(name), None)
+            self._values[self._keys.learners].pop(name, None)
 
     def event(self, kind: str, /, **fields: Value) -> None:
         """Append an event to the stream, with `fields`, `kind` and a unique `at` timestamp in Unix seconds."""
@@ -102,16 +102,16 @@ class Registry:
     def _put(self, key: str, fields: Mapping[str, Value]) -> None:
         texts = {name: _text(value) for name, value in fields.items()}
         with self._lock:
-            self._rows[key].update(texts)
+            self._values[key].update(texts)
 
     def _snapshot(self) -> Snapshot:
         with self._lock:
-            rows = {key: dict(row) for key, row in self._rows.items()}
+            values = {key: dict(fields) for key, fields in self._values.items()}
             events, event_count = tuple(self._events), self._event_count
             history = tuple(self._history)
-        if self._keys.run in rows:
-            rows[self._keys.run]["updated_at"] = f"{time.time():.3f}"
-        return Snapshot(rows=rows, events=events, event_count=event_count, history=history)
+        if self._keys.run in values:
+            values[self._keys.run]["updated_at"] = f"{time.time():.3f}"
+        return Snapshot(values=values, events=events, event_count=event_count, history=history)
 
     def stored_epoch(self) -> int:
         """The epoch in Redis; 0 if there is none or Redis does not answer within a second."""
@@ -208,7 +208,7 @@ class _RedisView:
 
     def __init__(self, client: Any) -> None:
         self.notes: list[str] = []
-        """Messages that say what was omitted, why, and what to do."""
+        """Notes for the user that say what was omitted, why, and what to do."""
         self._client = client
 
     def read(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
@@ -222,7 +222,7 @@ class _RedisView:
         ]
 
     def fragments(self, keys: RedisKeys) -> dict[int, dict[str, str]]:
-        """All fragments' rows. Their number is unknown: reads until _FRAGMENTS_AT_ONCE in a row are missing."""
+        """Each fragment's hash. Their number is unknown: reads until _FRAGMENTS_AT_ONCE in a row are missing."""
         found: dict[int, dict[str, str]] = {}
         for start in count(0, _FRAGMENTS_AT_ONCE):
             rows = self.read([("hgetall", keys.fragment(start + i)) for i in range(_FRAGMENTS_AT_ONCE)])
@@ -282,12 +282,12 @@ def _values(row: Mapping[str, str] | None) -> dict[str, Any]:
 
 
 def _value(name: str, text: str) -> int | float | str | None:
-    """The value whose text this is; None if it was unknown or not finite."""
+    """Parse the text of the field `name`. Returns None for a number that was unknown or not finite."""
     if name in _TEXTS:
         return text[:TEXT_CHARACTERS]
     if not text:
         return None
-    if _WHOLE.fullmatch(text):
+    if _INTEGER.fullmatch(text):
         return int(text)
     if _REAL.fullmatch(text):
         return number if math.isfinite(number := float(text)) else None

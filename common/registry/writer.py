@@ -50,7 +50,7 @@ def parse_counter(text: str | None) -> int:
 class Snapshot:
     """All that Redis should hold."""
 
-    rows: Mapping[str, Mapping[str, str]]
+    values: Mapping[str, Mapping[str, str]]
     """Key -> name -> value: the fields of a hash, the members of a sorted set with their scores, or the epoch."""
     events: tuple[Mapping[str, str], ...]
     """The newest events."""
@@ -77,12 +77,12 @@ class RegistryWriter(threading.Thread):
         self._url, self._keys, self._snapshot, self._report, self._log = url, keys, snapshot, report, log
         self._closing = threading.Event()
         self._client: Any = None
-        self._held: dict[str, frozenset[str]] = {}
-        """Key -> the names that it may have in Redis."""
+        self._written_names: dict[str, frozenset[str]] = {}
+        """For each key: the fields or members that may have been written to Redis."""
         self._arrived = 0
         """Number of events known to have reached Redis."""
         self._sent, self._sent_at = 0, ""
-        """Number of events up to the newest one of the last write, and its time, which identifies it."""
+        """The event count at the last write, and the timestamp that identifies its newest event."""
         self._history_at = 0.0
         """Time of the newest history record that has reached Redis."""
         self._lost_since: float | None = None
@@ -131,12 +131,14 @@ class RegistryWriter(threading.Thread):
         self._sent, self._sent_at = snapshot.event_count, snapshot.events[-1]["at"] if kept else ""
         history = self._missing_history(snapshot.history)
         with self._client.pipeline(transaction=True) as pipe:
-            self._begin(pipe, snapshot.rows)
+            self._begin(pipe, snapshot.values)
             if history:
                 pipe.zadd(self._keys.history, history).zremrangebyrank(self._keys.history, 0, -HISTORY_RECORDS - 1)
-            vanished = self._execute(pipe, snapshot.rows, events)
+            vanished = self._execute(pipe, snapshot.values, events)
         self._arrived, self._history_at = self._sent, max(history.values(), default=self._history_at)
-        return [self._keys.events] * is_stream_lost + vanished, max(0, waiting - kept)
+        if is_stream_lost:
+            vanished.insert(0, self._keys.events)
+        return vanished, max(0, waiting - kept)
 
     def _missing_history(self, records: tuple[tuple[str, float], ...]) -> dict[str, float]:
         """The records that Redis lacks: the new ones, or all if the last one written has vanished."""
@@ -144,22 +146,24 @@ class RegistryWriter(threading.Thread):
         found = _unless_foreign(self._client.zcount, key, at, at) if records else None
         if found is None:  # a key of another program must not fail the whole transaction
             return {}
-        return dict(takewhile(lambda record: not found or record[1] > at, reversed(records)))
+        if not found:
+            return dict(reversed(records))
+        return dict(takewhile(lambda record: record[1] > at, reversed(records)))
 
     def _newest_event_at(self) -> str | None:
         """The time of the newest event in Redis; None if there is none."""
         try:
             newest = self._client.xrevrange(self._keys.events, count=1)
-        except FAILURES as wrong:
-            if not is_wrong_type(wrong):
+        except FAILURES as error:
+            if not is_wrong_type(error):
                 raise
             return ""  # the key is another program's; the other keys are written all the same
         return str(newest[0][1].get("at")) if newest else None
 
-    def _begin(self, pipe: Any, rows: Mapping[str, Mapping[str, str]]) -> None:
+    def _begin(self, pipe: Any, values: Mapping[str, Mapping[str, str]]) -> None:
         """Begin a transaction that fails if another syncer writes first. WatchError if Redis has a higher epoch."""
         keys = self._keys
-        epoch = int(rows.get(keys.epoch, {}).get("epoch", 0))
+        epoch = int(values.get(keys.epoch, {}).get("epoch", 0))
         pipe.watch(keys.epoch)
         stored = parse_counter(_unless_foreign(pipe.get, keys.epoch))
         if stored > epoch:
@@ -173,39 +177,41 @@ class RegistryWriter(threading.Thread):
             raise WatchError
         inherited = _unless_foreign(pipe.zrange, keys.learners, 0, -1) if stored < epoch else None
         pipe.multi()
-        for name in set(inherited or ()) - set(rows.get(keys.learners, ())):  # not in this syncer's ledger
+        for name in set(inherited or ()) - set(values.get(keys.learners, ())):  # not in this syncer's ledger
             pipe.zrem(keys.learners, name)
             with suppress(SettingError):
                 pipe.delete(keys.learner(name))
 
     def _execute(
-        self, pipe: Any, rows: Mapping[str, Mapping[str, str]], events: tuple[Mapping[str, str], ...]
+        self, pipe: Any, values: Mapping[str, Mapping[str, str]], events: tuple[Mapping[str, str], ...]
     ) -> list[str]:
         checks: list[tuple[int, str, int]] = []  # index of the reply, key, names that it adds if nothing has vanished
-        for key in {**self._held, **rows}:
-            row, held = rows.get(key, {}), self._held.get(key, frozenset())
-            if held - row.keys():  # a learner was forgotten
+        for key in {**self._written_names, **values}:
+            fields, held = values.get(key, {}), self._written_names.get(key, frozenset())
+            if held - fields.keys():  # a learner was forgotten
                 pipe.delete(key)
                 held = frozenset()
-            if row:
+            if fields:
                 if held:
-                    checks.append((len(pipe), key, len(row.keys() - held)))
-                self._put(pipe, key, row)
+                    checks.append((len(pipe), key, len(fields.keys() - held)))
+                self._put(pipe, key, fields)
         for event in events:
             pipe.xadd(self._keys.events, event, maxlen=STREAM_EVENTS, approximate=True)
-        self._held |= {key: self._held.get(key, frozenset()) | row.keys() for key, row in rows.items()}
+        self._written_names |= {
+            key: self._written_names.get(key, frozenset()) | fields.keys() for key, fields in values.items()
+        }
         replies = pipe.execute()
-        self._held = {key: frozenset(row) for key, row in rows.items()}
+        self._written_names = {key: frozenset(fields) for key, fields in values.items()}
         return [key for index, key, added in checks if int(replies[index]) > added]
 
-    def _put(self, pipe: Any, key: str, row: Mapping[str, str]) -> None:
+    def _put(self, pipe: Any, key: str, fields: Mapping[str, str]) -> None:
         """Queue a command that replies how many names it has added."""
         if key == self._keys.epoch:
-            pipe.setnx(key, row["epoch"]).set(key, row["epoch"])
+            pipe.setnx(key, fields["epoch"]).set(key, fields["epoch"])
         elif key in (self._keys.learners, self._keys.fragments):
-            pipe.zadd(key, row)
+            pipe.zadd(key, fields)
         else:
-            pipe.hset(key, mapping=row)
+            pipe.hset(key, mapping=fields)
 
     def _report_lost(self, error: Exception) -> None:
         self.connected = False

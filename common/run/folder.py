@@ -65,16 +65,16 @@ class Setup:
     """The run's --storage as this machine reaches it; '' for the default."""
 
     @staticmethod
-    def from_map(rows: Any, source: str) -> Setup:
+    def from_map(content: Any, source: str) -> Setup:
         """Parse the content of the file `source`. Raises SettingError."""
         try:
             return Setup(
-                settings=RunSettings.from_map(rows["run"]),
-                task=None if rows.get("task") is None else TaskSettings.from_map(rows["task"]),
-                data_hash=str(rows["data_hash"]),
-                local=rows.get("local"),
-                open_length=bool(rows.get("open_length")),
-                storage=str(rows.get("storage") or ""),
+                settings=RunSettings.from_map(content["run"]),
+                task=None if content.get("task") is None else TaskSettings.from_map(content["task"]),
+                data_hash=str(content["data_hash"]),
+                local=content.get("local"),
+                open_length=bool(content.get("open_length")),
+                storage=str(content.get("storage") or ""),
             )
         except (KeyError, TypeError, AttributeError, Malformed) as error:
             raise SettingError(
@@ -83,9 +83,14 @@ class Setup:
             ) from error
 
     def to_map(self) -> dict[str, Any]:
-        task = None if self.task is None else self.task.to_map()
-        rows = {"run": self.settings.to_map(), "task": task, "data_hash": self.data_hash, "local": self.local}
-        return rows | {"open_length": self.open_length, "storage": self.storage}
+        return {
+            "run": self.settings.to_map(),
+            "task": None if self.task is None else self.task.to_map(),
+            "data_hash": self.data_hash,
+            "local": self.local,
+            "open_length": self.open_length,
+            "storage": self.storage,
+        }
 
     def with_length(self, steps: int) -> Setup:
         return replace(self, settings=replace(self.settings, steps=steps), open_length=False)
@@ -206,31 +211,33 @@ class RunFolder:
     # --- state and results --------------------------------------------------------------------------------------------
     def run_map(self) -> dict[str, Any]:
         """Read run.json, or return {} if `diloco up` never ran here. Raise SettingError if it is invalid."""
-        rows = self._read("run.json", missing={})
+        content = self._read("run.json", missing={})
         kinds = {"faults": int, "learners_asked": list, "processes": dict, "redis": str, "pid": int, "host": str}
-        invalid = [name for name, kind in kinds.items() if not isinstance(rows.get(name, kind()), kind)]
-        if not invalid and not all(isinstance(name, str) for name in rows.get("learners_asked", ())):
+        invalid = [name for name, kind in kinds.items() if not isinstance(content.get(name, kind()), kind)]
+        if not invalid and not all(isinstance(name, str) for name in content.get("learners_asked", ())):
             invalid = ["learners_asked"]
         self._check("run.json", invalid)
-        return rows
+        return content
 
-    def write_run_map(self, rows: Mapping[str, Any]) -> None:
-        write_json(self.path / "run.json", rows)
+    def write_run_map(self, content: Mapping[str, Any]) -> None:
+        write_json(self.path / "run.json", content)
 
     def summary(self) -> dict[str, Any]:
         """Return the syncer's metrics, or {} unless the run finished or stopped. Raise SettingError if invalid."""
-        rows = self._read("summary.json", missing={})
-        learners = rows.get("learners", [])
+        content = self._read("summary.json", missing={})
+        learners = content.get("learners", [])
         if not isinstance(learners, list) or not all(isinstance(row, dict) and row.get("name") for row in learners):
             self._check("summary.json", ["learners"])
-        metrics = [RunMetrics.read(rows), *map(LearnerMetrics.read, learners)]
+        metrics = [RunMetrics.read(content), *map(LearnerMetrics.read, learners)]
         known = [(name, value) for each in metrics for name, value in vars(each).items() if value is not None]
         known = [(name, value) for name, value in known if name != "logged"]  # checked by `read`
         invalid = [name for name, value in known if not isinstance(value, str if name in TEXTS else int | float)]
         invalid += [name for name, value in known if isinstance(value, int) and abs(value) > 1e100]
-        invalid += [name for name, kind in (("t", int), ("state", str)) if not isinstance(rows.get(name, kind()), kind)]
+        invalid += [
+            name for name, kind in (("t", int), ("state", str)) if not isinstance(content.get(name, kind()), kind)
+        ]
         self._check("summary.json", invalid)
-        return rows
+        return content
 
     def is_finished(self) -> bool:
         """Whether the folder holds a run that has finished, and has not been extended since."""
@@ -239,7 +246,8 @@ class RunFolder:
     def has_finished(self, steps: int) -> bool:
         """Whether the run has finished, early or not, and a length of `steps` would not extend it."""
         summary = self.summary()
-        return bool(summary.get("state") == "finished" and steps <= (summary.get("steps_total") or summary.get("t", 0)))
+        length: int = summary.get("steps_total") or summary.get("t", 0)
+        return summary.get("state") == "finished" and steps <= length
 
     def saved_step(self) -> int | None:
         """The global step of the newest checkpoint, for runs without a summary; None if there is none."""
@@ -276,16 +284,16 @@ class RunFolder:
 
     def _read(self, name: str, missing: dict[str, Any] | None = None) -> dict[str, Any]:
         try:
-            rows = json.loads((self.path / name).read_text("utf-8"))
+            content = json.loads((self.path / name).read_text("utf-8"))
         except FileNotFoundError:
             if missing is None:
                 raise SettingError(f"{self.name} has no {name}") from None
             return missing
         except (OSError, ValueError, RecursionError) as error:
             raise SettingError(f"cannot read {self.name}/{name}: {error}") from error
-        if not isinstance(rows, dict):
+        if not isinstance(content, dict):
             raise SettingError(f"{self.name}/{name} is not a JSON object")
-        return rows
+        return content
 
     def _check(self, name: str, invalid: list[str]) -> None:
         if invalid:
@@ -311,7 +319,9 @@ class RunFolder:
 
     def remote_hub(self) -> str:
         """The host of this run's `diloco up --host`, if that is a different machine that shares the folder; else ''."""
-        host: str = self.run_map().get("host", "") if self.address_file.exists() and self.is_up() else ""
+        if not (self.address_file.exists() and self.is_up()):
+            return ""
+        host: str = self.run_map().get("host", "")
         return "" if host == socket.gethostname() else host
 
     def is_served(self) -> bool:

@@ -119,14 +119,13 @@ class HistoryRecorder:
         return records
 
     def _sample(self, at: float, run: RunMetrics, learners: Sequence[LearnerMetrics]) -> Record | None:
-        is_over = run.state in ("finished", "stopped")
-        interval = (
-            0.0 if is_over else max(MIN_SAMPLE_SECONDS, (run.seconds or at - (self._first_at or at)) / RESOLUTION)
-        )
-        if run.state == self._run_state and abs(at - self._sampled_at) < interval:
+        run_seconds = run.seconds or at - (self._first_at or at)
+        interval = 0.0 if run.is_over else max(MIN_SAMPLE_SECONDS, run_seconds / RESOLUTION)
+        is_same_state = run.state == self._run_state
+        if is_same_state and abs(at - self._sampled_at) < interval:
             return None
         logged = self._new_logged_values(learners)
-        if run.state == self._run_state and is_over and not logged:  # a finished run may be served for days
+        if is_same_state and run.is_over and not logged:  # a finished run may be served for days
             return None
         losses = {name: total / count for name, (total, count) in sorted(self._losses.items())}
         sample = {
@@ -157,7 +156,7 @@ class HistoryRecorder:
         rows = {row.name: row for row in learners if name in row.logged}
         newest = max(rows.values(), key=lambda row: row.logged[name].step)
         row = rows.get(self._evaluators.get(name, ""), newest)
-        if row.state not in ("live", "stalled") and newest.logged[name].step > row.logged[name].step:
+        if not row.is_connected and newest.logged[name].step > row.logged[name].step:
             row = newest
         self._evaluators[name] = row.name
         return row.logged[name]

@@ -32,10 +32,10 @@ def logged_fields(logged: Mapping[str, LoggedValue]) -> dict[str, float | None]:
     return {f"logged:{name}": each.value for name, each in logged.items()} | steps
 
 
-def read_logged(rows: object) -> dict[str, LoggedValue]:
+def read_logged(values: object) -> dict[str, LoggedValue]:
     """Parse the `logged` entry of summary.json, skipping invalid values."""
     logged = {}
-    for name, row in rows.items() if isinstance(rows, dict) else ():
+    for name, row in values.items() if isinstance(values, dict) else ():
         if isinstance(row, dict) and isinstance(row.get("step"), int):
             value = row.get("value")
             is_finite = isinstance(value, int | float) and abs(value) <= sys.float_info.max
@@ -61,9 +61,9 @@ class _StoredMetrics:
     """Bytes that learners received, counted at their sockets."""
 
     @classmethod
-    def read(cls, rows: Mapping[str, Any]) -> Self:
+    def read(cls, values: Mapping[str, Any]) -> Self:
         """From a hash of Redis or a map of summary.json."""
-        return cls(**{f.name: rows.get(f.name) for f in fields(cls)})
+        return cls(**{f.name: values.get(f.name) for f in fields(cls)})
 
     def lasting(self) -> dict[str, Any]:
         """Return the metrics that summary.json stores."""
@@ -151,9 +151,9 @@ class RunMetrics(_StoredMetrics):
     broker_error: str | None = field(default=None, metadata=WHILE_UP)
     """Why messages do not get through the broker; empty if they do."""
     blocked: str | None = field(default=None, metadata=WHILE_UP)
-    """Why the run makes no progress, in a message; empty while it does."""
+    """Why the run makes no progress; empty unless it is blocked."""
     blocked_seconds: int | None = field(default=None, metadata=WHILE_UP)
-    """Seconds for which that has been so."""
+    """Seconds for which the run has been blocked."""
     saved_at: float | None = field(default=None, metadata=WHILE_UP)
     """Unix seconds of the newest checkpoint."""
     save_error: str | None = field(default=None, metadata=WHILE_UP)
@@ -180,7 +180,7 @@ class LearnerMetrics(_StoredMetrics):
     name: str
     """Name of the learner."""
     incarnation: int | None = None
-    """Random number of its present start."""
+    """Random number that identifies its current process."""
     state: str | None = None
     """live, stalled, lost, left, or gone: no longer a member."""
     rejected: int | None = None
@@ -251,13 +251,13 @@ class LearnerMetrics(_StoredMetrics):
     """The newest value of each metric that it has passed to session.log()."""
 
     @classmethod
-    def read(cls, rows: Mapping[str, Any]) -> Self:
+    def read(cls, values: Mapping[str, Any]) -> Self:
         logged = {}
-        for key, value in rows.items():
+        for key, value in values.items():
             kind, _, name = key.partition(":")
-            if kind == "logged" and isinstance(step := rows.get(f"logged_step:{name}"), int):
+            if kind == "logged" and isinstance(step := values.get(f"logged_step:{name}"), int):
                 logged[name] = LoggedValue(step, value if isinstance(value, int | float) else None)
-        return super().read({**rows, "logged": logged})
+        return super().read({**values, "logged": logged})
 
     @property
     def is_connected(self) -> bool:
@@ -285,7 +285,7 @@ class LearnerMetrics(_StoredMetrics):
         return {name: getattr(self, name) for name in names}
 
     def work(self) -> dict[str, Any]:
-        """What `--json` says of each learner."""
+        """Its name, steps and tokens, for `--json`."""
         return {name: getattr(self, name) or 0 for name in ("name", "local_steps", "tokens_reported", "tokens_merged")}
 
 

@@ -31,8 +31,8 @@ def read_orphan(path: Path) -> tuple[Setup, int] | None:
     if _SETUP not in metadata:
         return None
     try:
-        rows, step = json.loads(metadata[_SETUP]), int(metadata[_STEP])
+        content, step = json.loads(metadata[_SETUP]), int(metadata[_STEP])
     except (ValueError, KeyError, RecursionError) as error:
         raise SettingError(f"cannot read the run's settings in {path}: {error}; use another learner's file") from error
-    stored = Setup.from_map(rows, str(path))
+    stored = Setup.from_map(content, str(path))
     return Setup(settings=stored.settings, task=stored.task, data_hash=stored.data_hash), step

@@ -37,9 +37,13 @@ class BaseDigest(NamedTuple):
         return self._is_rounding_of(other) or other._is_rounding_of(self)
 
     def _is_rounding_of(self, other: BaseDigest) -> bool:
-        if self.exact in (other.exact, other.bf16) or (self.fits_f16 and self.f16 == other.f16):
+        is_equal = self.exact == other.exact
+        is_bf16_rounding = self.exact == other.bf16
+        is_f16_rounding = self.fits_f16 and self.f16 == other.f16
+        if is_equal or is_bf16_rounding or is_f16_rounding:
             return True
-        if self.exact != self.bf16 or other.exact != other.f16:
+        is_bf16_and_f16_pair = self.exact == self.bf16 and other.exact == other.f16
+        if not is_bf16_and_f16_pair:
             return False
         # Neither the bf16 nor the f16 copy of an f32 checkpoint determines the other. But fine-tuning flips the signs
         # of weights near zero, even if it moves them by less than the rounding error of a typical weight.

@@ -24,7 +24,12 @@ _Part = tuple[int, range | None]
 
 def default_fragments(layout: Layout, sync_every: int) -> int:
     """Return the default P: one fragment per step of H, but at most one per tensor."""
-    return min(sync_every, len(layout.trainable) + bool(layout.averaged), MAX_FRAGMENTS)
+    return min(sync_every, len(layout.trainable) + _buffer_fragments(layout), MAX_FRAGMENTS)
+
+
+def _buffer_fragments(layout: Layout) -> int:
+    """Return the number of fragments that the averaged buffers take."""
+    return 1 if layout.averaged else 0
 
 
 def balanced_plan(layout: Layout, fragments: int) -> Plan:
@@ -39,7 +44,7 @@ def balanced_plan(layout: Layout, fragments: int) -> Plan:
     Raises SettingError unless there are between one and as many fragments as trainable tensors, plus one for any
     averaged buffers.
     """
-    tensors, more = len(layout.trainable), int(bool(layout.averaged))
+    tensors, more = len(layout.trainable), _buffer_fragments(layout)
     if not 1 <= fragments - more <= tensors:
         raise SettingError(
             f"{fragments} fragments cannot be cut from {tensors} trainable "
@@ -55,7 +60,7 @@ def balanced_plan(layout: Layout, fragments: int) -> Plan:
 def whole_tensor_plan(layout: Layout, fragments: int) -> Plan:
     """Assign whole tensors, largest first, to the fragment with the fewest bytes so far."""
     tensors = layout.trainable
-    fragments -= bool(layout.averaged)
+    fragments -= _buffer_fragments(layout)
     parts: list[list[_Part]] = [[] for _ in range(fragments)]
     sizes = [(0, p) for p in range(fragments)]
     for i in sorted(range(len(tensors)), key=lambda i: (-tensors[i].bytes, i)):
@@ -72,7 +77,7 @@ def cut_plan(layout: Layout, fragments: int) -> Plan:
     the quantizer's blocks are the same as for the whole tensor.
     """
     tensors = layout.trainable
-    fragments -= bool(layout.averaged)
+    fragments -= _buffer_fragments(layout)
     level = math.ceil(sum(tensor.blocks for tensor in tensors) / fragments)
     parts: list[list[_Part]] = [[] for _ in range(fragments)]
     sizes = [(0, p) for p in range(fragments)]

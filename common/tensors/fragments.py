@@ -197,9 +197,12 @@ class Layout:
         pairs = zip_longest(self.tensors, other.tensors)
         # Which frozen tensors are sent depends on all the others, so any other difference is the likelier cause.
         for mine, theirs in sorted(pairs, key=lambda pair: _differ_in_sending(*pair)):
-            if theirs is None or (mine and mine.name not in other_names and theirs.name in names):
+            # If only one of two tensors at the same position is unknown to the other layout, that one was inserted.
+            is_mine_shared = mine is not None and mine.name in other_names
+            is_theirs_shared = theirs is not None and theirs.name in names
+            if theirs is None or (mine is not None and is_theirs_shared and not is_mine_shared):
                 return f"{other_name} lacks {mine.describe()}"
-            if mine is None or (mine.name in other_names and theirs.name not in names):
+            if mine is None or (is_mine_shared and not is_theirs_shared):
                 return f"{own_name} has no {theirs.describe()}"
             if mine.structure != theirs.structure:
                 return f"{own_name} has {mine.describe()}, {other_name} has {theirs.describe()}{_hint(mine, theirs)}"
@@ -246,9 +249,11 @@ def can_merge(method: MergeKind, dimensions: int) -> bool:
 
 def tensor_from_wire(row: object) -> TensorSpec:
     """Parse one row of a layout. Raise Malformed if any value is invalid."""
-    if not isinstance(row, list) or len(row) < 6 or (len(row) > 6 and row[3] != "base"):
+    if not isinstance(row, list) or len(row) < 6:
         raise Malformed("layout", "a tensor is not six values")
     name, shape, dtype, kind, merge, tied, *hashes = row
+    if hashes and kind != "base":
+        raise Malformed("layout", "a tensor is not six values")
     names = [name, *tied] if isinstance(tied, list) else [None]
     if not all(isinstance(n, str) and 0 < len(n) <= 512 and n.isprintable() for n in names):
         raise Malformed("layout", "a tensor's name")
@@ -256,7 +261,9 @@ def tensor_from_wire(row: object) -> TensorSpec:
         raise Malformed("layout", f"shape of {name}")
     if not all(type(n) is int and 0 <= n <= MAX_ELEMENTS for n in shape) or math.prod(shape) > MAX_ELEMENTS:
         raise Malformed("layout", f"shape of {name}")
-    if not isinstance(dtype, str) or not (dtype in DTYPES or (kind == "base" and dtype.isidentifier())):
+    # A base tensor is never sent, so it may have any dtype, such as a quantized one.
+    is_dtype_valid = isinstance(dtype, str) and (dtype.isidentifier() if kind == "base" else dtype in DTYPES)
+    if not is_dtype_valid:
         raise Malformed("layout", f"dtype of {name}")
     if kind not in get_args(Kind) or merge not in get_args(MergeKind) or not can_merge(merge, len(shape)):
         raise Malformed("layout", f"kind or merge kind of {name}")
@@ -332,7 +339,7 @@ class Plan:
 
     @property
     def static_index(self) -> int:
-        """The number of the static tensors in messages: one past the last fragment."""
+        """The fragment index that stands for the static tensors in messages: one past the last fragment."""
         return self.P
 
     @cached_property

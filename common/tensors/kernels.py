@@ -27,7 +27,7 @@ int4: ModuleType | None = None
 """common/tensors/int4_kernels.py, once it is loaded."""
 FROM_PARAMETERS = 1_000_000
 """For smaller models, loading the kernels takes longer than they save."""
-SAID_SECONDS = 2.0
+SLOW_LOAD_SECONDS = 2.0
 """Loading that takes longer than this is logged."""
 PRECOMPILED = Path(__file__).with_name("precompiled")
 """A numba cache that `precompile` has filled, if it exists."""
@@ -45,9 +45,9 @@ def load_kernels(parameters: int) -> None:
     if int4 is not None or parameters < FROM_PARAMETERS or not find_spec("numba"):
         return
     began = time.monotonic()
-    said = threading.Timer(SAID_SECONDS, lambda: log.info("loading_kernels", message=_COMPILES))
-    said.daemon = True
-    said.start()
+    notice = threading.Timer(SLOW_LOAD_SECONDS, lambda: log.info("loading_kernels", message=_COMPILES))
+    notice.daemon = True
+    notice.start()
     try:
         with _precompiled_cache():
             from . import int4_kernels  # noqa: PLC0415
@@ -56,10 +56,10 @@ def load_kernels(parameters: int) -> None:
         log.warning("kernels_unavailable", message=message[:300])
     else:
         int4 = int4_kernels
-        if (seconds := time.monotonic() - began) > SAID_SECONDS:
+        if (seconds := time.monotonic() - began) > SLOW_LOAD_SECONDS:
             log.info("kernels_loaded", seconds=round(seconds, 1))
     finally:
-        said.cancel()
+        notice.cancel()
 
 
 def precompile() -> None:

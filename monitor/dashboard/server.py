@@ -106,7 +106,7 @@ def create_app(view: CachedView, token: str, hosts: Collection[str], cookie: str
 
 
 def _is_allowed_host(header: str, names: Collection[str]) -> bool:
-    """A web page can point its own DNS name at this server (DNS rebinding), but it cannot be served from our IP."""
+    """Accept `names` and IP addresses. A web page could point any other name at this server (DNS rebinding)."""
     try:
         name = urlsplit(f"//{header}").hostname or ""
         return name in names or bool(ipaddress.ip_address(name))
@@ -129,8 +129,10 @@ def serve(
     with _listen(host, port) as listener, ExitStack() as stack:
         bound, port = ipaddress.ip_address(listener.getsockname()[0]), listener.getsockname()[1]
         generated = "" if token or bound.is_loopback else secrets.token_urlsafe(24)
-        name = "localhost" if bound.is_unspecified else f"[{host}]" if ":" in host else host
-        url = f"http://{name}:{port}/{generated and f'?token={generated}'}"
+        name = f"[{host}]" if ":" in host else host
+        url = f"http://{'localhost' if bound.is_unspecified else name}:{port}/"
+        if generated:
+            url += f"?token={generated}"
         if generated and not sys.stdout.isatty():  # the output goes to a log, which must not contain the token
             file = stack.enter_context(NamedTemporaryFile("w", 1, prefix="diloco-dashboard-", suffix=".url"))
             file.write(f"{url}\n")
@@ -156,8 +158,12 @@ def serve(
 
 def _stop_when_finished(view: CachedView, server: uvicorn.Server) -> None:
     """Two readings must agree, because Redis still says "finished" just after a finished run has been extended."""
-    readings = 0
-    while (readings := readings + 1 if view.get()["run"]["state"] == "finished" else 0) < 2:
+    was_finished = False
+    while True:
+        is_finished = view.get()["run"]["state"] == "finished"
+        if is_finished and was_finished:
+            break
+        was_finished = is_finished
         time.sleep(LINGER_SECONDS)
     server.should_exit = True
 

@@ -170,7 +170,8 @@ def _with_pauses(records: Sequence[Record]) -> Iterator[Record]:
             if state == "down" and name in paused:
                 continue
             paused.discard(name)
-            is_starting &= state != "training"
+            if state == "training":
+                is_starting = False
             active = active - {name} if state in ("down", "left") else active | {name}
         elif event == "syncer_stopped" and not record.get("error"):
             is_stopped, paused = True, set(active)
@@ -196,8 +197,11 @@ def _timeline(records: Sequence[Record]) -> dict[str, Any]:
         elif record["kind"] == "event":
             if not is_finished:  # a syncer restarts in order to serve the final model
                 events.append(record)
-        elif (changes := states[record["learner"]])[-1:] == [] or changes[-1][1] != record["state"]:
-            was, state = changes[-1][1] if changes else "left", record["state"]
+        else:
+            changes, state = states[record["learner"]], record["state"]
+            was = changes[-1][1] if changes else "left"
+            if changes and state == was:
+                continue
             changes.append((record["seconds"], state))
             if state in ("down", "left"):
                 events.append(record | {"event": state})

@@ -117,7 +117,7 @@ def _checks(
 def _link_checks(connection: Connection, rtt_seconds: float, heartbeat: SyncerHeartbeat | None) -> Iterator[Check]:
     try:
         down = connection.measure(rtt_seconds, upload=False)
-        up = down and connection.measure(rtt_seconds, upload=True)
+        up = None if down is None else connection.measure(rtt_seconds, upload=True)
     except PeerLost as error:
         yield Check("bandwidth", "fail", str(error), exit_code=error.exit_code)
         return

@@ -75,8 +75,9 @@ class _Budget:
             return True
         with self.changed:
             self.largest_bytes = max(self.largest_bytes, tensor.nbytes)
-            # The state fills the budget, so deltas get one vector of the merge's share.
-            room = self.free_bytes(max(1, self.merges)) + is_delta * self.largest_bytes
+            room = self.free_bytes(max(1, self.merges))
+            if is_delta:  # the state may fill the budget, so deltas may borrow one vector from the merge's share
+                room += self.largest_bytes
             if tensor.nbytes > room and self._start_spilling():
                 return False
             self._resident_bytes += tensor.nbytes
@@ -114,7 +115,7 @@ def configure(directory: Path, memory_gb: float = 0.0, stopped: Callable[[], boo
 def budget_bytes(memory_gb: float) -> float:
     """Return the budget that a value of --memory-gb selects."""
     limit = usable_memory_bytes()
-    return min(memory_gb * 1e9, limit) or DEFAULT_SHARE * limit
+    return min(memory_gb * 1e9, limit) if memory_gb else DEFAULT_SHARE * limit
 
 
 def problem() -> str:

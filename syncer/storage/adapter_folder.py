@@ -42,8 +42,10 @@ def read_adapter(plan: Plan, path: Path) -> list[Tensor]:
     except (OSError, ValueError, TypeError, SafetensorError) as error:
         raise SettingError(f"cannot read the adapter in {path}: {error}") from error
     for option in _OPTIONS:
-        if (config.get(option) or None) != ((own := plan.layout.provenance.adapter.get(option)) or None):
-            raise SettingError(f"{path} has {option}={config.get(option)}, but the model has {own}; {_REMEDY}")
+        theirs, own = config.get(option), plan.layout.provenance.adapter.get(option)
+        is_set = theirs or own  # None, False and {} all mean that the option is off
+        if is_set and theirs != own:
+            raise SettingError(f"{path} has {option}={theirs}, but the model has {own}; {_REMEDY}")
     specs = {_key(without_adapter_name(name)): spec for spec in plan.layout.tensors for name in (spec.name, *spec.tied)}
     tensors = {}
     for name, tensor in saved.items():

@@ -108,8 +108,10 @@ def read_folder(
                 tensors.update(read_tensors(content, manifest["files"][file][0]))
         return tensors, state
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-        if isinstance(error, OSError) and not isinstance(error, FileNotFoundError) and error.errno != errno.EIO:
-            raise
+        if isinstance(error, OSError):
+            is_damage = isinstance(error, FileNotFoundError) or error.errno == errno.EIO
+            if not is_damage:
+                raise
         raise Malformed("damaged", f"{storage}/{name}: {type(error).__name__}: {error}") from error
 
 

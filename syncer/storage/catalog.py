@@ -90,7 +90,7 @@ def describe_checkpoint(name: FolderName, state: dict[str, Any]) -> KeptModel:
             size_bytes=int(state["tensor_bytes"]),
             log_bytes=int(bookkeeping.get("log_bytes", 0)),
             training_loss=None if loss is None else float(loss),
-            evaluation=evaluation and Evaluation.from_json(evaluation),
+            evaluation=Evaluation.from_json(evaluation) if evaluation else None,
         )
     except (*_INVALID, AttributeError) as error:
         raise Malformed("damaged", f"{name} lacks {error}") from error
@@ -115,16 +115,18 @@ def best_model(evaluation: Evaluation, checkpoint: FolderName | None, log_upto: 
 
 
 def write_best(storage: Storage, best: KeptModel) -> None:
-    rows = {"evaluation": best.evaluation, "checkpoint": best.checkpoint and str(best.checkpoint), "log": best.log_upto}
-    storage.put(BEST, json.dumps(rows).encode())
+    checkpoint = str(best.checkpoint) if best.checkpoint else None
+    content = {"evaluation": best.evaluation, "checkpoint": checkpoint, "log": best.log_upto}
+    storage.put(BEST, json.dumps(content).encode())
 
 
 def read_best(storage: Storage) -> KeptModel | None:
     """Return the model that best.json names; None if that file is missing or damaged. Raises OSError."""
     with suppress(FileNotFoundError, *_INVALID):
-        rows = json.loads(storage.get(BEST))
-        checkpoint = rows["checkpoint"] and FolderName(CHECKPOINT, *map(int, str(rows["checkpoint"]).split("-")[1:]))
-        return best_model(Evaluation.from_json(rows["evaluation"]), checkpoint, int(rows["log"]))
+        content = json.loads(storage.get(BEST))
+        name = content["checkpoint"]
+        checkpoint = FolderName(CHECKPOINT, *map(int, str(name).split("-")[1:])) if name else None
+        return best_model(Evaluation.from_json(content["evaluation"]), checkpoint, int(content["log"]))
     return None
 
 
@@ -153,7 +155,8 @@ def kept_models(storage: Storage, evaluations: Sequence[Evaluation] = ()) -> lis
 def find_model(models: Sequence[KeptModel], wanted: Wanted, run: str) -> KeptModel:
     """Return the wanted one of `kept_models`. Raises a SettingError that lists them if it is not there."""
     for model in reversed(models):
-        if model.is_best if wanted == "best" else model.step == wanted:
+        is_wanted = model.is_best if wanted == "best" else model.step == wanted
+        if is_wanted:
             return model
     problem = f"step {wanted} of {run} was not kept"
     if wanted == "best":

@@ -92,7 +92,7 @@ class Checkpoints:
         self._unwritten_best: KeptModel | None = None
         """A new best model, until best.json names it."""
         self._evaluation: Evaluation | None = None
-        """The latest one."""
+        """The latest evaluation."""
         self.saved_at: float | None = None
         self._intact: FolderName | None = None
         """The last checkpoint that was read or written. A newer one in the storage may be damaged."""
@@ -165,7 +165,7 @@ class Checkpoints:
         """Delete the checkpoints and log entries that are no longer needed. The last of `names` is the new one."""
         self._write_best()
         best = read_best(self.storage)
-        required = {name for name in (names[-1], previous, best and best.checkpoint) if name}
+        required = {name for name in (names[-1], previous, best.checkpoint if best else None) if name}
         kept = thin(self._intact_models(names), required, self._budget_bytes())
         log_from = previous.position if previous else 0
         if best is not None or self._evaluation is not None:
@@ -197,7 +197,7 @@ class Checkpoints:
             OSError: The storage failed. Nothing more is deleted until a later call has stored the best model.
         """
         best = self._unwritten_best or read_best(self.storage)
-        lowest = best and best.evaluation
+        lowest = best.evaluation if best else None
         if lowest and not evaluation.is_comparable(lowest):
             return True
         self._evaluation = evaluation
@@ -239,7 +239,7 @@ class Checkpoints:
                 older = self._intact_models(names)
                 way_back = f"; or start a new run with --init RUN@STEP, where {list_steps(older)}" if older else ""
                 raise SettingError(
-                    f"every {'recent ' * bool(older)}checkpoint in {self.storage} is damaged "
+                    f"every {'recent ' if older else ''}checkpoint in {self.storage} is damaged "
                     f"({self._damaged[names[-1]]}); restore one from a copy, or {LOST_STORAGE_ADVICE}{way_back}"
                 )
             # Another process writes here and has removed the listed checkpoints: list again.

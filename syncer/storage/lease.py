@@ -204,7 +204,9 @@ class LeaseWatch:
             raise OSError(f"{log.storage} no longer holds the run's log; restore it, or {LOST_STORAGE_ADVICE}")
         self.record, self.last = record, last
         if record is None:
-            return Leader.GONE if not last or self._expiry.observe(last, self._seconds, now) else Leader.UNKNOWN
+            if last == 0:  # the run has never had a leader
+                return Leader.GONE
+            return Leader.GONE if self._expiry.observe(last, self._seconds, now) else Leader.UNKNOWN
         self._seconds = record.seconds
         self.is_local, is_locked = _probe(self._directory, record.lock)
         has_expired = self._expiry.observe((record, last), record.seconds, now)
@@ -215,7 +217,8 @@ class LeaseWatch:
             return Leader.FINISHED if record.state == "finished" else Leader.GONE
         if has_expired:
             return Leader.GONE
-        return Leader.ALIVE if is_locked or previous not in (None, record) else Leader.UNKNOWN
+        was_renewed = previous is not None and previous != record
+        return Leader.ALIVE if is_locked or was_renewed else Leader.UNKNOWN
 
     def live_holder(self) -> str | None:
         """Wait until the lease is renewed or expires, and return its holder if it is alive."""

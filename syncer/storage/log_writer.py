@@ -59,7 +59,7 @@ class LogWriter:
                 result: int | Exception = self._log.append(records)
             except OSError as error:
                 self.error = str(error) or type(error).__name__
-                pause = min(MAX_RETRY_SECONDS, 2 * pause or RETRY_SECONDS)
+                pause = min(MAX_RETRY_SECONDS, max(RETRY_SECONDS, 2 * pause))
                 continue
             except Exception as error:  # noqa: BLE001 raised by `result`
                 result = error

@@ -76,15 +76,14 @@ def save_model(model: GlobalModel, path: Path) -> None:
         missing = [name for spec in layout.base for name in (spec.name, *spec.tied) if QUANTIZATION_STATE not in name]
         metadata |= {"missing": json.dumps(missing), "base_tensors": json.dumps(Layout(layout.base).to_wire())}
     try:
-        with replacing(path) as aside, aside.open("wb") as file:
+        with replacing(path) as temporary, temporary.open("wb") as file:
             file.writelines(tensor_chunks(forms, tensor, metadata))
     except OSError as error:
         raise SettingError(f"cannot write the model to {path}: {error}") from error
 
 
 def read_base(path: Path) -> Layout:
-    """Return the base tensors that a model file lacks (none if it is complete), with its provenance. Raises
-    SettingError.
+    """Return the base tensors that a model file lacks, if any, and its provenance. Raises SettingError.
 
     The provenance is a learner's claim: do not use it with the user's credentials, or to import code.
     """
@@ -194,7 +193,8 @@ def _files_of(path: Path) -> list[Path]:
     """Return the safetensors files that make up `path`. Raises SettingError if the index is unreadable."""
     index = path / "model.safetensors.index.json"
     if not index.exists():
-        if pickled := next(path.glob("*.bin"), None) if not (path / "model.safetensors").exists() else None:
+        pickled = next(path.glob("*.bin"), None)
+        if pickled and not (path / "model.safetensors").exists():
             raise SettingError(
                 f"{path} has no model.safetensors, only {pickled.name}, which could run code when it is read; if you "
                 f"trust it, convert it in Python: AutoModelForCausalLM.from_pretrained({str(path)!r})"
@@ -215,14 +215,14 @@ def _names_in_file(plan: Plan, names: Sequence[str]) -> dict[str, str]:
     model's body, for Hugging Face models that were saved without their head.
     """
     wanted = [(spec.name, *spec.tied) for spec in plan.layout.tensors]
-    readings, shorter = [{name: name for name in names}], {name: name for name in names}
+    candidates, shorter = [{name: name for name in names}], {name: name for name in names}
     while shorter and len(fronts := {name.partition(".")[0] for name in shorter}) == 1 and fronts <= WRAPPER_NAMES:
         shorter = {name.partition(".")[2]: full for name, full in shorter.items()}
-        readings.append(shorter)
-    readings.append({strip_wrappers(name): name for name in names})
+        candidates.append(shorter)
+    candidates.append({strip_wrappers(name): name for name in names})
     (body, _), *_ = Counter(group[0].partition(".")[0] for group in wanted).most_common(1)
-    readings.append({f"{body}.{name}": name for name in names})
-    return max(readings, key=lambda found: sum(any(name in found for name in group) for group in wanted))
+    candidates.append({f"{body}.{name}": name for name in names})
+    return max(candidates, key=lambda found: sum(any(name in found for name in group) for group in wanted))
 
 
 def _checked(spec: TensorSpec, tensor: Tensor, path: Path) -> Tensor:

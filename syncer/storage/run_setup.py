@@ -15,12 +15,12 @@ KEY = SETTINGS
 def read_setup(storage: Storage) -> Setup | None:
     """Return the stored settings, or None if there are none. Raises OSError or SettingError."""
     try:
-        rows = json.loads(storage.get(KEY))
+        content = json.loads(storage.get(KEY))
     except FileNotFoundError:
         return None
     except (ValueError, RecursionError) as error:
         raise SettingError(f"cannot read {storage}/{KEY}: {error}; restore it from the run's folder") from error
-    return _portable(Setup.from_map(rows, f"{storage}/{KEY}"))
+    return _portable(Setup.from_map(content, f"{storage}/{KEY}"))
 
 
 def write_setup(storage: Storage, setup: Setup) -> None:

@@ -162,7 +162,7 @@ class CheckpointWriter:
             if error:
                 if not failed:
                     self._failing_since = began
-                    self._tell("checkpoint_failed", step=job.t, error=error)
+                    self._add_event("checkpoint_failed", step=job.t, error=error)
                 self.failures += 1
                 self._failures_in_a_row += 1
                 if self._job is None and not self._closing:
@@ -171,12 +171,12 @@ class CheckpointWriter:
                 return
             if failed:
                 seconds = round(now - self._failing_since, 1)
-                self._tell("checkpoint_recovered", step=job.t, failed=failed, seconds=seconds)
-            self._tell("checkpoint", step=job.t, number=number, bytes=size, seconds=round(now - began, 3))
+                self._add_event("checkpoint_recovered", step=job.t, failed=failed, seconds=seconds)
+            self._add_event("checkpoint", step=job.t, number=number, bytes=size, seconds=round(now - began, 3))
             self._failures_in_a_row = 0
             self.saved += 1
 
-    def _tell(self, kind: str, **fields: Any) -> None:
+    def _add_event(self, kind: str, **fields: Any) -> None:
         self._events.append(Event(kind, fields, is_warning=kind == "checkpoint_failed"))
 
 

@@ -152,7 +152,7 @@ def test_a_taken_port_is_named() -> None:
 
 
 def test_a_second_broker_on_the_same_port_is_refused_and_the_first_continues(clients: BrokerClients) -> None:
-    with raises_with(SettingError, port, "--port", "in use"):
+    with raises_with(SettingError, clients.address.port, "--port", "in use"):
         Broker(BrokerConfig(port=clients.address.port)).start()
     clients.works()
 
