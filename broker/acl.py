@@ -41,7 +41,7 @@ PREFIX_BYTES = 128
 """A key that requests a longer prefix is barred; the longest permitted one has 91 bytes."""
 HELLO_HEADER_BYTES = 8192
 """The largest header of an observer's Hello that is parsed."""
-CONTROL_A_SECOND, CONTROL_AT_ONCE = 500, 2000
+CONTROL_PER_SECOND, CONTROL_BURST = 500, 2000
 """Sustained rate and burst of control messages per key, except the syncer's. A learner sends one per second, or a few
 dozen while it fetches. Hellos have a budget of their own. Without a limit, one key could fill the syncer's queue and
 displace the others.
@@ -53,13 +53,13 @@ DIAGNOSTIC_KINDS = frozenset({"ping"})
 """Kinds that every role may send and receive under its own name."""
 DIAGNOSTIC = re.compile(f"{NAME}/ping/".encode())
 
-SAYS: Mapping[Role, frozenset[str]] = {
+PUBLISHES: Mapping[Role, frozenset[str]] = {
     "syncer": ADDRESSED_KINDS | {"heartbeat", "call"},
     "learner": frozenset({"hello", "learner_heartbeat", "metrics", "goodbye", "fetch", "delta", "seed"}),
     "observer": frozenset({"hello", "fetch"}),
 }
 """Kinds that each role may publish in its own run, in addition to the diagnostic ones."""
-HEARS: Mapping[Role, tuple[str, ...]] = {
+RECEIVES: Mapping[Role, tuple[str, ...]] = {
     "syncer": (
         "hello",
         "learner_heartbeat",
@@ -110,11 +110,12 @@ class Rule:
         run, name = grant.run, grant.name
         own = f"{name}(?:-[a-z0-9-]{{0,{39 - len(name)}}})?" if len(name) < 40 else name
         kinds = {
-            kind: ANY_NAME[kind] if kind in ADDRESSED_KINDS else own for kind in SAYS[grant.role] | DIAGNOSTIC_KINDS
+            kind: ANY_NAME[kind] if kind in ADDRESSED_KINDS else own
+            for kind in PUBLISHES[grant.role] | DIAGNOSTIC_KINDS
         }
         if grant.can_stop:
             kinds["stop"] = own
-        readable = [heartbeat_topic(run), *(prefix(run, kind) for kind in HEARS[grant.role])]
+        readable = [heartbeat_topic(run), *(prefix(run, kind) for kind in RECEIVES[grant.role])]
         if grant.role != "syncer":
             readable.append(prefix(run, "fragment", EVERYONE))
         for kind in sorted(DIAGNOSTIC_KINDS if grant.role == "syncer" else DIAGNOSTIC_KINDS | ADDRESSED_KINDS):
@@ -140,7 +141,8 @@ class AccessControl:
             return "revoked"
         if not rule.fits(topic):
             return "denied" if self._is_topic(topic) else "topic"
-        if rule.grant.role == "observer" and topic.split(b"/")[1] == b"hello" and not _announces_observer(header):
+        is_observers_hello = rule.grant.role == "observer" and topic.split(b"/")[1] == b"hello"
+        if is_observers_hello and not _announces_observer(header):
             return "denied"
         return ""
 
@@ -150,24 +152,24 @@ def _announces_observer(header: bytes) -> bool:
     if len(header) > HELLO_HEADER_BYTES:
         return False
     try:
-        rows = unpack(header, "header")
+        fields = unpack(header, "header")
     except Malformed:
         return False
-    return isinstance(rows, dict) and rows.get("role") == "observer"
+    return isinstance(fields, dict) and fields.get("role") == "observer"
 
 
 class RateLimit:
-    """A token bucket per key, with a burst of `at_once` and a sustained rate of `a_second` per second."""
+    """A token bucket per key, which holds up to `burst` tokens and gains `per_second` each second."""
 
-    def __init__(self, a_second: float = CONTROL_A_SECOND, at_once: float = CONTROL_AT_ONCE) -> None:
-        self._a_second, self._at_once = a_second, at_once
+    def __init__(self, per_second: float = CONTROL_PER_SECOND, burst: float = CONTROL_BURST) -> None:
+        self._per_second, self._burst = per_second, burst
         self._left: dict[str, tuple[float, float]] = {}
         """For each key: tokens left, and the time of that count."""
 
     def take(self, user: str, now: float, cost: int = 1) -> bool:
         """Take `cost` tokens from this key's bucket, and return whether the message may pass."""
-        left, since = self._left.get(user, (self._at_once, now))
-        left = min(self._at_once, left + (now - since) * self._a_second)
+        left, since = self._left.get(user, (self._burst, now))
+        left = min(self._burst, left + (now - since) * self._per_second)
         self._left[user] = (left - cost if left >= cost else left, now)
         return left >= cost
 
@@ -200,12 +202,14 @@ class Subscriptions:
 
     def admit(self, user: str, prefix: bytes, rule: Rule | None) -> bool:
         """Count a subscription; returns whether it is admitted."""
-        is_counted = rule is None or prefix not in rule.readable
-        if rule is None or (is_counted and self.full(user)) or not prefix.startswith(rule.readable):
+        is_permitted = rule is not None and prefix.startswith(rule.readable)
+        is_exempt = rule is not None and prefix in rule.readable  # see SUBSCRIPTIONS
+        if not is_permitted or (self.full(user) and not is_exempt):
             self.refusals[user] += 1
             self._refused[prefix] += 1
             return False
-        self.admitted[user] += is_counted
+        if not is_exempt:
+            self.admitted[user] += 1
         self.live[prefix] += 1
         return True
 

@@ -118,7 +118,7 @@ class Forwarder(threading.Thread):
                 self._loop()
                 if self._reopening:
                     self._reopen()
-        except BaseException as failure:  # stop the broker, which would only look alive with one plane
+        except BaseException as failure:  # stop the broker, which must not appear healthy with only one plane
             self.failure = failure
             log.exception("plane_failed", plane=self.plane.name.lower())
             self._on_failure()

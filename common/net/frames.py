@@ -41,10 +41,10 @@ def encode(message: Message) -> list[bytes | memoryview]:
 
 
 def _to_map(message: Message) -> dict[str, Any]:
-    rows = {name: getattr(message, name) for name in CHECKS[type(message)]}
-    if "calls" in rows:
-        rows["calls"] = [_to_map(call) for call in rows["calls"]]
-    return rows
+    fields = {name: getattr(message, name) for name in CHECKS[type(message)]}
+    if "calls" in fields:
+        fields["calls"] = [_to_map(call) for call in fields["calls"]]
+    return fields
 
 
 def decode(frames: Sequence[bytes | memoryview]) -> Message:
@@ -63,12 +63,12 @@ def decode(frames: Sequence[bytes | memoryview]) -> Message:
         raise Malformed("topic", repr(topic[:80]))
     if (len(frames) == 3) != cls.HAS_PAYLOAD:
         raise Malformed("frames", f"{len(frames)} frames in a {cls.KIND}")
-    rows = unpack(frames[1], "header")
-    if type(rows) is not dict:
+    header = unpack(frames[1], "header")
+    if type(header) is not dict:
         raise Malformed("header", "not a map")
-    if (protocol := rows.pop("protocol", None)) != PROTOCOL:
-        raise ProtocolMismatch(PROTOCOL, protocol, rows.get("package"))
-    message = build_message(cls, rows, **({"payload": frames[2]} if cls.HAS_PAYLOAD else {}))
+    if (protocol := header.pop("protocol", None)) != PROTOCOL:
+        raise ProtocolMismatch(PROTOCOL, protocol, header.get("package"))
+    message = build_message(cls, header, **({"payload": frames[2]} if cls.HAS_PAYLOAD else {}))
     if message.topic() != topic:
         raise Malformed("topic", f"{topic[:80]!r} does not fit the {cls.KIND}'s header")
     if isinstance(message, Chunked):
@@ -80,10 +80,10 @@ def unpack(frame: bytes | memoryview, what: str) -> Any:
     """Unpack a msgpack value. Raise Malformed with the reason `what` if it is invalid or has an unused type."""
 
     def unique(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
-        rows = dict(pairs)
-        if len(rows) != len(pairs):
+        result = dict(pairs)
+        if len(result) != len(pairs):
             raise ValueError("a key occurs twice")
-        return rows
+        return result
 
     size = len(frame)
     try:
@@ -101,8 +101,8 @@ def unpack(frame: bytes | memoryview, what: str) -> Any:
             max_array_len=min(size, MAX_FRAGMENTS),
             max_map_len=min(size, 256),
         )
-    except (ValueError, TypeError, msgpack.UnpackException, UnicodeDecodeError, RecursionError) as wrong:
-        raise Malformed(what, f"{type(wrong).__name__}: {wrong}"[:200]) from wrong
+    except (ValueError, TypeError, msgpack.UnpackException, UnicodeDecodeError, RecursionError) as error:
+        raise Malformed(what, f"{type(error).__name__}: {error}"[:200]) from error
 
 
 def _check_chunk(message: Chunked) -> None:
@@ -123,17 +123,13 @@ CALL_BYTES, NAMED_IN_CALL_BYTES, NAMED_IN_UPDATE_BYTES = 256, 96, 72
 
 
 def most_calls(fragments: int, learners: int) -> int:
-    """Maximum number of open calls that fit into a SyncerHeartbeat of a run with `fragments`, if each call names
-    `learners`.
-    """
+    """Return how many open calls fit into a syncer's heartbeat, if each call names `learners` learners."""
     room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments
     return max(0, min(MAX_CALLS, room // (CALL_BYTES + NAMED_IN_CALL_BYTES * learners)))
 
 
 def most_learners(fragments: int, calls: int) -> int:
-    """Maximum number of learners that fit into a SyncerHeartbeat with `fragments` and `calls`, and into a chunk of an
-    Update.
-    """
+    """Return how many learners fit into a syncer's heartbeat with `calls` open calls, and into an Update's chunk."""
     room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments
     in_update = (MESSAGE_BYTES - CHUNK_BYTES - HEADER_BYTES) // NAMED_IN_UPDATE_BYTES
     return max(1, min(in_update, (room // calls - CALL_BYTES) // NAMED_IN_CALL_BYTES))
@@ -157,11 +153,11 @@ def split(payload: bytes | memoryview, chunks: Sequence[int] | None = None) -> l
     """
     view = memoryview(payload).cast("B") if len(payload) else memoryview(b"")
     size, count = len(view), chunk_count(len(view))
-    rows = []
+    parts = []
     for chunk in range(count) if chunks is None else [c for c in chunks if c < count]:
         part = view[byte_range(chunk)]
-        rows.append({"size": size, "chunk": chunk, "chunks": count, "crc": crc32(part), "payload": part})
-    return rows
+        parts.append({"size": size, "chunk": chunk, "chunks": count, "crc": crc32(part), "payload": part})
+    return parts
 
 
 def pack_layout(layout: Layout) -> bytes:
@@ -173,8 +169,8 @@ def unpack_layout(payload: bytes | memoryview) -> Layout:
     """Parse the layout in a Hello's payload, inflating at most LAYOUT_BYTES. Raise Malformed if it is invalid."""
     try:
         return Layout.of_tensors(tuple(tensor_from_wire(row) for row in _layout_rows(payload)))
-    except (zlib.error, ValueError, TypeError, msgpack.UnpackException, RecursionError) as wrong:
-        raise Malformed("layout", f"{type(wrong).__name__}: {wrong}"[:200]) from wrong
+    except (zlib.error, ValueError, TypeError, msgpack.UnpackException, RecursionError) as error:
+        raise Malformed("layout", f"{type(error).__name__}: {error}"[:200]) from error
 
 
 def _layout_rows(payload: bytes | memoryview) -> Iterator[object]:

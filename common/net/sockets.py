@@ -49,7 +49,7 @@ closing them, as happens while a laptop sleeps, and libzmq would notice only aft
 SENDERS_REMEMBERED = 65_536
 """Maximum number of (sender, kind) pairs whose gaps a receiver counts; beyond it the oldest is forgotten, since names
 can be invented."""
-REJECTED_A_CALL = 64
+REJECTED_PER_CALL = 64
 """Maximum number of malformed messages that one call of `SubscribeSocket.receive` skips, so that a flood cannot block
 its caller."""
 SUBSCRIBE, UNSUBSCRIBE = b"\x01", b"\x00"
@@ -77,18 +77,19 @@ class Address:
             raise SettingError(
                 f"a syncer uses one broker, not the list {text[:200]!r}; pass the address of its own broker"
             )
-        wrong = SettingError(
+        invalid = SettingError(
             f"the broker's address {text[:200]!r} must look like tcp://HOST:{DEFAULT_PORT} (IPv6: tcp://[::1]:{DEFAULT_PORT})"
         )
         try:
             parts = urlsplit(text)
             host, port = parts.hostname or "", parts.port
         except ValueError as cause:
-            raise wrong from cause
-        if parts.scheme != "tcp" or parts.netloc.rpartition("@")[1] or text != f"{parts.scheme}://{parts.netloc}":
-            raise wrong
+            raise invalid from cause
+        has_login = "@" in parts.netloc
+        if text != f"tcp://{parts.netloc}" or has_login:
+            raise invalid
         if port is None or not (HOST_PATTERN.fullmatch(host) or is_ipv6(host)):
-            raise wrong
+            raise invalid
         if port == 0:
             raise SettingError("the broker's port must be between 1 and 65535, not 0")
         return cls(host, port)
@@ -143,7 +144,7 @@ def configure(socket: Socket, *, hwm_messages: int, message_bytes: int = MESSAGE
     socket.setsockopt(zmq.MAXMSGSIZE, message_bytes)
 
 
-CONTEXT_FILES, FILES_A_THREAD, FILES_A_SOCKET = 3, 2, 4
+CONTEXT_FILES, FILES_PER_THREAD, FILES_PER_SOCKET = 3, 2, 4
 """Files that libzmq opens for a context, for each of its threads, and for a socket with its connection and monitor."""
 PYZMQ_FILES, PYZMQ_THREADS = 7, 3
 """Resources that pyzmq allocates at the first zero-copy send, to learn when the payload's memory may be freed."""
@@ -156,10 +157,12 @@ def check_sockets(
 
     See PublishSocket for `zero_copy`.
     """
-    files = (
-        contexts * (CONTEXT_FILES + FILES_A_THREAD * io_threads) + FILES_A_SOCKET * sockets + PYZMQ_FILES * zero_copy
-    )
-    check_room(who, files=files, threads=contexts * (1 + io_threads) + threads + PYZMQ_THREADS * zero_copy)
+    files = contexts * (CONTEXT_FILES + FILES_PER_THREAD * io_threads) + FILES_PER_SOCKET * sockets
+    threads += contexts * (1 + io_threads)
+    if zero_copy:
+        files += PYZMQ_FILES
+        threads += PYZMQ_THREADS
+    check_room(who, files=files, threads=threads)
 
 
 class BrokerConnection:
@@ -204,7 +207,7 @@ class BrokerConnection:
 
     @property
     def unresolved(self) -> str:
-        """A message that says why the broker's host name cannot be resolved; "" if it can, or if that is unknown."""
+        """Why the broker's host name cannot be resolved; "" if it can, or if that is unknown."""
         return self._host.unresolved
 
     def close(self, *, linger: bool = True) -> None:
@@ -214,12 +217,12 @@ class BrokerConnection:
 
 
 def refusal_of(connections: Iterable[BrokerConnection], broker: str, key: Path | None) -> str:
-    """Return a message if the broker rejects one of `connections`; "" if it rejects none or is unreachable."""
+    """Return an error message if the broker rejects one of `connections`; "" if it rejects none or is unreachable."""
     return next((each.refusal.message(broker, key) for each in connections if each.refusal is not None), "")
 
 
 def unresolved_of(connections: Iterable[BrokerConnection]) -> str:
-    """Return a message if the broker's host name cannot be resolved; "" otherwise."""
+    """Return an error message if the broker's host name cannot be resolved; "" otherwise."""
     return next((each.unresolved for each in connections if each.unresolved), "")
 
 
@@ -355,15 +358,15 @@ class SubscribeSocket(BrokerConnection):
 
         A payload is a view of the received frame and stays valid as long as a reference to it exists.
         """
-        for _ in range(REJECTED_A_CALL):
+        for _ in range(REJECTED_PER_CALL):
             frames = self._read()
             if not frames:
                 return None
             try:
                 message = decode(frames)
-            except Malformed as wrong:
-                self.rejected[wrong.reason] += 1
-                self.on_malformed(bytes(frames[0][:256]), wrong)
+            except Malformed as error:
+                self.rejected[error.reason] += 1
+                self.on_malformed(bytes(frames[0][:256]), error)
                 continue
             if not self._note_sequence(message):
                 self.messages += 1
@@ -383,9 +386,7 @@ class SubscribeSocket(BrokerConnection):
         return frames
 
     def _note_sequence(self, message: Message) -> bool:
-        """Count the gap before a message. Returns whether it is a heartbeat that the broker repeats for a new
-        subscriber.
-        """
+        """Count the gap before a message. Return whether it is a heartbeat that the broker has replayed."""
         if message.sequence == 0:
             return False
         lifetime = getattr(message, "incarnation", 0) or getattr(message, "epoch", 0)

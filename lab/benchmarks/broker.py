@@ -61,7 +61,7 @@ def bench_broker(plan: BrokerBench) -> Result:
                 found[name, count, size].append(_measure(processes, brokers[name], count, size, plan.seconds))
     metrics, rows = [], []
     for (name, count, size), tries in found.items():
-        speed, cpu = (statistics.median(row[figure] for row in tries) for figure in (0, 1))
+        speed, cpu = (statistics.median(row[column] for row in tries) for column in (0, 1))
         proxy = statistics.median(row[0] for row in found["zmq.proxy", count, size])
         metrics.append(
             {

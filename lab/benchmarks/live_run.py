@@ -101,7 +101,7 @@ def bench_sync(plan: LiveBench) -> Result:
         bench="sync",
         title=f"one synchronization of {plan.million} million parameters, {_size(plan)}",
         metrics=metrics,
-        columns=("figure", "value", "meaning"),
+        columns=("metric", "value", "meaning"),
         rows=[
             (
                 "seconds",
@@ -157,7 +157,7 @@ def bench_stall(plan: LiveBench) -> Result:
         bench="stall",
         title=f"training {plan.million} million parameters in a run, {_size(plan)}",
         metrics=metrics,
-        columns=("figure", "value", "meaning"),
+        columns=("metric", "value", "meaning"),
         rows=[(name, f"{metrics[name]}", meaning) for name, meaning in meanings.items()],
     )
 
@@ -183,7 +183,7 @@ def bench_join(plan: LiveBench) -> Result:
         bench="join",
         title=f"joining a run of {plan.million} million parameters with {plan.learners} learners",
         metrics=metrics,
-        columns=("figure", "value", "meaning"),
+        columns=("metric", "value", "meaning"),
         rows=[
             ("seconds", f"{seconds:.2f}", "from calling join() until the full model has arrived; median of 3"),
             ("floor", f"{floor:.3f}", f"{size / 1e6:.0f} MB over one connection on loopback"),

@@ -92,7 +92,7 @@ def run(result: Mapping[str, Any]) -> str:
     metrics = [[name.replace("_", " "), _format(value)] for name, value in result.items() if name not in apart]
     learners = [[_format(value) for value in learner.values()] for learner in result["learners"]]
     head = ["learner", "local steps", "tokens reported", "tokens merged", "merged share"]
-    tables = [table(["figure", "value"], [row for row in metrics if row[1]]), table(head, learners)]
+    tables = [table(["metric", "value"], [row for row in metrics if row[1]]), table(head, learners)]
     return "\n\n".join(filter(None, [*tables, result.get("sync_choice")]))
 
 

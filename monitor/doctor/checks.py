@@ -110,9 +110,14 @@ class Link:
     down: Rate
 
     def check(self) -> Check:
-        up, down = (f"{'at least ' * r.is_lower_bound}{mbit(r.bytes_per_second):g}" for r in (self.up, self.down))
+        up, down = _describe_rate(self.up), _describe_rate(self.down)
         metrics = {"up_mbit": mbit(self.up.bytes_per_second), "down_mbit": mbit(self.down.bytes_per_second)}
         return Check("bandwidth", "ok", f"{up} Mbit/s up, {down} Mbit/s down", metrics)
+
+
+def _describe_rate(rate: Rate) -> str:
+    number = f"{mbit(rate.bytes_per_second):g}"
+    return f"at least {number}" if rate.is_lower_bound else number
 
 
 def check_capacity(link: Link, heartbeat: SyncerHeartbeat) -> Check:

@@ -85,7 +85,7 @@ def killed(stopped: Run) -> Run:
     """The second part."""
     metrics, versions = stopped.metrics, last_versions(stopped)
     with Run(stopped.place, resumes=True) as run:
-        wait_for(lambda: run.figure("merges") > 0, "it is resumed", START_SECONDS)
+        wait_for(lambda: run.metric("merges") > 0, "it is resumed", START_SECONDS)
         shown = run.redis_hash("dd:it:run")
         assert all(now >= versions[p] for p, now in enumerate(run.versions()))
         for name in ("tokens_reported", "tokens_merged", "merges"):

@@ -48,12 +48,12 @@ def join(run: Run, name: str, *, of: str = "a") -> Process:
 
 # --- the store -------------------------------------------------------------------------------------------------------
 def test_what_is_taken_from_the_store_is_there_again_within_a_heartbeat_or_two(run: Run) -> None:
-    before = {name: run.figure(name) for name in ("merges", "step", "tokens_reported", "tokens_merged")}
+    before = {name: run.metric(name) for name in ("merges", "step", "tokens_reported", "tokens_merged")}
     keys = set(run.store.keys("dd:a:*"))
     run.store.flushall()
     wait_for(lambda: keys <= set(run.store.keys("dd:a:*")), "every key is written anew", HEAL_SECONDS)
     for name, value in before.items():
-        assert run.figure(name) >= value, name
+        assert run.metric(name) >= value, name
     for key in ("run", "learners", "learner:learner-1", f"fragment:{FRAGMENTS - 1}", "events", "epoch"):
         run.store.delete(f"dd:a:{key}")
         wait_for(lambda key=key: run.store.exists(f"dd:a:{key}"), f"dd:a:{key} is back", HEAL_SECONDS)  # type: ignore[misc]
@@ -123,7 +123,7 @@ def test_two_runs_on_one_broker_and_one_store_do_not_meet_though_name_and_model_
 ) -> None:
     shape = [*MODEL, *SCHEDULE, "--steps", "300", "--seed", "5"]
     where = ["--broker", run.broker, "--redis", run.store_url, "--run", "a2", "--dir", str(tmp_path / "a2")]
-    before = {name: run.figure(name) for name in ("epoch", "tokens_merged")}
+    before = {name: run.metric(name) for name in ("epoch", "tokens_merged")}
     with (
         Process(tmp_path, "syncer", *where, *shape, "--data", TEXT) as syncer,
         join(run, "learner-1", of="a2") as one,
@@ -137,8 +137,8 @@ def test_two_runs_on_one_broker_and_one_store_do_not_meet_though_name_and_model_
     assert told["model_hash"][:16] in one.output
     check_token_ledger({name: int(value) for name, value in told.items() if name.startswith("tokens_")})
     assert run.store.zrange("dd:a2:learners", 0, -1) == ["learner-1"]
-    assert run.figure("epoch") == before["epoch"]
-    assert run.figure("tokens_merged") > before["tokens_merged"]
+    assert run.metric("epoch") == before["epoch"]
+    assert run.metric("tokens_merged") > before["tokens_merged"]
     assert not [row for row in run.events("syncer", "rejected") if row["reason"] == "run"]
     assert not run.events("syncer", "reset")
 

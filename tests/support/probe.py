@@ -91,7 +91,7 @@ class Probe:
 
 
 class _Pickled:
-    """Whoever unpickles it writes a file."""
+    """Unpickling it writes a file."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

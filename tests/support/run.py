@@ -195,7 +195,7 @@ class Run(Process):
         except (redis.ConnectionError, redis.TimeoutError):
             return {}
 
-    def figure(self, name: str, run: str = "") -> int:
+    def metric(self, name: str, run: str = "") -> int:
         """An integer field of the run's hash; 0 while it does not exist."""
         return int(self.redis_hash(f"dd:{run or self.run}:run").get(name, 0))
 

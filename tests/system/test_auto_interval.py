@@ -23,7 +23,7 @@ def test_the_choice_is_shown_everywhere_and_survives_a_killed_syncer(
 
         run.kill("syncer")
         run.wait_for_versions(3, "merges of the restarted syncer")
-        assert run.figure("epoch") == 2
+        assert run.metric("epoch") == 2
         run.interrupt()
     last, summary = run.events("syncer", "sync_every_chosen")[-1], run.folder.summary()
     assert (summary["sync_every"], summary["sync_choice"]) == (last["sync_every"], last["message"])

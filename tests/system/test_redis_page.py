@@ -113,7 +113,7 @@ def test_the_run_is_listed_and_trains(asked: Asked) -> None:
     assert asked.answer("Which runs exist?") == ["dd:run:run"]
     state, step, total = asked.answer("How far has the run progressed?")
     assert state == "running"
-    assert int(total) == asked.run.figure("steps_total")
+    assert int(total) == asked.run.metric("steps_total")
     wait_for(lambda: int(asked.answer("How far has the run progressed?")[1]) > int(step), "the step grows")
 
 

@@ -1,4 +1,4 @@
-"""`diloco evaluator --report` in a run without `diloco up`: the same end, and again for whoever looks later."""
+"""`diloco evaluator --report` in a run without `diloco up`: the same results, also if it is started later."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ sys.stdin.read()
 """
 
 
-def heartbeat(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     """A process that nobody has collected yet is dead all the same."""
     try:
         return "\nState:\tZ" not in Path(f"/proc/{pid}/status").read_text()
@@ -62,7 +62,7 @@ def test_a_frozen_store_can_be_stopped(tmp_path: Path) -> None:
     with EmbeddedRedis(tmp_path) as store:
         os.kill(store.pid, signal.SIGSTOP)
         pid = store.pid
-    assert not heartbeat(pid)
+    assert not is_alive(pid)
 
 
 def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
@@ -95,12 +95,12 @@ def test_it_dies_with_a_parent_that_is_killed_even_while_frozen(tmp_path: Path, 
     assert holder.stdout is not None
     with holder.stdin, holder.stdout:
         pid = int(holder.stdout.readline().split()[0])
-        assert heartbeat(pid)
+        assert is_alive(pid)
         if frozen:
             os.kill(pid, signal.SIGSTOP)
         holder.kill()
         holder.wait()
-    wait_for(lambda: not heartbeat(pid), "the store of a killed parent is gone")
+    wait_for(lambda: not is_alive(pid), "the store of a killed parent is gone")
 
 
 def test_ctrl_c_at_the_terminal_does_not_reach_it(tmp_path: Path) -> None:

@@ -63,7 +63,7 @@ def key_file(place: Path, role: Role, name: str = "me") -> Path:
 
 
 @pytest.fixture
-def beating() -> Iterator[Callable[..., None]]:
+def send_heartbeats() -> Iterator[Callable[..., None]]:
     """What sends heartbeats of run r to an address, until the test ends."""
     over = threading.Event()
     threads: list[threading.Thread] = []
@@ -109,7 +109,7 @@ def test_every_key_passes_a_quick_check(tmp_path: Path, role: Role) -> None:
         assert statuses(doctor(address, key=file, quick=True)) == "broker ok"
 
 
-def test_a_heartbeat_is_awaited_if_a_run_is_required(tmp_path: Path, beating: Callable[..., None]) -> None:
+def test_a_heartbeat_is_awaited_if_a_run_is_required(tmp_path: Path, send_heartbeats: Callable[..., None]) -> None:
     observer, syncer = key_file(tmp_path, "observer"), key_file(tmp_path, "syncer")
     with broker(tmp_path / "keys") as address:
         missing = wait_for(
@@ -119,22 +119,22 @@ def test_a_heartbeat_is_awaited_if_a_run_is_required(tmp_path: Path, beating: Ca
         assert missing is not None
         assert (missing.status, missing.exit_code) == ("fail", 3)
         assert missing.message == "no heartbeat of run r arrived; is the syncer running?"
-        beating(address, syncer)
+        send_heartbeats(address, syncer)
         checks = doctor(address, key=observer, require_run=True)
     assert statuses(checks) == "broker ok, key ok, versions ok, run ok, bandwidth ok, capacity skip"
 
 
-def test_without_a_key_the_run_is_any_or_the_named_one(beating: Callable[..., None]) -> None:
+def test_without_a_key_the_run_is_any_or_the_named_one(send_heartbeats: Callable[..., None]) -> None:
     with broker() as address:
-        beating(address)
+        send_heartbeats(address)
         for run in ("", "r"):
             assert doctor(address, run=run, quick=True, require_run=True)["run"].message == "r is running"
         assert exit_code(diagnose(address, run="other", quick=True, require_run=True, timeout_seconds=0.5)) == 3
 
 
-def test_the_broker_with_the_run_decides_in_a_list(beating: Callable[..., None]) -> None:
+def test_the_broker_with_the_run_decides_in_a_list(send_heartbeats: Callable[..., None]) -> None:
     with broker() as spare, broker() as leader:
-        beating(leader)
+        send_heartbeats(leader)
         checks = list(diagnose(f"{spare},{leader}", quick=True, require_run=True, timeout_seconds=2))
     assert [(check.broker, check.status) for check in checks if check.name == "run"] == [
         (spare, "warn"),
@@ -205,11 +205,11 @@ def test_a_run_is_judged_by_its_size_and_not_joined(tmp_path: Path, capsys: pyte
 
 
 def test_no_rate_is_reported_once_the_budget_is_used_up(
-    beating: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+    send_heartbeats: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(probes, "BURST_BYTES", 1000)
     with broker() as address:
-        beating(address)
+        send_heartbeats(address)
         assert statuses(doctor(address)).endswith("bandwidth warn, capacity skip")
 
 

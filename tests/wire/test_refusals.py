@@ -1,4 +1,4 @@
-"""Whoever is refused is told so, and let in as soon as that changes: libzmq by itself does neither."""
+"""A rejected client learns why, and connects as soon as it is accepted. libzmq by itself does neither."""
 
 from __future__ import annotations
 

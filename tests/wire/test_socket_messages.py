@@ -374,10 +374,10 @@ def test_a_flood_of_malformed_messages_does_not_hold_the_receiver() -> None:
         while down.rejected.total() < 200:
             before = down.rejected.total()
             assert down.receive() is None
-            assert down.rejected.total() - before <= sockets.REJECTED_A_CALL
+            assert down.rejected.total() - before <= sockets.REJECTED_PER_CALL
             calls += 1
             wait_for(lambda: down.rejected.total() == 200 or down.socket.poll(10), "the rest arrives")
-        assert calls >= 200 / sockets.REJECTED_A_CALL
+        assert calls >= 200 / sockets.REJECTED_PER_CALL
 
 
 def test_a_waker_wakes_a_poller_of_another_thread_and_never_blocks() -> None:

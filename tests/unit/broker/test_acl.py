@@ -302,7 +302,7 @@ def test_a_broker_that_was_not_told_to_is_never_idle() -> None:
 
 # --- how often -------------------------------------------------------------------------------------------------------
 def test_so_many_messages_of_a_key_pass_at_once_and_then_so_many_a_second_whatever_others_send() -> None:
-    allowance = RateLimit(a_second=10, at_once=30)
+    allowance = RateLimit(per_second=10, burst=30)
     assert sum(allowance.take("eve", 5.0) for _ in range(1000)) == 30
     passed = sum(allowance.take("eve", 5.0 + i / 1000) for i in range(10_000))
     assert 98 <= passed <= 101
@@ -310,5 +310,5 @@ def test_so_many_messages_of_a_key_pass_at_once_and_then_so_many_a_second_whatev
 
 
 def test_a_client_that_sends_less_than_the_allowance_is_never_kept_waiting() -> None:
-    allowance = RateLimit(a_second=10, at_once=30)
+    allowance = RateLimit(per_second=10, burst=30)
     assert all(allowance.take("bob", i / 9) for i in range(10_000))

@@ -99,7 +99,7 @@ def test_every_option_explains_itself_and_shows_its_default(name: str) -> None:
         assert option.show_default or not has_default, f"diloco {name} {option.opts[0]} hides its default"
 
 
-def test_the_list_of_commands_tells_whole_messages(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_list_of_commands_has_whole_sentences(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("COLUMNS", "80")
         assert run_command(["--help"]) == 0

@@ -98,6 +98,6 @@ def test_a_name_is_only_asked_for_while_the_connection_is_down(resolver: Resolve
 
 
 @pytest.mark.parametrize(("host", "family"), [("127.0.0.1", socket.AF_INET), ("::1", socket.AF_INET6)])
-def test_an_address_in_metrics_has_its_family(host: str, family: socket.AddressFamily) -> None:
+def test_a_numeric_address_has_its_family(host: str, family: socket.AddressFamily) -> None:
     place = HostWatch(host)
     assert (place.family, place.unresolved) == (family, "")

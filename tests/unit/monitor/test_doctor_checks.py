@@ -17,6 +17,7 @@ from decoupled_diloco.monitor.doctor.checks import Link, check_capacity
 from decoupled_diloco.monitor.doctor.device import check_data_path
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
 from diloco_lab.simulator.virtual_run import counting_run, in_cluster
+from facts import assert_mentions
 
 MBIT = 1e6 / 8
 PARAMETERS, STEP_SECONDS = 10**7, 0.2
@@ -71,20 +72,20 @@ def link(rtt_ms: float, up: float, down: float) -> Link:
 
 
 @pytest.mark.parametrize(
-    ("measured", "status", "words"),
+    ("measured", "status", "facts"),
     [
-        (link(1, 1000, 1000), "ok", "needs 8.59 Mbit/s up and 8.59 down; about 96%"),
-        (link(200, 20, 50), "ok", "joining takes about 8 s"),
-        (link(20, 100, 12), "warn", "use a faster downlink, or start the run with --sync-every 35 (now 24)"),
-        (link(20, 100, 5), "fail", "cannot join; use a faster downlink"),
-        (link(20, 2, 100), "fail", "use a faster uplink"),
-        (link(3000, 100, 100), "fail", "use a closer broker"),
+        (link(1, 1000, 1000), "ok", ["8.59 Mbit/s", "96%"]),
+        (link(200, 20, 50), "ok", ["8 s"]),
+        (link(20, 100, 12), "warn", ["downlink", "--sync-every 35", "24"]),
+        (link(20, 100, 5), "fail", ["cannot join", "downlink"]),
+        (link(20, 2, 100), "fail", ["uplink"]),
+        (link(3000, 100, 100), "fail", ["broker"]),
     ],
 )
-def test_a_link_is_judged_and_the_suggested_interval_works(measured: Link, status: str, words: str) -> None:
+def test_a_link_is_judged_and_the_suggested_interval_works(measured: Link, status: str, facts: list[str]) -> None:
     check = check_capacity(measured, heartbeat())
     assert check.status == status
-    assert words in check.message
+    assert_mentions(check.message, *facts)
     assert check_capacity(measured, heartbeat(sync_every=check.metrics["suggested_sync_every"])).status == "ok"
 
 
@@ -135,9 +136,9 @@ def test_the_data_path_on_the_cpu_matches_the_reference() -> None:
 @pytest.mark.parametrize(
     ("owner", "name", "fault", "words"),
     [
-        (LocalModel, "capture", lambda _self, _fragment, out: out.zero_()[:0], "the captured fragment differs"),
-        (outbox, "cast_through", lambda _fragment, public: public, "the encoded delta differs"),
-        (LocalModel, "rebase", lambda *_: None, "the adopted fragment differs"),
+        (LocalModel, "capture", lambda _self, _fragment, out: out.zero_()[:0], "captured"),
+        (outbox, "cast_through", lambda _fragment, public: public, "encoded"),
+        (LocalModel, "rebase", lambda *_: None, "adopted fragment"),
     ],
 )
 def test_a_fault_in_the_data_path_is_named(

@@ -73,7 +73,7 @@ def main() -> None:
         table(
             [
                 {
-                    "figure": name,
+                    "metric": name,
                     "median": median(r[name] for r in rows),
                     "min": min(r[name] for r in rows),
                     "max": max(r[name] for r in rows),
