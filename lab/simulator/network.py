@@ -352,11 +352,11 @@ class VirtualLink:
         """Called once, when the whole model has arrived."""
         self.up, self.down = network.path.lines(me.name)
         self._network, self.has_joined = network, False
-        self._core = network.core_type(network.vectors, config, me, self.mailbox)
+        self.core = network.core_type(network.vectors, config, me, self.mailbox)
 
     @property
     def is_fetching(self) -> bool:
-        model = self._core.public_model
+        model = self.core.public_model
         return model is not None and model.is_fetching
 
     def now(self) -> float:
@@ -369,8 +369,8 @@ class VirtualLink:
     def receive(self, message: Message, plane: Plane) -> None:
         if self.ended_at < math.inf:
             return
-        self._core.receive(message, plane, self.now())
-        if self.has_joined and not (self.mailbox.leaving or self.is_fetching or self._core.busy):
+        self.core.receive(message, plane, self.now())
+        if self.has_joined and not (self.mailbox.leaving or self.is_fetching or self.core.busy):
             return  # what is due can wait for the next step or poll
         if not self.has_joined and (joined := self.mailbox.wait_joined(0.0)) is not None:
             self.has_joined = True
@@ -381,14 +381,14 @@ class VirtualLink:
         """Send whatever is due."""
         if self.ended_at < math.inf:
             return
-        for fragment, capture in self._core.take_captures(self.now()):
-            self._core.answer(fragment, capture, self.now())
+        for fragment, capture in self.core.take_captures(self.now()):
+            self.core.answer(fragment, capture, self.now())
         traffic = ByteCounts(self.up.bytes, self.down.bytes)
-        for message in self._core.tick(self.now(), control_proven=True, bulk_proven=True, traffic=traffic):
-            self._core.sent(message, self._network.to_syncer(self, message))
-        while (bulk := self._core.next_bulk(self.now())) is not None:
-            self._core.sent(bulk, self._network.to_syncer(self, bulk))
-        if self._core.over:
+        for message in self.core.tick(self.now(), control_proven=True, bulk_proven=True, traffic=traffic):
+            self.core.sent(message, self._network.to_syncer(self, message))
+        while (bulk := self.core.next_bulk(self.now())) is not None:
+            self.core.sent(bulk, self._network.to_syncer(self, bulk))
+        if self.core.over:
             self.abandon()
 
     def leave(self, reason: str, patience_seconds: float = 0.0) -> None:

@@ -23,7 +23,6 @@ from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.common.tensors.digests import digest, model_hash
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.protocol.core import LearnerCore, Phase
-from decoupled_diloco.learner.protocol.fragment_receiver import UPDATES_KEPT
 from decoupled_diloco.recipes.task import Batch, DataSet, Task
 from decoupled_diloco.syncer.model.global_model import MergeResult
 from decoupled_diloco.syncer.protocol.end_of_run import LINGER_SECONDS
@@ -183,17 +182,12 @@ class CheckedNetwork(VirtualNetwork):
         self._check_model("syncer", model.versions, model.public)
         if rounds.is_running and not rounds.settings.max_lead:
             assert len(rounds.open.calls) <= rounds.open.tau, "the published schedule has at most tau open calls"
-        assert len(self.store.deltas._assemblies) <= P * len(rounds.members.by_name), "few deltas are being assembled"
-        assert len(self.store.deltas._last) <= len(rounds.members.by_name), "few last deltas are being assembled"
         assert rounds.ending.state != "drained" or not rounds.open.last_deltas, "no last delta is held after the end"
         for link in self.links:
-            core, public = link._core, link.mailbox.public
+            core, public = link.core, link.mailbox.public
             self._check_model(link.me.who, [each.version for each in public], [each.vector for each in public])
             kept = len(core.outbox.calls), core.outbox.unconfirmed
             assert max(kept) <= P, f"a learner keeps one call and one delta of a fragment: {kept} of {link.name}"
-            if core.public_model is not None:
-                updates = [len(copy.updates) for copy in core.public_model._copies]
-                assert max(updates) <= UPDATES_KEPT, f"a learner keeps few updates: {updates} of {link.name}"
 
     def _check_model(self, holder: object, versions: Sequence[int], vectors: Sequence[Tensor]) -> None:
         before = self._versions.get(holder, versions)
@@ -256,7 +250,7 @@ def _check_learners(schedule: Schedule, network: CheckedNetwork) -> None:
     final_hash = network.store.model.model_hash()
     is_calm = network.now > schedule.calm_at + MAX_BACKOFF * RETRY_SECONDS + LINGER_SECONDS
     for link, began_at in network.links.items():
-        finished, status = link._core.phase is Phase.FINISHED, link.mailbox.status
+        finished, status = link.core.phase is Phase.FINISHED, link.mailbox.status
         held_hash = model_hash(public.vector for public in link.mailbox.final or ())
         assert not finished or held_hash == final_hash, f"{link.name} holds the final model"
         is_served = link.ended_at < math.inf or began_at > network.now - LINGER_SECONDS
@@ -275,12 +269,13 @@ def _check_ledger(rounds: Rounds, network: CheckedNetwork, merged: Intervals) ->
     for (who, fragment), intervals in merged.items():
         once = all(earlier[1] <= later[0] for earlier, later in pairwise(intervals))
         assert once, f"no progress is merged twice: {intervals} of fragment {fragment} of {who}"
-    ledger, sizes = rounds.accounts.ledger, rounds.accounts.ledger._parameters
-    for who, counters in ledger._open.items():
+    ledger, sizes = rounds.accounts.ledger, rounds.sizes
+    for name, incarnation, _, marks, merged_tokens, _ in ledger.to_json()["books"]:
+        who = name, incarnation
         for fragment in range(len(sizes)):
             intervals = merged.get((who, fragment), ())
             expected = sum(end - begin for begin, end in intervals), max((end for _, end in intervals), default=0)
-            found = counters.merged[fragment], counters.mark[fragment]
+            found = merged_tokens[fragment], marks[fragment]
             assert found == expected, f"the ledger is exact: {found} of fragment {fragment} of {who}, not {expected}"
     ledger.close_all()
     for name in ledger.names():

@@ -73,8 +73,7 @@ def follower_of(plan: Plan, codec: str = "f32") -> PublicModel:
 
 
 def held(follower: PublicModel, fragment: int = 0) -> tuple[int, Tensor]:
-    public = follower._copies[fragment].held
-    assert public is not None
+    public = follower.fragments()[fragment]
     return public.version, public.vector
 
 

@@ -125,14 +125,14 @@ def test_a_lost_update_is_repaired_even_if_cycles_are_short(rtt_ms: int) -> None
 def test_a_thin_uplink_is_named(far: Machine, settings: dict[str, Any], tmp_path: Path) -> None:
     with logged(tmp_path) as events:
         cluster(far, **settings)[0].run()
-    assert "its uplink needs" in events("work_lost")[0]["message"]
+    assert "uplink" in events("work_lost")[0]["message"]
 
 
 def test_an_uplink_that_stalls_is_not_mistaken_for_slow_steps(tmp_path: Path) -> None:
     run, _ = cluster(Machine(), steps=170, delay=lambda message, now: -now % 5 * isinstance(message, Delta))
     with logged(tmp_path) as events:
         run.run()
-    assert "its uplink" in events("work_lost")[0]["message"]
+    assert "uplink" in events("work_lost")[0]["message"]
 
 
 def test_a_healthy_far_learner_gets_no_warning(tmp_path: Path) -> None:

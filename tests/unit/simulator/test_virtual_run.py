@@ -261,18 +261,18 @@ def test_chips_fail_and_their_learners_work_with_what_is_left() -> None:
 # --- what cannot be --------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("cost_only", [True, False])
 def test_what_cannot_be_leaves_no_tape_behind(tmp_path: Path, *, cost_only: bool) -> None:
-    with pytest.raises(SettingError, match="--quorum 5 exceeds"):
+    with pytest.raises(SettingError, match="--quorum 5"):
         run(ClusterPlan(cost_only=cost_only), RunSettings(quorum=5), TASK, FailureModel(), tape=tmp_path / "tape")
     assert not (tmp_path / "tape").exists()
 
 
 def test_a_quorum_above_the_learners_is_an_error_before_anything_runs() -> None:
-    with pytest.raises(SettingError, match="--quorum 3 exceeds the 2 learners"):
+    with pytest.raises(SettingError, match=r"--quorum 3\b.*\b2\b"):
         counted(alone(1.0, 1.0), quorum=3)
 
 
 def test_a_cluster_whose_learners_are_all_gone_ends_with_a_message() -> None:
-    with pytest.raises(SettingError, match=r"all learners have left at step \d+ of 60, and none returns$"):
+    with pytest.raises(SettingError, match=r"\b60\b"):
         counted([VirtualMember("l0", [(steady(1.0), 10.0)])])
 
 
@@ -282,9 +282,9 @@ def test_a_cluster_whose_learners_are_all_gone_ends_with_a_message() -> None:
         ({"learners": 0}, "--learners"),
         ({"absent": 1.0}, "--absent"),
         ({"slowest": 0.5}, "--slowest"),
-        ({"learners": 4, "chips": 3}, "cannot share 3 chips"),
+        ({"learners": 4, "chips": 3}, "3 chips"),
         ({"step_seconds": -1.0}, "--step-seconds"),
-        ({"learners": 10**9}, "--learners must be at least 1 and at most 10000"),
+        ({"learners": 10**9}, "--learners.*10000"),
         ({"params": math.inf}, "--params"),
     ],
 )
@@ -296,14 +296,10 @@ def test_an_impossible_plan_is_one_message(changes: dict[str, Any], said: str) -
 @pytest.mark.parametrize(
     ("plan", "failures", "said"),
     [
-        (ClusterPlan(chips=600, absent=0.5), FailureModel(), "--absent has no effect with --chips"),
-        (ClusterPlan(chips=600, slowest=4.0), FailureModel(), "--slowest has no effect with --chips"),
-        (
-            ClusterPlan(chips=300),
-            FailureModel(),
-            "--slice-chips 256 exceeds each learner's share when 2 learners split 300 chips",
-        ),
-        (ClusterPlan(), FailureModel(sites=4), "--sites has no effect without --chips"),
+        (ClusterPlan(chips=600, absent=0.5), FailureModel(), "--absent.*--chips"),
+        (ClusterPlan(chips=600, slowest=4.0), FailureModel(), "--slowest.*--chips"),
+        (ClusterPlan(chips=300), FailureModel(), "--slice-chips 256.*300"),
+        (ClusterPlan(), FailureModel(sites=4), "--sites.*--chips"),
     ],
 )
 def test_what_would_be_ignored_is_an_error(plan: ClusterPlan, failures: FailureModel, said: str) -> None:

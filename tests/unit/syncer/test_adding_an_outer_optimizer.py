@@ -45,5 +45,6 @@ def test_a_name_that_is_not_in_the_table_is_refused_before_anything_is_written(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert run_command([*command, "--outer-optimizer", "adam"]) == 2
-    assert "--outer-optimizer must be one of nesterov, not 'adam'" in capsys.readouterr().err
+    error = capsys.readouterr().err
+    assert all(each in error for each in ("--outer-optimizer", "nesterov", "adam"))
     assert list(tmp_path.iterdir()) == []

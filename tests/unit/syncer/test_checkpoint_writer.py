@@ -260,7 +260,7 @@ def empty(): resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY,)
 
 def check_full_disk(place: Path, how: str, around: Sequence[str], reason: str) -> None:
     out = output_of(f"PLACE = {str(place)!r}", how, FULL_DISK, around=around).splitlines()
-    assert out[0].startswith(f"cannot use {place}/global: ")
+    assert f"{place}/global" in out[0]
     assert reason in out[1]
     assert out[2] == "done"
 

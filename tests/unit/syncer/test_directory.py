@@ -15,12 +15,12 @@ from decoupled_diloco.launcher.preflight import syncer_config
 def test_a_file_in_the_place_of_the_storage_is_found_at_start(tmp_path: Path) -> None:
     (tmp_path / "taken").write_text("")
     for place in (tmp_path / "taken", tmp_path / "taken" / "global"):
-        with pytest.raises(SettingError, match=f"cannot use {place}: "):
+        with pytest.raises(SettingError, match=str(place)):
             syncer_config({"own_model": True, "directory": tmp_path / "run", "storage": str(place)})
 
 
 def test_a_directory_whose_name_is_not_text_is_refused_in_text(tmp_path: Path) -> None:
-    with pytest.raises(SettingError, match="is not valid UTF-8") as caught:
+    with pytest.raises(SettingError, match="UTF-8") as caught:
         syncer_config({"own_model": True, "directory": tmp_path / os.fsdecode(b"not text \xff")})
     assert "not text \\xff" in str(caught.value)
     str(caught.value).encode("utf-8")

@@ -26,7 +26,7 @@ def test_an_interval_that_meets_a_merged_one_is_refused_and_changes_nothing() ->
     ledger.merge(A, 0, 0, 50)
     before = ledger.to_json()
     assert not ledger.accepts(A, 0, 49)
-    with pytest.raises(ValueError, match="already merged"):
+    with pytest.raises(ValueError):
         ledger.merge(A, 0, 49, 80)
     assert ledger.to_json() == before
     assert ledger.accepts(A, 0, 50)

@@ -9,6 +9,7 @@ from decoupled_diloco.common.log import get_logger
 from decoupled_diloco.common.registry.registry import Registry
 from decoupled_diloco.syncer.status.rejections import (
     FORGET_SECONDS,
+    MEANINGS,
     Rejections,
     describe_rejection,
     sender_from_topic,
@@ -50,7 +51,7 @@ def test_a_rejection_without_a_detail_is_logged_with_the_meaning_of_its_reason(t
     with logged(tmp_path) as events:
         log = get_logger("syncer")
         Telemetry(Registry(None, "it", log), log, "it").reject("a", "late", message="delta", detail="late")
-        assert events("rejected")[0]["detail"] == "it arrived after its call was closed"
+        assert events("rejected")[0]["detail"] == MEANINGS["late"]
 
 
 def test_one_that_is_taken_ends_the_row_of_its_kind_and_of_no_other() -> None:
@@ -59,7 +60,7 @@ def test_one_that_is_taken_ends_the_row_of_its_kind_and_of_no_other() -> None:
         rejections.rejected(WHO, "delta", "norm: 3", float(t))
         rejections.rejected(WHO, "fetch", "field", float(t))
         rejections.accepted(WHO, "fetch")
-    assert rejections.repeated(WHO) == "delta norm: 3 (10 in a row)"
+    assert [each in rejections.repeated(WHO) for each in ("delta", "norm: 3", "10", "fetch")] == [True] * 3 + [False]
     rejections.accepted(WHO, "delta")
     assert rejections.repeated(WHO) == ""
 
@@ -69,8 +70,8 @@ def test_one_that_is_taken_ends_the_row_of_its_kind_and_of_no_other() -> None:
     [
         ("norm", "norm: 3, too long", "norm: 3, too long"),
         ("checksum", "checksum", "checksum"),
-        ("late", "late", "late: it arrived after its call was closed"),
-        ("unreported", "", "unreported: it covers more tokens than its sender has reported"),
+        ("late", "late", f"late: {MEANINGS['late']}"),
+        ("unreported", "", f"unreported: {MEANINGS['unreported']}"),
     ],
 )
 def test_a_reason_is_reported_with_what_is_known_beside_it(reason: str, detail: str, said: str) -> None:

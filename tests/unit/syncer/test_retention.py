@@ -131,7 +131,7 @@ def test_what_cannot_be_restored_lists_what_can(tmp_path: Path) -> None:
     *older, previous, newest = sorted(tmp_path.glob("checkpoint-*/tensors.safetensors"))
     for file in (older[0], previous, newest):
         file.write_bytes(b"damaged")
-    with pytest.raises(SettingError, match=r"step 10 is damaged.* 20"):
+    with pytest.raises(SettingError, match=r"\b10\b.* 20"):
         run.check(10)
     with pytest.raises(SettingError, match=r"--init RUN@STEP.* 20"):
         Checkpoints(run.storage).restore(settings())

@@ -184,10 +184,10 @@ class AnyOrder(RuleBasedStateMachine):
             account = ledger.account(name)
             assert account.reported == account.merged + account.pending + account.lost
             assert min(account.reported, account.merged, account.pending, account.lost) >= 0
+        booked = {(name, incarnation): merged for name, incarnation, _, _, merged, _ in ledger.to_json()["books"]}
         for (who, p), spans in self.merged.items():
-            book = ledger._open.get(who)
-            if book is not None:
-                assert book.merged[p] == sum(end - begin for begin, end in spans)
+            if who in booked:
+                assert booked[who][p] == sum(end - begin for begin, end in spans)
 
 
 AnyOrder.TestCase.settings = settings(

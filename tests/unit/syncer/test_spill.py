@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ import pytest
 import torch
 from decoupled_diloco.common.errors import Malformed, SettingError
 from decoupled_diloco.common.net.frames import split
-from decoupled_diloco.common.net.messages import Delta, Seed, Update
+from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Seed, Update
 from decoupled_diloco.common.process import limits
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.digests import digest
@@ -45,11 +46,13 @@ def plan_of(length: int, fragments: int = 3) -> Plan:
 
 
 @pytest.fixture(autouse=True)
-def own_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Restore the process's budget afterwards, and spill even if the temporary folder is on a tmpfs."""
-    monkeypatch.setattr(spill, "_budget", spill._budget)
+def own_budget(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Return to the default budget afterwards, and spill even if the temporary folder is on a tmpfs."""
     monkeypatch.setattr(spill, "RETRY_SECONDS", 0.01)
     monkeypatch.setattr(limits, "OWN_MOUNTS", Path("/dev/null"))
+    yield
+    monkeypatch.undo()
+    spill.configure(Path())
 
 
 def spilled(folder: Path) -> set[int]:
@@ -214,3 +217,18 @@ def test_incomplete_deltas_of_many_names_stay_within_the_budget(tmp_path: Path) 
         complete = assembler.take(Delta(name=names[number], attempt=number % 2, **header, **parts[-1]), names)
         assert complete is not None
         assert torch.equal(complete.outer_gradient.float(), -values)
+
+
+@pytest.mark.parametrize("attempt", [1, LAST_DELTA], ids=["answers", "last deltas"])
+def test_a_learner_s_incomplete_delta_is_replaced_by_its_next_one(attempt: int) -> None:
+    plan, values = plan_of(2**20), torch.ones(2**20)
+    assembler = DeltaAssembler(GlobalModel.from_version_zero(plan, settings(codec_up="f32"), vectors(plan), b""))
+    header: dict[str, Any] = {"run": "tiny", "name": "a", "incarnation": 1, "epoch": 1, "codec": "f32"}
+    header |= {"base_version": 0, "tokens_from": 0, "tokens_to": 1, "steps_from": 0, "steps_to": 1}
+    first = Delta(slot=0, fragment=0, attempt=attempt, **header, **split(bytes_of(values))[0])
+    second = replace(first, slot=1, fragment=1) if attempt == LAST_DELTA else replace(first, slot=3)
+    assembler.take(first, ["a"])
+    assert 0 not in assembler.missing(first)
+    assembler.take(second, ["a"])
+    assert 0 not in assembler.missing(second)
+    assert 0 in assembler.missing(first)

@@ -2,31 +2,44 @@
 
 from __future__ import annotations
 
-from collections import deque
+from contextlib import closing
 from itertools import islice
-from typing import Any
 
 import pytest
-from decoupled_diloco.common.net.messages import Fetch, Goodbye, Plane
+from decoupled_diloco.common.net.frames import split
+from decoupled_diloco.common.net.messages import Fetch, Message, Seed
+from decoupled_diloco.common.net.sockets import SubscribeSocket
 from decoupled_diloco.syncer.transport import Transport
+from transport import broker_here
+from waiting import wait_for
 
-FLOOD = Fetch(run="run", name="a", incarnation=1, epoch=1, what="update", fragment=0, version=1, chunks=())
-OTHER = Goodbye(run="run", name="b", incarnation=1, reason="left", local_steps=0, tokens=0)
+CONTROL = Fetch(run="run", name="a", incarnation=1, epoch=1, what="update", fragment=0, version=1, chunks=())
+BULK = Seed(run="run", name="b", incarnation=1, epoch=1, fragment=0, digest="", **split(b"chunk")[0])
+ENDLESS = 10_000_000
 
 
 def test_a_flood_of_control_messages_ends_a_turn_so_that_bulk_rounds_and_heartbeats_have_theirs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    lines, most = Transport("tcp://127.0.0.1:1", "run", lambda *_: None), 10_000_000
-    try:
-        control, bulk = lines._down[Plane.CONTROL], lines._down[Plane.BULK]
-        lines._ready = {control.socket, bulk.socket}
-        monkeypatch.setattr(control, "receive", lambda: FLOOD)
-        others = [OTHER]
-        monkeypatch.setattr(bulk, "receive", lambda: others.pop() if others else None)
-        last: deque[tuple[int, Any]] = deque(enumerate(islice(lines.receive(), most)), maxlen=1)
-        taken, message = last.pop()
-        assert taken < most - 1
-        assert message is OTHER
-    finally:
-        lines.close()
+    receive, flooded = SubscribeSocket.receive, set[SubscribeSocket]()
+
+    def receive_with_flood(socket: SubscribeSocket) -> Message | None:
+        """Once a socket has delivered a control message, it never runs out of them."""
+        message = CONTROL if socket in flooded else receive(socket)
+        if isinstance(message, Fetch):
+            flooded.add(socket)
+        return message
+
+    monkeypatch.setattr(SubscribeSocket, "receive", receive_with_flood)
+    with broker_here() as (_, address), closing(Transport(str(address), "run", lambda *_: None)) as transport:
+
+        def turn_has_both() -> bool:
+            transport.send(CONTROL)
+            transport.send(BULK)
+            transport.wait(0.1)
+            messages = transport.receive()
+            kinds = {type(message) for message in islice(messages, ENDLESS)}
+            assert next(messages, None) is None, "the turn ends"
+            return kinds == {Fetch, Seed}
+
+        wait_for(turn_has_both, "a bulk message gets through during the flood")

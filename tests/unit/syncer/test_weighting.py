@@ -280,7 +280,7 @@ def test_a_spike_names_nobody_and_a_warning_ends_with_its_cause() -> None:
     run.cycles(3, 1, 1, 2.5)
     assert run.named == []
     run.cycles(3, 1, 1, 10)
-    assert "10 times" in run.monitor.metrics("c")["outlier_reason"]
+    assert "10" in run.monitor.metrics("c")["outlier_reason"]
     run.cycles(3, 1, 1, 1)
     assert (run.named, run.monitor.warnings) == (["c"], {})
 

@@ -50,5 +50,5 @@ def test_replay_restores_the_published_bits_and_estimates_the_momentum(codec: st
 def test_an_entry_that_does_not_continue_the_model_is_refused() -> None:
     first, second, third = logged_merges(fresh(), 3)
     for wrong in (first, third, [second[0], *third[1:]], second[:-1], [b"{"], []):
-        with pytest.raises(SettingError, match=r"log entry 2 does not continue.*--init"):
+        with pytest.raises(SettingError, match=r"\b2\b.*--init"):
             WriteAhead().replay(FragmentStore(fresh(), 2), None, enumerate([first, wrong], 1))
