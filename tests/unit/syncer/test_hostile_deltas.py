@@ -103,27 +103,9 @@ def test_honest_deltas_move_the_model_by_their_mean() -> None:
     assert not run.resets
 
 
-FORGERIES: dict[str, tuple[str, str, Callable[[Delta], Delta]]] = {
-    "a value that is not a number": ("nonfinite", "bf16", lambda delta: starting_with(delta, NAN)),
-    "a scale that is not a number": ("scale", "int4", lambda delta: starting_with(delta, NAN)),
-    "an infinite scale": ("scale", "int4", lambda delta: starting_with(delta, INFINITY)),
-    "a negative scale": ("scale", "int8", lambda delta: starting_with(delta, MINUS_ONE)),
-    "no tokens": ("empty", "int4", lambda delta: replace(delta, tokens_to=delta.tokens_from)),
-    "unreported tokens": ("unreported", "int4", lambda delta: replace(delta, tokens_to=10**12)),
-    "work that is already merged": ("overlap", "int4", lambda delta: replace(delta, tokens_from=0, steps_from=0)),
-    "an old base": ("stale", "int4", lambda delta: replace(delta, base_version=delta.base_version - MAX_LAG - 1)),
-    "too few bytes": ("size", "int4", lambda delta: replace(delta, **split(bytes(10))[0])),
-    "terabytes": ("size", "int4", lambda delta: replace(delta, size=2**41, chunks=2**21)),
-    "a different codec": ("size", "int4", lambda delta: replace(delta, codec="f32")),
-    "an earlier epoch": ("epoch", "int4", lambda delta: replace(delta, epoch=delta.epoch - 1)),
-}
-"""The reason for the rejection, the run's codec, and the change."""
+def check_rejected(reason: str, forge: Callable[[Delta], Delta], codec: str = "int4") -> None:
+    """Forge the later deltas of "a", and check that their rounds complete with those of "b" alone."""
 
-
-@pytest.mark.parametrize(("reason", "codec", "forge"), FORGERIES.values(), ids=FORGERIES)
-def test_an_invalid_delta_is_never_merged_and_its_round_completes_without_it(
-    reason: str, codec: str, forge: Callable[[Delta], Delta]
-) -> None:
     def alter(message: Message) -> Message:
         if not isinstance(message, Delta) or message.is_marker:
             return message
@@ -133,6 +115,44 @@ def test_an_invalid_delta_is_never_merged_and_its_round_completes_without_it(
     assert run.rejected["a", reason]
     assert run.contributors(run.altered_slots) == {"b"}
     assert all(torch.isfinite(vector).all() for vector in run.updates.values())
+
+
+@pytest.mark.parametrize(
+    ("codec", "bits", "reason"),
+    [("bf16", NAN, "nonfinite"), ("int4", NAN, "scale"), ("int4", INFINITY, "scale"), ("int8", MINUS_ONE, "scale")],
+    ids=["a value that is not a number", "a scale that is not a number", "an infinite scale", "a negative scale"],
+)
+def test_a_delta_that_is_not_finite_is_rejected(codec: str, bits: bytes, reason: str) -> None:
+    check_rejected(reason, lambda delta: starting_with(delta, bits), codec)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [split(bytes(10))[0], {"size": 2**41, "chunks": 2**21}, {"codec": "f32"}],
+    ids=["too few bytes", "terabytes", "a different codec"],
+)
+def test_a_delta_of_the_wrong_size_or_codec_is_rejected(changes: dict[str, Any]) -> None:
+    check_rejected("size", lambda delta: replace(delta, **changes))
+
+
+def test_tokens_that_were_never_reported_do_not_count() -> None:
+    check_rejected("unreported", lambda delta: replace(delta, tokens_to=10**12))
+
+
+def test_a_delta_without_tokens_is_rejected() -> None:
+    check_rejected("empty", lambda delta: replace(delta, tokens_to=delta.tokens_from))
+
+
+def test_a_delta_that_covers_merged_work_is_rejected() -> None:
+    check_rejected("overlap", lambda delta: replace(delta, tokens_from=0, steps_from=0))
+
+
+def test_a_delta_from_an_old_version_is_rejected() -> None:
+    check_rejected("stale", lambda delta: replace(delta, base_version=delta.base_version - MAX_LAG - 1))
+
+
+def test_a_delta_from_an_earlier_epoch_is_rejected() -> None:
+    check_rejected("epoch", lambda delta: replace(delta, epoch=delta.epoch - 1))
 
 
 def test_a_delta_that_arrives_again_before_its_merge_after_it_and_cycles_later_counts_once() -> None:
