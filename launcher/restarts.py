@@ -52,6 +52,8 @@ class Phase(Enum):
     """Nothing has been merged yet."""
     TRAINING = auto()
     FINISHED = auto()
+    STORAGE_LOST = auto()
+    """The syncer has exited and its storage is gone, so the running learners hold the only copies of the model."""
 
 
 class Verdict(Enum):
@@ -104,6 +106,8 @@ def decide(role: Role, ended: Exit, before: History, phase: Phase) -> tuple[Verd
     previous_delay = 0.0 if ended.ran_seconds >= SETTLED_SECONDS else before.delay_seconds
     delay = min(max(2 * previous_delay, FIRST_DELAY_SECONDS), LONGEST_DELAY_SECONDS)
     history = History(before.exits + 1, _count_failures(role, ended, before.failures), delay)
+    if phase is Phase.STORAGE_LOST:  # no restart can help, and an abort would stop learners before they save
+        return Verdict.GIVE_UP, history
     is_first_start = before.exits == 0
     if is_first_start and ended.is_rejection:
         return Verdict.ABORT, history

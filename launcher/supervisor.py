@@ -39,6 +39,11 @@ _LEARNERS_FINISH_SECONDS, _EVALUATOR_FINISH_SECONDS = 20.0, 120.0
 """How long the built-in learners and the evaluator get to exit on their own after the syncer has finished."""
 _HOW_TO_JOIN = "the script must call decoupled_diloco.join(model, optimizer) or use DilocoCallback(), with no address"
 _NOT_JOINED = "{name} has not joined after {seconds:.0f} s; unless it is loading, " + _HOW_TO_JOIN
+_STORAGE_LOST = (
+    "the syncer has exited, because {storage} no longer holds the run. Wait for the learners to save the global model, "
+    "which takes their orphan timeout (ten minutes by default). If you can restore the storage instead, press Ctrl-C "
+    "and run `diloco up --resume {resume}`"
+)
 _EXITED_EARLY = (
     "the script exited before the end of the run, with its local weights; train until session.step() returns False, "
     "or call session.finish() after the last batch"
@@ -78,12 +83,16 @@ class Supervisor:
         self._events = RunEvents(self.folder, self.learners, may_rename=may_rename)
         self._published_pids: dict[str, int] | None = {}
         """Pids last written to run.json; None if the write failed."""
-        self._has_merged = False
+        self._has_merged = self._is_storage_lost = False
 
     @property
     def has_begun(self) -> bool:
         """Whether the run has had a version 0. Its storage may have been lost or unmounted since."""
-        return self._has_merged or may_have_begun(self.prepared.setup.storage or str(self.folder.path / "global"))
+        return self._has_merged or may_have_begun(self._storage)
+
+    @property
+    def _storage(self) -> str:
+        return self.prepared.setup.storage or str(self.folder.path / "global")
 
     @property
     def is_done(self) -> bool:
@@ -198,6 +207,8 @@ class Supervisor:
 
     def _handle_exit(self, child: Child, ended: Exit, now: float) -> str:
         """Act on an exit, and return a message for the user, if any."""
+        if child.role is Role.SYNCER and ended.code in PERMANENT_EXIT_CODES:
+            self._is_storage_lost = self._has_merged and bool(self.learners) and not may_have_begun(self._storage)
         name, phase = child.name, self._phase(child)
         self._events.joined.discard(name)
         self._join_notices.pop(name, None)
@@ -214,6 +225,8 @@ class Supervisor:
                     self._events.has_final_model = True
                 is_early = child.role is Role.SCRIPT and phase is not Phase.FINISHED
                 return f"{name} exited before the end of the run" if is_early else ""
+            case Verdict.GIVE_UP if child.role is Role.SYNCER:
+                return _STORAGE_LOST.format(storage=self._storage, resume=self.folder.name)
             case Verdict.GIVE_UP:
                 error = self._error(child, ended)
                 if name in self.learners:
@@ -229,6 +242,8 @@ class Supervisor:
                 raise error
 
     def _phase(self, child: Child) -> Phase:
+        if self._is_storage_lost:
+            return Phase.STORAGE_LOST
         # Learners are done once the final model exists, but the syncer only once it has saved the results.
         is_finished = self._is_summary_final() if child.role is Role.SYNCER else self._events.has_final_model
         if is_finished:
@@ -276,6 +291,10 @@ class Supervisor:
             name for name, child in self.processes.children.items() if name in self.learners and child.is_retired
         ]
         if not retired or self._events.has_final_model or self.finished:
+            return
+        if self._is_storage_lost:
+            if len(retired) == len(self.learners):  # each has had the chance to save its copy
+                raise self.failure or DilocoError(f"the storage {self._storage} is lost")
             return
         remaining = len(self.learners) - len(retired) + len(self._events.outsiders)
         more_may_join = self.prepared.config.host is not None

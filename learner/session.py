@@ -388,8 +388,8 @@ class Session:
         Log the validation loss as `eval_loss` or `val_loss`, inside global_weights() or right after it. The syncer then
         keeps the weights with the lowest value, for `diloco export --best`.
 
-        The syncer of a finished run waits for the learners to close their sessions, until none has sent anything for
-        30 s, so an evaluation of the final model is recorded too.
+        The syncer of a finished run waits for the learners to close their sessions, so an evaluation of the final model
+        is recorded too. It waits up to ten minutes if the script has logged before, and otherwise 30 s.
 
         Args:
             metrics: Values by name, for names that are not identifiers, such as "val/loss".

@@ -43,7 +43,7 @@ ABSENT_SECONDS = 1.0
 """Replaces LEAVE_SECONDS when no broker is reachable."""
 _TOO_LATE = (
     "the last values of session.log() were probably lost, because the run had ended or its syncer was unreachable; the "
-    "syncer of a finished run exits once no learner has sent anything for 30 s"
+    "syncer of a finished run waits ten minutes for a script that has logged before, and otherwise 30 s"
 )
 
 
@@ -100,7 +100,10 @@ class Heartbeats:
         has_exited = is_finished and heartbeat is not None and heartbeat.state == "stopping"
         is_heard = self._is_member and self._contact.is_live(now) and not has_exited
         is_due = is_last or (is_heard and now >= self._metrics_due)
-        if not (pending.has_values and is_due):
+        # A script that logs is likely to evaluate the final model, which can take minutes. Empty messages keep the
+        # syncer from exiting in the meantime.
+        may_be_evaluating = is_finished and pending.is_used and not is_last
+        if not (is_due and (pending.has_values or may_be_evaluating)):
             return
         values, evaluation = pending.take()
         self._metrics_due = now + METRICS_SECONDS

@@ -55,6 +55,11 @@ class PendingMetrics:
     def has_values(self) -> bool:
         return bool(self._rows)
 
+    @property
+    def is_used(self) -> bool:
+        """Whether the script has ever logged a value."""
+        return bool(self._names)
+
     def take(self) -> tuple[tuple[MetricRow, ...], EvaluationRow | None]:
         """Remove and return the newest values, and the lowest evaluation loss."""
         with self._lock:

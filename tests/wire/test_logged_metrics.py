@@ -75,6 +75,22 @@ def test_the_syncer_waits_for_an_evaluation_of_the_final_model(tmp_path: Path) -
     assert RunFolder(tmp_path).summary()["logged"] == {"eval_loss": {"step": 6, "value": 1.5}}
 
 
+def test_a_script_that_has_logged_before_may_evaluate_for_longer_than_the_quiet_period(tmp_path: Path) -> None:
+    model, quiet_seconds = nn.Linear(4, 4), 4.0
+    with syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
+        run.stop()
+        run.start(drain_seconds=quiet_seconds)
+        with join(run.address, model, None, run="run", steps=6) as session:
+            session.log(lr=0.1)
+            while session.step(1):
+                model.weight.data += 1
+            finished_at = run.syncer.clock.now()
+            wait_for(lambda: run.syncer.clock.now() > finished_at + quiet_seconds + 1.5, "it would have exited")
+            session.log(eval_loss=1.5)
+        wait_for(lambda: run.core.ended, "the syncer exits")
+    assert RunFolder(tmp_path).summary()["logged"]["eval_loss"] == {"step": 6, "value": 1.5}
+
+
 def test_the_syncer_limits_senders_names_steps_and_rate_and_survives_a_full_disk(tmp_path: Path) -> None:
     with logged(tmp_path) as events, syncer_run(tmp_path) as run:
         learner = run.learner("a", merges=0)
