@@ -239,7 +239,9 @@ class OpenRounds:
 
         limit = self._clock.settings.grace_seconds
         grace = limit if call.drains else self._grace_seconds(call)
-        closes_at = min(max(now, expected_from) + grace, max(now, call.begins_at) + limit)
+        # The window starts once deltas can arrive, but --grace-seconds counts from the beginning of the round.
+        latest = max(now, call.begins_at) + limit
+        closes_at = min(max(now, expected_from) + grace, latest)
         if limit > 0 and call.plan.response:
             # Long steps or slow merges leave no slack, but closing before the deltas are due would discard most.
             return max(closes_at, call.due_at + min(limit, JITTER_STEPS * self._clock.step_seconds))
@@ -285,8 +287,9 @@ class OpenRounds:
         return self._ending.state == "draining" and self._gives_up_last_round(call, tally, now)
 
     def _gives_up_last_round(self, call: OpenCall, tally: _Tally, now: float) -> bool:
-        # A counted run can reach its end without any merge. While a quorum of idle learners is still there with its
-        # work, giving up would discard that work.
+        # A counted run can reach its end without any merge. For example, a quorum of two learners takes all its steps
+        # in a second, and then waits, but their uploads take a minute. They are still there, and they still have work
+        # on this fragment, so the deadline does not apply.
         idle = sum(member.is_idle for member in self._members.awaited())
         is_work_owed = len(tally.done) < self._quorum <= idle
         if self._ending.is_out_of_time(self.attempt_seconds(), call.plan.response, now) and not is_work_owed:
@@ -296,7 +299,7 @@ class OpenRounds:
         if may_answer - tally.answered:
             return False
         # Deltas that are too few even with the held ones are kept until the deadline, in case another learner joins.
-        can_merge = len(tally.answered) + len(self.last_deltas.of(call.fragment)) >= self._quorum
+        can_merge = self._is_quorum(tally.answered | {delta.who for delta in self.last_deltas.of(call.fragment)})
         return can_merge or tally.answered == tally.done
 
     def _close_below_quorum(self, call: OpenCall, tally: _Tally) -> Iterator[Decision]:

@@ -4,8 +4,8 @@ Learners keep training through an outage, so their next deltas cover all of it, 
 overwrites that work. Two rules prevent this:
 
 1. A restarted syncer opens no round until the learners that were live before are back.
-2. Each fragment's first round after an outage has a longer grace window, and waits for learners that it would
-   normally skip.
+2. Each fragment's first round after an outage has a longer grace window, and also waits for learners that are
+   stalled or usually too slow. A learner whose uplink cannot carry the fragment is still not called.
 
 Example: the syncer is down for 40 s. Learner a reconnects at once, and b two seconds later. Without these rules, a's
 deltas would be merged alone, and b would lose 40 s of work on those fragments.
@@ -25,7 +25,7 @@ class Outage:
 
     Args:
         fragments: The number of fragments, P.
-        patience_seconds: How long rounds wait for skipped learners, from the first round after the outage.
+        patience_seconds: How long rounds wait for stalled and slow learners, from the first round after the outage.
     """
 
     def __init__(self, fragments: int, patience_seconds: float) -> None:
