@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from scripted_syncer import running_broker
+from transport import running_broker
 
 pytestmark = [pytest.mark.extras, pytest.mark.timeout(600)]
 

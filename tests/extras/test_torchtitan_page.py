@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from scripted_syncer import running_broker
+from transport import running_broker
 
 pytestmark = [pytest.mark.extras, pytest.mark.timeout(600)]
 

@@ -1,4 +1,4 @@
-"""A small model, its trainer, and a scripted syncer for it."""
+"""A small model whose steps are easy to follow, and a learner that trains it in the rounds of a manual syncer."""
 
 from __future__ import annotations
 
@@ -8,24 +8,21 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
+import pytest
 import torch
-from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import DilocoError
-from decoupled_diloco.common.net.auth_keys import Key
-from decoupled_diloco.common.tensors.fragmentation import balanced_plan
-from decoupled_diloco.common.tensors.fragments import Plan
-from decoupled_diloco.learner.model.layout import layout_of
-from decoupled_diloco.learner.model.local_model import LocalModel
-from decoupled_diloco.learner.net.link import Link
-from decoupled_diloco.learner.protocol import core
+from decoupled_diloco.common.net.messages import Call, Message
 from decoupled_diloco.learner.session import Session, join
-from scripted_syncer import ScriptedSyncer
-from session_mailbox import pending
-from torch import Tensor, nn
-from waiting import wait_for
+from decoupled_diloco.syncer.rounds.types import Contribution
+from manual_syncer import ManualSyncer
+from session_mailbox import wait_for_call, wait_for_update
+from torch import nn
 
 WIDTH = 1100
-"""The first fragment has two chunks of 1 MiB as a keyframe (and in f32), the second one less than one."""
+"""`wide` is in fragment 0, which has two chunks of up to 1 MiB. `narrow` is in fragment 1, which has one."""
+
+one_fragment = pytest.mark.parametrize("changes", [{"fragments": 1}], ids=["one fragment"])
+"""Sets the fixture that holds a test's changes to the run's settings."""
 
 
 class Model(nn.Module):
@@ -51,59 +48,50 @@ class Trainer:
                     parameter.add_(by)
         return self.session.step(tokens=tokens, loss=loss)
 
-    def hears_call(self, slot: int, attempt: int = 1) -> None:
-        wait_for(
-            lambda: any((c.slot, c.attempt) == (slot, attempt) for c in pending(self.session).calls),
-            f"the learner hears call {slot}, attempt {attempt}",
-        )
+    def hears(self, call: Call) -> None:
+        wait_for_call(self.session, call)
 
     def gets(self, fragment: int, version: int) -> None:
-        wait_for(
-            lambda: (fragment, version) in [(a.fragment, a.public.version) for a in pending(self.session).arrivals],
-            f"version {version} of fragment {fragment} waits for the learner",
-        )
+        wait_for_update(self.session, fragment, version)
 
+    def answer(self, syncer: ManualSyncer, by: float = 1.0) -> Contribution:
+        """Open the next round and answer it with one step. The round is not merged yet."""
+        self.hears(syncer.call())
+        self.step(by=by)
+        return syncer.delta()
 
-def settings(**more: Any) -> RunSettings:
-    rows: dict[str, Any] = {"run": "r", "fragments": 2, "overlap": 1, "codec_up": "f32", "codec_down": "f32"}
-    return RunSettings(**(rows | more))
-
-
-def vectors(value: float) -> list[Tensor]:
-    model = Model(value)
-    local_model = LocalModel(model, plan_of(model))
-    return [local_model.vector(fragment) for fragment in local_model.plan.fragments]
-
-
-def plan_of(model: nn.Module) -> Plan:
-    return balanced_plan(layout_of(model), 2)
-
-
-@contextmanager
-def syncer_at(address: str, key: Key | None = None, epoch: int = 1, **more: Any) -> Iterator[ScriptedSyncer]:
-    """A seeded run: every fragment at version 1, all values 5, the static ones 0."""
-    syncer = ScriptedSyncer(address, settings(**more), layout_of(Model()), key)
-    syncer.put(vectors(5.0), 1, static=bytes(12))
-    syncer.new_epoch(epoch)
-    with syncer:
-        yield syncer
+    def contribute(self, syncer: ManualSyncer, by: float = 1.0) -> None:
+        """Answer the next round with one step, and adopt its merge with another that moves nothing."""
+        fragment = self.answer(syncer, by).fragment
+        syncer.merge()
+        self.gets(fragment, syncer.versions[fragment])
+        self.step(by=0.0)
 
 
 def trainer(address: str, **more: Any) -> Trainer:
+    """Join with a model whose values are all -1."""
     model = Model(-1.0)
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=1.0)
     rows: dict[str, Any] = {"name": "me", "run": "r"}
     return Trainer(model, optimizer, join(address, model, optimizer, **(rows | more)))
 
 
-def talk_of(session: Session) -> core.LearnerCore:
-    """What its link says and hears."""
-    return link_of(session).core
+def summary(delta: Contribution) -> tuple[int, int, float]:
+    """Return the interval of steps that a delta covers, and how far they have moved the first parameter."""
+    return delta.steps_from, delta.steps_to, -float(delta.outer_gradient[0])
 
 
-def link_of(session: Session) -> Link:
-    assert isinstance(session._link, Link)
-    return session._link
+def once(matches: Callable[[Any], bool]) -> Callable[[Message], bool]:
+    """Return a predicate that is true only for the first message that matches."""
+    matched: list[Message] = []
+
+    def is_first(message: Message) -> bool:
+        if matched or not matches(message):
+            return False
+        matched.append(message)
+        return True
+
+    return is_first
 
 
 def in_thread(work: Callable[[], Any]) -> tuple[threading.Thread, list[Any]]:
@@ -119,3 +107,21 @@ def in_thread(work: Callable[[], Any]) -> tuple[threading.Thread, list[Any]]:
     thread = threading.Thread(target=run, daemon=True)
     thread.start()
     return thread, result
+
+
+@contextmanager
+def held_up(module: object, name: str) -> Iterator[threading.Event]:
+    """Make a function last until the end of the block. The event is set once it has been called."""
+    function, called, released = getattr(module, name), threading.Event(), threading.Event()
+
+    def slow(*arguments: Any) -> Any:
+        called.set()
+        released.wait()
+        return function(*arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(module, name, slow)
+        try:
+            yield called
+        finally:
+            released.set()

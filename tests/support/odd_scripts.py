@@ -1,17 +1,12 @@
-"""A scripted syncer and models for scripts that do unusual things."""
+"""A manual syncer and models for scripts that do unusual things."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import torch
-from decoupled_diloco.common.config import RunSettings
-from decoupled_diloco.learner.model.layout import layout_of
-from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.session import Session, join
-from scripted_syncer import ScriptedSyncer
+from manual_syncer import ManualSyncer, settings
 from torch import nn
 
 
@@ -27,16 +22,9 @@ def model_of(value: float, dtype: torch.dtype = torch.float32) -> nn.Module:
     return model
 
 
-@contextmanager
-def syncer_at(broker: str, run: str = "r", **more: Any) -> Iterator[ScriptedSyncer]:
-    """A seeded run: every fragment at version 1, all values 5, the static ones 0."""
-    settings = RunSettings(run=run, fragments=1, overlap=1, codec_up="int8", codec_down="int4", **more)
-    layout = layout_of(model_of(0.0))
-    with ScriptedSyncer(broker, settings, layout) as syncer:
-        assert syncer.plan is not None
-        local_model = LocalModel(model_of(5.0), syncer.plan)
-        syncer.put([local_model.vector(fragment) for fragment in syncer.plan.fragments], 1, static=bytes(20))
-        yield syncer
+def syncer_at(broker: str) -> ManualSyncer:
+    """A run with one fragment, whose version 0 is `model_of(5.0)`."""
+    return ManualSyncer(broker, settings(fragments=1, codec_up="int8", codec_down="int4"), model_of(5.0))
 
 
 def member(broker: str, model: nn.Module, **more: Any) -> Session:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from decoupled_diloco.common.net.messages import Call
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.mailbox import Boundary, Mailbox
+from waiting import wait_for
 
 
 def mailbox_of(session: Session) -> Mailbox:
@@ -13,3 +15,22 @@ def mailbox_of(session: Session) -> Mailbox:
 def pending(session: Session) -> Boundary:
     """Return what the session's next step will find."""
     return mailbox_of(session).peek()
+
+
+def wait_for_call(session: Session, call: Call) -> None:
+    def is_heard() -> bool:
+        calls = pending(session).calls
+        return any((c.epoch, c.slot, c.attempt) == (call.epoch, call.slot, call.attempt) for c in calls)
+
+    wait_for(is_heard, f"{session.name} hears the call for slot {call.slot}")
+
+
+def wait_for_update(session: Session, fragment: int, version: int) -> None:
+    def has_arrived() -> bool:
+        return any((a.fragment, a.public.version) == (fragment, version) for a in pending(session).arrivals)
+
+    wait_for(has_arrived, f"{session.name} receives version {version} of fragment {fragment}")
+
+
+def wait_for_final_model(session: Session) -> None:
+    wait_for(lambda: pending(session).final, f"{session.name} receives the final model")

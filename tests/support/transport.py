@@ -56,6 +56,18 @@ def free_port(host: str = "127.0.0.1") -> int:
 
 
 @contextlib.contextmanager
+def running_broker(port: int = 0, keys: Path | None = None) -> Iterator[str]:
+    """A broker in this process. Yields its address."""
+    port = port or free_port()
+    broker = Broker(BrokerConfig(port=port, keys=keys))
+    broker.start()
+    try:
+        yield f"tcp://127.0.0.1:{port}"
+    finally:
+        broker.stop()
+
+
+@contextlib.contextmanager
 def broker_here(host: str = "127.0.0.1", queue_mib: int = 256) -> Iterator[tuple[Broker, Address]]:
     """A broker in this process: its counters can be read."""
     port = free_port(host)

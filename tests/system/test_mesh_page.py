@@ -11,7 +11,7 @@ from pathlib import Path
 from textwrap import indent
 
 import pytest
-from scripted_syncer import running_broker
+from transport import running_broker
 
 pytestmark = pytest.mark.slow
 

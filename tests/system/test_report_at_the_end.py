@@ -18,7 +18,7 @@ from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.launcher import final_report
 from decoupled_diloco.launcher.final_report import evaluate_and_report
 from run import Process
-from scripted_syncer import running_broker
+from transport import running_broker
 from waiting import wait_for
 
 pytestmark = pytest.mark.slow

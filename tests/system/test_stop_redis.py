@@ -14,7 +14,7 @@ from by_hand import events, learner, syncer
 from decoupled_diloco.common.registry.client import connect
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from run import Process
-from scripted_syncer import running_broker
+from transport import running_broker
 from waiting import wait_for
 
 pytestmark = pytest.mark.slow

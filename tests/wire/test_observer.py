@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import msgpack
 import pytest
 import torch
 import zmq
-from decoupled_diloco.common.config import RunSettings
+from decoupled_diloco import join
 from decoupled_diloco.common.errors import PeerLost, Refused, SettingError
 from decoupled_diloco.common.net.messages import PROTOCOL, Delta, Goodbye, Hello, LearnerHeartbeat, heartbeat_topic
 from decoupled_diloco.common.net.sockets import Address, PublishSocket
-from decoupled_diloco.learner.model.layout import layout_of
-from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.observer import Observer
-from scripted_syncer import ScriptedSyncer, running_broker
+from manual_syncer import ManualSyncer, settings
+from session_mailbox import wait_for_call
 from torch import nn
+from transport import running_broker
 from waiting import wait_for
 
 
@@ -36,56 +36,55 @@ def model_of(value: float) -> nn.Module:
     return model
 
 
-@contextlib.contextmanager
-def syncer_at(address: str, run: str = "seen") -> Iterator[ScriptedSyncer]:
+def syncer_at(address: str, run: str = "seen") -> ManualSyncer:
     """A seeded run whose values are all 5, but for a batch norm that has seen 3 batches."""
-    settings = RunSettings(run=run, fragments=2, overlap=1, codec_down="int8")
     model = model_of(5.0)
     model[1].num_batches_tracked.fill_(3)  # type: ignore[index]
-    with ScriptedSyncer(address, settings, layout_of(model)) as syncer:
-        assert syncer.plan is not None
-        local_model = LocalModel(model, syncer.plan)
-        syncer.put([local_model.vector(f) for f in syncer.plan.fragments], 4, local_model.static_bytes())
-        yield syncer
+    return ManualSyncer(address, settings(run=run, codec_down="int8"), model)
 
 
 def test_an_observer_sees_the_public_model_move_and_end_and_says_nothing(address: str) -> None:
-    model = model_of(0.0)
-    with syncer_at(address) as syncer:
-        with Observer(address, model, run="seen", name="eye") as seen:
-            assert model[1].num_batches_tracked == 3  # type: ignore[index]
-            assert (model[0].weight == 0).all()  # type: ignore[index]
-            assert seen.load() == (4, 4)
-            assert (model[0].weight == 5).all()  # type: ignore[index]
-            new = syncer.merge(0, syncer.public[0] + 1)
-            wait_for(lambda: seen.versions == (5, 4), "the observer follows")
-            seen.load()
-            assert torch.equal(model[0].weight.detach().view(-1), new[:200])  # type: ignore[index]
-            assert not seen.finished
-            assert seen.heartbeat.state == "running"
-            syncer.finish()
-            wait_for(lambda: seen.finished, "the observer holds the final model")
-            assert seen.load() == (5, 4)
-            assert seen.progress.fraction == 1.0
-        assert {hello.role for hello in syncer.all_of(Hello)} == {"observer"}
-        for kind in (LearnerHeartbeat, Delta, Goodbye):
-            assert not syncer.all_of(kind)
+    model, trained = model_of(0.0), model_of(0.0)
+    weight = model.get_parameter("0.weight")
+    with syncer_at(address) as syncer, Observer(address, model, run="seen", name="eye") as seen:
+        assert model.get_buffer("1.num_batches_tracked") == 3
+        assert (weight == 0).all()
+        assert seen.load() == (0, 0)
+        assert (weight == 5).all()
+        session = join(address, trained, None, run="seen")
+        wait_for_call(session, syncer.call())
+        trained.get_parameter("0.weight").data += 1
+        session.step(tokens=1)
+        new = syncer.merge()
+        session.close("stopped")
+        wait_for(lambda: seen.versions == (1, 0), "the observer follows")
+        seen.load()
+        assert torch.equal(weight.detach().view(-1), new[:200])
+        assert (weight > 5).all()
+        assert not seen.finished
+        assert seen.heartbeat.state == "running"
+        syncer.finish()
+        wait_for(lambda: seen.finished, "the observer holds the final model")
+        assert seen.load() == (1, 0)
+    assert {hello.role for hello in syncer.all_of(Hello, name="eye")} == {"observer"}
+    for kind in (LearnerHeartbeat, Delta, Goodbye):
+        assert not syncer.all_of(kind, name="eye")
 
 
 def test_an_observer_with_another_model_is_refused(address: str) -> None:
-    with syncer_at(address) as syncer:
-        syncer.verdict = lambda _: {"verdict": "refused", "reason": "the run has 0.weight"}
-        with pytest.raises(Refused, match=r"the run has 0\.weight"):
-            Observer(address, nn.Linear(2, 2), run="seen")
+    with syncer_at(address), pytest.raises(Refused, match=r"0\.weight"):
+        Observer(address, nn.Linear(2, 2), run="seen")
 
 
 def test_an_observer_of_a_run_that_is_not_seeded_waits_for_it(address: str) -> None:
-    with syncer_at(address) as syncer:
-        syncer.verdict = lambda _: (
-            {"verdict": "wait", "reason": "no version 0 yet"} if len(syncer.all_of(Hello)) < 3 else syncer.welcome(_)
-        )
-        with Observer(address, model_of(0.0), run="seen") as seen:
-            assert seen.versions == (4, 4)
+    model = model_of(0.0)
+    with ManualSyncer(address, settings()) as syncer, ThreadPoolExecutor() as pool:
+        observing = pool.submit(Observer, address, model, run="r")
+        syncer.wait_for(Hello)
+        join(address, model_of(5.0), None, run="r").close("stopped")
+        with observing.result() as seen:
+            assert seen.load() == (0, 0)
+    assert (model.get_parameter("0.weight") == 5).all()
 
 
 # --- discovery -------------------------------------------------------------------------------------------------------
@@ -98,8 +97,9 @@ def test_the_only_run_at_an_address_is_found(address: str) -> None:
 
 def test_a_run_whose_syncer_has_ended_is_not_taken_for_the_only_one(address: str) -> None:
     with syncer_at(address, "ended") as ended:
-        ended.state = "stopping"
-        ended.say(ended._heartbeat())
+        discover(address, "ended")
+        ended.stop()
+        wait_for(lambda: discover(address, "ended").state == "stopping", "the broker has its last heartbeat")
         with syncer_at(address, "seen"):
             assert discover(address).run == "seen"
 

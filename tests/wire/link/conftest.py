@@ -1,15 +1,17 @@
-"""Fixtures of the tests of the link: a broker, a scripted syncer with a seeded run, and a joined learner."""
+"""Fixtures of the tests of the link: a broker, a manual syncer with a seeded run, and two joined learners."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 from decoupled_diloco.learner.net import link
 from decoupled_diloco.learner.protocol import fragment_receiver, heartbeat
 from decoupled_diloco.learner.protocol import join as join_protocol
-from link_trainer import Trainer, syncer_at, trainer
-from scripted_syncer import ScriptedSyncer, running_broker
+from link_trainer import Model, Trainer, trainer
+from manual_syncer import ManualSyncer, settings
+from transport import running_broker
 
 
 @pytest.fixture(autouse=True)
@@ -29,13 +31,28 @@ def broker() -> Iterator[str]:
 
 
 @pytest.fixture
-def syncer(broker: str) -> Iterator[ScriptedSyncer]:
-    with syncer_at(broker) as running:
+def changes() -> dict[str, Any]:
+    """Changes to the run's settings. A test sets them by parametrizing this name."""
+    return {}
+
+
+@pytest.fixture
+def syncer(broker: str, changes: dict[str, Any]) -> Iterator[ManualSyncer]:
+    """A run in which all values of version 0 are 5."""
+    with ManualSyncer(broker, settings(**changes), Model(5.0)) as running:
         yield running
 
 
 @pytest.fixture
-def me(broker: str, syncer: ScriptedSyncer) -> Iterator[Trainer]:
+def me(broker: str, syncer: ManualSyncer) -> Iterator[Trainer]:
     joined = trainer(broker)
+    yield joined
+    joined.session.close("stopped")
+
+
+@pytest.fixture
+def you(broker: str, syncer: ManualSyncer) -> Iterator[Trainer]:
+    """A second learner, whose work makes the updates that `me` has no part in."""
+    joined = trainer(broker, name="you")
     yield joined
     joined.session.close("stopped")

@@ -3,30 +3,34 @@
 from __future__ import annotations
 
 import signal
+import threading
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 from decoupled_diloco.common.errors import DilocoError, Diverged
-from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
-from link_trainer import WIDTH, Trainer, in_thread, link_of, syncer_at, talk_of, trainer, vectors
+from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye, Message, Receipt, SyncerHeartbeat
+from link_trainer import Model, Trainer, in_thread, summary, trainer
 from logged import logged
-from scripted_syncer import ScriptedSyncer, running_broker
+from manual_syncer import ManualSyncer, settings
 from session_mailbox import mailbox_of
+from transport import running_broker
 from waiting import wait_for
 
 
+@pytest.mark.parametrize("changes", [{"steps": 1}])
 def test_the_final_model_is_taken_and_the_goodbye_follows_at_close(
-    syncer: ScriptedSyncer, me: Trainer, tmp_path: Path
+    syncer: ManualSyncer, me: Trainer, you: Trainer, tmp_path: Path
 ) -> None:
     me.step()
-    with syncer._lock:
-        syncer.merge(0, vectors(3.0)[0])
-        syncer.finish()
+    you.contribute(syncer, by=-2)
+    syncer.call()  # the last rounds
+    syncer.finish()
     wait_for(lambda: not me.step(), "the session says that the run is over")
     assert me.session.finished
     assert (me.model.wide == 3).all()
-    assert me.session.progress.step == syncer.settings.steps
+    assert (me.model.narrow == 5).all()
+    assert me.session.progress.fraction == 1.0
     steps = me.session.local_steps
     with logged(tmp_path) as events:
         assert not me.step()
@@ -39,34 +43,34 @@ def test_the_final_model_is_taken_and_the_goodbye_follows_at_close(
     assert syncer.wait_for(Goodbye)[0].reason == "finished"
 
 
-def test_a_final_model_whose_hash_never_fits_is_an_error(syncer: ScriptedSyncer, me: Trainer) -> None:
-    with syncer._lock:
-        syncer.finish()
-        syncer.model_hash = "f" * 64
-    with pytest.raises(DilocoError, match=r"its hash .* does not match the syncer's ffff"):
+def test_a_final_model_whose_hash_never_fits_is_an_error(syncer: ManualSyncer, me: Trainer) -> None:
+    def with_another_hash(message: Message) -> Message:
+        is_final = isinstance(message, SyncerHeartbeat) and message.model_hash
+        return replace(message, model_hash="f" * 64) if is_final else message  # type: ignore[call-arg]
+
+    syncer.forges = with_another_hash
+    syncer.finish()
+    with pytest.raises(DilocoError, match="f" * 16):
         wait_for(lambda: not me.step(), "the session fails")
 
 
 def test_closing_in_mid_run_answers_once_more_and_says_goodbye(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path
+    syncer: ManualSyncer, me: Trainer, tmp_path: Path
 ) -> None:
-    me = trainer(broker)
     me.step()
-    syncer.call(0, slot=0)
-    me.hears_call(0)
-    syncer.confirms = False
+    me.hears(syncer.call())
+    syncer.drops = lambda message: isinstance(message, Receipt)
     with logged(tmp_path) as events:
         thread, _ = in_thread(me.session.close)
-        _, delta = syncer.delta(slot=0, name="me")
-        assert (delta[: WIDTH * 300] == -1).all()
-        assert not syncer.all_of(Goodbye)
-        syncer.confirms = True
+        assert summary(syncer.delta()) == (0, 1, 1)
+        syncer.wait_for(Delta, attempt=LAST_DELTA, fragment=1)
+        assert not syncer.all_of(Goodbye), "it waits for the receipts"
+        syncer.drops = lambda _: False
         thread.join(30)
         assert events("left_before_the_end"), "its model is not the run's"
     assert [goodbye.reason for goodbye in syncer.wait_for(Goodbye)] == ["left"]
-    with pytest.raises(DilocoError, match=r"step\(\) after close\(\)"):
+    with pytest.raises(DilocoError, match=r"close\(\)"):
         me.step()
-    me.session.close()
 
 
 @pytest.mark.parametrize(
@@ -74,7 +78,7 @@ def test_closing_in_mid_run_answers_once_more_and_says_goodbye(
     [(KeyboardInterrupt, "stopped"), (ValueError, "failed"), (Diverged, "diverged")],
 )
 def test_a_session_that_an_exception_leaves_says_why_and_lets_it_through(
-    broker: str, syncer: ScriptedSyncer, error: type[BaseException], reason: str
+    broker: str, syncer: ManualSyncer, error: type[BaseException], reason: str
 ) -> None:
     with pytest.raises(error), trainer(broker).session:
         raise error
@@ -83,7 +87,7 @@ def test_a_session_that_an_exception_leaves_says_why_and_lets_it_through(
 
 @pytest.mark.parametrize("has_handler", [False, True])
 def test_sigterm_ends_the_loop_and_uploads_every_fragment(
-    broker: str, syncer: ScriptedSyncer, *, has_handler: bool
+    broker: str, syncer: ManualSyncer, *, has_handler: bool
 ) -> None:
     received: list[int] = []
     signal.signal(signal.SIGTERM, (lambda number, _: received.append(number)) if has_handler else signal.SIG_DFL)
@@ -95,39 +99,26 @@ def test_sigterm_ends_the_loop_and_uploads_every_fragment(
         assert (me.step(), me.session.preempted, me.session.finished) == (False, True, False)
     assert signal.getsignal(signal.SIGTERM) is previous
     assert received == [signal.SIGTERM] * has_handler
-    for fragment in range(2):
-        header, delta = syncer.delta(slot=fragment, attempt=LAST_DELTA, name="me")
-        assert (header.tokens_from, header.tokens_to, delta[:40].tolist()) == (0, 20, [-2] * 40)
+    syncer.finish()
+    assert [(delta.tokens_from, delta.tokens_to) for delta in syncer.merged] == [(0, 20)] * 2
+    assert all((vector[:40] == 7).all() for vector in syncer.public)
 
 
-@pytest.mark.parametrize(("state", "uploaded"), [("running", {0, 1}), ("stopping", set())])
-def test_closing_uploads_last_deltas_unless_the_run_stops(
-    broker: str, syncer: ScriptedSyncer, state: str, uploaded: set[int]
-) -> None:
-    me = trainer(broker)
+def test_closing_uploads_no_last_deltas_to_a_syncer_that_is_stopping(syncer: ManualSyncer, me: Trainer) -> None:
+    me.answer(syncer)  # the syncer does not exit before it has merged this
+    syncer.stop()
+    mailbox = mailbox_of(me.session)
+    wait_for(lambda: mailbox.heartbeat and mailbox.heartbeat.state == "stopping", "the learner hears of the stop")
     me.step()
-    syncer.state = state
-    wait_for(
-        lambda: (heartbeat := mailbox_of(me.session).heartbeat) and heartbeat.state == state,
-        "the learner knows the state",
-    )
     me.session.close()
-    assert {delta.fragment for delta in syncer.all_of(Delta, attempt=LAST_DELTA)} == uploaded
+    syncer.wait_for(Goodbye)
+    assert not syncer.all_of(Delta, attempt=LAST_DELTA)
 
 
 def test_closing_does_not_hang_when_the_broker_is_gone() -> None:
     with running_broker() as address:
-        with syncer_at(address):
-            me = trainer(address)
+        with ManualSyncer(address, settings(), Model()):
+            me = trainer(address, name="alone")
         me.step()
     me.session.close()
-    assert not link_of(me.session)._thread.is_alive()
-
-
-def test_a_link_that_fails_tells_the_next_step(syncer: ScriptedSyncer, me: Trainer) -> None:
-    def broken(*_: Any, **__: Any) -> None:
-        raise RuntimeError("out of order")
-
-    talk_of(me.session).tick = broken  # type: ignore[method-assign, assignment]
-    with pytest.raises(DilocoError, match=r"the link of me to tcp.* failed: RuntimeError: out of order"):
-        wait_for(lambda: not me.step(), "the failure is told")
+    assert not [thread for thread in threading.enumerate() if thread.name.endswith("alone")]

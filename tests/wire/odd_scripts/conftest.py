@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from decoupled_diloco.learner.protocol import heartbeat
 from decoupled_diloco.learner.protocol import join as join_protocol
-from scripted_syncer import running_broker
+from transport import running_broker
 
 
 @pytest.fixture(autouse=True)
@@ -16,7 +16,7 @@ def _sooner(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(heartbeat, "HEARTBEAT_SECONDS", 0.1)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def broker() -> Iterator[str]:
     with running_broker() as address:
         yield address

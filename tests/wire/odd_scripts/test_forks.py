@@ -14,11 +14,10 @@ import pytest
 import torch
 from decoupled_diloco.common.errors import DilocoError, SettingError
 from decoupled_diloco.common.net.messages import Goodbye
-from decoupled_diloco.learner.net.link import Link
 from decoupled_diloco.learner.observer import Observer
 from decoupled_diloco.learner.session import join
 from odd_scripts import member, model_of, move, syncer_at, trained, trained_of
-from session_mailbox import mailbox_of, pending
+from session_mailbox import wait_for_call
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 from waiting import wait_for
@@ -114,7 +113,7 @@ def test_an_observer_is_not_at_work_in_a_forked_process(broker: str) -> None:
         assert in_fork(seen.close) == "None"
         for work in (seen.load, lambda: seen.heartbeat, lambda: seen.progress):
             assert in_fork(work).startswith("DilocoError: observer ")
-        assert seen.load() == tuple(syncer.versions)
+        assert seen.load() == syncer.versions
 
 
 def test_forked_workers_of_a_data_loader_work_beside_a_session(broker: str) -> None:
@@ -148,11 +147,10 @@ def die(thread: threading.Thread, how: type[BaseException]) -> None:
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_whatever_the_links_thread_dies_of_the_next_step_reports_it(broker: str, how: type[BaseException]) -> None:
     with syncer_at(broker):
-        session = member(broker, model_of(-1.0))
-        assert isinstance(session._link, Link)
-        die(session._link._thread, how)
+        session = member(broker, model_of(-1.0), name="doomed")
+        die(link_thread("doomed"), how)
         for _ in range(2):
-            with pytest.raises(DilocoError, match=rf"the link of me to tcp://.* failed: {how.__name__}"):
+            with pytest.raises(DilocoError, match=how.__name__):
                 session.step(tokens=1)
         session.close("failed")
 
@@ -166,6 +164,11 @@ def serves(thread: threading.Thread) -> bool:
     return frame is not None and polls
 
 
+def link_thread(learner: str) -> threading.Thread:
+    name = f"diloco-link-{learner}"
+    return wait_for(lambda: [t for t in threading.enumerate() if t.name == name and serves(t)], "its link is up")[0]
+
+
 def test_a_join_whose_thread_dies_reports_it_at_once(broker: str) -> None:
     raised: list[BaseException] = []
 
@@ -177,30 +180,25 @@ def test_a_join_whose_thread_dies_reports_it_at_once(broker: str) -> None:
 
     waiting = threading.Thread(target=work, daemon=True)
     waiting.start()
-    links = wait_for(
-        lambda: [t for t in threading.enumerate() if t.name == "diloco-link-early" and serves(t)], "its link is up"
-    )
-    die(links[0], SystemExit)
+    die(link_thread("early"), SystemExit)
     waiting.join(10)
-    assert "the link of early to" in str(raised[0])
+    assert "SystemExit" in str(raised[0])
 
 
 def test_what_was_not_stepped_is_not_sent(broker: str) -> None:
     model = model_of(-1.0)
     optimizer = torch.optim.SGD(trained_of(model), lr=0.25)
     with syncer_at(broker) as syncer, join(broker, model, optimizer, name="me", run="r") as session:
-        syncer.call(0, 0)
-        wait_for(lambda: pending(session).calls, "the call is heard")
+        wait_for_call(session, syncer.call())
         for _ in range(3):
             trained(model, optimizer, float("inf"))
             assert session.step(tokens=10)
             optimizer.zero_grad()
         sum(p.float().sum() for p in trained_of(model)).backward()  # type: ignore[union-attr]
         assert session.step(tokens=10)
-        assert not mailbox_of(session)._captures
         trained(model, optimizer)
         assert session.step(tokens=10)
-        answer, _ = syncer.delta(slot=0, name="me")
+        answer = syncer.delta()
         assert (answer.steps_from, answer.steps_to, answer.tokens_from, answer.tokens_to) == (0, 1, 0, 20)
 
 

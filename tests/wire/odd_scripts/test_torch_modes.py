@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
 
 import pytest
 import torch
@@ -12,21 +13,13 @@ from decoupled_diloco.common.net.messages import Goodbye
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.flat_vectors import cast_through
 from decoupled_diloco.learner.model.local_model import LocalModel
-from decoupled_diloco.learner.net.link import Link
 from decoupled_diloco.learner.observer import Observer
-from decoupled_diloco.learner.protocol import core
 from decoupled_diloco.learner.session import Session
+from logged import logged
+from manual_syncer import ManualSyncer
 from odd_scripts import member, model_of, move, syncer_at, trained_of
-from scripted_syncer import ScriptedSyncer
-from session_mailbox import pending
+from session_mailbox import wait_for_call, wait_for_update
 from torch import nn
-from waiting import wait_for
-
-
-def talk_of(session: Session) -> core.LearnerCore:
-    """What its link says and hears."""
-    assert isinstance(session._link, Link)
-    return session._link.core
 
 
 @contextmanager
@@ -83,23 +76,19 @@ MODES: dict[str, Mode] = {
 }
 
 
-def one_round(syncer: ScriptedSyncer, session: Session, model: nn.Module, slot: int, mode: Mode) -> None:
+def one_round(syncer: ManualSyncer, session: Session, model: nn.Module, mode: Mode) -> None:
     """A step, an answer, a merge, its adoption, and a look at the global weights, all inside `mode`."""
-    assert syncer.plan is not None
     fragment, local_model = syncer.plan.fragments[0], LocalModel(model, syncer.plan)
     anchor = cast_through(fragment, syncer.public[0])
     loss = torch.full((), 1.0, dtype=torch.float32, device="cpu")
-    syncer.call(0, slot)
-    wait_for(lambda: any(call.slot == slot for call in pending(session).calls), "the call is heard")
+    wait_for_call(session, syncer.call())
     move(model, -0.25)
     wanted = CODECS["int8"].decode_delta(anchor, CODECS["int8"].encode_delta(anchor, local_model.vector(fragment)))
     with mode():
         assert session.step(tokens=1, loss=loss)
-    _, delta = syncer.delta(slot=slot, name="me")
-    assert torch.equal(delta, wanted)
-    syncer.close_call(slot)
-    syncer.merge(0, syncer.public[0] - delta, slot=slot)
-    wait_for(lambda: pending(session).arrivals, "the merge waits to be adopted")
+    assert torch.equal(syncer.delta().outer_gradient, wanted)
+    syncer.merge()
+    wait_for_update(session, 0, syncer.versions[0])
     with mode():
         assert session.step(tokens=1)
     adopted = local_model.vector(fragment)
@@ -107,19 +96,19 @@ def one_round(syncer: ScriptedSyncer, session: Session, model: nn.Module, slot: 
     with mode(), session.global_weights():
         assert torch.equal(local_model.vector(fragment), adopted)
     assert torch.equal(adopted, cast_through(fragment, syncer.public[0]))
-    assert session.versions == tuple(syncer.versions)
+    assert session.versions == syncer.versions
 
 
-def test_no_mode_of_torch_changes_a_bit_of_what_a_session_sends_and_adopts(broker: str) -> None:
-    with syncer_at(broker) as syncer:
+def test_no_mode_of_torch_changes_a_bit_of_what_a_session_sends_and_adopts(broker: str, tmp_path: Path) -> None:
+    with syncer_at(broker) as syncer, logged(tmp_path) as events:
         model = model_of(-1.0)
         session = member(broker, model)
         memory = [p.data_ptr() for p in model.parameters()]
-        for slot, (name, mode) in enumerate(MODES.items()):
-            one_round(syncer, session, model, slot, mode)
+        for name, mode in MODES.items():
+            one_round(syncer, session, model, mode)
             assert not any(p.is_inference() for p in model.parameters()), name
             assert [p.data_ptr() for p in model.parameters()] == memory, name
-        assert talk_of(session).rejected.total() == 0
+        assert not events("rejected")
         sum(p.float().square().sum() for p in trained_of(model)).backward()  # type: ignore[union-attr]
         with torch.inference_mode(), torch.device("meta"):
             session.close("stopped")
@@ -127,17 +116,17 @@ def test_no_mode_of_torch_changes_a_bit_of_what_a_session_sends_and_adopts(broke
 
 
 @pytest.mark.parametrize("name", ["a device context", "float64", "bfloat16", "inference mode", "flushed denormals"])
-def test_a_join_inside_a_mode_of_torch_is_like_any_other(broker: str, name: str) -> None:
-    with syncer_at(broker) as syncer:
+def test_a_join_inside_a_mode_of_torch_is_like_any_other(broker: str, name: str, tmp_path: Path) -> None:
+    with syncer_at(broker) as syncer, logged(tmp_path) as events:
         model = model_of(-1.0)
         with MODES[name]():
             session = member(broker, model)
         assert not any(t.is_inference() for t in [*model.parameters(), *model.buffers()])
         assert model.get_parameter("wide").eq(5).all()
-        assert model.get_buffer("mask").eq(0).all()
-        one_round(syncer, session, model, 0, contextlib.nullcontext)
+        assert model.get_buffer("mask").eq(5).all()
+        one_round(syncer, session, model, contextlib.nullcontext)
         assert model.get_parameter("tiny").ne(0).all()
-        assert talk_of(session).rejected.total() == 0
+        assert not events("rejected")
         session.close("stopped")
 
 
@@ -146,10 +135,10 @@ def test_a_model_that_was_made_in_inference_mode_can_be_written(broker: str, whe
     with syncer_at(broker) as syncer, torch.inference_mode():
         model = model_of(-1.0)
         with torch.inference_mode(mode=where == "inside"), Observer(broker, model, run="r") as seen:
-            assert seen.load() == tuple(syncer.versions)
+            assert seen.load() == syncer.versions
         session = member(broker, model)
         with torch.inference_mode(mode=where == "inside"):
             assert session.step(tokens=1)
         session.close("stopped")
         assert model.get_parameter("wide").eq(5).all()
-        assert model.get_buffer("mask").eq(0).all()
+        assert model.get_buffer("mask").eq(5).all()

@@ -1,0 +1,321 @@
+"""The production `SyncerCore` on real sockets, with a clock and merges that advance only when the test says so.
+
+Every reply to a learner comes from the core. This driver replaces only the syncer's loop: it keeps the log in memory,
+records the traffic, and can lose or forge messages. Nothing times out while the clock stands still, so a test goes
+through the same rounds on any machine:
+
+    call = syncer.call()      # advance the clock until the next round opens
+    wait_for_call(session, call)
+    session.step(tokens=1)    # answers the call
+    delta = syncer.delta()    # the round has closed
+    syncer.merge()            # publish its update
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Self, TypeVar
+
+from decoupled_diloco.common.config import RunSettings, SyncerConfig
+from decoupled_diloco.common.net.messages import (
+    Call,
+    Goodbye,
+    LearnerHeartbeat,
+    Message,
+    Plane,
+    Stop,
+    SyncerHeartbeat,
+    Update,
+    Who,
+)
+from decoupled_diloco.common.tensors.fragments import Plan
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.syncer.model.global_model import GlobalModel
+from decoupled_diloco.syncer.protocol import actions
+from decoupled_diloco.syncer.protocol.admission import plan_for
+from decoupled_diloco.syncer.protocol.coordinator import Coordinator
+from decoupled_diloco.syncer.protocol.core import SyncerCore
+from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
+from decoupled_diloco.syncer.protocol.write_ahead import Records, decode_entry
+from decoupled_diloco.syncer.rounds.types import Contribution
+from decoupled_diloco.syncer.transport import Transport
+from torch import Tensor, nn
+from waiting import wait_for
+
+M = TypeVar("M", bound=Message)
+HEARTBEAT_SECONDS = 0.05
+"""Shorter than in a real run, so that tests need not wait for heartbeats."""
+STEP_SECONDS = 1e-4
+"""The duration of every learner's step on the manual clock. Hundreds of rounds pass before a learner seems silent."""
+MAX_ADVANCE_SECONDS = 600.0
+_numbers = itertools.count(1)
+
+
+def settings(**changes: Any) -> RunSettings:
+    """Settings for exact comparisons: one round at a time, which closes with its first delta, and no quantization."""
+    defaults: dict[str, Any] = {
+        "run": "r",
+        "sync_every": 24,
+        "steps": 1000,
+        "fragments": 2,
+        "overlap": 1,
+        "grace_seconds": 0.0,
+        "max_lead": 0.0,
+        "weighting": "paper",
+        "codec_up": "f32",
+        "codec_down": "f32",
+    }
+    return RunSettings(**(defaults | changes))
+
+
+class ManualSyncer:
+    """A syncer whose rounds the test drives. Use it as a context manager.
+
+    Args:
+        address: The broker's address.
+        settings: The run's settings.
+        model: Version 0. By default, the first learner sends it.
+        epoch: The syncer's epoch.
+        **config: Other fields of `SyncerConfig`.
+
+    Attributes:
+        heard: All messages from peers, including those that were then dropped.
+        merged: All deltas that were merged, as the syncer decoded them.
+        drops: Messages for which it returns True are lost, in either direction.
+        forges: Replaces each message, in either direction.
+    """
+
+    def __init__(
+        self, address: str, settings: RunSettings, model: nn.Module | None = None, *, epoch: int = 1, **config: Any
+    ) -> None:
+        self.address, self.settings = address, settings
+        self.heard: list[Message] = []
+        self.merged: list[Contribution] = []
+        self.drops: Callable[[Message], bool] = lambda _: False
+        self.forges: Callable[[Any], Message] = lambda message: message
+        defaults: dict[str, Any] = {"task": None, "directory": Path(), "stop_seconds": MAX_ADVANCE_SECONDS}
+        self._config = SyncerConfig(settings=settings, broker=address, **(defaults | config))
+        self._version_zero = None if model is None else self._content_of(model)
+        self._log: dict[int, Records] = {}
+        self._now = 0.0
+        self._outbox: deque[tuple[Message, Plane | None]] = deque()
+        self._lock = threading.RLock()
+        self._is_closing = False
+        self._failure: BaseException | None = None
+        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._start(epoch)
+
+    def __enter__(self) -> Self:
+        self._transport = Transport(self.address, self.settings.run, lambda *_: None, self._config.key)
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._is_closing = True
+        self._transport.wake()
+        self._thread.join()
+        self._transport.close()
+        if self._failure is not None:
+            raise self._failure
+
+    # --- what a test reads -------------------------------------------------------------------------------------------
+    @property
+    def plan(self) -> Plan:
+        return self._core.store.model.plan
+
+    @property
+    def public(self) -> list[Tensor]:
+        """The global model, by fragment."""
+        with self._lock:
+            return [vector.clone() for vector in self._core.store.model.public]
+
+    @property
+    def versions(self) -> tuple[int, ...]:
+        return tuple(self._core.store.model.versions)
+
+    @property
+    def model_hash(self) -> str:
+        return self._core.store.model.model_hash()
+
+    def all_of(self, kind: type[M], /, **having: Any) -> list[M]:
+        """Return the messages of this kind that were heard so far and have these values."""
+        with self._lock:
+            return [m for m in self.heard if isinstance(m, kind) and all(getattr(m, k) == v for k, v in having.items())]
+
+    def wait_for(self, kind: type[M], count: int = 1, /, **having: Any) -> list[M]:
+        """Like `all_of`, but first wait until there are `count` such messages."""
+        wait_for(lambda: len(self.all_of(kind, **having)) >= count, f"{count} {kind.KIND} with {having}")
+        return self.all_of(kind, **having)
+
+    # --- what a test does --------------------------------------------------------------------------------------------
+    def call(self) -> Call:
+        """Advance the clock to the next call: that of the next round, or a new attempt of the open one."""
+        wait_for(lambda: self._reports, "a learner has reported")
+        with self._lock:
+            self._times_steps = True
+            for report in list(self._reports.values()):
+                self._receive(report)
+            self._advance_until(lambda: bool(self._calls))
+            self.say(self._core.heartbeat(self._now))  # announces the new global step
+            return self._calls.popleft()
+
+    def delta(self) -> Contribution:
+        """Wait until the open round has closed, and return its only delta."""
+        wait_for(lambda: self._merges, "the round closes")
+        (delta,) = self._merges[0].closed.answers
+        return delta
+
+    def merge(self) -> Tensor:
+        """Wait until the open round has closed, and publish its merge. Returns the fragment's new vector."""
+        fragment = self.delta().fragment
+        with self._lock:
+            self._merge_closed_rounds()
+            return self.public[fragment]
+
+    def finish(self) -> None:
+        """End the run early. No learner gets to answer the last rounds, but last deltas that are held are merged."""
+
+        def is_finished() -> bool:
+            self._merge_closed_rounds()
+            return self._core.heartbeat(self._now).state == "finished"
+
+        with self._lock:
+            self._receive(Stop(run=self.settings.run, name="test"))
+            self._advance_until(is_finished)
+
+    def stop(self) -> None:
+        """Request a stop, as SIGTERM does. The syncer keeps running while a round is open."""
+        with self._lock:
+            self._core.stop(time.monotonic())
+
+    def restart(self, model: nn.Module | None = None) -> None:
+        """Kill the syncer, and start one with the next epoch: from the log, or on other storage that holds `model`."""
+        with self._lock:
+            if model is not None:
+                self._version_zero, self._log = self._content_of(model), {}
+            self._start(self._core.epoch + 1)
+
+    def say(self, message: Message, plane: Plane | None = None) -> None:
+        """Publish a message."""
+        with self._lock:
+            if not self.drops(message):
+                self._outbox.append((self.forges(message), plane))
+        self._transport.wake()
+
+    # --- the loop ----------------------------------------------------------------------------------------------------
+    def _content_of(self, model: nn.Module) -> tuple[Plan, list[Tensor], bytes]:
+        plan = plan_for(layout_of(model), self.settings)
+        local_model = LocalModel(model, plan)
+        return plan, [local_model.vector(fragment) for fragment in plan.fragments], local_model.static_bytes()
+
+    def _start(self, epoch: int) -> None:
+        self._core = SyncerCore(self._config, epoch, next(_numbers), time.monotonic(), HEARTBEAT_SECONDS)
+        self._core.end_of_run.serves_until_stopped = True
+        self._calls: deque[Call] = deque()
+        self._merges: deque[actions.StartMerge] = deque()
+        self._reports: dict[Who, LearnerHeartbeat] = {}
+        self._times_steps = False
+        """The first round opens as soon as a step has been timed, so step times are withheld until `call`."""
+        if self._version_zero is not None:
+            self._serve(*self._version_zero)
+
+    def _serve(self, plan: Plan, vectors: list[Tensor], static: bytes) -> None:
+        core = self._core
+        model = GlobalModel.from_version_zero(plan, self.settings, [vector.clone() for vector in vectors], static)
+        store = FragmentStore(model, core.epoch)
+        resumed = core.wal.replay(store, None, self._log.items())
+        sizes = [fragment.parameters for fragment in plan.fragments]
+        core.serve(Coordinator(self.settings, sizes, core.epoch, resumed=resumed, now=self._now), store, self._now)
+        if resumed is not None:
+            core.resume(resumed, time.monotonic())
+
+    def _run(self) -> None:
+        try:
+            while not self._is_closing:
+                self._transport.wait(HEARTBEAT_SECONDS / 2)
+                with self._lock:
+                    for message in self._transport.receive():
+                        self._hear(message)
+                    self._tick()
+                    while self._outbox:
+                        self._send(*self._outbox.popleft())
+        except BaseException as failure:  # noqa: BLE001 raised by __exit__
+            self._failure = failure
+
+    def _hear(self, message: Message) -> None:
+        if not isinstance(message, SyncerHeartbeat):
+            self.heard.append(message)
+        if not (self.drops(message) or self._core.ended):
+            self._receive(self.forges(message))
+
+    def _receive(self, message: Message) -> None:
+        if isinstance(message, LearnerHeartbeat):
+            if message.epoch == self._core.epoch:
+                self._reports[message.who] = message
+            # Durations that the learner has measured mean nothing on the manual clock.
+            step_seconds = STEP_SECONDS if self._times_steps else 0.0
+            message = replace(message, step_seconds=step_seconds, last_step_age_seconds=0.0)
+        elif isinstance(message, Goodbye):
+            self._reports.pop(message.who, None)
+        self._core.receive(message, self._now, time.monotonic())
+        self._carry_out()
+
+    def _send(self, message: Message, plane: Plane | None) -> None:
+        # Learners time their links by `sent_at`, and would extrapolate the global step by `step_seconds`.
+        if isinstance(message, SyncerHeartbeat):
+            message = replace(message, sent_at=time.monotonic(), step_seconds=0.0)
+        elif isinstance(message, Update):
+            message = replace(message, sent_at=time.monotonic())
+        self._transport.send(message, plane)
+
+    def _tick(self) -> None:
+        self._core.tick(self._now, time.monotonic())
+        self._carry_out()
+
+    def _advance_until(self, is_reached: Callable[[], bool]) -> None:
+        deadline = self._now + MAX_ADVANCE_SECONDS
+        self._tick()
+        while not is_reached():
+            assert self._now < deadline, "the syncer is waiting for something other than time"
+            self._now += max(STEP_SECONDS, self._core.idle_seconds(self._now, time.monotonic()))
+            self._tick()
+
+    def _merge_closed_rounds(self) -> None:
+        while self._merges:
+            merge = self._merges.popleft()
+            self.merged += merge.closed.answers
+            self._core.merged(merge.closed, self._core.store.merge(merge.closed, merge.weighting), self._now, 0.0)
+            self._carry_out()
+
+    def _carry_out(self) -> None:
+        core = self._core
+        while core.actions:
+            match core.actions.popleft():
+                case actions.Send(message, plane):
+                    if isinstance(message, Call):
+                        self._calls.append(message)
+                    self.say(message, plane)
+                case actions.StartMerge() as merge:
+                    self._merges.append(merge)
+                case actions.AppendLog():
+                    number = core.wal.position + 1
+                    self._log[number] = core.log_entry()
+                    core.logged(number, self._now)
+                case actions.ReadLog(number):
+                    core.store.retransmissions.loaded(number, decode_entry(self._log[number])[1])
+                case actions.StoreVersionZero(model, _):
+                    self._version_zero = model.plan, list(model.public), bytes(model.static)
+                    self._serve(*self._version_zero)
+                case actions.End(None):
+                    self.say(core.heartbeat(self._now))
+                case actions.End(error) if error is not None:
+                    raise error
+        if core.awaits_save:
+            core.finish(time.monotonic())
