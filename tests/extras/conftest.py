@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
-from link_trainer import settings
-from scripted_syncer import ScriptedSyncer, running_broker
+from manual_syncer import ManualSyncer, settings
+from transport import running_broker
 
 
 @pytest.fixture
@@ -16,9 +17,14 @@ def broker() -> Iterator[str]:
 
 
 @pytest.fixture
-def syncer(broker: str) -> Iterator[ScriptedSyncer]:
-    with ScriptedSyncer(broker, settings()) as syncer:
-        syncer.verdict = syncer.seed_first
+def changes() -> dict[str, Any]:
+    """Changes to the run's settings. A test sets them by parametrizing this name."""
+    return {}
+
+
+@pytest.fixture
+def syncer(broker: str, changes: dict[str, Any]) -> Iterator[ManualSyncer]:
+    with ManualSyncer(broker, settings(**changes)) as syncer:
         yield syncer
 
 

@@ -6,16 +6,17 @@ import decoupled_diloco
 import pytest
 import torch
 from accelerate import Accelerator
-from scripted_rounds import STEPS, Rounds
-from scripted_syncer import ScriptedSyncer, running_broker
+from lockstep import STEPS, Lockstep
+from manual_syncer import ManualSyncer
 from torch import nn
+from transport import running_broker
 
 pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default")]
 
 ACCUMULATED, ROWS, RATE = 2, 4, 1e-2
 
 
-def train(address: str, rounds: Rounds, *, prepared: bool) -> tuple[int, int]:
+def train(address: str, rounds: Lockstep, *, prepared: bool) -> tuple[int, int]:
     """(steps, tokens) of a learner whose loop uses accelerate, or does the same without."""
     torch.manual_seed(0)
     model: nn.Module = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 1))
@@ -50,9 +51,10 @@ def train(address: str, rounds: Rounds, *, prepared: bool) -> tuple[int, int]:
 
 
 @pytest.mark.smoke
-def test_a_loop_with_accelerate_ends_with_the_same_model_as_one_without(broker: str, syncer: ScriptedSyncer) -> None:
-    counted = train(broker, Rounds(syncer), prepared=True)
-    with running_broker() as address, ScriptedSyncer(address, syncer.settings) as other:
-        other.verdict = other.seed_first
-        assert train(address, Rounds(other), prepared=False) == counted == (STEPS + 1, (STEPS + 1) * ACCUMULATED * ROWS)
+def test_a_loop_with_accelerate_ends_with_the_same_model_as_one_without(broker: str, syncer: ManualSyncer) -> None:
+    counted = train(broker, Lockstep(syncer), prepared=True)
+    with running_broker() as address, ManualSyncer(address, syncer.settings) as other:
+        assert (
+            train(address, Lockstep(other), prepared=False) == counted == (STEPS + 1, (STEPS + 1) * ACCUMULATED * ROWS)
+        )
     assert other.model_hash == syncer.model_hash

@@ -15,8 +15,9 @@ from decoupled_diloco.adapters.huggingface import DilocoCallback
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
 from decoupled_diloco.learner.session import Session
-from scripted_rounds import STEPS, Rounds
-from scripted_syncer import ScriptedSyncer, running_broker
+from lockstep import STEPS, Lockstep
+from manual_syncer import ManualSyncer
+from transport import running_broker
 
 pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default")]
 LENGTH, ROWS, ACCUMULATED, RATE = 12, 4, 2, 1e-2
@@ -43,7 +44,7 @@ class Rows(torch.utils.data.IterableDataset[dict[str, torch.Tensor]]):
 
 
 class BeforeSteps(transformers.TrainerCallback):  # type: ignore[misc]
-    def __init__(self, joined: DilocoCallback, rounds: Rounds) -> None:
+    def __init__(self, joined: DilocoCallback, rounds: Lockstep) -> None:
         self.joined, self.rounds = joined, rounds
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
@@ -81,7 +82,7 @@ def trainer(folder: Path, *callbacks: Any, dataset: Any = None, model: Any = Non
     )
 
 
-def train_by_hand(address: str, rounds: Rounds, *, bf16: bool) -> Any:
+def train_by_hand(address: str, rounds: Lockstep, *, bf16: bool) -> Any:
     """The same training in a loop of one's own."""
     model = gpt2()
     optimizer = torch.optim.AdamW(model.parameters(), lr=RATE, weight_decay=0, fused=True)  # as the Trainer makes it
@@ -103,10 +104,10 @@ def train_by_hand(address: str, rounds: Rounds, *, bf16: bool) -> Any:
 
 @pytest.mark.parametrize("bf16", [pytest.param(False, marks=pytest.mark.smoke), True])
 def test_a_trainer_ends_with_the_same_model_as_a_loop_of_one_s_own(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path, *, bf16: bool
+    broker: str, syncer: ManualSyncer, tmp_path: Path, *, bf16: bool
 ) -> None:
     joined = DilocoCallback(broker, name="me")
-    adapted = trainer(tmp_path, joined, BeforeSteps(joined, Rounds(syncer)), bf16=bf16)
+    adapted = trainer(tmp_path, joined, BeforeSteps(joined, Lockstep(syncer)), bf16=bf16)
     result = adapted.train()
     assert result.global_step == STEPS + 1, "the run's end ends training"
     assert joined.session.finished
@@ -114,20 +115,19 @@ def test_a_trainer_ends_with_the_same_model_as_a_loop_of_one_s_own(
     assert counted == (STEPS + 1, (STEPS + 1) * ACCUMULATED * ROWS * LENGTH), "batches that accumulate are one step"
     assert syncer.wait_for(Goodbye)[0].reason == "finished"
 
-    with running_broker() as address, ScriptedSyncer(address, syncer.settings) as other:
-        other.verdict = other.seed_first
-        model = train_by_hand(address, Rounds(other), bf16=bf16)
+    with running_broker() as address, ManualSyncer(address, syncer.settings) as other:
+        model = train_by_hand(address, Lockstep(other), bf16=bf16)
     assert other.model_hash == syncer.model_hash
     for (name, mine), theirs in zip(adapted.model.named_parameters(), model.parameters(), strict=True):
         assert torch.equal(mine, theirs), name
 
 
 def test_the_session_sees_the_learning_rate_of_the_step(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    broker: str, syncer: ManualSyncer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     joined, used, seen = DilocoCallback(broker, name="me"), list[float](), list[float]()
     adapted = trainer(
-        tmp_path, joined, BeforeSteps(joined, Rounds(syncer)), lr_scheduler_type="linear", warmup_steps=50
+        tmp_path, joined, BeforeSteps(joined, Lockstep(syncer)), lr_scheduler_type="linear", warmup_steps=50
     )
 
     def step(session: Session, **more: Any) -> bool:
@@ -145,7 +145,7 @@ def test_the_session_sees_the_learning_rate_of_the_step(
 
 @pytest.mark.parametrize(("error", "reason"), [(OSError, "failed"), (KeyboardInterrupt, "stopped")])
 def test_a_trainer_that_fails_leaves_the_run(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path, error: type[BaseException], reason: str
+    broker: str, syncer: ManualSyncer, tmp_path: Path, error: type[BaseException], reason: str
 ) -> None:
     class Broken(Rows):
         def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
@@ -158,7 +158,7 @@ def test_a_trainer_that_fails_leaves_the_run(
     assert syncer.wait_for(Goodbye)[0].reason == reason
 
 
-def test_sigterm_uploads_last_deltas_and_exits_with_143(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
+def test_sigterm_uploads_last_deltas_and_exits_with_143(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:
     class Evicted(transformers.TrainerCallback):  # type: ignore[misc]
         def on_step_begin(self, *_: Any, **__: Any) -> None:
             signal.raise_signal(signal.SIGTERM)
@@ -174,7 +174,7 @@ def test_a_wrong_address_is_one_message(tmp_path: Path) -> None:
         trainer(tmp_path, DilocoCallback("tcp://127.0.0.1:9", join_timeout_seconds=0.5)).train()
 
 
-def test_a_trainer_with_two_callbacks_is_refused(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
+def test_a_trainer_with_two_callbacks_is_refused(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:
     joined = DilocoCallback(broker)
     for second in (joined, DilocoCallback(broker)):
         with pytest.raises(DilocoError, match=r"^this Trainer has two DilocoCallbacks; [^\n]*$"):
@@ -206,22 +206,24 @@ class Seen(transformers.TrainerCallback):  # type: ignore[misc]
         self.trained.append(model.transformer.wte.weight[0, 0].item())
 
 
-def test_the_schedule_follows_the_run(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
-    """Half of the run is over when this learner joins."""
-    syncer.t, seen = syncer.settings.steps // 2, Seen()
+@pytest.mark.parametrize("changes", [{"steps": 1000, "start_step": 500}])
+def test_the_schedule_follows_the_run(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:
+    """Half of the run is over when this learner joins. The script's schedule takes one step for ten of the run."""
+    seen = Seen()
     trainer(tmp_path, DilocoCallback(broker), seen, StopAfter(4), lr_scheduler_type="linear").train()
     assert seen.rates == pytest.approx([RATE / 2 * ramp / 20 for ramp in (1, 2, 3, 4)])
 
 
-def test_the_schedule_of_a_longer_script_is_scaled(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
+@pytest.mark.parametrize("changes", [{"steps": 1000, "start_step": 250}])
+def test_the_schedule_of_a_longer_script_is_scaled(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:
     """The learner joins after a quarter of the run, in the middle of a warm-up that takes half of it."""
-    syncer.t, seen = syncer.settings.steps // 4, Seen()
+    seen = Seen()
     schedule: dict[str, Any] = {"max_steps": 100_000, "lr_scheduler_type": "linear", "warmup_steps": 50_000}
     trainer(tmp_path, DilocoCallback(broker), seen, StopAfter(1), **schedule).train()
     assert seen.rates == pytest.approx([RATE / 2 / 20])
 
 
-def test_samples_are_counted_if_the_inputs_are_not_tokens(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
+def test_samples_are_counted_if_the_inputs_are_not_tokens(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:
     class Regression(torch.nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -237,7 +239,7 @@ def test_samples_are_counted_if_the_inputs_are_not_tokens(broker: str, syncer: S
     assert (joined.session.local_steps, joined.session.tokens) == (4, 2 * len(rows))
 
 
-def test_evaluations_are_of_the_global_weights(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
+def test_evaluations_are_of_the_global_weights(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:
     seen = Seen()
     adapted = trainer(tmp_path, DilocoCallback(broker), seen, StopAfter(3), eval_strategy="steps", eval_steps=1)
     adapted.train()
@@ -246,7 +248,7 @@ def test_evaluations_are_of_the_global_weights(broker: str, syncer: ScriptedSync
     assert adapted.model.transformer.wte.weight[0, 0].item() not in seen.trained, "its own weights are back"
 
 
-def test_padding_is_not_counted(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
+def test_padding_is_not_counted(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:
     class Padded(Rows):
         def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
             mask = (torch.arange(LENGTH) < LENGTH - 5).long()
@@ -258,7 +260,7 @@ def test_padding_is_not_counted(broker: str, syncer: ScriptedSyncer, tmp_path: P
     assert joined.session.tokens == 2 * ACCUMULATED * ROWS * (LENGTH - 5)
 
 
-def test_a_step_that_a_gradient_scaler_skips_is_no_step(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
+def test_a_step_that_a_gradient_scaler_skips_is_no_step(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:
     """As with fp16 on a GPU. The first scales overflow."""
     skipped: list[bool] = []
 
@@ -276,7 +278,7 @@ def test_a_step_that_a_gradient_scaler_skips_is_no_step(broker: str, syncer: Scr
 
 
 def test_training_again_after_an_error_in_an_evaluation_begins_with_the_run_s_weights(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path
+    broker: str, syncer: ManualSyncer, tmp_path: Path
 ) -> None:
     class FailsOnce(transformers.TrainerCallback):  # type: ignore[misc]
         failed = False

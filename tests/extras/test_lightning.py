@@ -14,10 +14,11 @@ from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
-from scripted_rounds import STEPS, Rounds
-from scripted_syncer import ScriptedSyncer, running_broker
+from lockstep import STEPS, Lockstep
+from manual_syncer import ManualSyncer
 from syncer_run import syncer_run
 from torch import Tensor, nn
+from transport import running_broker
 from waiting import wait_for
 
 pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default")]
@@ -62,7 +63,7 @@ def batches() -> Any:
 
 
 class BeforeSteps(Callback):  # type: ignore[misc]
-    def __init__(self, joined: DilocoCallback, rounds: Rounds) -> None:
+    def __init__(self, joined: DilocoCallback, rounds: Lockstep) -> None:
         self.joined, self.rounds = joined, rounds
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, place: int) -> None:
@@ -96,11 +97,11 @@ def trainer(folder: Path, *callbacks: Any, **more: Any) -> Any:
 
 @pytest.mark.parametrize("automatic", [pytest.param(True, marks=pytest.mark.smoke), False])
 def test_a_trainer_ends_with_the_same_model_as_a_loop_of_one_s_own(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path, *, automatic: bool
+    broker: str, syncer: ManualSyncer, tmp_path: Path, *, automatic: bool
 ) -> None:
     joined, module = DilocoCallback(broker, name="me"), Module(automatic=automatic)
     accumulated = {"accumulate_grad_batches": ACCUMULATED} if automatic else {}
-    before = BeforeSteps(joined, Rounds(syncer))
+    before = BeforeSteps(joined, Lockstep(syncer))
     adapted = trainer(tmp_path, joined, before, **accumulated)
     adapted.fit(module, batches())
     assert adapted.global_step == STEPS + 1, "the run's end ends training"
@@ -108,15 +109,14 @@ def test_a_trainer_ends_with_the_same_model_as_a_loop_of_one_s_own(
     counted = (before.session.local_steps, before.session.tokens)
     assert counted == (STEPS + 1, (STEPS + 1) * ACCUMULATED * ROWS * 9), "batches that accumulate are one step"
 
-    with running_broker() as address, ScriptedSyncer(address, syncer.settings) as other:
-        other.verdict = other.seed_first
-        model = train_by_hand(address, Rounds(other))
+    with running_broker() as address, ManualSyncer(address, syncer.settings) as other:
+        model = train_by_hand(address, Lockstep(other))
     assert other.model_hash == syncer.model_hash
     for mine, theirs in zip(module.parameters(), model.parameters(), strict=True):
         assert torch.equal(mine, theirs)
 
 
-def train_by_hand(address: str, rounds: Rounds) -> Module:
+def train_by_hand(address: str, rounds: Lockstep) -> Module:
     model, rows = Module(), iter(batches())
     optimizer = torch.optim.AdamW(model.parameters(), lr=RATE)
     with decoupled_diloco.join(address, model, optimizer, name="me") as session:
@@ -130,7 +130,7 @@ def train_by_hand(address: str, rounds: Rounds) -> Module:
                 return model
 
 
-def test_sigterm_does_not_look_like_a_finished_run(broker: str, syncer: ScriptedSyncer, tmp_path: Path) -> None:
+def test_sigterm_does_not_look_like_a_finished_run(broker: str, syncer: ManualSyncer, tmp_path: Path) -> None:
     class Evicted(Callback):  # type: ignore[misc]
         def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
             if trainer.global_step:
@@ -144,7 +144,7 @@ def test_sigterm_does_not_look_like_a_finished_run(broker: str, syncer: Scripted
 
 @pytest.mark.parametrize(("error", "reason"), [(OSError, "failed"), (KeyboardInterrupt, "stopped")])
 def test_a_trainer_that_fails_leaves_the_run(
-    broker: str, syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch, error: type, reason: str
+    broker: str, syncer: ManualSyncer, monkeypatch: pytest.MonkeyPatch, error: type, reason: str
 ) -> None:
     class Fails(Callback):  # type: ignore[misc]
         def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, place: int) -> None:
@@ -207,8 +207,9 @@ def test_a_trainer_without_steps_is_refused(tmp_path: Path) -> None:
     ("built_for", "max_steps", "frequency"),
     [("the run", -1, 1), ("max_steps", 100_000, 2), ("max_steps", 100_000, 1)],
 )
+@pytest.mark.parametrize("changes", [{"steps": 1000, "start_step": 500}])
 def test_the_schedule_follows_the_run(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path, *, built_for: str, max_steps: int, frequency: int
+    broker: str, syncer: ManualSyncer, tmp_path: Path, *, built_for: str, max_steps: int, frequency: int
 ) -> None:
     """Half of the run is over when this learner joins."""
     rates: list[float] = []
@@ -224,14 +225,15 @@ def test_the_schedule_follows_the_run(
             rates.append(optimizer.param_groups[0]["lr"])
             self.trainer.should_stop = len(rates) == 4
 
-    syncer.t = syncer.settings.steps // 2
     trainer(tmp_path, DilocoCallback(broker), max_steps=max_steps, max_epochs=-1).fit(Scheduled(), batches())
-    assert rates == pytest.approx([RATE / 2 * ramp / 20 for ramp in (1, 2, 3, 4)])
+    # A script that declares its length makes the run count its steps. Otherwise, the manual clock stands still.
+    reached = [500] * 4 if max_steps == -1 else [500, 501, 502, 503]
+    assert rates == pytest.approx([RATE * (1 - t / 1000) * ramp / 20 for ramp, t in enumerate(reached, 1)])
 
 
 @pytest.mark.parametrize(("automatic", "accumulated"), [(True, 1), (True, 2), (False, 1)])
 def test_skipped_batches_are_not_counted(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path, *, automatic: bool, accumulated: int
+    broker: str, syncer: ManualSyncer, tmp_path: Path, *, automatic: bool, accumulated: int
 ) -> None:
     class SkipsEvenBatches(Module):
         def training_step(self, batch: Tensor, place: int) -> Any:
@@ -250,7 +252,7 @@ def test_skipped_batches_are_not_counted(
 
 
 def test_evaluations_and_checkpoints_are_of_the_global_weights(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path
+    broker: str, syncer: ManualSyncer, tmp_path: Path
 ) -> None:
     module = Module()
     first = module.net[1].bias[0].item()

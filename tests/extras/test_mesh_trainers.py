@@ -7,9 +7,9 @@ from pathlib import Path
 import mesh_trainers
 import pytest
 import torch
+from lockstep import STEPS
 from mesh_trainers import LENGTH, ROWS
 from ranks import SIZE, results, run_ranks
-from scripted_rounds import STEPS
 
 pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default")]
 

@@ -16,8 +16,8 @@ from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.net.auth_keys import new_key
 from decoupled_diloco.common.net.messages import Goodbye
+from manual_syncer import ManualSyncer
 from safetensors.torch import load_file
-from scripted_syncer import ScriptedSyncer
 from syncer_run import SyncerRun, syncer_run
 from torch import nn
 from transport import free_port
@@ -63,16 +63,15 @@ def test_an_optimizer_of_another_model_is_refused(run: SyncerRun, library: str) 
     assert left_nothing()
 
 
-def test_a_run_that_is_over_gives_its_model(broker: str, syncer: ScriptedSyncer, tmp_path: Path, library: str) -> None:
+def test_a_run_that_is_over_gives_its_model(broker: str, syncer: ManualSyncer, tmp_path: Path, library: str) -> None:
     model = Model()
-    first: Any = nn.ModuleDict({"model": Model()}) if library == "lightning" else Model()
+    final = Model()
+    final.scale.data.fill_(2)
+    first: Any = nn.ModuleDict({"model": final}) if library == "lightning" else final
     decoupled_diloco.join(broker, first, None).close()
-    for fragment, public in enumerate(syncer.public):
-        syncer.merge(fragment, public + 1)
     syncer.finish()
-    syncer.verdict = syncer.welcome
     LIBRARIES[library](broker, model)
-    assert model.scale.item() == pytest.approx(2, abs=0.1)
+    assert model.scale.item() == 2
     assert syncer.wait_for(Goodbye, reason="finished")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import signal
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -16,11 +17,11 @@ import torch
 import transformers
 from decoupled_diloco.adapters import huggingface, lightning
 from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.learner.session import Session
 from logged import logged
+from manual_syncer import ManualSyncer
 from safetensors.torch import load_file
-from scripted_syncer import ScriptedSyncer
-from session_mailbox import pending
 from syncer_run import SyncerRun, syncer_run
 from torch import Tensor, nn
 from torch.optim import lr_scheduler
@@ -176,26 +177,30 @@ def test_a_lone_learner_keeps_the_script_s_length_and_schedule(
     ("library", "bar"), [("huggingface", ""), ("lightning", "TQDMProgressBar"), ("lightning", "RichProgressBar")]
 )
 @pytest.mark.parametrize("in_epochs", [False, True])
+@pytest.mark.parametrize("changes", [{"steps": 435, "start_step": 400}])
 def test_a_fast_learner_trains_until_the_run_ends(
-    broker: str, syncer: ScriptedSyncer, capsys: pytest.CaptureFixture[str], library: str, bar: str, *, in_epochs: bool
+    broker: str, syncer: ManualSyncer, capsys: pytest.CaptureFixture[str], library: str, bar: str, *, in_epochs: bool
 ) -> None:
-    def finish_late(script: Script) -> None:
-        if len(script.rates) == 35:
-            syncer.finish()
-            wait_for(lambda: pending(script.session).final, "the final model has arrived")
+    """The run has 35 steps left, which is more than the script's own length."""
+
+    def finish_after_the_last_step() -> None:
+        syncer.wait_for(LearnerHeartbeat, t=435)
+        syncer.finish()
 
     more: dict[str, Any] = {"enable_progress_bar": True, "min_steps": 1000} if bar else {"disable_tqdm": False}
     more |= {"max_steps": -1, "max_epochs" if bar else "num_train_epochs": 1} if in_epochs else {"max_steps": 8}
     bars = [getattr(pl.callbacks, bar)()] if bar else []
-    script = Script(library, broker, during_step=finish_late).train(*bars, **more)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(finish_after_the_last_step)
+        script = Script(library, broker).train(*bars, **more)
     assert (len(script.rates), script.session.finished) == (35, True)
-    assert re.search(rf"\b{syncer.settings.steps}/{syncer.settings.steps}\b", "".join(capsys.readouterr()))
+    assert re.search(r"\b435/435\b", "".join(capsys.readouterr()))
 
 
 @both
 @pytest.mark.parametrize("streamed", [False, True])
 def test_copies_of_a_script_train_on_different_batches(
-    broker: str, syncer: ScriptedSyncer, library: str, *, streamed: bool
+    broker: str, syncer: ManualSyncer, library: str, *, streamed: bool
 ) -> None:
     def batches(address: str | None) -> list[tuple[float, ...]]:
         data: Any = ROWS
@@ -316,7 +321,7 @@ def test_a_resumed_trainer_follows_the_run_and_says_so(
 
 
 def test_copies_that_resume_from_one_checkpoint_are_independent(
-    broker: str, syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch
+    broker: str, syncer: ManualSyncer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def draw(script: Script) -> None:
         drawn.add(torch.rand((), dtype=torch.float64).item())
@@ -333,7 +338,7 @@ def test_copies_that_resume_from_one_checkpoint_are_independent(
 
 
 def test_each_copy_resumes_from_its_own_checkpoint(
-    broker: str, syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch
+    broker: str, syncer: ManualSyncer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Script("huggingface", None).train(max_steps=3, save_strategy="epoch")
     for copy, reached in (("2", 4), ("2", 5), ("1", 4)):
@@ -356,7 +361,7 @@ def test_sigterm_keeps_the_newest_checkpoint_and_does_not_load_the_best(run: Syn
 
 @pytest.mark.parametrize("seeding", ["global", "generator", "lightning"])
 def test_persistent_workers_of_two_learners_draw_different_numbers(
-    broker: str, syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch, seeding: str
+    broker: str, syncer: ManualSyncer, monkeypatch: pytest.MonkeyPatch, seeding: str
 ) -> None:
     class Noise(IterableDataset[dict[str, Tensor]]):
         def __iter__(self) -> Iterator[dict[str, Tensor]]:
@@ -384,7 +389,7 @@ def test_periodic_checkpoints_end_with_the_final_model(run: SyncerRun) -> None:
 
 @both
 def test_learners_do_not_share_a_checkpoint_directory(
-    broker: str, syncer: ScriptedSyncer, tmp_path: Path, library: str
+    broker: str, syncer: ManualSyncer, tmp_path: Path, library: str
 ) -> None:
     saves: dict[str, Any] = {"save_strategy": "epoch"} if library == "huggingface" else {"enable_checkpointing": True}
 
@@ -398,7 +403,7 @@ def test_learners_do_not_share_a_checkpoint_directory(
 
 
 def test_the_first_copy_keeps_the_output_directory(
-    broker: str, syncer: ScriptedSyncer, monkeypatch: pytest.MonkeyPatch
+    broker: str, syncer: ManualSyncer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for copy, expected in (("3", "out/learner-3"), ("1", "out")):
         monkeypatch.setenv("DILOCO_COPY", copy)

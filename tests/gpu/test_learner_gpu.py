@@ -7,7 +7,6 @@ from pathlib import Path
 import mesh_training
 import pytest
 import torch
-from decoupled_diloco.common.config import RunSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.device import Events, is_asynchronous
 from decoupled_diloco.common.tensors.flat_vectors import copy_all, holes
@@ -18,12 +17,13 @@ from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.model.tensors import own_part
 from decoupled_diloco.learner.session import join
 from decoupled_diloco.monitor.doctor.device import check_device
+from manual_syncer import ManualSyncer, settings
 from ranks import results, run_ranks
-from scripted_syncer import ScriptedSyncer, running_broker
-from session_mailbox import mailbox_of, pending
+from session_mailbox import mailbox_of, wait_for_call, wait_for_update
 from simulated_gpu.controls import MODE
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
+from transport import running_broker
 from waiting import wait_for
 
 pytestmark = [
@@ -140,9 +140,8 @@ def train_in_a_run(model: nn.Module, public_device: str) -> None:
         return own_part(model.get_parameter("weight")).cpu().view(-1)
 
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    settings = RunSettings(run="gpu", fragments=2, overlap=1)
-    with running_broker() as address, ScriptedSyncer(address, settings) as syncer:
-        syncer.verdict = syncer.seed_first
+    quantized = settings(run="gpu", codec_up="int4", codec_down="int4")
+    with running_broker() as address, ManualSyncer(address, quantized) as syncer:
         with join(address, model, optimizer, name="me", run="gpu", public_device=public_device) as session:
 
             def step() -> bool:
@@ -153,15 +152,12 @@ def train_in_a_run(model: nn.Module, public_device: str) -> None:
                 return session.step(tokens=8, loss=loss)
 
             step()
-            syncer.call(0, slot=0)
-            wait_for(lambda: pending(session).calls, "the call is heard")
+            wait_for_call(session, syncer.call())
             step()
-            _, delta = syncer.delta(slot=0, name="me")
-            assert delta.any()
+            assert syncer.delta().norm > 0
             assert mailbox_of(session).public[0].vector.device.type == public_device
-            new = syncer.merge(0, syncer.public[0] - delta)
-            syncer.close_call(0)
-            wait_for(lambda: pending(session).arrivals, "the update waits")
+            new = syncer.merge()
+            wait_for_update(session, 0, 1)
             step()
             assert torch.equal(weight(), new[:4096])
             syncer.finish()

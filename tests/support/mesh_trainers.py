@@ -16,11 +16,11 @@ from accelerate import Accelerator
 from decoupled_diloco.adapters import huggingface
 from decoupled_diloco.adapters import lightning as of_lightning
 from decoupled_diloco.learner.session import Session
-from link_trainer import settings
+from lockstep import STEPS, Lockstep
+from manual_syncer import ManualSyncer, settings
 from mesh_training import RANK, run, state_of
-from scripted_rounds import STEPS, Rounds
-from scripted_syncer import ScriptedSyncer, running_broker
 from torch import Tensor, nn
+from transport import running_broker
 
 LENGTH, ROWS = 12, 4
 TOKENS = torch.randint(0, 32, (400, LENGTH), generator=torch.Generator().manual_seed(1))
@@ -31,7 +31,7 @@ def result(session: Session | None, model: nn.Module) -> dict[str, Any]:
     return {"steps": session.local_steps, "tokens": session.tokens, "model": state_of(model)}
 
 
-def with_trainer(folder: str, address: str, rounds: Rounds | None, group: Any = None) -> dict[str, Any]:
+def with_trainer(folder: str, address: str, rounds: Lockstep | None, group: Any = None) -> dict[str, Any]:
     joined = huggingface.DilocoCallback(address, name="me", process_group=group)
 
     class BeforeSteps(transformers.TrainerCallback):  # type: ignore[misc]
@@ -79,7 +79,7 @@ def loss_of(model: nn.Module, batch: Tensor) -> Tensor:
     return nn.functional.cross_entropy(model(batch).flatten(0, 1), batch.flatten())
 
 
-def with_lightning(folder: str, address: str, rounds: Rounds | None) -> dict[str, Any]:
+def with_lightning(folder: str, address: str, rounds: Lockstep | None) -> dict[str, Any]:
     joined = of_lightning.DilocoCallback(address, name="me")
     sessions = []
 
@@ -107,7 +107,7 @@ def with_lightning(folder: str, address: str, rounds: Rounds | None) -> dict[str
     return result(sessions[-1], module)
 
 
-def with_accelerate(_: str, address: str, rounds: Rounds | None) -> dict[str, Any]:
+def with_accelerate(_: str, address: str, rounds: Lockstep | None) -> dict[str, Any]:
     accelerator: Any = Accelerator(cpu=True)
     model: Any = small()
     optimizer: Any = torch.optim.AdamW(model.parameters())
@@ -130,12 +130,11 @@ def main(folder: str) -> None:
     ways = {"huggingface": with_trainer, "lightning": with_lightning, "accelerate": with_accelerate}
     for name, train in ways.items():
         with run() as (address, syncer):
-            found = train(folder, address, Rounds(syncer, STEPS) if syncer else None)
+            found = train(folder, address, Lockstep(syncer, STEPS) if syncer else None)
         torch.save(found, Path(folder) / f"{name}-{RANK}.pt")
     own, _ = torch.distributed.new_subgroups(1)  # type: ignore[no-untyped-call]
-    with running_broker() as address, ScriptedSyncer(address, settings()) as syncer:
-        syncer.verdict = syncer.seed_first
-        torch.save(with_trainer(folder, address, Rounds(syncer, STEPS), own), Path(folder) / f"groups-{RANK}.pt")
+    with running_broker() as address, ManualSyncer(address, settings()) as syncer:
+        torch.save(with_trainer(folder, address, Lockstep(syncer, STEPS), own), Path(folder) / f"groups-{RANK}.pt")
 
 
 if __name__ == "__main__":

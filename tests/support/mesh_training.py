@@ -1,6 +1,6 @@
 """One process of a learner that may be a mesh: `python mesh_training.py FOLDER SCENARIO ...`, started by torchrun.
 
-Each process writes what a scenario returns to FOLDER/SCENARIO-RANK.pt. Rank 0 also runs the broker and the scripted
+Each process writes what a scenario returns to FOLDER/SCENARIO-RANK.pt. Rank 0 also runs the broker and a manual
 syncer, so that all processes train through the same rounds.
 """
 
@@ -20,15 +20,16 @@ import decoupled_diloco
 import torch
 import torch.distributed as dist
 from decoupled_diloco.common.errors import DilocoError
-from decoupled_diloco.common.net.messages import LAST_DELTA
+from decoupled_diloco.common.net.messages import SyncerHeartbeat
 from decoupled_diloco.common.run.folder import RunFolder
+from decoupled_diloco.common.tensors.fragments import Plan
 from decoupled_diloco.learner.model.local_model import LocalModel
-from link_trainer import settings
+from lockstep import Lockstep
 from logged import logged
+from manual_syncer import ManualSyncer, settings
 from mesh_models import SIZE, Model, OddModel, made_on_meta, sharded
 from safetensors.torch import load_file
-from scripted_rounds import Rounds
-from scripted_syncer import ScriptedSyncer, running_broker
+from session_mailbox import wait_for_call, wait_for_update
 from syncer_run import syncer_run
 from torch import Tensor, nn
 from torch.distributed.checkpoint.state_dict_loader import load
@@ -37,6 +38,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.distributed.tensor import DTensor, Partial
 from torch.nn.parallel import DistributedDataParallel
+from transport import running_broker
 from waiting import wait_for
 
 RANK = int(os.environ.get("RANK", "0"))
@@ -66,15 +68,14 @@ def whole(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 @contextmanager
-def run(**more: Any) -> Iterator[tuple[str, ScriptedSyncer | None]]:
+def run(**more: Any) -> Iterator[tuple[str, ManualSyncer | None]]:
     """The run's address, and its syncer in rank 0."""
     place: list[Any] = [None]
     if dist.is_initialized() and dist.get_rank():
         dist.broadcast_object_list(place)
         yield place[0], None
         return
-    with running_broker() as address, ScriptedSyncer(address, settings(**more)) as syncer:
-        syncer.verdict = syncer.seed_first
+    with running_broker() as address, ManualSyncer(address, settings(outer_lr=0.5, **more)) as syncer:
         if dist.is_initialized():
             dist.broadcast_object_list([address])
         yield address, syncer
@@ -83,7 +84,7 @@ def run(**more: Any) -> Iterator[tuple[str, ScriptedSyncer | None]]:
 class Exactness:
     """Compares what the syncer gets and publishes with the whole model, bit for bit."""
 
-    def __init__(self, rounds: Rounds, syncer: ScriptedSyncer, plain: nn.Module) -> None:
+    def __init__(self, rounds: Lockstep, syncer: ManualSyncer, plain: nn.Module) -> None:
         self._rounds, self.syncer, self._plain = rounds, syncer, plain
         self.captures: list[bool] = []
         self.adoptions: list[bool] = []
@@ -91,12 +92,11 @@ class Exactness:
 
     def before_step(self) -> None:
         if self._rounds.steps % 2 == 0 and self._rounds.steps:  # this round's answer has been merged
-            self.captures.append(torch.equal(self._rounds.delta, self._expected))
+            self.captures.append(torch.equal(self.syncer.merged[-1].outer_gradient, self._expected))
 
     def after_step(self, state: dict[str, Tensor]) -> None:
         model = self._plain
         model.load_state_dict(state)
-        assert self.syncer.plan is not None
         fragment = self.syncer.plan.fragments[(self._rounds.steps - 1) // 2 % 2]
         vector, public = LocalModel(model, self.syncer.plan).vector(fragment), self.syncer.public[fragment.index]
         if self._rounds.steps % 2:
@@ -106,7 +106,7 @@ class Exactness:
 
 
 def train(how: str, steps: int = STEPS) -> dict[str, Any]:
-    """Train through rounds with a scripted syncer."""
+    """Train through rounds with a manual syncer."""
     model = made_on_meta() if how == "meta" else sharded(Model().to(DEVICE), how)
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=1e-3)
     return train_model(model, optimizer, steps, Model(), state_of)
@@ -122,14 +122,13 @@ def train_model(
     """plain: the same model without shards."""
     found: dict[str, Any] = {"progress": []}
     with run() as (address, syncer):
-        rounds = Rounds(syncer, steps) if syncer else None
+        rounds = Lockstep(syncer, steps) if syncer else None
         exact = Exactness(rounds, syncer, plain) if rounds and syncer else None
         with decoupled_diloco.join(address, model, optimizer, name="me") as session:
             for rows in batches(session.data_rank, session.data_world_size):
                 if rounds and exact:
                     rounds.before(session)
                     exact.before_step()
-                    exact.syncer.t += 1
                 step_on(model, optimizer, rows)
                 if not session.step(tokens=rows.numel()):
                     break
@@ -170,7 +169,7 @@ def train_odd(how: str) -> dict[str, Any]:
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
     before = state_of(model)
     with run(codec_up="int4", codec_down="int4") as (address, syncer):
-        rounds = Rounds(syncer, 4) if syncer else None
+        rounds = Lockstep(syncer, 4) if syncer else None
         with decoupled_diloco.join(address, model, optimizer, name="me") as session:
             for rows in batches():
                 if rounds:
@@ -182,7 +181,7 @@ def train_odd(how: str) -> dict[str, Any]:
                 with session.global_weights():
                     shown = state_of(model)
                 same = all(map(torch.equal, own.values(), state_of(model).values()))
-        names = sorted(spec.name for spec in syncer.plan.layout.tensors) if syncer and syncer.plan else []
+        names = sorted(spec.name for spec in syncer.plan.layout.tensors) if syncer else []
         public = syncer and syncer.public
     return {"before": before, "after": state_of(model), "shown": shown, "same": same, "names": names, "public": public}
 
@@ -300,22 +299,28 @@ def another_epoch() -> list[bool]:
             step_on(model, optimizer, next(batches()))
             session.step(1)
             if syncer:
-                with syncer._lock:
-                    syncer.versions[1] = 50
-                    syncer.new_epoch(2)
-                    syncer.call(0, slot=0)
-            while session.versions != (0, 50):
-                session.step(1)
+                syncer.restart(with_another_fragment(syncer.plan))
+                wait_for_call(session, syncer.call())
+                wait_for_update(session, 1, 0)
+            session.step(1)
         gathered.load_state_dict(state_of(model))
-        if not (syncer and syncer.plan):
+        if not syncer:
             return []
         kept, replaced = map(LocalModel(gathered, syncer.plan).vector, syncer.plan.fragments)
-        answer, delta = syncer.delta(slot=0, name="me")
+        delta = syncer.delta()
         return [
-            answer.steps_from == 0 and bool(delta.any()),
-            torch.equal(delta, syncer.public[0].double() - kept.double()),
+            delta.steps_from == 0 and bool(delta.outer_gradient.any()),
+            torch.equal(delta.outer_gradient, syncer.public[0].double() - kept.double()),
             torch.equal(replaced, syncer.public[1]),
         ]
+
+
+def with_another_fragment(plan: Plan) -> Model:
+    """The usual model, except that fragment 1 is doubled."""
+    model = Model()
+    local_model = LocalModel(model, plan)
+    local_model.overwrite(plan.fragments[1], 2 * local_model.vector(plan.fragments[1]))
+    return model
 
 
 def preempted() -> tuple[bool, list[bool]]:
@@ -329,11 +334,12 @@ def preempted() -> tuple[bool, list[bool]]:
                 signal.raise_signal(signal.SIGTERM)
             ends = not session.step(1)
         gathered.load_state_dict(state_of(model))
-        if syncer and syncer.plan:
-            for fragment, public in zip(syncer.plan.fragments, syncer.public, strict=True):
-                _, delta = syncer.delta(slot=fragment.index, attempt=LAST_DELTA, name="me")
-                theta = LocalModel(gathered, syncer.plan).vector(fragment)
-                exact.append(torch.equal(delta, public.double() - theta.double()))
+        if syncer:
+            before = syncer.public
+            syncer.finish()
+            for delta in syncer.merged:
+                theta = LocalModel(gathered, syncer.plan).vector(syncer.plan.fragments[delta.fragment])
+                exact.append(torch.equal(delta.outer_gradient, before[delta.fragment].double() - theta.double()))
     return ends, exact
 
 
@@ -348,7 +354,7 @@ def uneven_inputs(short: int) -> dict[str, Any]:
         logged(Path(mkdtemp(dir=sys.argv[1]))) as events,
         decoupled_diloco.join(address, model if short else inner, optimizer, name="me") as session,
     ):
-        rounds = Rounds(syncer, 2) if syncer else None
+        rounds = Lockstep(syncer, 2) if syncer else None
         for epoch in range(4):
             with model.join():
                 for step in range(1 if short == RANK else 3):
@@ -361,9 +367,9 @@ def uneven_inputs(short: int) -> dict[str, Any]:
                     if step == 0 and rounds:  # a call, a merge and the final model arrive while a rank has no data
                         rounds.before(session)
             found[f"epoch {epoch}"] = (session.local_steps, session.tokens, session.versions, session.finished)
-        if syncer and syncer.plan and rounds:
+        if syncer:
             before, after = (LocalModel(m, syncer.plan).vector(syncer.plan.fragments[0]) for m in (Model(), gathered))
-            found["exact"] = torch.equal(rounds.delta, before.double() - after.double())
+            found["exact"] = torch.equal(syncer.merged[0].outer_gradient, before.double() - after.double())
     warnings = [line["message"] for line in events("uneven_inputs")]
     return found | {"model": state_of(model), "warnings": warnings}
 
@@ -371,11 +377,11 @@ def uneven_inputs(short: int) -> dict[str, Any]:
 def finished_run() -> tuple[bool, dict[str, Tensor]]:
     """A mesh joins a run that is over: whether its first step ends the training, and the model that it then holds."""
     with run() as (address, syncer):
-        decoupled_diloco.join(address, sharded(Model(), "fsdp"), None, name="me").close()
+        first = Model()
+        first.embedding.weight.data *= 2
+        decoupled_diloco.join(address, sharded(first, "fsdp"), None, name="me").close()
         if syncer:
-            syncer.merge(0, syncer.public[0] * 2)
             syncer.finish()
-            syncer.verdict = syncer.welcome
         model = sharded(Model(), "fsdp")
         optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad])
         with decoupled_diloco.join(address, model, optimizer, name="me") as session:
@@ -415,7 +421,7 @@ def orphaned(folder: str) -> tuple[str, dict[str, Tensor]]:
         session = decoupled_diloco.join(address, model, None, name="me", directory=folder, orphan_timeout_seconds=0.5)
         published = state_of(model)
         if syncer:
-            syncer.beating = False
+            syncer.drops = lambda message: isinstance(message, SyncerHeartbeat)
         with torch.no_grad():
             next(p for p in model.parameters() if p.requires_grad).add_(1)
 

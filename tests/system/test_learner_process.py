@@ -6,53 +6,43 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.common.config import LearnerConfig, RunSettings, TaskSettings
+from decoupled_diloco.common.config import LearnerConfig, TaskSettings
 from decoupled_diloco.common.errors import PeerLost, SettingError
-from decoupled_diloco.common.net.messages import Goodbye, Hello, LearnerHeartbeat, SyncerHeartbeat
+from decoupled_diloco.common.net.messages import Goodbye, Hello, LearnerHeartbeat
 from decoupled_diloco.common.run.folder import RunFolder
-from decoupled_diloco.common.tensors.fragments import Layout
 from decoupled_diloco.learner.model.layout import layout_of
-from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.recipes.evaluator import main as evaluate_run
 from decoupled_diloco.recipes.main import main
 from decoupled_diloco.recipes.state_file import FOLDER, read_state
 from decoupled_diloco.recipes.text_task import load_corpus
 from decoupled_diloco.recipes.transformer import Transformer
 from logged import logged
-from scripted_syncer import ScriptedSyncer, running_broker
-from transport import free_port
+from manual_syncer import ManualSyncer, settings
+from transport import free_port, running_broker
 from waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
 TASK = TaskSettings(layers=1, width=32, sequence_length=32, batch_sequences=2)
-SETTINGS = RunSettings(run="text", fragments=2, sync_every=4, overlap=1)
-
-
-class TextRun(ScriptedSyncer):
-    """A run that trains the built-in model on a text with this hash ('' = any)."""
-
-    task: TaskSettings | None = TASK
-    data_hash = ""
-
-    def __init__(self, address: str, layout: Layout | None = None) -> None:
-        super().__init__(address, SETTINGS, layout)
-        self.address = address
-
-    def _heartbeat(self) -> SyncerHeartbeat:
-        task = {} if self.task is None else self.task.to_map()
-        return replace(super()._heartbeat(), task=task, data_hash=self.data_hash)
+SETTINGS = settings(run="text", sync_every=4, checkpoint_every=2)
+OTHER_TEXT = {"data_hash": "ab" * 32}
 
 
 @pytest.fixture
-def run() -> Iterator[TextRun]:
-    with running_broker() as address, TextRun(address) as syncer:
-        syncer.verdict = syncer.seed_first
+def changes() -> dict[str, Any]:
+    """Changes to the syncer's configuration. A test sets them by parametrizing this name."""
+    return {}
+
+
+@pytest.fixture
+def run(changes: dict[str, Any]) -> Iterator[ManualSyncer]:
+    """A run that trains the built-in model on any text."""
+    with running_broker() as address, ManualSyncer(address, SETTINGS, **({"task": TASK} | changes)) as syncer:
         yield syncer
 
 
@@ -75,7 +65,7 @@ def book(tmp_path: Path) -> Path:
     return path
 
 
-def config(run: TextRun) -> LearnerConfig:
+def config(run: ManualSyncer) -> LearnerConfig:
     return LearnerConfig(broker=run.address, name="a", join_timeout_seconds=20)
 
 
@@ -90,15 +80,17 @@ def ended(process: subprocess.Popen[str]) -> int:
     return process.returncode
 
 
-def test_a_learner_without_enough_text_reports_it_and_never_introduces_itself(run: TextRun, tmp_path: Path) -> None:
+def test_a_learner_without_enough_text_reports_it_and_never_introduces_itself(
+    run: ManualSyncer, tmp_path: Path
+) -> None:
     (tmp_path / "short.txt").write_bytes(b"x" * 32)
     with pytest.raises(SettingError, match=r"short\.txt has 32 bytes, .* needs 33;"):
         main(config(run), data=tmp_path / "short.txt")
     assert run.all_of(Hello) == []
 
 
-def test_a_run_of_somebodys_own_model_is_no_place_for_the_built_in_learner(run: TextRun, book: Path) -> None:
-    run.task = None
+@pytest.mark.parametrize("changes", [{"task": None}])
+def test_a_run_of_somebodys_own_model_is_no_place_for_the_built_in_learner(run: ManualSyncer, book: Path) -> None:
     with pytest.raises(SettingError, match=r"run text has no built-in task, .* their own model; join it from your own"):
         main(config(run), data=book)
 
@@ -115,7 +107,7 @@ def test_where_no_run_is_heard_the_learner_gives_up_after_its_time_out() -> None
         main(LearnerConfig(broker=address, name="a", join_timeout_seconds=0.5))
 
 
-def test_a_learner_trains_from_the_first_seed_to_the_end_of_the_run(run: TextRun, book: Path) -> None:
+def test_a_learner_trains_from_the_first_seed_to_the_end_of_the_run(run: ManualSyncer, book: Path) -> None:
     process = started("learner", run.address, "--name", "a", "--data", str(book), "--threads", "1")
     wait_for(
         lambda: any(heartbeat.local_steps > 3 for heartbeat in run.all_of(LearnerHeartbeat, name="a")),
@@ -124,21 +116,24 @@ def test_a_learner_trains_from_the_first_seed_to_the_end_of_the_run(run: TextRun
     )
     (hello, *_) = run.all_of(Hello)
     assert hello.data_hash == load_corpus(book, TASK.sequence_length).sha256
-    assert run.layout == layout_of(Transformer(TASK, seed=0))
-    run.call(0, slot=0)
-    delta, values = run.delta(slot=0, name="a")
+    assert run.plan.layout.fingerprint == layout_of(Transformer(TASK, seed=0)).fingerprint
+    run.call()
+    delta = run.delta()
     assert delta.tokens_to - delta.tokens_from == (delta.steps_to - delta.steps_from) * TASK.tokens_per_step
-    assert float(values.norm()) > 0
+    assert delta.norm > 0
     run.finish()
     assert ended(process) == 0
     (*_, goodbye) = run.all_of(Goodbye)
     assert goodbye.reason == "finished"
 
 
-def test_a_stopped_learner_says_goodbye_and_continues_after_a_restart(run: TextRun, book: Path) -> None:
+def test_a_stopped_learner_says_goodbye_and_continues_after_a_restart(run: ManualSyncer, book: Path) -> None:
     process = started("learner", run.address, "--data", str(book), "--threads", "1")
     wait_for(lambda: any(heartbeat.local_steps > 3 for heartbeat in run.all_of(LearnerHeartbeat)), "inner steps", 60)
-    run.t = SETTINGS.checkpoint_every
+    run.call()
+    run.merge()
+    assert run.call().t == SETTINGS.checkpoint_every
+    run.merge()
     (file,) = wait_for(lambda: list(Path(FOLDER).glob("*/state.safetensors")), "a save at the run's checkpoint")
     process.send_signal(signal.SIGTERM)
     assert ended(process) == 143
@@ -161,8 +156,8 @@ def test_a_stopped_learner_says_goodbye_and_continues_after_a_restart(run: TextR
 
 
 @pytest.mark.usefixtures("default_sighup")
-def test_a_learner_with_a_text_of_its_own_warns_and_trains(run: TextRun, book: Path) -> None:
-    run.data_hash = "ab" * 32
+@pytest.mark.parametrize("changes", [OTHER_TEXT])
+def test_a_learner_with_a_text_of_its_own_warns_and_trains(run: ManualSyncer, book: Path) -> None:
     process = started("learner", run.address, "--name", "a", "--data", str(book), "--threads", "1")
     wait_for(
         lambda: any(heartbeat.local_steps > 0 for heartbeat in run.all_of(LearnerHeartbeat, name="a")),
@@ -185,11 +180,8 @@ def test_a_learner_that_still_waits_for_a_run_stops_at_once() -> None:
 
 
 def test_the_evaluator_judges_version_zero_and_the_final_model_and_ends(book: Path) -> None:
-    model = Transformer(TASK, seed=0)
-    with running_broker() as address, TextRun(address, layout_of(model)) as run:
-        assert run.plan is not None
-        run.put([LocalModel(model, run.plan).vector(fragment) for fragment in run.plan.fragments], version=0)
-        run.data_hash = load_corpus(book, TASK.sequence_length).sha256
+    model, data_hash = Transformer(TASK, seed=0), load_corpus(book, TASK.sequence_length).sha256
+    with running_broker() as address, ManualSyncer(address, SETTINGS, model, task=TASK, data_hash=data_hash) as run:
         place = ["--data", str(book), "--dir", str(book.parent)]
         process = started("evaluator", address, *place, "--eval-every", "0.1")
         wait_for(lambda: len(RunFolder(book.parent).evaluations()) >= 2, "evaluations", 60)
@@ -199,11 +191,11 @@ def test_the_evaluator_judges_version_zero_and_the_final_model_and_ends(book: Pa
     rows = [(e["part"], e["size"]) for e in RunFolder(book.parent).evaluations()]
     assert rows[:2] == [("B", "small"), ("B", "full")]
     assert rows[-2:] == [("A", "full"), ("B", "full")]
-    assert json.loads((book.parent / "text.json").read_text())["sha256"] == run.data_hash
+    assert json.loads((book.parent / "text.json").read_text())["sha256"] == data_hash
 
 
-def test_an_evaluator_with_another_text_than_the_run_is_notified(run: TextRun, book: Path) -> None:
-    run.data_hash = "ab" * 32
+@pytest.mark.parametrize("changes", [OTHER_TEXT])
+def test_an_evaluator_with_another_text_than_the_run_is_notified(run: ManualSyncer, book: Path) -> None:
     with pytest.raises(
         SettingError, match=r"run text trains on a different dataset than .*book\.txt; pass the run's --data"
     ):
