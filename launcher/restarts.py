@@ -53,7 +53,7 @@ class Phase(Enum):
     TRAINING = auto()
     FINISHED = auto()
     STORAGE_LOST = auto()
-    """The syncer has exited and its storage is gone, so the running learners hold the only copies of the model."""
+    """The syncer cannot use its storage, so the running learners may hold the only copies of the model."""
 
 
 class Verdict(Enum):

@@ -40,9 +40,9 @@ _LEARNERS_FINISH_SECONDS, _EVALUATOR_FINISH_SECONDS = 20.0, 120.0
 _HOW_TO_JOIN = "the script must call decoupled_diloco.join(model, optimizer) or use DilocoCallback(), with no address"
 _NOT_JOINED = "{name} has not joined after {seconds:.0f} s; unless it is loading, " + _HOW_TO_JOIN
 _STORAGE_LOST = (
-    "the syncer has exited, because {storage} no longer holds the run. Wait for the learners to save the global model, "
-    "which takes their orphan timeout (ten minutes by default). If you can restore the storage instead, press Ctrl-C "
-    "and run `diloco up --resume {resume}`"
+    "the syncer cannot continue: {error}\nThe learners keep running until they have saved the global model, which "
+    "takes their orphan timeout (ten minutes by default). If the storage is intact or can be restored, press Ctrl-C, "
+    "fix the cause, and run `diloco up --resume {resume}`"
 )
 _EXITED_EARLY = (
     "the script exited before the end of the run, with its local weights; train until session.step() returns False, "
@@ -88,11 +88,7 @@ class Supervisor:
     @property
     def has_begun(self) -> bool:
         """Whether the run has had a version 0. Its storage may have been lost or unmounted since."""
-        return self._has_merged or may_have_begun(self._storage)
-
-    @property
-    def _storage(self) -> str:
-        return self.prepared.setup.storage or str(self.folder.path / "global")
+        return self._has_merged or may_have_begun(self.prepared.setup.storage or str(self.folder.path / "global"))
 
     @property
     def is_done(self) -> bool:
@@ -207,8 +203,10 @@ class Supervisor:
 
     def _handle_exit(self, child: Child, ended: Exit, now: float) -> str:
         """Act on an exit, and return a message for the user, if any."""
-        if child.role is Role.SYNCER and ended.code in PERMANENT_EXIT_CODES:
-            self._is_storage_lost = self._has_merged and bool(self.learners) and not may_have_begun(self._storage)
+        if child.role is Role.SYNCER and ended.code in (SettingError.exit_code, SaveFailed.exit_code):
+            # Its storage is gone, damaged, outdated or unreachable.
+            learners_have_progress = self._has_merged and bool(self.learners)
+            self._is_storage_lost = learners_have_progress and not self._events.has_final_model
         name, phase = child.name, self._phase(child)
         self._events.joined.discard(name)
         self._join_notices.pop(name, None)
@@ -226,7 +224,7 @@ class Supervisor:
                 is_early = child.role is Role.SCRIPT and phase is not Phase.FINISHED
                 return f"{name} exited before the end of the run" if is_early else ""
             case Verdict.GIVE_UP if child.role is Role.SYNCER:
-                return _STORAGE_LOST.format(storage=self._storage, resume=self.folder.name)
+                return _STORAGE_LOST.format(error=ended.error or ended, resume=self.folder.name)
             case Verdict.GIVE_UP:
                 error = self._error(child, ended)
                 if name in self.learners:
@@ -294,7 +292,7 @@ class Supervisor:
             return
         if self._is_storage_lost:
             if len(retired) == len(self.learners):  # each has had the chance to save its copy
-                raise self.failure or DilocoError(f"the storage {self._storage} is lost")
+                raise self.failure or DilocoError("the syncer cannot continue, and all learners have exited")
             return
         remaining = len(self.learners) - len(retired) + len(self._events.outsiders)
         more_may_join = self.prepared.config.host is not None

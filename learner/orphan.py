@@ -12,6 +12,7 @@ from torch import distributed
 from ..common.errors import Orphaned
 from ..common.run.folder import Setup
 from ..common.run.orphan_file import orphan_metadata
+from ..common.tensors.base_metadata import base_metadata
 from .model.local_model import LocalModel
 from .net.link import SessionLink
 from .state.mailbox import PublicFragment
@@ -44,14 +45,14 @@ def save_global_model(
         setup = replace(setup.with_length(heartbeat.steps), data_hash=heartbeat.data_hash)
     path = ((link.config.directory or Path()) / f"{link.me.run}-{link.me.name}-orphan.safetensors").absolute()
 
-    local_weights = local_model.keep_parameters()
+    local_weights = local_model.keep_parameters(masters=True)
     try:
-        local_model.show([fragment.vector for fragment in public])
-        local_model.save(path, orphan_metadata(setup, step), group)
+        local_model.show([fragment.vector for fragment in public], masters=True)
+        local_model.save(path, orphan_metadata(setup, step) | base_metadata(link.me.layout), group)
     except OSError as error:
         return Orphaned(f"{failure}; saving the global model to {path} also failed: {error}")
     finally:
-        local_model.put_back(local_weights)
+        local_model.put_back(local_weights, masters=True)
 
     new_run = f"{link.me.run[:20]}-from-{step}"
     broker = link.config.broker.split(",")[0]

@@ -20,13 +20,16 @@ UNKNOWN_ELEMENTS = 2**17
 _STATISTIC = re.compile(r"running_(mean|var)")
 _CONSTANT = re.compile(r"(^|_)(mask|masked|tril|inv_freq|freqs|cos|sin|rope|rotary|alibi|pe|pos|position\w*)(_|$)")
 """The usual names of attention masks and position encodings."""
+_OBSERVED_RANGE = ("min_val", "max_val")
+"""Buffers of PyTorch's quantization observers. They are infinite until calibration, so they cannot be averaged."""
 
 
 def buffers_to_average(entries: Sequence[Entry]) -> list[Entry]:
     """Return the running statistics among `entries`, and the small buffers that do not look constant."""
-    candidates = [entry for entry in entries if can_average(entry) and not _looks_constant(entry)]
+    candidates = [entry for entry in entries if _is_float_buffer(entry) and not _looks_constant(entry)]
+    # Statistics qualify whatever their values: after to_empty(), those are arbitrary until the join replaces them.
     statistics = [entry for entry in candidates if _STATISTIC.search(_attribute(entry))]
-    unknown = [entry for entry in candidates if not _STATISTIC.search(_attribute(entry))]
+    unknown = [entry for entry in candidates if not _STATISTIC.search(_attribute(entry)) and can_average(entry)]
     # Views of one table may overlap, which only constants can.
     views = Counter(map(_storage, unknown))
     unknown = [entry for entry in unknown if views[_storage(entry)] == 1]
@@ -41,15 +44,17 @@ def buffers_to_average(entries: Sequence[Entry]) -> list[Entry]:
 
 def can_average(entry: Entry) -> bool:
     """Return whether `entry` is a buffer of finite f32, bf16 or f16 values."""
+    return _is_float_buffer(entry) and bool(own_part(entry.tensor).isfinite().all())
+
+
+def _is_float_buffer(entry: Entry) -> bool:
     is_float = str(entry.tensor.dtype).removeprefix("torch.") in TRAINABLE_DTYPES
-    if entry.kind != "buffer" or not is_float or is_opaque(entry.tensor):
-        return False
-    return bool(own_part(entry.tensor).isfinite().all())
+    return entry.kind == "buffer" and is_float and not is_opaque(entry.tensor)
 
 
 def _looks_constant(entry: Entry) -> bool:
     is_causal_mask = _attribute(entry) == "bias" and entry.tensor.ndim > 1  # as GPT-2 and nanoGPT name theirs
-    return is_causal_mask or bool(_CONSTANT.search(_attribute(entry)))
+    return is_causal_mask or _attribute(entry) in _OBSERVED_RANGE or bool(_CONSTANT.search(_attribute(entry)))
 
 
 def _storage(entry: Entry) -> int:

@@ -227,36 +227,38 @@ class LocalModel:
     # --- the whole model ---------------------------------------------------------------------------------------------
     @outside_inference_mode
     @torch.no_grad()
-    def keep_parameters(self) -> list[Tensor]:
-        """Copy the trainable parameters (not masters) and averaged buffers to `public_device`, for `put_back`."""
-        return [tensor.to(self.public_device, copy=True) for tensor in self._merged_tensors()]
+    def keep_parameters(self, *, masters: bool = False) -> list[Tensor]:
+        """Copy the trainable parameters, or else their `masters`, and the averaged buffers, for `put_back`."""
+        return [tensor.to(self.public_device, copy=True) for tensor in self._merged_tensors(masters)]
 
     @outside_inference_mode
     @torch.no_grad()
-    def put_back(self, kept: Sequence[Tensor]) -> None:
+    def put_back(self, kept: Sequence[Tensor], *, masters: bool = False) -> None:
         """Restore what `keep_parameters` copied, bit for bit."""
         with self._writable():
-            for tensor, values in zip(self._merged_tensors(), kept, strict=True):
+            for tensor, values in zip(self._merged_tensors(masters), kept, strict=True):
                 tensor.copy_(values)
 
-    def _merged_tensors(self) -> list[Tensor]:
+    def _merged_tensors(self, masters: bool) -> list[Tensor]:
         self.find_buffers()
-        return [own_part(entry.tensor) for entry in self.all_entries if entry.kind in MERGED_KINDS]
+        merged = (entry for entry in self.all_entries if entry.kind in MERGED_KINDS)
+        return [own_part(entry.source if masters else entry.tensor) for entry in merged]
 
     @outside_inference_mode
     @torch.no_grad()
-    def show(self, vectors: Sequence[Tensor]) -> None:
-        """Write all public fragments into the model, not into masters: for evaluation, not for training."""
+    def show(self, vectors: Sequence[Tensor], *, masters: bool = False) -> None:
+        """Write all public fragments into the model to evaluate them, or else into its `masters` to save them."""
         with self._writable():
             for fragment, vector in zip(self.plan.fragments, vectors, strict=True):
                 tensors = self._incoming(fragment, vector)
                 for span, entry, view in zip(fragment.spans, self.entries(fragment), tensors, strict=True):
-                    rows_of(span, own_part(entry.tensor)).copy_(view)
+                    rows_of(span, own_part(entry.source if masters else entry.tensor)).copy_(view)
 
     def save(self, path: Path, metadata: Mapping[str, str], group: distributed.ProcessGroup | None = None) -> None:
         """Save all tensors except the base model as one safetensors file. Aliases of tied tensors go into the metadata.
 
-        With a `group`, all its ranks must call this method. The first one gathers the model on the host and writes.
+        Master weights replace their parameters. With a `group`, all its ranks must call this method. The first one
+        gathers the model on the host and writes.
 
         Raises:
             OSError: The file cannot be written. Raised on all ranks.
@@ -267,7 +269,7 @@ class LocalModel:
         is_writer = group is None or group.rank() == 0
         tensors, problem = {}, [""]
         for entry in entries:
-            whole = gathered(entry.tensor.detach())
+            whole = gathered(entry.source.detach())
             if is_writer:
                 tensors[entry.name] = whole.to("cpu", memory_format=torch.contiguous_format, copy=True)
         if is_writer:

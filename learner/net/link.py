@@ -19,7 +19,7 @@ from typing import Protocol
 import torch
 import zmq
 
-from ...common.config import LearnerConfig
+from ...common.config import HEARTBEAT_SECONDS, LearnerConfig
 from ...common.errors import DilocoError
 from ...common.log import get_logger
 from ...common.net.auth_keys import held_key
@@ -52,7 +52,7 @@ from ...common.process.limits import limit_of
 from ...common.tensors.device import make_current, own_stream
 from ..length import may_stop
 from ..protocol.core import LearnerCore
-from ..protocol.heartbeat import HEARTBEAT_SECONDS, ByteCounts
+from ..protocol.heartbeat import ByteCounts
 from ..protocol.join import InitialModelOf
 from ..state.identity import Identity
 from ..state.mailbox import Mailbox

@@ -142,7 +142,7 @@ class LearnerCore:
             return False
         if heartbeat.syncer in self._ignored:
             return True  # even if it catches up by merging other learners' work, its model is a different one
-        held = [public.version for public in self.public_model.fragments()]
+        held = self.public_model.versions()
         # A successor on the same storage would have a higher epoch.
         is_empty_rival = not heartbeat.versions and heartbeat.epoch == self.epoch
         if not (is_outdated(heartbeat.versions, held) or is_empty_rival):

@@ -10,6 +10,7 @@ import math
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
+from ...common.config import HEARTBEAT_SECONDS
 from ...common.log import get_logger
 from ...common.net.messages import (
     GOODBYE_REASONS,
@@ -33,8 +34,6 @@ from .syncer_contact import SyncerContact
 
 log = get_logger("learner")
 
-HEARTBEAT_SECONDS = 1.0
-"""Interval between LearnerHeartbeat messages."""
 LEAVE_SECONDS = 5.0
 """How long a learner that leaves mid-run waits until the syncer has its answers to open calls."""
 HURRY_SECONDS = 1.0

@@ -93,6 +93,10 @@ class PublicModel:
         # `held` is read once, because the heartbeat thread may call this during a reset.
         return [held for copy in self._copies if (held := copy.held) is not None]
 
+    def versions(self) -> list[int]:
+        """The version that is held of each fragment; 0 for one that is being fetched anew."""
+        return [0 if copy.held is None else copy.held.version for copy in self._copies]
+
     def hash(self) -> str:
         """The hash of the model, if it is `complete`."""
         return model_hash(public.vector for public in self.fragments())

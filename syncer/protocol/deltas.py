@@ -50,28 +50,30 @@ class _Payload(Assembly):
 class DeltaAssembler:
     """Assembles deltas from chunks.
 
-    It holds at most one payload for each member and open call, and one last delta for each live name. Beyond a share
-    of the memory budget, they are collected in files.
+    It holds at most one payload for each member and open call, and one last delta for each live name and fragment.
+    Beyond a share of the memory budget, they are collected in files.
     """
 
     def __init__(self, model: GlobalModel) -> None:
         self._model = model
         self._assemblies: dict[tuple[Who, int], _Payload] = {}
         """One assembly per learner and fragment, with its slot, attempt and size."""
-        self._last: dict[str, _Payload] = {}
-        """The last delta in flight from each name, with its incarnation, fragment and size."""
+        self._last: dict[tuple[str, int], _Payload] = {}
+        """Incomplete last deltas by name and fragment. One may wait for a gap while its sender uploads the next."""
 
     def take(self, delta: Delta, live: Collection[str]) -> Contribution | None:
         """Add a chunk, and return the contribution once it is complete. Raises Malformed."""
-        self._last = {name: each for name, each in self._last.items() if name == delta.name or name in live}
+        self._last = {key: each for key, each in self._last.items() if key[0] == delta.name or key[0] in live}
         payload = self._assemble(delta)
         return None if payload is None else self._decoded(Contribution.announced(delta), delta.codec, payload)
 
     def missing(self, delta: Delta) -> Collection[int]:
         """Return the chunks that an incomplete delta lacks. Raises Malformed if its size or codec is wrong."""
         self._check_size(delta)
-        is_last = delta.attempt == LAST_DELTA
-        known = self._last.get(delta.name) if is_last else self._assemblies.get((delta.who, delta.fragment))
+        if delta.attempt == LAST_DELTA:
+            known = self._last.get((delta.name, delta.fragment))
+        else:
+            known = self._assemblies.get((delta.who, delta.fragment))
         return known.missing if known is not None and known.turn == _turn(delta) else range(delta.chunks)
 
     def merged(self, closed: ClosedRound) -> None:
@@ -89,7 +91,7 @@ class DeltaAssembler:
     def _assemble(self, delta: Delta) -> memoryview | None:
         self._check_size(delta)
         if delta.attempt == LAST_DELTA:
-            return self._add(self._last, delta.name, delta)
+            return self._add(self._last, (delta.name, delta.fragment), delta)
         return self._add(self._assemblies, (delta.who, delta.fragment), delta)
 
     def _add(self, payloads: dict[Key, _Payload], key: Key, delta: Delta) -> memoryview | None:

@@ -14,12 +14,12 @@ from torch import Tensor
 
 from ...common.errors import Malformed, SettingError
 from ...common.files import replacing
+from ...common.tensors.base_metadata import PROVENANCE_KEYS, base_metadata
 from ...common.tensors.digests import base_digest
 from ...common.tensors.flat_vectors import DTYPE_OF, bytes_of, new_vector, rows_of, views
 from ...common.tensors.fragments import (
     DTYPE_LETTERS,
     MERGED_KINDS,
-    QUANTIZATION_STATE,
     WRAPPER_NAMES,
     Fragment,
     Layout,
@@ -35,8 +35,6 @@ from ..model.global_model import GlobalModel
 from .adapter_folder import WEIGHTS, is_adapter_folder, read_adapter
 from .tensor_file import tensor_chunks
 
-_PROVENANCE = ("base", "base_revision", "adapter_config", "model_config")
-
 
 def save_model(model: GlobalModel, path: Path) -> None:
     """Atomically write the model, except its base tensors, to `path` in the original dtypes and shapes.
@@ -45,9 +43,7 @@ def save_model(model: GlobalModel, path: Path) -> None:
     are written under each of their names, so that `load_state_dict` accepts the result of `load_file`. (safetensors'
     `load_model` then needs strict=False, since it expects one name per group.)
 
-    The metadata entry `tied` is a JSON list of the tied groups. `missing` is a JSON list of the base tensors' names,
-    and `base_tensors` has their digests. `base`, `base_revision`, `adapter_config` and `model_config` record the
-    model's Provenance. The last six entries are omitted if empty.
+    The metadata entry `tied` is a JSON list of the tied groups. `base_metadata` describes the other entries.
 
     Raises:
         SettingError: The file cannot be written.
@@ -70,11 +66,7 @@ def save_model(model: GlobalModel, path: Path) -> None:
         return whole
 
     tied = [[spec.name, *spec.tied] for spec in layout.tensors if spec.tied and spec.name in specs]
-    metadata = {"format": "pt", "run": model.settings.run, "tied": json.dumps(tied)}
-    metadata |= {key: value for key in _PROVENANCE if (value := getattr(layout.provenance, key))}
-    if layout.base:
-        missing = [name for spec in layout.base for name in (spec.name, *spec.tied) if QUANTIZATION_STATE not in name]
-        metadata |= {"missing": json.dumps(missing), "base_tensors": json.dumps(Layout(layout.base).to_wire())}
+    metadata = {"format": "pt", "run": model.settings.run, "tied": json.dumps(tied), **base_metadata(layout)}
     try:
         with replacing(path) as temporary, temporary.open("wb") as file:
             file.writelines(tensor_chunks(forms, tensor, metadata))
@@ -93,7 +85,7 @@ def read_base(path: Path) -> Layout:
         tensors = tuple(map(tensor_from_wire, json.loads(metadata.get("base_tensors", "[]"))))
     except (OSError, SafetensorError, Malformed, ValueError, TypeError) as error:
         raise SettingError(f"cannot read {path}: {error}") from error
-    return Layout(tensors, Provenance(**{key: metadata.get(key, "") for key in _PROVENANCE}))
+    return Layout(tensors, Provenance(**{key: metadata.get(key, "") for key in PROVENANCE_KEYS}))
 
 
 def check_model_file(path: Path) -> None:

@@ -19,7 +19,7 @@ def test_only_the_lost_chunks_of_version_0_and_of_last_deltas_are_sent_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent, send = Counter[tuple[str, int, int]](), PublishSocket.send
-    lost = {("seed", 0, 0), ("seed", 1, 1), ("delta", 2, 1)}
+    lost = {("seed", 0, 0), ("seed", 1, 1), ("delta", 0, 1), ("delta", 2, 1)}
 
     def lossy(socket: PublishSocket, message: Message) -> bool:
         if not isinstance(message, Upload) or message.is_marker:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -12,7 +13,10 @@ from decoupled_diloco import Orphaned, Session, join
 from decoupled_diloco.cli.commands import syncer
 from decoupled_diloco.cli.options_from_settings import explicit_options
 from decoupled_diloco.common.config import SyncerConfig
+from decoupled_diloco.common.tensors.digests import base_digest
 from decoupled_diloco.launcher.preflight import syncer_config
+from decoupled_diloco.syncer.storage.model_file import read_base
+from safetensors.torch import load_file
 from syncer_run import syncer_run
 from torch import nn
 from waiting import wait_for
@@ -47,7 +51,6 @@ def test_a_new_run_continues_from_the_file_of_an_orphaned_learner(
     with syncer_run(tmp_path / "lost", steps=10**6) as run:
         with join(run.address, model, None, name="me", orphan_timeout_seconds=2.0) as session:
             wait_for(lambda: train(model, session) and min(session.versions) >= 2, "every fragment is merged twice")
-            step_before = session.progress.step
             run.crash()
             with pytest.raises(Orphaned) as orphaned:
                 wait_for(lambda: not train(model, session), "the learner is orphaned")
@@ -58,7 +61,7 @@ def test_a_new_run_continues_from_the_file_of_an_orphaned_learner(
 
         config = config_of_the_command_in(orphaned.value)
         start_step = config.settings.start_step
-        assert 0 < start_step == pytest.approx(step_before, abs=2 * run.settings.sync_every)
+        assert run.settings.sync_every <= start_step <= run.coordinator.rounds.clock.t, "the step of the last merge"
         assert (config.settings.steps, config.settings.fragments, config.task) == (10**6, 3, None)
 
         run.settings = config.settings
@@ -67,3 +70,34 @@ def test_a_new_run_continues_from_the_file_of_an_orphaned_learner(
         with join(run.address, other, None, name="me", run=config.settings.run) as session:
             assert torch.equal(weights(other), published)
             assert session.progress.step == start_step
+
+
+def orphan_file(folder: Path, model: nn.Module, **options: Any) -> Path:
+    """Join a new run, which stays at version 0, and lose its syncer."""
+    with (
+        syncer_run(folder / "lost", steps=10**7, sync_every=10**6) as run,
+        join(run.address, model, None, name="me", orphan_timeout_seconds=1.0, **options) as session,
+    ):
+        run.crash()
+        with pytest.raises(Orphaned):
+            wait_for(lambda: not session.step(tokens=10), "the learner is orphaned")
+        session.close("failed")
+    [file] = folder.glob("*-orphan.safetensors")
+    return file
+
+
+def test_the_file_has_the_precision_of_the_master_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    model = nn.Sequential(nn.Linear(16, 16), nn.Linear(16, 16))
+    masters = {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
+    saved = load_file(orphan_file(tmp_path, model.bfloat16(), masters=masters))
+    torch.testing.assert_close(saved, masters, rtol=0, atol=0)
+    assert saved["0.weight"].dtype == torch.float32
+
+
+def test_the_file_identifies_the_frozen_base(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    model = nn.Sequential(nn.Linear(4096, 2048, bias=False).requires_grad_(False), nn.Linear(16, 16), nn.Linear(16, 16))
+    [frozen] = read_base(orphan_file(tmp_path, model)).tensors
+    assert frozen.name == "0.weight"
+    assert frozen.has_values(base_digest(model.get_parameter("0.weight")))

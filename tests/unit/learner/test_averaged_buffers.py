@@ -9,7 +9,7 @@ import pytest
 import torch
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
-from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.layout import inventory, layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
 from logged import logged
 from own_learners import OwnLearner, run_of
@@ -192,3 +192,15 @@ def test_a_buffer_that_the_model_assigns_anew_is_captured_written_and_kept() -> 
     assert model.mean.tolist() == [6, 6, 6]
     local_model.put_back(kept)
     assert model.mean.tolist() == [1, 1, 1]
+
+
+def test_the_layout_does_not_depend_on_calibration_or_on_uninitialized_statistics() -> None:
+    def new_model() -> nn.Module:
+        return nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), torch.ao.quantization.MinMaxObserver())
+
+    used, empty = new_model(), new_model()
+    used(torch.randn(8, 4))
+    empty.get_buffer("1.running_var").fill_(torch.nan)
+    kinds = [[(entry.name, entry.kind) for entry in inventory(model)] for model in (new_model(), used, empty)]
+    assert kinds[0] == kinds[1] == kinds[2]
+    assert ("1.running_var", "averaged") in kinds[0]

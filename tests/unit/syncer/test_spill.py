@@ -226,7 +226,7 @@ def test_a_learner_s_incomplete_delta_is_replaced_by_its_next_one(attempt: int) 
     header: dict[str, Any] = {"run": "tiny", "name": "a", "incarnation": 1, "epoch": 1, "codec": "f32"}
     header |= {"base_version": 0, "tokens_from": 0, "tokens_to": 1, "steps_from": 0, "steps_to": 1}
     first = Delta(slot=0, fragment=0, attempt=attempt, **header, **split(bytes_of(values))[0])
-    second = replace(first, slot=1, fragment=1) if attempt == LAST_DELTA else replace(first, slot=3)
+    second = replace(first, incarnation=2) if attempt == LAST_DELTA else replace(first, slot=3)
     assembler.take(first, ["a"])
     assert 0 not in assembler.missing(first)
     assembler.take(second, ["a"])
