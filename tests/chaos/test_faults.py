@@ -190,7 +190,7 @@ def test_a_changed_tape_is_reported_in_one_message(
 ) -> None:
     tape = shutil.copytree(finished.folder.path / "tape", tmp_path / "tape")
     path = tape / "syncer-1.jsonl"
-    path.write_text(path.read_text().replace('"refused":""', '"refused":"late"', 1))
+    path.write_text(path.read_text().replace('"result":""', '"result":"late"', 1))
     assert run_command(["replay", str(path), "--decisions"]) == 2
     message = capsys.readouterr().err
     assert "decisions of answer differ" in message
