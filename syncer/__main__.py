@@ -41,9 +41,9 @@ def _serve(config: SyncerConfig, exporters: Exporters, stopping: threading.Event
     run = config.settings.run
     telemetry = Telemetry(Registry(config.redis, run, log), log, run, exporters)
 
-    def malformed(topic: bytes, wrong: Malformed) -> None:
+    def malformed(topic: bytes, error: Malformed) -> None:
         name, kind = sender_from_topic(topic)
-        telemetry.reject(name, wrong.reason, message=kind, detail=str(wrong)[:200])
+        telemetry.reject(name, error.reason, message=kind, detail=str(error)[:200])
 
     def stop(number: int, _frame: object) -> None:
         stopping.set()
@@ -68,8 +68,8 @@ def _serve(config: SyncerConfig, exporters: Exporters, stopping: threading.Event
     if config.stop_redis and config.redis is not None and syncer.finished:
         try:
             save_and_shut_down(config.redis)
-        except DilocoError as wrong:  # the run is already saved
-            log.warning("redis_not_stopped", reason=str(wrong))
+        except DilocoError as error:  # the run is already saved
+            log.warning("redis_not_stopped", reason=str(error))
         else:
             log.info("redis_stopped", redis=redact_url(config.redis))
     return syncer.finished or syncer.startup.run_has_finished

@@ -121,7 +121,7 @@ class Syncer:
         core.update_status(self.clock.now(), time.monotonic())
         self._publish_status(core)
         self.telemetry.registry.write_epoch(log.epoch)
-        self.transport.on_malformed = lambda topic, wrong: core.undecodable(topic, wrong, self.clock.now())
+        self.transport.on_malformed = lambda topic, error: core.undecodable(topic, error, self.clock.now())
         self._log_reader = LogReader(log, self.transport.wake)
         with closing(LogWriter(log, self.transport.wake)) as self._log_writer:
             with closing(self.workers):
@@ -282,8 +282,8 @@ class Syncer:
                     self._lease.busy()
                     try:
                         core.admission.model_read(action, read_model(action.plan, action.path, action.learners_model))
-                    except SettingError as wrong:
-                        core.admission.model_read(action, wrong)
+                    except SettingError as error:
+                        core.admission.model_read(action, error)
                 case actions.StoreVersionZero(model, source):
                     self._lease.busy()
                     self._store_version_zero(model)
@@ -429,8 +429,8 @@ class Syncer:
                 export(core, core.coordinator, self.transport, telemetry, self.clock.now())
                 if not outage:
                     upload(core, self.checkpoints)
-            except (SettingError, OSError) as wrong:
-                telemetry.warn("export_failed", error=str(wrong))
+            except (SettingError, OSError) as error:
+                telemetry.warn("export_failed", error=str(error))
                 saved = False
         if self.finished:  # the broker replays the last heartbeat to newcomers, who must not wait for this run
             self.transport.send(replace(core.heartbeat(self.clock.now()), state="stopping"), Plane.CONTROL)

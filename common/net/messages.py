@@ -655,6 +655,6 @@ def build_message(cls: type[Message], rows: dict[str, Any], **payload: Any) -> M
     for name, check in checks.items():
         try:
             values[name] = check(rows[name])
-        except ValueError as wrong:
-            raise Malformed("field", f"{name} of a {cls.KIND} {wrong}") from None
+        except ValueError as error:
+            raise Malformed("field", f"{name} of a {cls.KIND} {error}") from None
     return cls(**values, **payload)

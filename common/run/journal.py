@@ -46,12 +46,12 @@ class JournalWriter:
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._file: TextIO | None = path.open("x", buffering=1)
-        except FileExistsError as wrong:
+        except FileExistsError as error:
             raise SettingError(
                 f"{path} already exists, and a tape is never overwritten; choose a different --tape"
-            ) from wrong
-        except OSError as wrong:
-            raise SettingError(f"the tape {path} cannot be written: {wrong.strerror or wrong}") from wrong
+            ) from error
+        except OSError as error:
+            raise SettingError(f"the tape {path} cannot be written: {error.strerror or error}") from error
         self.write("tape", version=VERSION, **head)
 
     def write(self, what: str, **row: Any) -> None:
@@ -59,8 +59,8 @@ class JournalWriter:
             return
         try:
             self._file.write(json.dumps({"what": what, **row}, separators=(",", ":")) + "\n")
-        except OSError as wrong:
-            log.warning("tape_ends", file=self._file.name, error=str(wrong))
+        except OSError as error:
+            log.warning("tape_ends", file=self._file.name, error=str(error))
             self.close()
 
     def close(self) -> None:
@@ -114,16 +114,16 @@ def read_journal(place: Path) -> RunJournal:
         syncer = chosen[-1]
         own = [f for f in files if f["of"] == "learner" and (f["epoch"], f["run"]) == (syncer["epoch"], syncer["run"])]
         return RunJournal(syncer, {(str(f["learner"]), int(f["incarnation"])): f for f in own})
-    except BROKEN as wrong:
-        raise TapeError(f"{folder} holds no tape of version {VERSION}: {wrong}") from wrong
+    except BROKEN as error:
+        raise TapeError(f"{folder} holds no tape of version {VERSION}: {error}") from error
 
 
 def _read(path: Path) -> JournalFile | None:
     """The content of one file; None if its writer was killed before it wrote a complete line."""
     try:
         text = path.read_text("utf-8")
-    except (OSError, UnicodeDecodeError) as wrong:
-        raise TapeError(f"the tape {path} cannot be read: {wrong}") from wrong
+    except (OSError, UnicodeDecodeError) as error:
+        raise TapeError(f"the tape {path} cannot be read: {error}") from error
     rows = list(_rows(path, text))
     if not rows and not text.strip():
         return None

@@ -50,8 +50,8 @@ class ReplayedRounds:
         try:
             self.settings = RunSettings.from_map(file["settings"])
             self.rounds = Rounds(self.settings, file["parameters"], int(file["epoch"]))
-        except (Malformed, *BROKEN) as wrong:
-            raise TapeError(f"{file.path} is not a tape of this version: {wrong}") from wrong
+        except (Malformed, *BROKEN) as error:
+            raise TapeError(f"{file.path} is not a tape of this version: {error}") from error
 
     def take(self, number: int, row: Row, **replaced: Any) -> Any:
         """Replay one row and return the call's result.
@@ -71,8 +71,8 @@ class ReplayedRounds:
             raise self.file.error(number, f"{method!r} is not an input of the rounds")
         try:
             result, taped = getattr(self.rounds, method)(**arguments_of(row) | replaced), row["result"]
-        except BROKEN as wrong:
-            raise self.file.error(number, f"the event cannot be replayed ({wrong})") from wrong
+        except BROKEN as error:
+            raise self.file.error(number, f"the event cannot be replayed ({error})") from error
         if taped != (ours := to_row(result)):
             raise self.file.error(number, f"decisions of {method} differ: {taped!r} on the tape, {ours!r} here")
         return result

@@ -216,8 +216,8 @@ class JoinRequest:
             settings = RunSettings.from_map(heartbeat.settings)
             task = TaskSettings.from_map(heartbeat.task) if heartbeat.task else None
             return Admitted(plan, settings, task, heartbeat.t, welcome.weights_id)
-        except Malformed as wrong:
+        except Malformed as error:
             raise Refused(
-                f"the settings of run {self.me.run} are not valid for this version ({wrong}); "
+                f"the settings of run {self.me.run} are not valid for this version ({error}); "
                 "use the same version of this package on both sides"
-            ) from wrong
+            ) from error

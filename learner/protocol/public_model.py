@@ -212,9 +212,9 @@ class PublicModel:
         vector = torch.frombuffer(content, dtype=torch.float32)
         try:
             check_finite(vector)
-        except Malformed as wrong:
+        except Malformed as error:
             copy.forget_requests()
-            raise Malformed("nonfinite", f"keyframe {version} of fragment {copy.index}") from wrong
+            raise Malformed("nonfinite", f"keyframe {version} of fragment {copy.index}") from error
         copy.wants_keyframe = False
         vector = self.hold(copy.fragment, vector, identity)
         copy.hold(PublicFragment(version, vector, identity, step=step), now)

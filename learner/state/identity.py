@@ -74,8 +74,8 @@ def layout_to_send(entries: Sequence[Entry]) -> Layout:
     try:
         packed = pack_layout(layout)
         unpack_layout(packed)
-    except (Malformed, ValueError, TypeError) as wrong:  # msgpack raises the latter two
-        raise SettingError(f"the model cannot join a run, since the run would reject its {wrong}") from wrong
+    except (Malformed, ValueError, TypeError) as error:  # msgpack raises the latter two
+        raise SettingError(f"the model cannot join a run, since the run would reject its {error}") from error
     if len(packed) > MESSAGE_BYTES - HEADER_BYTES:
         raise SettingError(
             f"the names and shapes of the model's {len(layout.tensors)} tensors take {len(packed)} bytes, but a "
@@ -119,8 +119,8 @@ def identify(
     )
     try:
         decode(encode(me.hello))
-    except (Malformed, ValueError, TypeError) as wrong:
-        raise SettingError(f"{name} cannot join run {run}, which would reject its Hello: {wrong}") from wrong
+    except (Malformed, ValueError, TypeError) as error:
+        raise SettingError(f"{name} cannot join run {run}, which would reject its Hello: {error}") from error
     return me
 
 

@@ -216,8 +216,8 @@ class Admission:
         static = seeding.parts[-1].payload
         try:
             model = GlobalModel.from_version_zero(seeding.plan, self._config.settings, vectors, static)
-        except Malformed as wrong:
-            self.welcome(seeding.who, Reply("refused", f"your model cannot be version 0: {wrong}"))
+        except Malformed as error:
+            self.welcome(seeding.who, Reply("refused", f"your model cannot be version 0: {error}"))
             raise
         if self._config.init is None:
             self._actions.append(StoreVersionZero(model, seeding.who[0]))
@@ -231,9 +231,9 @@ class Admission:
             if isinstance(content, SettingError):
                 raise content
             model = GlobalModel.from_version_zero(action.plan, self._config.settings, *content)
-        except (SettingError, Malformed) as wrong:
-            self._actions.event("refused", learner=action.learner[0], reason=str(wrong))
-            self.welcome(action.learner, Reply("refused", str(wrong)))
+        except (SettingError, Malformed) as error:
+            self._actions.event("refused", learner=action.learner[0], reason=str(error))
+            self.welcome(action.learner, Reply("refused", str(error)))
         else:
             self._actions.append(StoreVersionZero(model, str(action.path)))
             self.welcome(action.learner, Reply("wait", "version 0 has just been read"))
@@ -271,8 +271,8 @@ class Admission:
                 plan = plan_for(layout_of(hello), self._config.settings)
                 copies = COPIES + bool(self._config.settings.outer_momentum)
                 spill.check_capacity(plan, copies, self._config.directory, self._config.memory_gb)
-            except SettingError as wrong:
-                return Reply("refused", str(wrong))
+            except SettingError as error:
+                return Reply("refused", str(error))
             self.seeding = SeedAssembly(hello.who, plan, now)
         if self.seeding.who != hello.who:
             left = sum(len(part.missing) for part in self.seeding.parts)

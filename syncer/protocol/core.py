@@ -201,8 +201,8 @@ class SyncerCore:
         """Handle one message. An invalid message is counted and reported, and has no other effect."""
         try:
             self._dispatch(message, now, real)
-        except Malformed as wrong:
-            self._reject(message, wrong, now)
+        except Malformed as error:
+            self._reject(message, error, now)
         else:
             if isinstance(message, Identified) and not isinstance(message, Delta):
                 # a delta counts as accepted only after its last chunk
@@ -393,17 +393,17 @@ class SyncerCore:
             self._end(Superseded(f"{where}; this one exits, since a run has only one syncer"))
 
     # --- rejections --------------------------------------------------------------------------------------------------
-    def undecodable(self, topic: bytes, wrong: Malformed, now: float) -> None:
+    def undecodable(self, topic: bytes, error: Malformed, now: float) -> None:
         """Reject an undecodable message, identifying the sender by its topic."""
         name, kind = sender_from_topic(topic)
-        self._count_rejection((name, None), wrong.reason, {"message": kind, "detail": str(wrong)[:200]}, now)
+        self._count_rejection((name, None), error.reason, {"message": kind, "detail": str(error)[:200]}, now)
 
-    def _reject(self, message: Message, wrong: Malformed, now: float) -> None:
+    def _reject(self, message: Message, error: Malformed, now: float) -> None:
         who = message.who if isinstance(message, Identified) else ("?", 0)
-        about = {"message": message.KIND, "fragment": getattr(message, "fragment", -1), "detail": str(wrong)[:200]}
-        self._count_rejection(who, wrong.reason, about, now)
+        about = {"message": message.KIND, "fragment": getattr(message, "fragment", -1), "detail": str(error)[:200]}
+        self._count_rejection(who, error.reason, about, now)
         if isinstance(message, Hello) and message.run == self.settings.run:  # its sender is waiting for an answer
-            self.admission.welcome(message.who, Reply("refused", f"your model cannot be read: {wrong}"))
+            self.admission.welcome(message.who, Reply("refused", f"your model cannot be read: {error}"))
 
     def _count_rejection(self, who: tuple[str, int | None], reason: str, about: dict[str, Any], now: float) -> None:
         """Count a rejection, and reset a learner after too many invalid deltas in a row."""
