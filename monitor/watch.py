@@ -186,7 +186,10 @@ def efficiency_rows(status: RunStatus) -> Iterator[tuple[str, str]]:
         if results[name] is not None and results["merges"]:
             yield name.replace("_", " "), f"{results[name]:.1%} {meaning}"
     if results["bytes_up"] or results["bytes_down"]:
-        yield "traffic", f"{size(results['bytes_up'])} up, {size(results['bytes_down'])} down"
+        yield (
+            "traffic",
+            f"{size(results['bytes_up'])} up, {size(results['bytes_down'])} down, with joins and heartbeats",
+        )
         if results["bytes_f32_allreduce"]:
             yield "", f"data-parallel training would need {size(results['bytes_f32_allreduce'])}"
     if results["seconds"] is not None:

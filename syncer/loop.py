@@ -446,8 +446,8 @@ class Syncer:
                 f"if the storage is lost, {LOST_STORAGE_ADVICE}"
             )
         if not saved:
-            error = self.writer.last_error or "see the log"
-            raise SaveFailed(f"cannot save the run's final state to {self.config.storage_location}: {error}")
+            failure = self.writer.last_error or "see the log"
+            raise SaveFailed(f"cannot save the run's final state to {self.config.storage_location}: {failure}")
 
 
 class SteadyClock:

@@ -93,7 +93,11 @@ def _main_loss(run: RunMetrics) -> str:
     if not (cause := main_cause_of_loss(run)):
         return ""
     what_happened, remedy = _LOSSES[cause]
-    return f"{getattr(run, f'tokens_lost_{cause}') / run.tokens_reported:.0%} of all tokens {what_happened}; {remedy}"
+    tokens, overwritten, total = getattr(run, f"tokens_lost_{cause}"), run.tokens_lost_overwritten, run.tokens_reported
+    message = f"{tokens / total:.0%} of all tokens {what_happened}; {remedy}"
+    if overwritten and total and overwritten > tokens:  # otherwise most of the loss would remain unexplained
+        message += f". Another {overwritten / total:.0%} were overwritten by updates, which is normal"
+    return message
 
 
 def _pace_limit(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> str:
