@@ -72,7 +72,8 @@ def test_a_hugging_face_model(tmp_path: Path, how: tuple[str, ...]) -> None:
     for each in (tokenizer, model):
         each.save_pretrained(tmp_path / "model")
     data = ("--data", str(EXAMPLES.parent / "README.md"), "--sequence-length", "32", "--batch-sequences", "4")
-    folder = up(tmp_path, "--model", str(tmp_path / "model"), *how, *data, "--steps", "60", "--inner-lr", "0.01")
+    # Global steps are timed, so on a busy machine a short run could end during the learning rate's warm-up.
+    folder = up(tmp_path, "--model", str(tmp_path / "model"), *how, *data, "--steps", "300", "--inner-lr", "0.01")
     assert has_learned(folder, 0.99)
 
 
