@@ -38,6 +38,7 @@ def test_an_example_learns_and_ends_with_the_run_s_model(
         trained = runpy.run_path(str(script))["trainer"].model.state_dict()
         wait_for((run.directory / "model.safetensors").exists, "the final model is written")
     for name, tensor in load_file(run.directory / "model.safetensors").items():
-        assert torch.equal(tensor, trained[name].cpu()), name
+        is_local_counter = name.endswith(".num_batches_tracked")  # not averaged, and unused in evaluation
+        assert is_local_counter or torch.equal(tensor, trained[name].cpu()), name
     before, after = map(float, re.findall(r"^(?:initial )?loss (\d+\.\d{4})$", capsys.readouterr().out, re.MULTILINE))
     assert after < before
