@@ -36,8 +36,8 @@ def no_engine() -> str:
     for command in (["docker", "info"], ["docker", "compose", "version"]):
         try:
             done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
-        except (OSError, subprocess.TimeoutExpired) as error:
-            return f"no Docker Engine with Compose v2 is here: {error}"
+        except (OSError, subprocess.TimeoutExpired) as wrong:
+            return f"no Docker Engine with Compose v2 is here: {wrong}"
         if done.returncode:
             return f"no Docker Engine with Compose v2 is here: {done.stderr.strip()[-200:]}"
     return ""

@@ -76,8 +76,8 @@ def test_a_password_file_that_is_away_while_the_store_is_ends_nothing(
     def connect(url: str) -> Any:
         try:
             return redis_client.connect(url)
-        except SettingError as error:
-            refused.append(str(error))
+        except SettingError as wrong:
+            refused.append(str(wrong))
             raise
 
     monkeypatch.setattr(registry_writer, "connect", connect)

@@ -116,9 +116,9 @@ def test_what_is_read_from_the_bytes_one_by_one_is_what_the_codec_decodes(codec:
 @pytest.mark.parametrize("codec", BUILT_IN, ids=lambda codec: codec.name)
 @pytest.mark.parametrize("wrong", [math.nan, -math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("place", [0, 127, 128, 2 * 128 + 77, 1000 * 128, 2049 * 128 - 1])
-def test_a_value_that_is_not_finite_is_not_sent(codec: Codec, error: float, place: int) -> None:
+def test_a_value_that_is_not_finite_is_not_sent(codec: Codec, wrong: float, place: int) -> None:
     anchor, theta = noise(2049 * ALIGN, 1), noise(2049 * ALIGN, 2)
-    theta[place] = error
+    theta[place] = wrong
     for encode in (codec.encode_delta, codec.encode_step):
         with pytest.raises(Malformed) as caught:
             encode(anchor, theta)
@@ -145,9 +145,9 @@ def test_finite_values_whose_sum_is_not_finite_are_still_finite() -> None:
 
 @pytest.mark.parametrize("codec", ["f32", "bf16"])
 @pytest.mark.parametrize("wrong", [math.nan, math.inf, -math.inf])
-def test_a_received_value_that_is_not_finite_is_refused(codec: str, error: float) -> None:
+def test_a_received_value_that_is_not_finite_is_refused(codec: str, wrong: float) -> None:
     values = noise(300 * ALIGN).to(torch.float32 if codec == "f32" else torch.bfloat16)
-    values[-1] = error
+    values[-1] = wrong
     refused(codec, 300 * ALIGN, values.view(torch.uint8).numpy().tobytes(), "nonfinite")
 
 
@@ -174,10 +174,10 @@ SCALES: dict[str, int] = {
 
 @pytest.mark.parametrize("codec", QUANTIZED)
 @pytest.mark.parametrize("wrong", SCALES)
-def test_a_scale_that_no_encoder_writes_is_refused(codec: str, error: str) -> None:
+def test_a_scale_that_no_encoder_writes_is_refused(codec: str, wrong: str) -> None:
     payload, _ = carried(codec, noise(5 * ALIGN))
     for block in (0, 4):
-        refused(codec, 5 * ALIGN, set_scale(payload, block, SCALES[error]), "scale")
+        refused(codec, 5 * ALIGN, set_scale(payload, block, SCALES[wrong]), "scale")
 
 
 @pytest.mark.parametrize("codec", QUANTIZED)
@@ -189,18 +189,18 @@ def test_the_smallest_and_the_largest_scale_are_taken(codec: str) -> None:
 
 
 @pytest.mark.parametrize(("codec", "wrong"), [("int4", 0x08), ("int4", 0x80), ("int4", 0x88), ("int8", 0x80)])
-def test_a_code_that_no_encoder_writes_is_refused(codec: str, error: int) -> None:
+def test_a_code_that_no_encoder_writes_is_refused(codec: str, wrong: int) -> None:
     length = 4 * ALIGN
     payload, _ = carried(codec, noise(length))
     for place in (8, len(payload) - 1):
-        refused(codec, length, payload[:place] + bytes([error]) + payload[place + 1 :], "code")
+        refused(codec, length, payload[:place] + bytes([wrong]) + payload[place + 1 :], "code")
 
 
 @pytest.mark.parametrize("codec", BUILT_IN, ids=lambda codec: codec.name)
 def test_a_payload_of_another_size_is_refused(codec: Codec) -> None:
     payload = codec.encode_delta(noise(3 * ALIGN), noise(3 * ALIGN, 1)).numpy().tobytes()
-    for error in (b"", payload[:-1], payload + b"\0", payload * 2):
-        refused(codec.name, 3 * ALIGN, error, "size")
+    for wrong in (b"", payload[:-1], payload + b"\0", payload * 2):
+        refused(codec.name, 3 * ALIGN, wrong, "size")
     refused(codec.name, 0, payload, "size")
 
 
@@ -256,8 +256,8 @@ def test_any_bytes_give_finite_values_or_a_refusal_and_both_receivers_agree(
         try:
             assert receive(public, bytes(payload)).isfinite().all()
             outcomes.append("taken")
-        except Malformed as error:
-            outcomes.append(error.reason)
+        except Malformed as wrong:
+            outcomes.append(wrong.reason)
     assert outcomes[0] == outcomes[1]
 
 

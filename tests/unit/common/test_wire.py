@@ -229,8 +229,8 @@ def test_a_genuine_message_with_a_few_bytes_changed_is_malformed_or_still_whole(
         frame[data.draw(st.integers(0, len(frame) - 1))] = data.draw(st.integers(0, 255))
     try:
         assert isinstance(decode([bytes(frame) for frame in frames]), Delta)
-    except Malformed as error:
-        assert error.reason  # noqa: PT017 - either outcome is right
+    except Malformed as wrong:
+        assert wrong.reason  # noqa: PT017 - either outcome is right
 
 
 # --- hostile frames --------------------------------------------------------------------------------------------------

@@ -257,8 +257,8 @@ def test_a_tape_with_any_field_changed_is_the_same_or_one_message(
         said = ""
         try:
             again(read_journal(tmp_path))
-        except (SettingError, TapeError) as error:
-            said = str(error)
+        except (SettingError, TapeError) as wrong:
+            said = str(wrong)
         assert said.isprintable()
 
 
