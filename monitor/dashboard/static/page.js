@@ -146,7 +146,7 @@
     });
 
   // Messages are written for a terminal. A first word that may be a learner's name keeps its case.
-  function message(text) {
+  function capitalized(text) {
     const isName = view.learners.some((row) => text.startsWith(row.name));
     return withCode((isName ? text : text.charAt(0).toUpperCase() + text.slice(1)) + (/[.?]$/.test(text) ? "" : "."));
   }
@@ -317,7 +317,7 @@
     const rest = alerts.length > SHOWN_ALERTS + 1 ? alerts.splice(SHOWN_ALERTS) : [];
     if (rest.length) alerts.push({ level: rest[0].level, title: `${rest.length} more`, message: rest.map((each) => each.title).join("; ") });
     show("alerts", alerts.map(({ level, title, message }) =>
-      el(`.alert.${level}`, null, el("span.icon"), el("p", null, el("strong", null, title), view ? message(message) : message))));
+      el(`.alert.${level}`, null, el("span.icon"), el("p", null, el("strong", null, title), view ? capitalized(message) : message))));
   }
 
   // --- charts --------------------------------------------------------------------------------------------------------
@@ -605,7 +605,7 @@
     const rows = view.history.events.map((event) => {
       const { title, tone, detail } = describeEvent(event);
       return el("li", null, el("time", null, date(event.at)),
-        el("p", null, el(`b.toned.${tone}`, null, title), detail && el("span.note", null, message(detail))));
+        el("p", null, el(`b.toned.${tone}`, null, title), detail && el("span.note", null, capitalized(detail))));
     });
     show("event-rows", rows.length ? rows.reverse() : el("li.empty", null, "No events yet."));
   }
