@@ -168,6 +168,6 @@ def test_up_leaves_a_report_and_no_dashboard(run: Run, open_page: Open) -> None:
     page = open_page((run.folder.path / "report.html").as_uri())
     see(page, "#state", "Finished")
     see(page, "#answer-safety.ok", "final model")
-    see(page, "#loss-chart canvas")
+    page.wait_for_selector("#loss-chart canvas")  # below up to three alerts, depending on when the far learner died
     summary = run.folder.summary()
     assert sum(count for name, count in summary.items() if name.startswith("tokens_lost_")) == summary["tokens_lost"]
