@@ -58,15 +58,19 @@ def metrics(counts: Counts = Counts(3, 30), loss: float | None = None, **times: 
     return TrainingStatus(counts, StepTimes(0.0, 0.0)._replace(**times), loss, (4,))
 
 
-def told(counters: TrainingStatus | None, traffic: ByteCounts = ByteCounts(), now: float = 10.0) -> LearnerHeartbeat:  # noqa: B008 it is frozen
+def heartbeat_of(
+    counters: TrainingStatus | None,
+    traffic: ByteCounts = ByteCounts(),  # noqa: B008 it is frozen
+    now: float = 10.0,
+) -> LearnerHeartbeat:
     """Return a heartbeat as the syncer decodes it."""
     mailbox, held = Mailbox(), [PublicFragment(4, torch.zeros(128), "ab" * 32, ())]
     mailbox.status = counters
     reports = Heartbeats(ME, mailbox, SyncerContact(LearnerConfig(name=ME.name), ME, mailbox))
     reports.begin(is_member=True)
     model = SimpleNamespace(epoch=1, plan=SimpleNamespace(P=1), fragments=lambda: held)
-    [said] = reports.last(cast("PublicModel", model), traffic, now)
-    message = decode(encode(said))
+    [sent] = reports.last(cast("PublicModel", model), traffic, now)
+    message = decode(encode(sent))
     assert isinstance(message, LearnerHeartbeat)
     return message
 
@@ -90,7 +94,7 @@ def test_a_heartbeat_and_a_goodbye_with_any_metrics_decode(
         started_at=seconds[4],
         loss=loss,
     )
-    told(counters, ByteCounts(bytes_up=counts[2], bytes_down=counts[3], gaps=counts[4]), now=seconds[5])
+    heartbeat_of(counters, ByteCounts(bytes_up=counts[2], bytes_down=counts[3], gaps=counts[4]), now=seconds[5])
     assert isinstance(decode(encode(goodbye(ME, "left", counters))), Goodbye)
 
 
@@ -98,29 +102,29 @@ def test_a_heartbeat_and_a_goodbye_with_any_metrics_decode(
 def test_a_loss_of_any_type_and_size_leaves_the_learner_visible(loss: Any) -> None:
     watch = LossWatch()
     assert watch.take(loss), "it is finite"
-    assert told(metrics(loss=watch.value)).loss == pytest.approx(max(-MAX_LOSS, min(MAX_LOSS, float(loss))))
+    assert heartbeat_of(metrics(loss=watch.value)).loss == pytest.approx(max(-MAX_LOSS, min(MAX_LOSS, float(loss))))
 
 
 @pytest.mark.parametrize("loss", [10**400, np.float16("inf"), torch.tensor(math.inf, dtype=torch.float16)], ids=ascii)
 def test_a_loss_beyond_all_floats_is_not_finite_and_is_left_out(loss: Any) -> None:
     watch = LossWatch()
     assert not watch.take(loss)
-    assert told(metrics(loss=watch.value)).loss is None
+    assert heartbeat_of(metrics(loss=watch.value)).loss is None
 
 
 def test_metrics_within_range_arrive_as_they_are_and_others_as_the_nearest() -> None:
-    said = told(metrics(loss=1e16, step_seconds=0.25, session_seconds=-1.0), ByteCounts(bytes_up=2**60))
-    assert (said.loss, said.step_seconds, said.session_seconds, said.bytes_up) == (MAX_LOSS, 0.25, 0.0, MAX_COUNT)
-    assert (said.local_steps, said.tokens) == (3, 30)
-    assert told(metrics(loss=-2.5)).loss == -2.5
-    assert told(metrics(last_step_at=12.0), now=10.0).last_step_age_seconds == 0.0, "a clock that went back"
+    sent = heartbeat_of(metrics(loss=1e16, step_seconds=0.25, session_seconds=-1.0), ByteCounts(bytes_up=2**60))
+    assert (sent.loss, sent.step_seconds, sent.session_seconds, sent.bytes_up) == (MAX_LOSS, 0.25, 0.0, MAX_COUNT)
+    assert (sent.local_steps, sent.tokens) == (3, 30)
+    assert heartbeat_of(metrics(loss=-2.5)).loss == -2.5
+    assert heartbeat_of(metrics(last_step_at=12.0), now=10.0).last_step_age_seconds == 0.0, "a clock that went back"
 
 
 @pytest.mark.parametrize("reason", ["", "done", "interrupted\n", "failed"])
 def test_a_goodbye_for_any_reason_decodes(reason: str) -> None:
-    said = decode(encode(goodbye(ME, reason, None)))
-    assert isinstance(said, Goodbye)
-    assert said.reason == (reason if reason == "failed" else "stopped")
+    sent = decode(encode(goodbye(ME, reason, None)))
+    assert isinstance(sent, Goodbye)
+    assert sent.reason == (reason if reason == "failed" else "stopped")
 
 
 @pytest.mark.parametrize(
@@ -131,9 +135,9 @@ def test_a_hello_from_a_host_of_any_name_decodes(host: str, monkeypatch: pytest.
     model = nn.Linear(2, 2)
     entries = inventory(model, torch.optim.SGD(model.parameters(), lr=0.1), None, None)
     me = identify("r", "me", entries, layout_to_send(entries))
-    said = decode(encode(me.hello))
-    assert isinstance(said, Hello)
-    assert len(said.host) == min(255, len(host))
+    sent = decode(encode(me.hello))
+    assert isinstance(sent, Hello)
+    assert len(sent.host) == min(255, len(host))
 
 
 def test_a_public_device_that_does_not_hold_the_model_is_refused() -> None:

@@ -37,25 +37,25 @@ def _numel(shape: list[int]) -> int:
 
 
 def metrics(run: Measured) -> dict[str, Any]:
-    told = run.metrics
+    reported = run.metrics
     summary = json.loads((run.folder / "summary.json").read_text())
     seeder = max(row["bytes_up"] for row in summary["learners"])
     learner = min(summary["learners"], key=lambda row: row["bytes_up"])
     moved = learner["bytes_up"] + learner["bytes_down"]
     return {
-        "val_loss": told["val_loss_last"],
-        "goodput": told["goodput"],
-        "stall_share": told["stall_share"],
-        "participation": told["merge_participation"],
-        "uptime": told["uptime"],
-        "useful_share": told["useful_share"],
+        "val_loss": reported["val_loss_last"],
+        "goodput": reported["goodput"],
+        "stall_share": reported["stall_share"],
+        "participation": reported["merge_participation"],
+        "uptime": reported["uptime"],
+        "useful_share": reported["useful_share"],
         "bytes_of_plan": round(moved / planned_bytes(run), 3),
         "MB_a_learner": round(moved / 1e6, 2),
-        "MB_f32_allreduce_a_learner": round(told["bytes_f32_allreduce"] / len(summary["learners"]) / 1e6, 1),
+        "MB_f32_allreduce_a_learner": round(reported["bytes_f32_allreduce"] / len(summary["learners"]) / 1e6, 1),
         "seeder_extra_MB": round((seeder - learner["bytes_up"]) / 1e6, 2),
         "broker_syncer_cpu_share": round((run.cpu_seconds("broker") + run.cpu_seconds("syncer")) / run.wall_seconds, 4),
         "first_merge_seconds": round(run.seconds_to_first_merge or -1, 2),
-        "training_seconds": told["seconds"],
+        "training_seconds": reported["seconds"],
         "wall_seconds": round(run.wall_seconds, 1),
     }
 

@@ -48,10 +48,10 @@ def main() -> None:
                 "CPU seconds": round(run.cpu_seconds(name), 1),
             }
         )
-    told = run.metrics
+    reported = run.metrics
     print(
-        f"{told['merges']} merges in {told['seconds']} s, faults {told['faults']}, "
-        f"participation {told['merge_participation']}"
+        f"{reported['merges']} merges in {reported['seconds']} s, faults {reported['faults']}, "
+        f"participation {reported['merge_participation']}"
     )
     print(table(rows))
 

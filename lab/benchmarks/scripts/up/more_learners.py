@@ -32,14 +32,14 @@ def main() -> None:
                 continue
             alone = ["--codec-up", "f32", "--codec-down", "f32"] if learners == 1 else []
             options = ["--seed", str(seed), "--learners", str(learners), "--threads", "1", *alone, *asked.options]
-            told = up(*options).metrics
+            reported = up(*options).metrics
             row = {
                 "seed": seed,
                 "learners": learners,
-                "val_loss": told["val_loss_last"],
-                "steps": told["steps"],
-                "goodput": told["goodput"],
-                "participation": told["merge_participation"],
+                "val_loss": reported["val_loss_last"],
+                "steps": reported["steps"],
+                "goodput": reported["goodput"],
+                "participation": reported["merge_participation"],
             }
             done[seed, learners] = row
             with asked.out.open("a") as out:
