@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from decoupled_diloco.common.errors import SettingError, Superseded
 from decoupled_diloco.common.net.messages import LearnerHeartbeat, SyncerHeartbeat
+from decoupled_diloco.syncer import startup
 from decoupled_diloco.syncer.protocol import end_of_run
 from decoupled_diloco.syncer.protocol.core import SyncerCore
 from logged import logged
@@ -95,12 +96,19 @@ def test_a_syncer_that_comes_back_to_a_finished_run_waits_for_somebody_who_asks_
         wait_for(lambda: run.has_exited, "the syncer goes")
 
 
-def test_a_syncer_that_is_stopped_while_it_still_listens_says_nothing_and_takes_no_epoch(run: SyncerRun) -> None:
+def test_a_syncer_that_is_stopped_while_it_still_listens_takes_no_epoch(
+    run: SyncerRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     a = run.learner("a", merges=0)
     first = a.wait_heard(SyncerHeartbeat)
     run.stop()
-    run.start(listen_seconds=1000.0)
-    run.stop()
+    # Only a syncer in another folder listens first. A restart in the same folder takes over at once.
+    monkeypatch.setattr(startup, "LISTEN_SECONDS", 1000.0)
+    other = SyncerRun(tmp_path / "other", run.port, run.settings)
+    other.start(listen_seconds=1000.0)
+    wait_for(lambda: other.syncer.transport.proven, "it is connected")
+    other.stop()
+    assert (other.failure, other.syncer.core) == ([], None)
     run.start()
     following = a.wait_heard(SyncerHeartbeat, lambda heartbeat: heartbeat.syncer != first.syncer)
     assert (following.syncer, following.epoch) == (run.core.heartbeat(0.0).syncer, first.epoch + 1)
