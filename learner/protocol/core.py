@@ -89,7 +89,8 @@ class LearnerCore:
         self._ignored: set[int] = set()
         """The syncers that `ignores` has warned about."""
         self._hears_ignored = False
-        """The last heartbeat at this broker was ignored. A Welcome names only its epoch, which may equal this one's."""
+        """The last heartbeat at this broker was ignored, so all other messages are too. They name only their syncer's
+        epoch, which may equal this one's."""
 
     @property
     def _admitted(self) -> Admitted | None:
@@ -104,6 +105,8 @@ class LearnerCore:
             match message:
                 case SyncerHeartbeat():
                     self._on_heartbeat(message, plane, now)
+                case _ if self._hears_ignored:
+                    return
                 case Call():
                     self._on_call(message, now)
                 case Update() | Keyframe() if self.public_model and self.phase is not Phase.JOINING:
@@ -122,7 +125,7 @@ class LearnerCore:
 
     def _is_for_me(self, message: Welcome | Notice | Receipt) -> bool:
         """Whether the syncer that this process follows sent it to this incarnation."""
-        return (message.who, message.epoch) == (self.me.who, self.epoch) and not self._hears_ignored
+        return (message.who, message.epoch) == (self.me.who, self.epoch)
 
     def reject(self, error: Malformed) -> None:
         """Count an invalid message. Only the 1st, 2nd, 4th, 8th, ... is logged, so a flood cannot fill the disk."""

@@ -13,6 +13,7 @@ from decoupled_diloco.common.config import LearnerConfig, RunSettings
 from decoupled_diloco.common.errors import Orphaned, PeerLost, Refused
 from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import (
+    Call,
     Fetch,
     Goodbye,
     Hello,
@@ -23,8 +24,10 @@ from decoupled_diloco.common.net.messages import (
     Notice,
     Plane,
     SyncerHeartbeat,
+    Update,
     Welcome,
 )
+from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.digests import digest, model_hash
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
@@ -279,6 +282,22 @@ def test_a_learner_keeps_its_copy_if_a_syncer_starts_on_empty_or_outdated_storag
     assert (joined.core.epoch, joined.core.phase) == (1, Phase.FOLLOWING), "it has overtaken with a different model"
     joined.hear(heartbeat(epoch=2, versions=(4,), syncer=3), 102.0)
     assert (joined.core.epoch, joined.core.phase) == (2, Phase.JOINING)
+
+
+def test_a_learner_takes_nothing_from_an_ignored_syncer_of_the_same_epoch(joined: Talk) -> None:
+    joined.hear(heartbeat(versions=(), syncer=2), 101.0)
+    joined.hear(Call(run="r", epoch=1, slot=5, t=5, fragment=0, version=5, attempt=1), 102.0)
+    [part] = split(bytes(CODECS["int4"].most_bytes(len(VECTOR))))
+    joined.hear(
+        Update(run="r", epoch=1, slot=4, t=4, fragment=0, version=5, base_version=4, codec="int4", digest="0", **part),
+        102.1,
+    )
+    sent = joined.kinds(102.2)
+    joined.keyframe(5, 102.3)
+    pending = joined.mailbox.boundary()
+    assert [public.version for public in joined.mailbox.public] == [4]
+    assert (pending.arrivals, pending.calls) == ((), ())
+    assert Fetch not in sent
 
 
 def test_a_learner_whose_name_another_one_has_meanwhile_is_notified(joined: Talk) -> None:
