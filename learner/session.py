@@ -244,7 +244,8 @@ def join(
         log.warning("weights_replaced", learner=session.name, first=first, message=_DISCARDED)
     if link.mailbox.heartbeat is not None:  # in a mesh, only on rank 0
         announce_length(session.name, length, link.mailbox.heartbeat)
-    sigterm.install(lambda: link.mailbox.preempt(link.now()), leave_on_sigterm=leave_on_sigterm)
+    if not session.finished:  # otherwise there is no work to upload, and no step boundary would act on the signal
+        sigterm.install(lambda: link.mailbox.preempt(link.now()), leave_on_sigterm=leave_on_sigterm)
     return session
 
 

@@ -104,6 +104,14 @@ def test_sigterm_ends_the_loop_and_uploads_every_fragment(
     assert all((vector[:40] == 7).all() for vector in syncer.public)
 
 
+def test_a_learner_that_joins_a_finished_run_does_not_delay_sigterm(broker: str, syncer: ManualSyncer) -> None:
+    syncer.finish()
+    previous = signal.getsignal(signal.SIGTERM)
+    with trainer(broker, leave_on_sigterm=True).session as session:
+        assert session.finished
+        assert signal.getsignal(signal.SIGTERM) is previous
+
+
 def test_closing_uploads_no_last_deltas_to_a_syncer_that_is_stopping(syncer: ManualSyncer, me: Trainer) -> None:
     me.answer(syncer)  # the syncer does not exit before it has merged this
     syncer.stop()
