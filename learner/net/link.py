@@ -239,10 +239,8 @@ class Link:
             return False
         self.address = brokers.leader
         log.info("broker_changed", learner=self.me.name, broker=str(self.address), epoch=brokers.epoch)
-        if heartbeats:
-            self.core.receive(
-                heartbeats[-1], Plane.CONTROL, time.monotonic()
-            )  # drops what was queued for the old leader
+        if heartbeats:  # the new epoch drops what was queued for the old leader
+            self.core.receive(heartbeats[-1], Plane.CONTROL, time.monotonic())
         return True
 
     @contextmanager

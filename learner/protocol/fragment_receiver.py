@@ -232,7 +232,8 @@ class FragmentReceiver:
     def expire_requests(self, before: float) -> None:
         """Count the chunks that were requested before this time as lost."""
         kept = {key: at for key, at in self.requested.items() if at >= before}
-        self.tries += len(kept) < len(self.requested)
+        if len(kept) < len(self.requested):
+            self.tries += 1
         self.requested = kept
 
     def forget_requests(self) -> None:

@@ -36,9 +36,9 @@ class SyncerContact:
     def receive(self, heartbeat: SyncerHeartbeat, now: float) -> None:
         if self._no_heartbeat.end():
             log.info("syncer_heard_again", learner=self._me.name, seconds=round(self.silent_seconds(now), 1))
-        if (
-            self.heartbeat is None or heartbeat.sent_at != self.heartbeat.sent_at
-        ):  # the broker repeats heartbeats for new subscribers
+        # The broker replays the newest heartbeat for each new subscriber, so a replay says nothing about the clock.
+        is_replay = self.heartbeat is not None and heartbeat.sent_at == self.heartbeat.sent_at
+        if not is_replay:
             self.clock_offset = heartbeat.sent_at - now
         self.heartbeat, self._heartbeat_at = heartbeat, now
 
