@@ -204,8 +204,9 @@ class Supervisor:
     def _handle_exit(self, child: Child, ended: Exit, now: float) -> str:
         """Act on an exit, and return a message for the user, if any."""
         if child.role is Role.SYNCER and ended.code in (SettingError.exit_code, SaveFailed.exit_code):
-            # Its storage is gone, damaged, outdated or unreachable.
-            learners_have_progress = self._has_merged and bool(self.learners)
+            # Its storage is gone, damaged, outdated or unreachable. Merges alone do not mean that a learner holds
+            # them: with --redis, they may be those of an earlier `diloco up`.
+            learners_have_progress = self._has_merged and not self._events.joined.isdisjoint(self.learners)
             self._is_storage_lost = learners_have_progress and not self._events.has_final_model
         name, phase = child.name, self._phase(child)
         self._events.joined.discard(name)
@@ -350,11 +351,13 @@ class Supervisor:
     def check_saved(self) -> None:
         """Raise SaveFailed if the stopped syncer did not exit successfully."""
         process = self.processes.children["syncer"].process
-        if process is not None:
-            code = process.poll()
-        else:  # it was down, awaiting a restart or done
-            code = -signal.SIGKILL if self.has_begun and not self.finished else None
-        if code not in (None, 0, -signal.SIGTERM, *STOP_EXIT_CODES):
-            has_own_message = code == SaveFailed.exit_code
-            how = self._last_error("syncer") if has_own_message else f"the syncer failed (exit code {code})"
-            raise SaveFailed(f"{how}; continue from the last checkpoint with `diloco up --resume {self.folder.name}`")
+        code = None if process is None else process.poll()
+        if process is None and self.has_begun and not self.finished:
+            problem = "the syncer was down when the run was stopped, so the latest work is not saved"
+        elif code in (None, 0, -signal.SIGTERM, *STOP_EXIT_CODES):
+            return
+        elif code == SaveFailed.exit_code:
+            problem = self._last_error("syncer")
+        else:
+            problem = f"the syncer failed (exit code {code})"
+        raise SaveFailed(f"{problem}; continue from the last checkpoint with `diloco up --resume {self.folder.name}`")

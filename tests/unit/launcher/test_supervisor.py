@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,7 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 from decoupled_diloco.common.config import TaskSettings
-from decoupled_diloco.common.errors import DilocoError, Diverged, SettingError
+from decoupled_diloco.common.errors import DilocoError, Diverged, Orphaned, SaveFailed, SettingError
+from decoupled_diloco.common.run.folder import MANIFEST, VERSION_ZERO
 from decoupled_diloco.launcher import restarts
 from decoupled_diloco.launcher.child_processes import spawn
 from decoupled_diloco.launcher.config import UpConfig
@@ -91,6 +94,52 @@ def test_interrupting_the_scripts_of_a_finished_run_is_no_failure_to_save(superv
     supervisor.stop()
     supervisor.check_saved()
     assert supervisor.finished
+
+
+def add_joined_script(supervisor: Supervisor, name: str, script: str) -> None:
+    add(supervisor, name, Role.SCRIPT, script)
+    with supervisor.folder.log("syncer").open("a") as log:
+        print(json.dumps({"event": "joined", "learner": name}), file=log)
+
+
+def test_a_script_that_hangs_after_the_end_is_named_and_can_be_interrupted(supervisor: Supervisor) -> None:
+    add_joined_script(supervisor, "learner-1", "sleep 600")
+    add(supervisor, "syncer", Role.SYNCER, """echo '{"state": "finished"}' > runs/a/summary.json""")
+    [message] = wait_for(lambda: supervisor.check_processes(merged=True), "the syncer has exited")
+    assert "learner-1" in message
+    assert (supervisor.finished, supervisor.is_done) == (True, False)
+    supervisor.stop()
+    supervisor.check_saved()
+    assert (supervisor.processes.running(), supervisor.faults) == ({}, 0)
+
+
+@pytest.mark.parametrize("code", [SettingError.exit_code, SaveFailed.exit_code], ids=["damaged", "unreachable"])
+def test_learners_outlive_a_syncer_that_cannot_use_its_storage(supervisor: Supervisor, code: int) -> None:
+    version_zero = supervisor.folder.path / "global" / VERSION_ZERO
+    version_zero.mkdir(parents=True)
+    (version_zero / MANIFEST).write_text("{}")  # the storage still seems to hold the run
+    for name in supervisor.learners:
+        os.mkfifo(name)
+        add_joined_script(supervisor, name, f"read line < {name}; exit {Orphaned.exit_code}")
+    add(supervisor, "syncer", Role.SYNCER, f"echo 'diloco: entry 7 is missing'; exit {code}")
+    [message] = wait_for(lambda: supervisor.check_processes(merged=True), "the syncer has exited")
+    assert "entry 7 is missing" in message
+
+    Path("learner-1").write_text("the orphan timeout has passed\n")
+    until_retired(supervisor, "learner-1")
+    assert list(supervisor.processes.running()) == ["learner-2"]
+    Path("learner-2").write_text("the orphan timeout has passed\n")
+    assert "learner-2" in str(until_aborted(supervisor, merged=True))
+
+    with pytest.raises(SaveFailed) as raised:
+        supervisor.check_saved()
+    assert "-9" not in str(raised.value), "the syncer was not killed"
+
+
+def test_unusable_storage_ends_the_run_at_once_if_no_learner_holds_the_model(supervisor: Supervisor) -> None:
+    add(supervisor, "learner-1", Role.SCRIPT, "sleep 600")
+    add(supervisor, "syncer", Role.SYNCER, f"echo 'diloco: entry 7 is missing'; exit {SettingError.exit_code}")
+    assert str(until_aborted(supervisor, merged=True)) == "entry 7 is missing"
 
 
 def test_a_syncer_has_the_minutes_that_saving_a_large_model_takes(
