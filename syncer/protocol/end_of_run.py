@@ -74,13 +74,14 @@ class EndOfRun:
     def may_exit(self, real: float) -> bool:
         """Return whether the syncer of the finished run should exit now.
 
-        A learner sends heartbeats until it holds the final model, so no download is cut short, however slow its link.
-        For example, with the default settings and a run that finishes at 0 s:
+        A learner sends heartbeats until it holds the final model, and one whose script logs metrics keeps sending
+        until it leaves. For example, with the default settings and a run that finishes at 0 s:
 
         * All learners have the model and leave at 1 s. The syncer exits at 3 s.
         * One of them downloads until 90 s, and then leaves. The syncer exits at 92 s.
         * One has the model at 1 s, logs an evaluation at 20 s, and leaves. The syncer exits at 22 s.
-        * One crashes at 1 s, or keeps its session open. The syncer exits at 31 s.
+        * One crashes at 1 s, or has never logged and keeps its session open. The syncer exits at 31 s.
+        * One never stops sending, because its download crawls or its script hangs. The syncer exits at 600 s.
         """
         if self.stop_requested_at is not None:
             return True

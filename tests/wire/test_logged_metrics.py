@@ -91,6 +91,19 @@ def test_a_script_that_has_logged_before_may_evaluate_for_longer_than_the_quiet_
     assert RunFolder(tmp_path).summary()["logged"]["eval_loss"] == {"step": 6, "value": 1.5}
 
 
+def test_a_script_that_has_logged_and_then_hangs_cannot_keep_the_results_from_being_saved(tmp_path: Path) -> None:
+    model = nn.Linear(4, 4)
+    with syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
+        run.stop()
+        run.start(drain_seconds=600.0, drain_most_seconds=2.0)
+        with join(run.address, model, None, run="run", steps=6) as session:
+            session.log(lr=0.1)
+            while session.step(1):
+                model.weight.data += 1
+            wait_for(RunFolder(tmp_path).summary, "the results are saved while the session is open")
+    assert RunFolder(tmp_path).summary()["state"] == "finished"
+
+
 def test_the_syncer_limits_senders_names_steps_and_rate_and_survives_a_full_disk(tmp_path: Path) -> None:
     with logged(tmp_path) as events, syncer_run(tmp_path) as run:
         learner = run.learner("a", merges=0)

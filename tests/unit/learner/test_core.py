@@ -300,6 +300,31 @@ def test_a_learner_takes_nothing_from_an_ignored_syncer_of_the_same_epoch(joined
     assert Fetch not in sent
 
 
+@pytest.mark.parametrize(("versions", "is_ignored"), [((2, 9), False), ((9, 2), True)])
+def test_a_learner_that_lacks_a_fragment_compares_each_other_one_with_its_own_version(
+    versions: tuple[int, ...], is_ignored: bool
+) -> None:
+    layout = Layout(tuple(TensorSpec(name=name, shape=(150,), dtype="float32") for name in "vw"))
+    talk, settings = Talk(replace(ME, layout=layout)), replace(SETTINGS, fragments=2).to_map()
+    for plane in Plane:
+        talk.core.receive(heartbeat(versions=(2, 9), settings=settings), plane, 100.0)
+    about: dict[str, Any] = {"run": "r", "name": "me", "epoch": 1}
+    identity, [part] = digest(VECTOR), split(VECTOR.numpy().data.cast("B"))
+    model: dict[str, Any] = {"plan_digest": balanced_plan(layout, 2).digest, "digests": (identity[:16],) * 2}
+    talk.hear(Welcome(**about, incarnation=7, verdict="welcome", fragments=2, versions=(2, 9), **model), 100.1)
+    keyframes = [
+        Keyframe(**about, t=0, fragment=fragment, version=version, digest=identity, version_digest=identity, **part)
+        for fragment, version in enumerate((2, 9))
+    ]
+    for keyframe in keyframes:
+        talk.hear(keyframe, 100.2)
+    assert talk.mailbox.wait_joined(0) is not None
+
+    talk.hear(notice("reset"), 101.0)
+    talk.hear(keyframes[1], 101.1)  # fragment 0 is still being fetched
+    assert talk.core.ignores(heartbeat(epoch=2, syncer=2, versions=versions, settings=settings)) == is_ignored
+
+
 def test_a_learner_whose_name_another_one_has_meanwhile_is_notified(joined: Talk) -> None:
     joined.hear(notice("name_taken"), 101.0)
     assert isinstance(joined.mailbox.failure, Refused)
