@@ -356,7 +356,7 @@ def stop(run: str, broker: str | None, key: Path | None, timeout_seconds: float)
 @click.option(
     "--storage", default="", help="List the checkpoints in this storage. Defaults to that of the run's folder."
 )
-@click.option("--watch", is_flag=True, help="Show the live status until the run ends or you press Ctrl-C.")
+@click.option("--watch", is_flag=True, help="Show the live status until the run ends. Waits for a named run to start.")
 @AS_JSON
 def status(run: str, redis: str | None, storage: str, *, watch: bool, as_json: bool) -> None:
     """Show the state of a run, and its checkpoints with their losses.
@@ -375,7 +375,7 @@ def status(run: str, redis: str | None, storage: str, *, watch: bool, as_json: b
 
     if watch:
         reject_options(("storage", "as_json"), "cannot be combined with --watch")
-        follow(find_source(run, redis))
+        follow(run, redis)
         return
     view = RunView(find_source(run, redis))
     now, models = view.source.read(), []

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.live import Live
@@ -14,11 +15,13 @@ from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
 from rich.text import Text
 
+from ..common.config import NAME_PATTERN
 from ..common.printable import printable
-from ..common.process.stdio import stdout_failure
+from ..common.process.stdio import echo, stdout_failure
+from ..common.run.folder import RUNS, RunFolder
 from .alerts import OVER
 from .console_without_markup import PlainConsole, styled
-from .read_status import RunSource, RunStatus, loss_unit
+from .read_status import RunSource, RunStatus, find_source, loss_unit
 
 LINE_SECONDS = 10.0
 """Interval between two plain lines."""
@@ -64,16 +67,17 @@ class LiveDisplay:
 
 
 class PlainDisplay:
-    """A line every ten seconds, and at once when the state changes or the run becomes blocked or unblocked."""
+    """A line every ten seconds, and at once when the run's state, whether it is blocked, or its final loss changes."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
         self._shown_at = -LINE_SECONDS
-        self._state = ("", False)
+        self._state: tuple[object, ...] = ()
 
     def show(self, status: RunStatus) -> None:
         now = time.monotonic()
-        state = status.metrics.state, bool(status.blocked)
+        final_loss = status.val_loss if status.metrics.state in OVER else None
+        state = status.metrics.state, bool(status.blocked), final_loss
         if now - self._shown_at >= LINE_SECONDS or state != self._state:
             self._shown_at, self._state = now, state
             self.note(line(status))
@@ -92,13 +96,39 @@ def open_display(console: Console) -> Display:
     return LiveDisplay(console) if console.is_terminal else PlainDisplay(console)
 
 
-def follow(source: RunSource) -> None:
-    """Show a run until it is over, Ctrl-C, or standard output is closed."""
-    with closing(open_display(PlainConsole())) as display, suppress(KeyboardInterrupt):
-        while (status := source.read()).metrics.state not in OVER and stdout_failure() is None:  # None: it has a reader
-            display.show(status)
+def follow(run: str, redis: str | None) -> None:
+    """Show a run until it is over, Ctrl-C, or standard output is closed. The arguments are those of `find_source`.
+
+    A run that is given by its name may start later.
+    """
+    with suppress(KeyboardInterrupt):
+        if redis is None and NAME_PATTERN.fullmatch(run):
+            _wait_for_start(run)
+        show_until_over(find_source(run, redis, may_wait=True))
+
+
+def _wait_for_start(run: str) -> None:
+    """Wait for a run that has no folder yet. `diloco up` creates it after its checks, which may download a model."""
+    folder = RunFolder(RUNS / run)
+    if folder.holds_run or RunFolder(Path(run)).holds_run:
+        return
+    echo(f"diloco: there is no run {run!r} in {RUNS}/ yet; waiting for it to start (press Ctrl-C to quit)", err=True)
+    while not (folder.is_up() or folder.is_served()):  # until then, a new folder looks like that of a stopped run
+        time.sleep(READ_SECONDS)
+
+
+def show_until_over(source: RunSource) -> None:
+    with closing(open_display(PlainConsole())) as display:
+        while stdout_failure() is None:  # it has a reader
+            display.show(status := source.read())
+            if status.metrics.state in OVER and not _is_supervised(source):
+                return
             time.sleep(READ_SECONDS)
-        display.show(status)
+
+
+def _is_supervised(source: RunSource) -> bool:
+    """Whether `diloco up` is still at work. It restarts a stopped syncer, and evaluates the model of a finished run."""
+    return source.folder is not None and source.folder.is_up()
 
 
 def _position(status: RunStatus) -> str:

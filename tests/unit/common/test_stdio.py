@@ -173,11 +173,11 @@ def test_a_watch_that_nobody_sees_ends(tmp_path: Path) -> None:
         "import sys; from decoupled_diloco.common.process.stdio import protect; protect()\n"
         "from decoupled_diloco.common.run.metrics import RunMetrics\n"
         "from decoupled_diloco.monitor.read_status import RunStatus\n"
-        "from decoupled_diloco.monitor.watch import follow\n"
+        "from decoupled_diloco.monitor.watch import show_until_over\n"
         "class Source:\n"
         "    def read(self):\n"
         "        return RunStatus(metrics=RunMetrics(run='it', state='running', step=1, steps_total=9))\n"
-        "sys.exit(follow(Source()))\n"
+        "sys.exit(show_until_over(Source()))\n"
     )
     with descriptor("pipe") as nowhere:
         assert run(tmp_path, ["-c", code], out=nowhere).returncode == 0
