@@ -26,7 +26,6 @@ from ..common.config import (
     LAB_ONLY,
     BrokerConfig,
     LearnerConfig,
-    LocalOptions,
     RunSettings,
     SyncerConfig,
     TaskSettings,
@@ -40,6 +39,7 @@ from ..common.process.signals import stop_exit_code
 from ..common.process.stdio import echo, make_stdout_expendable, protect
 from ..common.run.folder import RunFolder, display_path, find_run
 from ..launcher.config import UpConfig
+from ..recipes.options import LocalOptions
 from .environment import EnvironmentGroup, effective_settings, from_environment, unknown_variables
 from .keys_command import keys
 from .options_from_settings import AS_JSON, PATH, explicit_options, options_of, reject_options

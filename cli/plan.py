@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..common.config import SYNC_EVERY_NAMES, USUAL_SYNC_EVERY, LocalOptions, RunSettings, TaskSettings, flag
+from ..common.config import SYNC_EVERY_NAMES, USUAL_SYNC_EVERY, RunSettings, TaskSettings, flag
 from ..common.errors import SettingError
 from ..common.net.capacity import describe_traffic
 from ..common.printable import json_line, table
 from ..common.process.loading import loading
 from ..common.process.stdio import echo
 from ..monitor.plan.request import PlanRequest
+from ..recipes.options import LocalOptions
 from .environment import EnvironmentCommand
 from .options_from_settings import AS_JSON, explicit_options, options_of
 

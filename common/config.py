@@ -8,7 +8,6 @@ machine.
 from __future__ import annotations
 
 import operator
-import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
@@ -502,29 +501,6 @@ class TaskSettings(Settings):
     def tokens_per_step(self) -> int:
         """The number of tokens per inner step; an upper bound with --model."""
         return self.batch_sequences * self.gradient_accumulation * self.sequence_length
-
-
-@dataclass(frozen=True, kw_only=True)
-class LocalOptions(Settings):
-    """Task options set on this machine. Unlike TaskSettings, they never come from the network."""
-
-    model: str = ""
-    """Your own copy of the run's model: a folder, or a Hub name to download with your Hub token. Required if the run's
-    model is a folder, gated or private."""
-    eval_data: Path | None = None
-    """With --model: evaluation data, in any form that --data accepts. Defaults to the held-out rows of --data."""
-    eval_device: str = ""
-    """Device on which the global model is evaluated. Defaults to --device with `diloco up`, and otherwise to auto."""
-
-
-NO_OPTIONS = LocalOptions()
-
-
-def is_hub_dataset(data: Path) -> bool:
-    """Return whether --data is OWNER/NAME[:SUBSET[:SPLIT]] on the Hugging Face Hub, rather than a (mistyped) path."""
-    is_name = re.fullmatch(r"\w[\w.-]*/\w[\w.-]*(:[\w.-]*){0,2}", str(data)) is not None
-    is_file_name = data.suffix in (".txt", ".json", ".jsonl", ".parquet", ".csv", ".tsv")
-    return is_name and not is_file_name and not os.path.exists(data)  # noqa: PTH110 never raises
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..common.config import LocalOptions, PresetName, RunSettings, SyncerConfig, is_hub_dataset, setting
+from ..common.config import PresetName, RunSettings, SyncerConfig, setting
 from ..common.errors import SettingError
+from ..recipes.options import LocalOptions, is_hub_dataset
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 from rich.table import Table
 
-from ..common.config import NO_OPTIONS, LearnerConfig, LocalOptions, check_bounds
+from ..common.config import LearnerConfig, check_bounds
 from ..common.errors import DilocoError, PeerLost, SettingError
 from ..common.log import get_logger
 from ..common.printable import printable
@@ -25,6 +25,7 @@ from ..monitor.dashboard.report import write_report
 from ..monitor.dashboard.view import RunView
 from ..monitor.read_status import RunSource, RunStatus, read_summary
 from ..monitor.watch import efficiency_rows, logged_rows
+from ..recipes.options import NO_OPTIONS, LocalOptions
 from ..syncer.storage.backend import open_storage, reported
 from ..syncer.storage.catalog import KeptModel, Wanted, find_model
 
@@ -110,7 +111,7 @@ def show_results(folder: RunFolder, console: PlainConsole, data: Path | None) ->
     """Write the report of a finished run and print its metrics and a sample of the model. `data` as in `diloco up`."""
     save_report(folder, console)
     show_summary(read_summary(folder), console)
-    if folder.local_options.model:  # a sample of a large model would take minutes
+    if LocalOptions.of_run(folder.setup()).model:  # a sample of a large model would take minutes
         console.print(f"export it with: diloco export {shlex.quote(folder.name)} --to FOLDER", soft_wrap=True)
     else:
         _show_sample(folder, console, "def " if data is None else "\n")
@@ -140,7 +141,7 @@ def judge_final(folder: RunFolder, data: Path | None, local: LocalOptions | None
     from ..recipes.evaluator import Evaluator
     from .export import load_weights
 
-    task, seed = make_task(setup.task, data, local or folder.local_options), setup.settings.seed
+    task, seed = make_task(setup.task, data, local or LocalOptions.of_run(setup)), setup.settings.seed
     model = task.model_on(seed, select_device(task.local.eval_device or "auto", "--eval-device"))
     evaluator = Evaluator(folder.path, task, model, seed, start_step=setup.settings.start_step)
     versions = folder.summary().get("versions", [])
@@ -222,7 +223,9 @@ def export_folder(
 
 def exports_as_folder(folder: RunFolder, to: Path | None) -> bool:
     """Whether `diloco export` defaults to a Hugging Face folder."""
-    return bool(folder.local_options.model) if to is None else to.suffix not in (".safetensors", *_PICKLED)
+    if to is None:
+        return bool(LocalOptions.of_run(folder.setup()).model)
+    return to.suffix not in (".safetensors", *_PICKLED)
 
 
 def sample_text(folder: RunFolder, prompt: str, length: int, seed: int = 0) -> str:
@@ -241,7 +244,7 @@ def sample_text(folder: RunFolder, prompt: str, length: int, seed: int = 0) -> s
 
     if not setup.task.model:
         torch.set_num_threads(1)  # single-byte steps are too small to benefit from threads
-    task = make_task(setup.task, None, folder.local_options)
+    task = make_task(setup.task, None, LocalOptions.of_run(setup))
     model = task.model(setup.settings.seed)
     load_weights(model, _newest_model(folder))
     return task.sample(model, prompt, length, seed)

@@ -12,7 +12,6 @@ from typing import IO, Any
 
 from ..common.config import (
     SYNC_EVERY_NAMES,
-    LocalOptions,
     RunSettings,
     SyncerConfig,
     TaskSettings,
@@ -29,6 +28,7 @@ from ..common.run.folder import RUNS, RunFolder, Setup, find_run
 from ..common.run.tensorboard import check_installed
 from ..common.tensors.fragmentation import balanced_plan
 from ..recipes.hub import full_name, model_folder, new_task_settings
+from ..recipes.options import LocalOptions
 from ..syncer.storage.origin import Origin, find_origin, split_init
 from .command import Command
 from .config import UpConfig

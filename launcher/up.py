@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import closing, suppress
 from typing import Any
 
-from ..common.config import TaskSettings, is_hub_dataset, variable
+from ..common.config import TaskSettings, variable
 from ..common.errors import DilocoError, SettingError
 from ..common.log import Repeats, configure, get_logger
 from ..common.printable import json_line
@@ -22,6 +22,7 @@ from ..common.run.metrics import RunMetrics
 from ..monitor.console_without_markup import PlainConsole
 from ..monitor.read_status import RunSource, RunStatus, read_summary
 from ..monitor.watch import Display, open_display
+from ..recipes.options import is_hub_dataset
 from .config import UpConfig
 from .dashboard import Dashboard
 from .final_report import judge_final, save_report, show_results, show_verdict

@@ -6,10 +6,11 @@ import traceback
 from importlib.metadata import entry_points
 from pathlib import Path
 
-from ..common.config import NO_OPTIONS, LocalOptions, TaskSettings
+from ..common.config import TaskSettings
 from ..common.errors import SettingError
 from ..common.net.messages import SyncerHeartbeat
 from .huggingface_task import HuggingFaceTask
+from .options import NO_OPTIONS, LocalOptions
 from .task import Task
 from .text_task import TextTask
 

@@ -18,7 +18,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from ..common.config import NO_OPTIONS, LearnerConfig, LocalOptions, RunSettings, check_bounds
+from ..common.config import LearnerConfig, RunSettings, check_bounds
 from ..common.errors import SettingError
 from ..common.files import write_json
 from ..common.log import get_logger
@@ -33,6 +33,7 @@ from ..learner.model.local_model import LocalModel
 from ..learner.net.discovery import discover
 from ..learner.observer import Observer
 from .catalogue import task_of
+from .options import NO_OPTIONS, LocalOptions
 from .process_startup import StopFlag
 from .task import DataSet, Size, Task, check_exists
 

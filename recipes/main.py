@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from ..common.config import NO_OPTIONS, LearnerConfig, LocalOptions, RunSettings
+from ..common.config import LearnerConfig, RunSettings
 from ..common.errors import Orphaned, PeerLost
 from ..common.log import get_logger
 from ..common.process.signals import stop_exit_code
@@ -21,6 +21,7 @@ from ..common.tensors.device import select_device
 from ..learner.net.discovery import discover
 from ..learner.session import Session, join
 from .catalogue import task_of
+from .options import NO_OPTIONS, LocalOptions
 from .process_startup import StopFlag
 from .saved_state import SavedState
 from .task import BatchStream, Task, check_exists

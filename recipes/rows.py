@@ -19,9 +19,10 @@ from typing import Any
 
 import numpy as np
 
-from ..common.config import TaskSettings, is_hub_dataset
+from ..common.config import TaskSettings
 from ..common.errors import SettingError
 from .hub import explained
+from .options import is_hub_dataset
 from .task import check_exists
 from .text_task import HELD_OUT_ONE_IN, files_under
 

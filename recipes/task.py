@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
-from ..common.config import NO_OPTIONS, LocalOptions, TaskSettings, is_hub_dataset
+from ..common.config import TaskSettings
 from ..common.errors import SettingError
 from ..common.run.folder import REPORTED_PART, TUNING_PART, Part
+from .options import NO_OPTIONS, LocalOptions, is_hub_dataset
 
 if TYPE_CHECKING:
     import torch

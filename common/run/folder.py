@@ -29,7 +29,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Any, Literal
 
-from ..config import LocalOptions, RunSettings, TaskSettings
+from ..config import RunSettings, TaskSettings
 from ..errors import Malformed, SettingError
 from ..files import write_json
 from ..printable import printable
@@ -151,17 +151,6 @@ class RunFolder:
         """Path of a file of the initial global model. Raises FileNotFoundError if this machine has none."""
         folder = self.path / "global" / VERSION_ZERO
         return folder / f"{json.loads((folder / MANIFEST).read_bytes())['tag']}{name}"
-
-    @property
-    def local_options(self) -> LocalOptions:
-        """The options that the run's owner gave on this machine."""
-        setup = self.setup()
-        given = setup.local or {}
-        return LocalOptions(
-            model=setup.task.model if setup.task else "",
-            eval_data=Path(given["eval_data"]) if given.get("eval_data") else None,
-            eval_device=given.get("eval_device") or given.get("device", ""),
-        )
 
     @property
     def how_to_continue(self) -> str:

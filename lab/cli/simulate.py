@@ -15,7 +15,6 @@ from decoupled_diloco.cli.environment import EnvironmentCommand, EnvironmentGrou
 from decoupled_diloco.cli.options_from_settings import AS_JSON, explicit_options, options_of, reject_options
 from decoupled_diloco.common.config import (
     InnerOptimizerName,
-    LocalOptions,
     RunSettings,
     Settings,
     SyncerConfig,
@@ -29,6 +28,7 @@ from decoupled_diloco.common.process.limits import usable_cores
 from decoupled_diloco.common.process.loading import loading
 from decoupled_diloco.common.process.stdio import echo
 from decoupled_diloco.launcher.config import UpConfig
+from decoupled_diloco.recipes.options import LocalOptions
 
 from ..simulator.settings import ClusterPlan, FailureModel, GoodputPlan, LinkModel
 from .help_sections import GOODPUT_SECTIONS, RUN_SECTIONS

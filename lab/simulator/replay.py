@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from decoupled_diloco.common.config import NO_OPTIONS, LocalOptions, RunSettings, TaskSettings
+from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import Malformed, MergeFailed, SettingError, TapeError
 from decoupled_diloco.common.net.messages import Call, Delta, Who
 from decoupled_diloco.common.run.journal import BROKEN, STATE_SUFFIX, JournalFile, Row, RunJournal
@@ -26,6 +26,7 @@ from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Arrival, Joined, Mailbox, PublicFragment
 from decoupled_diloco.learner.state.timing import Progress
 from decoupled_diloco.recipes.catalogue import make_task
+from decoupled_diloco.recipes.options import NO_OPTIONS, LocalOptions
 from decoupled_diloco.recipes.state_file import read_state
 from decoupled_diloco.recipes.task import Task
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore

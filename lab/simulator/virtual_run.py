@@ -12,15 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from decoupled_diloco.common.config import (
-    HEARTBEAT_SECONDS,
-    NO_OPTIONS,
-    LearnerConfig,
-    LocalOptions,
-    RunSettings,
-    SyncerConfig,
-    TaskSettings,
-)
+from decoupled_diloco.common.config import HEARTBEAT_SECONDS, LearnerConfig, RunSettings, SyncerConfig, TaskSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.messages import Delta, Keyframe, Message, Update
 from decoupled_diloco.common.run.journal import JournalWriter
@@ -33,6 +25,7 @@ from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.net.link import SessionLink
 from decoupled_diloco.learner.state.mailbox import Joined
 from decoupled_diloco.recipes.catalogue import make_task
+from decoupled_diloco.recipes.options import NO_OPTIONS, LocalOptions
 from decoupled_diloco.recipes.task import Task
 from decoupled_diloco.syncer.model.global_model import GlobalModel
 from decoupled_diloco.syncer.protocol.admission import plan_for

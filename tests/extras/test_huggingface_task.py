@@ -23,7 +23,7 @@ import torch
 import transformers
 from decoupled_diloco import join
 from decoupled_diloco.cli.commands import run_command
-from decoupled_diloco.common.config import LocalOptions, RunSettings, TaskSettings
+from decoupled_diloco.common.config import RunSettings, TaskSettings
 from decoupled_diloco.common.errors import Refused, SettingError
 from decoupled_diloco.common.numerics import generator
 from decoupled_diloco.common.run.folder import RunFolder, Setup
@@ -38,6 +38,7 @@ from decoupled_diloco.monitor.read_status import read_summary
 from decoupled_diloco.recipes import hub, rows
 from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.recipes.huggingface_task import HuggingFaceTask
+from decoupled_diloco.recipes.options import LocalOptions
 from decoupled_diloco.recipes.sequences import IGNORED, sequences
 from decoupled_diloco.recipes.task import BatchStream
 from decoupled_diloco.syncer.model.global_model import GlobalModel

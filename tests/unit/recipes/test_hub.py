@@ -7,11 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.config import LocalOptions, TaskSettings, is_hub_dataset
+from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.common.errors import MissingLibrary, SettingError
 from decoupled_diloco.launcher.preflight import syncer_config
 from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.recipes.hub import check_references, model_folder, new_task_settings
+from decoupled_diloco.recipes.options import LocalOptions, is_hub_dataset
 from facts import raises_with
 
 
