@@ -99,7 +99,7 @@ def both_paths(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def restored_log_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+def restored_log_settings() -> Iterator[None]:
     """Keep a command that runs in the test's process, such as `diloco up`, from changing the logs of later tests."""
-    for name in ("process", "threshold", "terminal"):
-        monkeypatch.setattr(log._outputs, name, getattr(log._outputs, name))
+    yield
+    log.configure("")

@@ -18,6 +18,11 @@ def assert_mentions(text: str, *facts: object) -> None:
     assert not missing, f"{missing} not mentioned in {text!r}"
 
 
+def numbers_in(text: str) -> list[float]:
+    """Return the numbers in `text` in order, for messages in which swapping two of them would change the meaning."""
+    return [float(found.replace(",", "")) for found in re.findall(r"\d+(?:,\d{3})*(?:\.\d+)?", text)]
+
+
 @contextmanager
 def raises_with(kind: type[BaseException], *facts: object) -> Iterator[None]:
     """Like `pytest.raises`, and the error's message must mention each fact."""

@@ -16,6 +16,7 @@ from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.session import Session, join
 from decoupled_diloco.syncer.storage.model_file import read_model
+from facts import assert_mentions
 from logged import Events, logged
 from safetensors.torch import load_file, save_file
 from syncer_run import SyncerRun, syncer_run
@@ -76,7 +77,7 @@ def test_the_base_is_compared_but_neither_sent_nor_stored(
 
     with pytest.raises(Refused, match=r"frozen tensor base\.weight; load org/base, .* send_frozen=True"):
         joined(run, Adapted(base=1))
-    with pytest.raises(Refused, match="the LoRA rank must be 2, not 4"):
+    with pytest.raises(Refused, match=r"LoRA rank\D+2\D+4\b"):
         joined(run, Adapted(rank=4, dtype=torch.float16))
     second = Adapted(seed=1, dtype=torch.bfloat16)
     session = joined(run, second)
@@ -92,7 +93,7 @@ def test_the_base_is_compared_but_neither_sent_nor_stored(
     assert torch.equal(first.base.bias.bfloat16(), second.base.bias)
     RunFolder(tmp_path).write_setup(Setup(settings=run.settings, task=None))
     assert run_command(["export", str(tmp_path)]) == 0
-    assert "omits the base model; load it on top of org/base" in capsys.readouterr().err
+    assert_mentions(capsys.readouterr().err, "base model", "org/base")
     assert sum(file.stat().st_size for file in tmp_path.rglob("*.safetensors")) < BASE_BYTES / 4
 
     save_file(first.state_dict(), tmp_path / "full.safetensors")

@@ -19,10 +19,12 @@ from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.config import BrokerConfig, RunSettings
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.auth_keys import ROLES, Key, Role, new_key
+from decoupled_diloco.common.net.connection_monitor import Refusal
 from decoupled_diloco.common.net.messages import PROTOCOL, SyncerHeartbeat
 from decoupled_diloco.common.net.sockets import Address, PublishSocket
 from decoupled_diloco.monitor.doctor.checks import Check
 from decoupled_diloco.monitor.doctor.diagnose import diagnose, exit_code
+from facts import assert_mentions
 from run import DILOCO
 from session_mailbox import mailbox_of
 from syncer_run import syncer_run
@@ -91,8 +93,14 @@ def doctor(address: str, **options: Any) -> dict[str, Check]:
     return {check.name: check for check in diagnose(address, **{"timeout_seconds": 30, **options})}
 
 
-def statuses(checks: dict[str, Check]) -> str:
-    return ", ".join(f"{name} {check.status}" for name, check in checks.items())
+def statuses(checks: dict[str, Check]) -> dict[str, str]:
+    return {name: check.status for name, check in checks.items()}
+
+
+def printed_checks(stdout: str) -> dict[str, tuple[str, str]]:
+    """Return the status and the message of each check that the command has printed, by name."""
+    rows = (line.split(maxsplit=2) for line in stdout.splitlines())
+    return {name: (status, message) for status, name, message in rows}
 
 
 def command(setup: str, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -106,7 +114,7 @@ def command(setup: str, *arguments: str, **environment: str) -> subprocess.Compl
 def test_every_key_passes_a_quick_check(tmp_path: Path, role: Role) -> None:
     file = key_file(tmp_path, role, name=40 * "x" if role == "observer" else "me")
     with broker(tmp_path / "keys") as address:
-        assert statuses(doctor(address, key=file, quick=True)) == "broker ok"
+        assert statuses(doctor(address, key=file, quick=True)) == {"broker": "ok"}
 
 
 def test_a_heartbeat_is_awaited_if_a_run_is_required(tmp_path: Path, send_heartbeats: Callable[..., None]) -> None:
@@ -118,10 +126,11 @@ def test_a_heartbeat_is_awaited_if_a_run_is_required(tmp_path: Path, send_heartb
         )
         assert missing is not None
         assert (missing.status, missing.exit_code) == ("fail", 3)
-        assert missing.message == "no heartbeat of run r arrived; is the syncer running?"
+        assert_mentions(missing.message, "run r", "heartbeat", "syncer")
         send_heartbeats(address, syncer)
         checks = doctor(address, key=observer, require_run=True)
-    assert statuses(checks) == "broker ok, key ok, versions ok, run ok, bandwidth ok, capacity skip"
+    passed = dict.fromkeys(["broker", "key", "versions", "run", "bandwidth"], "ok")
+    assert list(statuses(checks).items()) == [*passed.items(), ("capacity", "skip")]
 
 
 def test_without_a_key_the_run_is_any_or_the_named_one(send_heartbeats: Callable[..., None]) -> None:
@@ -149,9 +158,10 @@ def test_a_rejection_is_distinguished_from_silence(tmp_path: Path) -> None:
         (without,), (needless,) = diagnose(keyed, timeout_seconds=30), diagnose(keyless, key=file, timeout_seconds=30)
     (silent,) = diagnose(f"tcp://127.0.0.1:{free_port()}", timeout_seconds=0.1)
     assert [exit_code([check]) for check in (without, needless, silent)] == [2, 2, 3]
-    assert "requires a key: pass --key FILE" in without.message
-    assert f"does not use keys: omit --key {file}" in needless.message
-    assert silent.message.startswith("no broker responds at tcp://127.0.0.1:")
+    assert without.message == Refusal.WANTS_KEY.message(keyed, None)
+    assert needless.message == Refusal.TAKES_NO_KEYS.message(keyless, file)
+    assert silent.name == "broker"
+    assert_mentions(silent.message, silent.broker, "firewall")
 
 
 def test_invalid_arguments_are_rejected_at_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -160,7 +170,7 @@ def test_invalid_arguments_are_rejected_at_once(tmp_path: Path, capsys: pytest.C
     with pytest.raises(SettingError, match="not for --run other"):
         doctor("tcp://127.0.0.1:1", key=key_file(tmp_path, "learner"), run="other")
     assert run_command(["doctor", "--quick", "--device", "cpu"]) == 2
-    assert "--device cannot be combined with --quick" in capsys.readouterr().err
+    assert_mentions(capsys.readouterr().err, "--device", "--quick")
 
 
 def test_a_different_version_is_named(tmp_path: Path) -> None:
@@ -172,9 +182,14 @@ def test_a_different_version_is_named(tmp_path: Path) -> None:
         compatible = command(newer, *options, "--quick")
     theirs = f"{__version__} (protocol {PROTOCOL})"
     assert (full.returncode, quick.returncode, compatible.returncode) == (2, 2, 0)
-    assert f"99.0 (protocol {PROTOCOL + 1}), but the broker has {theirs}, the syncer has {theirs}; " in full.stdout
-    assert f"FAIL  versions   this machine has 99.0 (protocol {PROTOCOL + 1}), but the syncer has " in quick.stdout
-    assert f"warn  versions   this machine has 99.0 (protocol {PROTOCOL}), but the syncer has " in compatible.stdout
+    for result, expected, protocol, peers in (
+        (full, "FAIL", PROTOCOL + 1, ["broker", "syncer"]),
+        (quick, "FAIL", PROTOCOL + 1, ["syncer"]),
+        (compatible, "warn", PROTOCOL, ["syncer"]),
+    ):
+        status, message = printed_checks(result.stdout)["versions"]
+        assert (status, message.count(theirs)) == (expected, len(peers))
+        assert_mentions(message, f"99.0 (protocol {protocol})", *peers)
 
 
 def test_a_run_is_judged_by_its_size_and_not_joined(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -210,7 +225,7 @@ def test_no_rate_is_reported_once_the_budget_is_used_up(
     monkeypatch.setattr(probes, "BURST_BYTES", 1000)
     with broker() as address:
         send_heartbeats(address)
-        assert statuses(doctor(address)).endswith("bandwidth warn, capacity skip")
+        assert list(statuses(doctor(address)).items())[-2:] == [("bandwidth", "warn"), ("capacity", "skip")]
 
 
 def test_a_health_check_reads_the_environment_and_needs_only_the_broker_s_libraries(tmp_path: Path) -> None:
@@ -220,10 +235,14 @@ def test_a_health_check_reads_the_environment_and_needs_only_the_broker_s_librar
         environment = {"DILOCO_BROKER": address, "DILOCO_KEY": str(file), "DILOCO_DEVICE": "cuda"}
         healthy = command(absent, "--quick", **environment)
     assert (healthy.returncode, healthy.stderr) == (0, "")
-    assert healthy.stdout.startswith(f"ok    broker     {address} answers, round trip ")
+    status, message = printed_checks(healthy.stdout)["broker"]
+    assert status == "ok"
+    assert_mentions(message, address, "ms")
     unhealthy = command(absent, "--quick", "--require-run", "--timeout", "0.2", **environment)
     assert unhealthy.returncode == 3
-    assert unhealthy.stdout.startswith("FAIL  broker     no broker responds at ")
+    status, message = printed_checks(unhealthy.stdout)["broker"]
+    assert status == "FAIL"
+    assert_mentions(message, address, "firewall")
     assert command(absent, "--device", "cpu").stderr.startswith("diloco: --device needs PyTorch")
 
 

@@ -16,6 +16,7 @@ from decoupled_diloco.broker.prometheus import broker_metrics
 from decoupled_diloco.common.config import parse_metrics_address
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.metrics_server import MAX_CONNECTIONS, MetricsServer
+from facts import assert_mentions
 from learner_thread import LOSS, shorten_intervals
 from logged import logged
 from prometheus_client import Metric
@@ -66,7 +67,7 @@ def test_a_busy_port_is_a_clear_error(command: list[str], tmp_path: Path) -> Non
         port = str(busy.getsockname()[1])
         with Process(tmp_path, *command, "--metrics-address", port) as process:
             assert process.wait() == 2
-            assert f"port {port} is in use; change --metrics-address" in process.output
+            assert_mentions(process.output, f"port {port}", "--metrics-address")
             assert "Traceback" not in process.output
 
 

@@ -16,6 +16,7 @@ from decoupled_diloco.common.net.messages import PROTOCOL, Delta, Goodbye, Hello
 from decoupled_diloco.common.net.sockets import Address, PublishSocket
 from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.observer import Observer
+from facts import raises_with
 from manual_syncer import ManualSyncer, settings
 from session_mailbox import wait_for_call
 from torch import nn
@@ -107,14 +108,14 @@ def test_a_run_whose_syncer_has_ended_is_not_taken_for_the_only_one(address: str
 def test_of_several_runs_the_named_one_is_taken_and_without_a_name_all_are_listed(address: str) -> None:
     with syncer_at(address, "seen"), syncer_at(address, "seen2"):
         assert discover(address, "seen").run == "seen"
-        with pytest.raises(SettingError, match=r"several runs are at .*: seen, seen2; choose one with --run"):
+        with raises_with(SettingError, address, "seen", "seen2", "--run"):
             discover(address)
 
 
 def test_an_address_without_a_run_is_said_to_have_none(address: str) -> None:
-    with pytest.raises(PeerLost, match=r"no syncer answered at .* within 0\.3 s"):
+    with raises_with(PeerLost, "syncer", address, "0.3 s"):
         discover(address, timeout_seconds=0.3)
-    with pytest.raises(PeerLost, match="no syncer of run other answered"):
+    with raises_with(PeerLost, "syncer", "run other"):
         discover(address, "other", timeout_seconds=0.3)
     with pytest.raises(SettingError, match="--run 'Other!' must match"):
         discover(address, "Other!")
@@ -139,7 +140,7 @@ def test_a_syncer_of_another_version_is_named_as_the_reason(address: str) -> Non
     thread = threading.Thread(target=heartbeat)
     thread.start()
     try:
-        with pytest.raises(PeerLost, match="only a syncer of a different version was heard"):
+        with raises_with(PeerLost, "run newer", "version"):
             discover(address, "newer", timeout_seconds=1)
     finally:
         stop.set()

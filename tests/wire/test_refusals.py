@@ -5,24 +5,24 @@ from __future__ import annotations
 import contextlib
 import socket as network
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
-import zmq
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig
 from decoupled_diloco.common.errors import PeerLost, Refused
 from decoupled_diloco.common.net.auth_keys import Key, Role, new_key, revoke
-from decoupled_diloco.common.net.channels import Endpoint
-from decoupled_diloco.common.net.connection_monitor import BROKEN_OFF, Refusal, mechanism_of
+from decoupled_diloco.common.net.channels import Channel, Endpoint
+from decoupled_diloco.common.net.connection_monitor import BROKEN_OFF, MECHANISM, VERSION, Refusal, mechanism_of
 from decoupled_diloco.common.net.messages import Ping, heartbeat_topic, prefix
 from decoupled_diloco.common.net.sockets import Address, BrokerConnection, PublishSocket, SubscribeSocket, refusal_of
 from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.session import join
 from decoupled_diloco.syncer.transport import Transport
+from facts import assert_mentions, raises_with
 from torch import nn
 from transport import context, free_port
 from waiting import wait_for
@@ -101,16 +101,13 @@ def test_without_a_key_one_is_asked_for(place: Place) -> None:
     with keyed(place) as address, lines(address, None) as mine:
         wait_for_refusal(mine, Refusal.WANTS_KEY)
         said = refusal_of(mine, str(address), None)
-        assert said == (
-            f"the broker at {address} requires a key: pass --key FILE or set DILOCO_KEY "
-            "(the hub's learner.key, or see diloco keys new)"
-        )
+        assert_mentions(said, address, "--key FILE", "DILOCO_KEY", "learner.key", "diloco keys new")
 
 
 def test_a_key_is_not_wanted_where_nobody_has_one(place: Place) -> None:
     with broker(free_port()) as address, lines(address, place.new()) as mine:
         wait_for_refusal(mine, Refusal.TAKES_NO_KEYS)
-        assert "does not use keys: omit --key FILE" in refusal_of(mine, str(address), Path("FILE"))
+        assert_mentions(refusal_of(mine, str(address), Path("FILE")), address, "omit --key FILE", "--keys")
 
 
 def test_an_unknown_key_is_refused_and_taken_once_it_is_known(place: Place) -> None:
@@ -121,7 +118,7 @@ def test_an_unknown_key_is_refused_and_taken_once_it_is_known(place: Place) -> N
         with lines(address, file) as mine:
             wait_for_refusal(mine, Refusal.UNKNOWN_KEY)
             said = refusal_of(mine, str(address), file)
-            assert said == f"the broker at {address} rejects the key {file} (unknown or revoked)"
+            assert_mentions(said, address, file, "unknown", "revoked")
             aside.rename(grant)
             wait_for_refusal(mine, None)
             assert comes_back(mine)
@@ -130,6 +127,7 @@ def test_an_unknown_key_is_refused_and_taken_once_it_is_known(place: Place) -> N
 def test_a_key_of_another_broker_is_distinguished_from_one_that_is_unknown(place: Place) -> None:
     with keyed(place) as address, lines(address, place.new(broker="elsewhere")) as mine:
         wait_for_refusal(mine, Refusal.OTHER_BROKER)
+        assert_mentions(refusal_of(mine, str(address), Path("FILE")), address, "FILE", "learner.key")
 
 
 def test_a_refusal_is_forgotten_when_the_broker_has_gone_or_has_changed_its_mind(place: Place) -> None:
@@ -181,44 +179,37 @@ def test_something_that_hangs_up_on_everybody_is_no_broker_that_refuses(place: P
 def test_a_broker_is_asked_what_it_wants_where_it_hangs_up_before_that_is_heard(place: Place) -> None:
     with keyed(place) as address:
         assert {mechanism_of(e) for e in endpoints(address)} == {"CURVE"}
-        with lines(address, None) as mine:
-            cut_off(mine)
-            assert {line.refusal for line in mine} == {Refusal.WANTS_KEY}
+        with cuts_handshakes(address) as (proxy, _), lines(proxy, None) as mine:
+            wait_for_refusal(mine, Refusal.WANTS_KEY)
     with broker(free_port()) as address:
         assert {mechanism_of(e) for e in endpoints(address)} == {"NULL"}
-        with lines(address, place.new()) as mine:
-            cut_off(mine)
-            assert {line.refusal for line in mine} == {Refusal.TAKES_NO_KEYS}
+        with cuts_handshakes(address) as (proxy, _), lines(proxy, place.new()) as mine:
+            wait_for_refusal(mine, Refusal.TAKES_NO_KEYS)
     assert mechanism_of(Address("127.0.0.1", free_port()).control_in) == ""
 
 
 def test_handshakes_that_a_load_balancer_or_a_flood_cut_are_no_refusal(place: Place) -> None:
-    with keyed(place) as address, lines(address, place.new()) as mine:
-        cut_off(mine)
-        cut_off(mine)
-        assert {line.refusal for line in mine} == {None}
+    with keyed(place) as address, cuts_handshakes(address) as (proxy, probes), lines(proxy, place.new()) as mine:
+
+        def has_read_two_answers() -> bool:
+            looked(mine)
+            assert {line.refusal for line in mine} == {None}
+            # A connection probes again only after it has read the previous answer.
+            return all(probes.count(channel) >= 3 for channel in Channel)
+
+        wait_for(has_read_two_answers, "each connection probes the broker repeatedly")
 
 
 def endpoints(address: Address) -> list[Endpoint]:
     return [address.control_in, address.control_out, address.bulk_in, address.bulk_out]
 
 
-def cut_off(mine: list[BrokerConnection]) -> None:
-    """Let all of them be cut off again and again, as on a busy machine, and hear nothing else."""
-    for line in mine:
-        handshakes = line._monitor
-        for _ in range(BROKEN_OFF):
-            handshakes._take(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, 0)
-        question = handshakes._probe
-        assert question is not None
-        handshakes._answered(question.result(60))
-
-
 def test_discovery_and_syncer_say_why_they_wait(place: Place) -> None:
     with keyed(place) as address:
-        with pytest.raises(Refused, match=r"requires a key: pass --key FILE .*; nothing arrived for 4 s"):
+        wants_key = Refusal.WANTS_KEY.message(str(address), None)
+        with raises_with(Refused, wants_key, "4 s"):
             discover(str(address), timeout_seconds=4)
-        with pytest.raises(Refused, match=r"requires a key: pass --key FILE .*; me waited 4 s"):
+        with raises_with(Refused, wants_key, "me", "4 s"):
             join(str(address), nn.Linear(2, 2), None, run="r", name="me", join_timeout_seconds=4)
         file = place.new(broker="elsewhere", role="syncer", name="s")
         syncer = Transport(str(address), "r", lambda *_: None, file)
@@ -226,7 +217,7 @@ def test_discovery_and_syncer_say_why_they_wait(place: Place) -> None:
 
             def told() -> bool:
                 syncer.wait(0.01)
-                return "is not the one that the key" in syncer.problem[1]
+                return Refusal.OTHER_BROKER.message(str(address), file) in syncer.problem[1]
 
             wait_for(told, "the syncer is told")
         finally:
@@ -238,7 +229,7 @@ def test_with_a_key_discovery_asks_for_heartbeats_of_its_run_alone(
 ) -> None:
     asked: list[bytes] = []
     monkeypatch.setattr(SubscribeSocket, "subscribe", lambda _self, topic: asked.append(topic))
-    with pytest.raises(PeerLost, match="no syncer of run r answered"):
+    with raises_with(PeerLost, "syncer", "run r"):
         discover(f"tcp://127.0.0.1:{free_port()}", timeout_seconds=0.1, key=place.new())
     assert asked == [heartbeat_topic("r")]
 
@@ -247,19 +238,47 @@ def test_with_a_key_discovery_asks_for_heartbeats_of_its_run_alone(
 def hangs_up() -> Iterator[tuple[Address, list[Any]]]:
     """What takes every connection and closes it at once, as some do whose service behind them is away."""
     calls: list[Any] = []
+    with serving(calls.append) as address:
+        yield address, calls
+
+
+@contextlib.contextmanager
+def cuts_handshakes(target: Address) -> Iterator[tuple[Address, list[Channel]]]:
+    """A proxy that cuts every handshake, as on a busy machine, but forwards probes of the broker's mechanism.
+
+    Yields its address and the channel of each probe so far.
+    """
+    # A probe sends its version together with the signature, whereas libzmq first waits for the peer's signature.
+    channel_of = {channel.signature + VERSION: channel for channel in Channel}
+    probes: list[Channel] = []
+
+    def forward_probe(client: network.socket) -> None:
+        opening = client.recv(64)
+        if opening in channel_of:
+            with network.create_connection((target.host, target.port)) as upstream:
+                upstream.sendall(opening)
+                client.sendall(upstream.recv(MECHANISM.stop, network.MSG_WAITALL))
+            probes.append(channel_of[opening])
+
+    with serving(forward_probe) as address:
+        yield address, probes
+
+
+@contextlib.contextmanager
+def serving(handle: Callable[[network.socket], None]) -> Iterator[Address]:
+    """Accept one connection at a time, pass it to `handle`, and close it."""
+
+    def serve(listener: network.socket) -> None:
+        with contextlib.suppress(OSError):  # shut down: the test is over
+            while True:
+                with listener.accept()[0] as client, contextlib.suppress(ConnectionError):
+                    handle(client)
+
     port = free_port()
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(network.create_server(("127.0.0.1", port)))
-        thread = threading.Thread(target=_hang_up, args=(listener, calls), daemon=True)
+        thread = threading.Thread(target=serve, args=(listener,), daemon=True)
         stack.callback(thread.join)
         stack.callback(listener.shutdown, network.SHUT_RDWR)
         thread.start()
-        yield Address("127.0.0.1", port), calls
-
-
-def _hang_up(listener: network.socket, calls: list[Any]) -> None:
-    with contextlib.suppress(OSError):  # shut down: the test is over
-        while True:
-            accepted, who = listener.accept()
-            accepted.close()
-            calls.append(who)
+        yield Address("127.0.0.1", port)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -25,7 +26,7 @@ from decoupled_diloco.common.net.messages import (
     heartbeat_topic,
     prefix,
 )
-from decoupled_diloco.common.net.sockets import Address, Context, PublishSocket, Waker
+from decoupled_diloco.common.net.sockets import Address, Context, PublishSocket, SubscribeSocket, Waker
 from transport import BrokerChild, broker_here, context, downlink, free_port, meet, next_of, take_all, update, uplink
 from waiting import wait_for
 
@@ -295,9 +296,23 @@ def test_messages_are_numbered_kind_by_kind_and_answers_to_one_are_not() -> None
         assert down.gaps == 0
 
 
+def directly_connected(made: Context) -> tuple[SubscribeSocket, Callable[[Message], None]]:
+    """Return a receiver, and a function that delivers a message to it with its sequence number unchanged."""
+    sender = made.socket(zmq.XPUB)
+    down = downlink(made, Address("127.0.0.1", sender.bind_to_random_port("tcp://127.0.0.1")).control_out, b"")
+    assert sender.poll(30_000), "the subscription arrives"
+
+    def deliver(message: Message) -> None:
+        sender.send_multipart(encode(message))
+        assert down.socket.poll(30_000)
+        assert down.receive() is not None
+
+    return down, deliver
+
+
 def test_gaps_are_counted_for_each_sender_life_and_kind_apart() -> None:
     with context() as made:
-        down = downlink(made, Address("127.0.0.1", 1).control_out, b"")
+        down, deliver = directly_connected(made)
         for message in (
             heartbeat(sequence=5),
             heartbeat(sequence=6),
@@ -317,7 +332,7 @@ def test_gaps_are_counted_for_each_sender_life_and_kind_apart() -> None:
             heartbeat(sequence=0),
             heartbeat(sequence=11),
         ):
-            down._note_sequence(message)
+            deliver(message)
         assert down.gaps == 3
 
 
@@ -326,14 +341,17 @@ def test_senders_with_invented_names_and_numbers_cost_a_receiver_bounded_memory(
 ) -> None:
     monkeypatch.setattr(sockets, "SENDERS_REMEMBERED", 50)
     with context() as made:
-        down = downlink(made, Address("127.0.0.1", 1).control_out, b"")
+        down, deliver = directly_connected(made)
         for i in range(500):
-            down._note_sequence(heartbeat(f"n{i}", sequence=1))
-            down._note_sequence(heartbeat("steady", sequence=i + 1))
-        assert len(down._newest) <= 50
-        assert down.gaps == 0, "who is heard all the time is remembered"
-        down._note_sequence(heartbeat("steady", sequence=2**53))
-        down._note_sequence(heartbeat("n499", sequence=2**53))
+            deliver(heartbeat(f"n{i}", sequence=1))
+            deliver(heartbeat("steady", sequence=i + 1))
+        assert down.gaps == 0
+        deliver(heartbeat("steady", sequence=502))
+        assert down.gaps == 1, "who is heard all the time is remembered"
+        deliver(heartbeat("n450", sequence=9))
+        assert down.gaps == 1, "the 51st most recent sender is forgotten"
+        deliver(heartbeat("steady", sequence=2**53))
+        deliver(heartbeat("n499", sequence=2**53))
         assert down.gaps <= 2**53, "our own reports of it must stay sendable"
 
 

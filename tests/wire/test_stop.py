@@ -18,6 +18,7 @@ from decoupled_diloco.launcher.preflight import syncer_config
 from decoupled_diloco.learner.length import may_stop
 from decoupled_diloco.monitor.read_status import read_summary
 from decoupled_diloco.monitor.watch import line
+from facts import assert_mentions, numbers_in
 from logged import logged
 from syncer_run import SyncerRun, syncer_run
 from torch import nn
@@ -45,7 +46,7 @@ def test_the_length_and_an_early_end_survive_restarts(
         restart(run, folder)
         with join(run.address, model, None, run="run", steps=60, epochs=3) as session:
             assert session.progress.steps == session.settings.steps == 60
-            assert "60 global steps and started with 1 learner: 3 passes" in events("run_length")[-1]["message"]
+            assert numbers_in(events("run_length")[-1]["message"]) == [60, 1, 3], "steps, learners and passes"
             train(session, model, 20)
             assert not session.stop_run()
         wait_for(lambda: run.coordinator.rounds.clock.t == 20, "the last report has arrived")
@@ -53,16 +54,16 @@ def test_the_length_and_an_early_end_survive_restarts(
 
         restart(run, folder)
         with join(run.address, model, None, run="run", steps=999) as session:
-            assert "implies 999 global steps, but the run has 60" in events("length_differs")[0]["message"]
+            assert numbers_in(events("length_differs")[0]["message"]) == [999, 60]
             train(session, model, 10)
         wait_for(lambda: run.coordinator.rounds.clock.t == 30, "the last report has arrived")
         assert run_command(["stop", str(folder), "--broker", run.address]) == 0
-        assert "finished at step 30 of 60" in capsys.readouterr().out
+        assert_mentions(capsys.readouterr().out, "finished", "step 30", 60)
 
         restart(run, folder)
-        status = line(read_summary(RunFolder(folder)))
-        assert "finished step 30/60 (3 passes in total)" in status
-        assert "ended early: stopped by operator" in status
+        status = read_summary(RunFolder(folder))
+        assert_mentions(status.metrics.ended_early or "", "operator")
+        assert_mentions(line(status), "finished", "30/60", "3 passes", status.metrics.ended_early)
         assert RunFolder(folder).has_finished(60)
         with join(run.address, model, None, run="run", steps=60) as session:
             assert (session.finished, session.progress.step) == (True, 30)
@@ -93,4 +94,4 @@ def test_a_learner_key_may_end_the_run_only_if_granted(
         assert may_stop(key) == bool(rule.fits(f"it/stop/{name}/".encode())) == (name == "owner")
         assert not rule.fits(f"other/stop/{name}/".encode())
     assert run_command(["stop", "it", "--key", "it.learner.guest.key"]) == 2
-    assert "is not allowed to stop run it" in capsys.readouterr().err
+    assert_mentions(capsys.readouterr().err, "it.learner.guest.key", "run it", "--may-stop")

@@ -15,6 +15,7 @@ from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.observer import Observer
 from decoupled_diloco.monitor.doctor.diagnose import diagnose
 from decoupled_diloco.syncer.transport import Transport
+from facts import assert_mentions
 from logged import logged
 from torch import nn
 from transport import HWM, BrokerChild, context
@@ -64,19 +65,21 @@ def test_a_name_that_leads_nowhere_any_more_is_named_and_forgotten_once_it_is_ba
             SubscribeSocket(made, address.control_out, hwm_messages=HWM),
         ]
 
-        def looked() -> bool:
+        def problems() -> list[str]:
             for line in lines:
                 line.socket.poll(5)
                 line.look()
-            return all(line._monitor.connected for line in lines)
+            return [line.unresolved for line in lines]
 
-        wait_for(looked, "both are connected")
-        known[0] = False
-        assert unresolved_of(lines) == "", "what is connected needs no name"
         broker.kill()
-        wait_for(lambda: not looked() and unresolved_of(lines), "the name is named")
-        assert unresolved_of(lines).startswith("host name localhost cannot be resolved (Name or service not known)")
+        known[0] = False
+        wait_for(lambda: all(problems()), "the name is reported")
+        broker.start()  # libzmq has its own resolver, so it connects
+        wait_for(lambda: not any(problems()), "what is connected needs no name")
+        broker.kill()
+        wait_for(lambda: all(problems()), "the name is reported once the connections are lost")
+        assert_mentions(unresolved_of(lines), "localhost", "Name or service not known")
         known[0] = True
+        wait_for(lambda: not any(problems()), "the name is resolved again")
         broker.start()
-        wait_for(looked, "both are connected again")
         assert unresolved_of(lines) == ""

@@ -71,7 +71,7 @@ def compiler(tmp_path: object, monkeypatch: pytest.MonkeyPatch) -> Iterator[None
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))
     with config.patch(compile_threads=1):
         yield
-    torch._dynamo.reset()
+    torch.compiler.reset()
 
 
 @pytest.mark.tools

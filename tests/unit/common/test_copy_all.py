@@ -55,9 +55,10 @@ def test_tensors_that_are_not_contiguous_are_copied() -> None:
 
 def test_a_copy_into_a_parameter_counts_as_a_write() -> None:
     parameter = torch.nn.Parameter(torch.zeros(10, device="cpu"))
-    before = parameter._version
+    loss = parameter.square().sum()
     copy_all([parameter], [torch.ones(10, device="cpu")])
-    assert parameter._version > before
+    with pytest.raises(RuntimeError, match="inplace"):  # autograd notices that its input has changed
+        torch.autograd.backward(loss)
     assert parameter.eq(1).all()
 
 

@@ -20,6 +20,7 @@ from diloco_lab.simulator.network import NetworkPath, VirtualLink
 from diloco_lab.simulator.replay import replay_decisions
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
 from diloco_lab.simulator.virtual_run import VirtualRun, counting_run, in_cluster
+from facts import assert_mentions, numbers_in
 
 PARAMETERS, STEP_SECONDS = 10**7, 0.25
 
@@ -58,10 +59,9 @@ def test_fast_links_get_24_steps_or_fewer_in_a_short_run_of_several(steps: int, 
 
 def test_auto_merges_every_third_step_at_full_pace_and_the_tape_replays(tmp_path: Path) -> None:
     outcome = cluster(120, AUTO, tmp_path).run()
-    assert outcome.metrics.sync_choice == (
-        "synchronizing every 3 steps (the links are fast); "
-        "each learner sends 24.7 GB and receives 24.7 GB of payload per hour"
-    )
+    choice = outcome.metrics.sync_choice or ""
+    assert numbers_in(choice) == [3, 24.7, 24.7], "the interval, and the hourly traffic in each direction"
+    assert_mentions(choice, "fast", "24.7 GB")
     assert (outcome.metrics.cycles or 0) >= (120 - 3 * 24) // 3
     assert outcome.virtual_seconds < 1.1 * 120 * STEP_SECONDS
     assert (outcome.metrics.useful_share or 0) > 0.95

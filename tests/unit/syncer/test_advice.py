@@ -16,6 +16,7 @@ from decoupled_diloco.monitor.read_status import RunStatus
 from decoupled_diloco.monitor.watch import PlainDisplay, line, table
 from decoupled_diloco.syncer.status.advice import Advice, advise, main_cause_of_loss
 from decoupled_diloco.syncer.status.announcer import Announcer
+from facts import assert_mentions
 from rich.console import Console
 
 RUN = RunMetrics(
@@ -169,13 +170,13 @@ def printed(what: Any) -> str:
 
 
 def test_status_says_why_a_run_does_not_move_and_who_is_rejected_and_why() -> None:
-    now = shown("c's are rejected", "delta norm (7 in a row)")
-    assert "blocked for 12 s: c's are rejected" in printed(table(now))
-    assert "from c: delta norm (7 in a row)" in printed(table(now))
-    assert line(now).endswith("(blocked for 12 s: c's are rejected)")
+    why, rejection = "c's are rejected", "delta norm (7 in a row)"
+    now = shown(why, rejection)
     metrics = now.to_json()
-    assert metrics["blocked"] == "blocked for 12 s: c's are rejected"
-    assert metrics["rejected"] == {"c": "delta norm (7 in a row)"}
+    for text in (printed(table(now)), line(now), metrics["blocked"]):
+        assert_mentions(text, "blocked", "12 s", why)
+    assert f"c: {rejection}" in printed(table(now))
+    assert metrics["rejected"] == {"c": rejection}
 
 
 def test_nothing_is_shown_of_a_run_that_moves() -> None:

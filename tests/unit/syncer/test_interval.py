@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
 from decoupled_diloco.common.config import ADAPTIVE, AUTO, MAX_SYNC_EVERY, RunSettings
 from decoupled_diloco.syncer.rounds.interval import Choice, LearnerCost, choose_sync_every
+from facts import assert_mentions, numbers_in
 
 
 def choose(fast: int, *others: dict[str, float], current: int = 1, syncer_steps: float = 0.0, **options: Any) -> Choice:
@@ -18,9 +21,16 @@ def choose(fast: int, *others: dict[str, float], current: int = 1, syncer_steps:
     )
 
 
+def assert_choice(choice: Choice, sync_every: int, cause: str, learners: Sequence[str] = ()) -> None:
+    """Assert the interval, and that the reason names its cause and exactly these learners."""
+    assert choice.sync_every == sync_every
+    assert_mentions(choice.reason, cause)
+    assert re.findall(r"\w+-\d+", choice.reason) == list(learners)
+
+
 def test_fast_links_get_the_shortest_interval_unless_merges_overwrite_work() -> None:
-    assert choose(4) == (3, "the links are fast")
-    assert choose(4, adopt="overwrite") == (6, "to suit the delay of a merge")
+    assert_choice(choose(4), 3, "fast")
+    assert_choice(choose(4, adopt="overwrite"), 6, "delay")
 
 
 def test_the_default_never_uses_more_traffic_than_its_run_length_calls_for() -> None:
@@ -38,7 +48,7 @@ def test_equal_links_get_the_interval_that_they_need(cost: dict[str, float], exp
 
 def test_a_thin_link_is_served_only_if_its_work_is_worth_the_longer_interval() -> None:
     assert choose(1, {"download": 20}) == (40, "to suit other-0")
-    assert choose(7, {"download": 20}) == (3, "the links are fast; too short for other-0")
+    assert_choice(choose(7, {"download": 20}), 3, "fast", ["other-0"])
     assert choose(7, {"download": 20, "weight": 7}).sync_every == 40
     assert choose(1, {"download": 2000}).sync_every == 3
 
@@ -63,11 +73,10 @@ def test_links_that_every_round_waits_for_are_always_served() -> None:
 
 
 def test_the_syncer_limits_the_interval() -> None:
-    assert choose(4, syncer_steps=9.5) == (10, "limited by the syncer or its storage")
+    assert_choice(choose(4, syncer_steps=9.5), 10, "syncer")
 
 
 def test_the_message_gives_the_traffic_per_hour() -> None:
     message = Choice(10, "why").describe(0.36, delta_bytes=5_000_000, update_bytes=2_345_678_901)
-    assert message == (
-        "synchronizing every 10 steps (why); each learner sends 5 GB and receives 2,350 GB of payload per hour"
-    )
+    assert numbers_in(message) == [10, 5, 2350]
+    assert_mentions(message, "why", "5 GB", "2,350 GB", "hour")

@@ -190,14 +190,14 @@ def test_logs_name_the_tcp_peer_and_loopback_has_no_privileges(
         return any(all(word in line for word in words) for line in lines)
 
     def connect_from(source: str, key: Key) -> None:
-        socket = peers._context.socket(zmq.SUB)
+        socket = made.socket(zmq.SUB)
         socket.curve_serverkey, socket.curve_publickey = key.broker.encode(), key.public.encode()
         socket.curve_secretkey, socket.routing_id = key.secret.encode(), b"." * Channel.CONTROL_OUT
         socket.connect(f"tcp://{source}:0;127.0.0.1:{peers.address.port}")
         sockets.append(socket)
 
     sockets: list[zmq.Socket[bytes]] = []
-    with keyed_broker(tmp_path) as (_, peers):
+    with keyed_broker(tmp_path) as (_, peers), context() as made:
         connect_from("127.0.0.7", peers.keys["learner"])
         wait_for(lambda: logged("client_connected", "127.0.0.7"), "the client is logged")
         unknown = replace(

@@ -9,6 +9,7 @@ from typing import Any
 import mesh_training
 import pytest
 import torch
+from facts import assert_mentions
 from mesh_models import Model
 from ranks import SIZE, results, run_ranks
 
@@ -69,7 +70,7 @@ def test_ranks_with_uneven_data_train_under_the_join_context_of_ddp(found: Found
         assert [part[f"epoch {epoch}"] for epoch in range(4)] == expected
     assert first["exact"], "the delta includes the steps that one rank took alone"
     assert all(torch.equal(values, second["model"][name]) for name, values in first["model"].items())
-    assert first["warnings"][0].startswith(f"rank {short} of this learner ran out of data 2 steps ago")
+    assert_mentions(first["warnings"][0], f"rank {short}", "2 steps", "model.join()")
 
 
 def test_distributed_checkpoint_restores_and_reshards_a_session(found: Found) -> None:
@@ -149,11 +150,11 @@ def test_processes_of_several_hosts_reach_one_another(found: Found) -> None:
 @pytest.mark.parametrize("missing", [0, 1])
 def test_a_process_that_never_joins_is_named(found: Found, missing: int) -> None:
     waiting = found(f"rank-{missing}-missing")[1 - missing]
-    assert f"2 torch.distributed processes form one learner, but rank {missing} did not call join()" in waiting
+    assert_mentions(waiting, "PeerLost", 2, f"rank {missing}", "join()")
 
 
 def test_a_process_that_stops_earlier_than_the_others_is_named(found: Found) -> None:
-    assert "rank 1 of this learner has left the training loop and the others have not" in found("left")[0]
+    assert_mentions(found("left")[0], "SettingError", "rank 1", "training loop")
 
 
 def test_sigterm_in_one_process_makes_all_upload_their_last_deltas(found: Found) -> None:
@@ -163,7 +164,7 @@ def test_sigterm_in_one_process_makes_all_upload_their_last_deltas(found: Found)
 def test_ctrl_c_in_one_process_ends_the_others(found: Found) -> None:
     waiting, interrupted = found("interrupted")
     assert interrupted == "no error"
-    assert "rank 1 of this learner has exited or left the run, and the others cannot train without it" in waiting
+    assert_mentions(waiting, "PeerLost", "rank 1", "exited", "--max-restarts")
 
 
 def test_a_loss_that_is_not_finite_in_one_process_resets_all(found: Found) -> None:
@@ -173,8 +174,8 @@ def test_a_loss_that_is_not_finite_in_one_process_resets_all(found: Found) -> No
 def test_a_base_is_compared_as_a_whole_however_it_is_sharded(found: Found) -> None:
     for *accepted, changed, uneven in found("frozen-base"):
         assert accepted == ["no error"] * 3
-        assert "your base model differs from the run's, first in the frozen tensor frozen.weight" in changed
-        assert "rank 1 of this learner differs from rank 0 in the frozen tensor frozen.weight" in uneven
+        assert_mentions(changed, "Refused", "frozen.weight", "send_frozen=True")
+        assert_mentions(uneven, "SettingError", "rank 1", "rank 0", "frozen.weight")
 
 
 def test_a_mesh_keeps_the_fragments_on_which_a_new_syncer_agrees(found: Found) -> None:

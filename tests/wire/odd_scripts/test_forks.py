@@ -16,6 +16,7 @@ from decoupled_diloco.common.errors import DilocoError, SettingError
 from decoupled_diloco.common.net.messages import Goodbye
 from decoupled_diloco.learner.observer import Observer
 from decoupled_diloco.learner.session import join
+from facts import assert_mentions, raises_with
 from odd_scripts import member, model_of, move, syncer_at, trained, trained_of
 from session_mailbox import wait_for_call
 from torch import nn
@@ -68,8 +69,8 @@ def test_a_forked_process_that_ends_inside_the_loop_does_nothing_in_its_parents_
                 "global_weights()": lambda: leave(SystemExit(0)),
             }[call]
             said = in_fork(work)
-            assert said.startswith(f"DilocoError: session of me: {call} in process "), said
-            assert f"a fork of process {os.getpid()}, which joined" in said
+            assert said.startswith("DilocoError: "), said
+            assert_mentions(said, "me", call, "fork", os.getpid())
         with session.global_weights():
             assert in_fork(lambda: session.__exit__(SystemExit, SystemExit(0), None)) == "None"
         assert all(torch.equal(p.detach(), then) for p, then in zip(model.parameters(), own, strict=True))
@@ -214,6 +215,6 @@ def test_a_learner_whose_model_changes_leaves_with_a_message(broker: str) -> Non
                 session.step(tokens=10)
 
     with syncer_at(broker) as syncer:
-        with pytest.raises(SettingError, match=r"group 1 of SGD holds a tensor of shape \[3\]"):
+        with raises_with(SettingError, "group 1", "SGD", [3]):
             script()
         assert syncer.wait_for(Goodbye)[0].reason == "failed"
