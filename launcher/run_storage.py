@@ -85,6 +85,8 @@ def current_setup(folder: RunFolder, given: str, *, waits: bool = False) -> Setu
         retry = persistently if waits and location == local.storage else patiently
         stored = retry(lambda: read_setup(storage))
     uses_default_storage = not location and not local.storage
+    if uses_default_storage:
+        _refuse_emptied(folder)
     may_have_new_length = stored is not None and local.open_length
     if uses_default_storage and not may_have_new_length:
         return local
@@ -101,6 +103,16 @@ def current_setup(folder: RunFolder, given: str, *, waits: bool = False) -> Setu
             "correct --storage, or continue that run in an empty --dir"
         )
     return setup
+
+
+def _refuse_emptied(folder: RunFolder) -> None:
+    """Reject a run whose default storage was deleted. It would start over, and then overwrite its trained model."""
+    if may_have_begun(folder.storage_location) or not folder.has_merged():
+        return
+    remedy = LOST_STORAGE_ADVICE
+    if folder.model.is_file():
+        remedy = f"start a new run with --init {folder.name}/{folder.model.name}"
+    raise SettingError(f"the checkpoints of {folder.name} are missing; restore {folder.name}/global, or {remedy}")
 
 
 def save_setup(folder: RunFolder, setup: Setup, *, may_extend: bool, waits: bool = False) -> None:

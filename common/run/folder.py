@@ -78,8 +78,8 @@ class Setup:
             )
         except (KeyError, TypeError, AttributeError, Malformed) as error:
             raise SettingError(
-                f"{source} is not a run's settings ({error}); if a different version of this package "
-                "wrote it, use that version"
+                f"{source} is from a different version of this package, or is damaged. To continue an older run, "
+                f"export its model with the version that wrote it, and pass that file to --init. Details: {error}"
             ) from error
 
     def to_map(self) -> dict[str, Any]:
@@ -237,6 +237,15 @@ class RunFolder:
         summary = self.summary()
         length: int = summary.get("steps_total") or summary.get("t", 0)
         return summary.get("state") == "finished" and steps <= length
+
+    def has_merged(self) -> bool:
+        """Whether the run's history records a merge. Unlike the checkpoints, it is not part of the storage."""
+        with suppress(OSError), self.history_file.open("rb") as file:
+            for line in file:
+                with suppress(ValueError, AttributeError):  # a killed syncer can leave a partial line
+                    if json.loads(line).get("merges"):
+                        return True
+        return False
 
     def saved_step(self) -> int | None:
         """The global step of the newest checkpoint, for runs without a summary; None if there is none."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import shutil
 import sys
@@ -112,6 +113,33 @@ def test_a_run_moves_by_copying_its_storage_and_never_restarts_silently_without_
     shutil.rmtree("shared")
     with raises_with(SettingError, "shared", "--init"):
         start("a")
+
+
+def test_a_run_that_has_merged_never_starts_over_after_its_checkpoints_were_deleted() -> None:
+    start("a")
+    folder = find_run("./a")
+    folder.history_file.write_text('{"kind": "sample", "merges": 0}\n{"kind": "sam')
+    shutil.rmtree("a/global")
+    start("a")  # nothing was lost
+    folder.history_file.write_text('{"kind": "sam\n{"kind": "sample", "merges": 3}\n')
+    folder.model.write_bytes(b"trained")
+    shutil.rmtree("a/global")
+    with raises_with(SettingError, "a/global", "--init a/model.safetensors"):
+        start("a")
+    with raises_with(SettingError, "a/global"):
+        prepare({"resume": Path("./a"), "learners": 0})
+
+
+def test_the_folder_of_an_older_version_is_refused_and_left_untouched() -> None:
+    start("a")
+    file = Path("a/settings.json")
+    older = json.loads(file.read_text())
+    del older["run"]["flatten_gain"]
+    file.write_text(json.dumps(older))
+    before = {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
+    with raises_with(SettingError, "a/settings.json", "version", "--init"):
+        start("a")
+    assert {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()} == before
 
 
 def test_up_resumes_from_storage_alone_and_status_names_it(capsys: pytest.CaptureFixture[str]) -> None:
