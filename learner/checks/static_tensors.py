@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from ...common.tensors.flat_vectors import bytes_of
+from ...common.tensors.digests import digest
 from ...common.tensors.fragments import MERGED_KINDS
 from ..model.local_model import LocalModel
 from ..model.tensors import Entry, is_opaque, own_part
@@ -13,7 +13,7 @@ SAMPLE_ELEMENTS = 61
 
 
 class StaticTensorWatch:
-    """Compares samples of each tensor with those at the join.
+    """Compares a digest of each tensor with that at the join.
 
     Version counters would miss writes through `.data`, the usual way to update an EMA teacher.
     """
@@ -22,12 +22,14 @@ class StaticTensorWatch:
         self._local_model = local_model
         base = {spec.name for spec in local_model.plan.layout.base}
         watched = (entry for entry in local_model.all_entries if _is_watched(entry, is_base=entry.name in base))
-        self._samples = [(entry, _sample(entry)) for entry in watched]
+        self._digests = [(entry, _digest(entry)) for entry in watched]
 
     def changed(self) -> list[Entry]:
-        """Return the tensors that have changed. Waits for the device."""
+        """Return the tensors that have changed, and stop watching them. Waits for the device."""
         self._local_model.find_buffers()
-        return [entry for entry, before in self._samples if _sample(entry) != before]
+        changed = {entry.name: entry for entry, before in self._digests if _digest(entry) != before}
+        self._digests = [(entry, before) for entry, before in self._digests if entry.name not in changed]
+        return list(changed.values())
 
 
 def _is_watched(entry: Entry, *, is_base: bool) -> bool:
@@ -38,7 +40,10 @@ def _is_watched(entry: Entry, *, is_base: bool) -> bool:
     return not (entry.kind in MERGED_KINDS or is_quantized or is_batch_counter)
 
 
-def _sample(entry: Entry) -> bytes:
+def _digest(entry: Entry) -> str:
     values = own_part(entry.tensor).reshape(-1)
-    sample = values[:: len(values) // SAMPLE_ELEMENTS + 1]
-    return bytes(bytes_of(sample.clone(memory_format=torch.contiguous_format))) if len(sample) else b""
+    # Frozen weights can be gigabytes, and a change moves nearly all of them. In a buffer, such as a queue or a
+    # codebook, it may affect only a few rows.
+    if entry.kind != "buffer":
+        values = values[:: len(values) // SAMPLE_ELEMENTS + 1].clone(memory_format=torch.contiguous_format)
+    return digest(values) if len(values) else ""

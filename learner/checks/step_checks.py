@@ -9,6 +9,7 @@ import torch
 
 from ...common.errors import SettingError
 from ...common.log import get_logger
+from ...common.printable import first_names
 from ..model.local_model import LocalModel
 from ..model.optimizer_groups import Optimizers, TrainedTensors, unstepped
 from ..model.shards import in_mesh
@@ -112,12 +113,12 @@ class StepChecks:
         return counted
 
     def check_static_tensors(self) -> None:
-        """Warn if the script has changed a tensor whose values the run does not keep, once for each kind."""
-        for entry in self._static.changed():
-            if entry.kind == "buffer":
-                self._warn("buffer_changed", _BUFFER_CHANGED.format(entry.name))
-            else:
-                self._warn("frozen_changed", _FROZEN_CHANGED.format(entry.name))
+        """Warn about tensors that the script has changed since the last check, but that the run does not keep."""
+        changed = self._static.changed()
+        if buffers := [entry.name for entry in changed if entry.kind == "buffer"]:
+            log.warning("buffer_changed", learner=self._learner, message=_BUFFER_CHANGED.format(first_names(buffers)))
+        if frozen := [entry.name for entry in changed if entry.kind != "buffer"]:
+            log.warning("frozen_changed", learner=self._learner, message=_FROZEN_CHANGED.format(first_names(frozen)))
 
     def _check_copies(self) -> None:
         for optimizer in self.optimizers.all:
@@ -168,13 +169,13 @@ class StepChecks:
 
 
 _FROZEN_CHANGED = (
-    "the frozen tensor {} changed after join(), but other learners and the run's model file do not get the new values; "
+    "frozen tensors changed after join() ({}), but other learners and the run's model file do not get the new values; "
     "if you need them, save the model in your script"
 )
 _BUFFER_CHANGED = (
-    "the buffer {0} changed after join(), but the run treats it as a constant, so other learners and the model file "
+    "buffers that the run treats as constants changed after join() ({}), so other learners and the model file "
     "do not get the new values. To average a floating-point buffer, start a new run with "
-    "join(merge={{'{0}': 'mean'}}); otherwise, save the model in your script"
+    "join(merge={{'NAME': 'mean'}}); otherwise, save the model in your script"
 )
 _NOT_KEPT = "{}: the model did not keep the values it adopted: {}; pass those f32 tensors by name to join(masters=...)"
 _UNDONE = "one step later the old values were back, so the optimizer updates its own copies of the weights"

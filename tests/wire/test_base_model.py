@@ -123,7 +123,7 @@ def test_discarded_weights_and_a_changing_base_are_reported(run: SyncerRun, even
     first.base.weight.data.mul_(0.99)
     train(session, first)
     (warning,) = events("frozen_changed")
-    assert "base.weight changed" in warning["message"]
+    assert "base.weight" in warning["message"]
     for name, model in (("same-start", loaded(seed=1)), ("other-start", loaded(seed=2))):
         run.stop()
         run.start()

@@ -166,6 +166,28 @@ def test_an_averaged_constant_keeps_its_bits_and_changes_to_static_tensors_are_r
         assert torch.equal(learner.model.get_buffer("features"), Drifting.CONSTANT)
 
 
+class Enqueuing(OwnLearner):
+    """Changes a counter, and one row of a queue that is too large to be averaged."""
+
+    def __init__(self) -> None:
+        model = with_buffers(count=torch.tensor(0), queue=torch.zeros(50_000, 16))
+        super().__init__(model, torch.optim.SGD(model.parameters(), lr=1e-3))
+
+    def train(self) -> int:
+        self.model(torch.ones(4)).backward()
+        self.optimizer.step()
+        self.model.get_buffer("count").add_(1)
+        self.model.get_buffer("queue")[7] = 1.0
+        return 1
+
+
+def test_the_warning_names_every_changed_buffer_even_if_only_one_row_changed(tmp_path: Path) -> None:
+    with logged(tmp_path) as events:
+        run_of({"a": Enqueuing()}, Enqueuing().model, steps=12, sync_every=6).run()
+        (warning,) = events("buffer_changed")
+    assert "count, queue" in warning["message"]
+
+
 class Replacing(nn.Module):
     """Assigns its buffer anew in each step."""
 
