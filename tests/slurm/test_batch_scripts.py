@@ -36,6 +36,12 @@ def wait_for_merges(cwd: Path, *learners: Job) -> None:
     eventually(lambda: names <= merged(), f"deltas of {names} are merged")
 
 
+def wait_for_cycle(cwd: Path, fragments: int) -> None:
+    """Wait for a new merge of every fragment. Until then, the syncer may still hold a learner's earlier last deltas."""
+    before = len(events(cwd, "merged"))
+    eventually(lambda: len({row["fragment"] for row in events(cwd, "merged")[before:]}) == fragments, "a cycle passes")
+
+
 def approach_time_limit(job: Job) -> None:
     """Lower the time limit until Slurm has sent the signal that the script asks for. It checks every 30 s."""
     job.update("TimeLimit=2")
@@ -121,7 +127,7 @@ def test_a_learner_of_two_nodes_hands_in_its_last_deltas_and_rejoins(slurm: Clus
     slurm.call("scontrol", "requeue", learner.id)
     learner.wait_for_output("the hub is at", times=2)
     assert learner.output.count(DELIVERED) == 1
-    wait_for_merges(tmp_path, learner)
+    wait_for_cycle(tmp_path, events(tmp_path, "seeded")[0]["fragments"])
 
     slurm.call("scancel", "--batch", "--signal=USR1", learner.id)  # as before the time limit
     learner.wait_for_output("the hub is at", times=3)
