@@ -26,8 +26,8 @@ FORGIVEN_AFTER_STEPS = 100
 IDLE_SECONDS = 0.02
 """Interval at which a learner answers calls while it waits for the final model."""
 _EARLY = (
-    "left before the run finished, so the model holds local weights; to get the final model, train until "
-    "session.step() returns False, or call session.finish() when the data runs out"
+    "the run continues without this learner, whose model holds local weights. If your own script needs the final "
+    "model, train until session.step() returns False, or call session.finish() when the data runs out"
 )
 
 

@@ -245,7 +245,7 @@ def _why_lost(run: RunMetrics, learner: LearnerMetrics) -> str:
             return f"{bottleneck}, or start the run with --sync-every {enough} or more"
     return (
         "its deltas are late or missing; see the syncer's `rejected` events, and check its uplink and load for pauses. "
-        "If it restarts often, stop it with SIGTERM and enough notice, or use a smaller --sync-every"
+        "If it restarts often, stop it with SIGTERM and enough notice"
     )
 
 
