@@ -16,8 +16,10 @@ from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.common.run.history import HistoryRecorder
 from decoupled_diloco.common.run.metrics import LearnerMetrics, LoggedValue, RunMetrics
 from decoupled_diloco.monitor.dashboard.report import write_report
+from decoupled_diloco.monitor.dashboard.view import RunView
 from decoupled_diloco.monitor.read_status import RunSource
 from diloco_lab.benchmarks.scripts.synthetic_run import write_synthetic_run
+from facts import assert_mentions
 
 pytestmark = pytest.mark.browser
 Open = Callable[..., Any]
@@ -63,7 +65,10 @@ def test_64_learners_and_100_000_merges_fit_and_every_control_works(
 
 def test_an_empty_run_says_what_is_missing(folder: RunFolder, open_page: Open) -> None:
     text = open_page(report_of(folder).as_uri()).inner_text("body")
-    assert "No loss reported yet" in text
+    _, loss, _, note = RunView(RunSource.of_summary(folder)).read()["learning"]
+    assert loss is None
+    assert_mentions(note, "loss")
+    assert note in text
     assert not {"NaN", "undefined", "null"} & set(text.split())
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from facts import assert_mentions
 from run import MODEL, SCHEDULE, START_SECONDS, STOP_SECONDS, TEXT, Process, Run, is_alive
 from transport import free_port
 from waiting import wait_for
@@ -69,8 +70,7 @@ def test_a_port_that_another_process_has_is_named_and_nothing_is_begun(tmp_path:
         taken.listen()
         with Run(tmp_path, option, str(port)) as run:
             assert run.wait() == 2
-            assert f"port {port} on 127.0.0.1 is in use" in run.error_message
-            assert option in run.error_message
+            assert_mentions(run.error_message, f"port {port}", "127.0.0.1", option)
         assert not run.folder.path.exists()
 
 
@@ -98,4 +98,5 @@ def test_a_learner_that_finds_no_broker_reports_it_every_few_seconds_and_gives_u
     waits = [line for line in lonely.output.splitlines() if " waiting " in line]
     assert len(waits) == 2, lonely.output
     last = lonely.output.splitlines()[-1]
-    assert last.startswith("diloco: no syncer answered at tcp://127.0.0.1:"), last
+    assert last.startswith("diloco: "), last
+    assert_mentions(last, "syncer", "tcp://127.0.0.1")

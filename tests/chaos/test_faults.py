@@ -17,6 +17,7 @@ from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.monitor.read_status import RunSource
 from diloco_lab.cli.commands import run_command
 from diloco_lab.simulator.replay import replay_decisions
+from facts import assert_mentions, numbers_in
 from run import START_SECONDS, TEXT, Process, Run, check_token_ledger, wait_until_ended
 from waiting import wait_for
 
@@ -132,7 +133,7 @@ def merged_rounds(run: Run) -> list[dict[str, Any]]:
 def test_a_stopped_run_says_how_to_continue_and_ends_all_its_processes_by_itself(stopped: Run) -> None:
     metrics = stopped.metrics
     assert {row["name"] for row in metrics["learners"]} == {"learner-1", "learner-2", "guest"}
-    assert "continue with: diloco up --resume runs/it" in stopped.output
+    assert_mentions(stopped.output, "diloco up --resume runs/it")
     assert not stopped.events("up", "processes_killed")
 
 
@@ -162,7 +163,8 @@ def test_a_finished_run_is_not_resumed(finished: Run) -> None:
     steps = finished.metrics["steps"]
     with Process(finished.place, "up", "--resume", "runs/it") as again:
         assert again.wait() == 2
-        assert f"has finished its {steps} steps; to continue it, raise --steps above {steps}" in again.error_message
+        assert_mentions(again.error_message, "finished", "--steps")
+        assert numbers_in(again.error_message) == [steps, steps], "the steps taken, and the value to exceed"
 
 
 # --- its tape --------------------------------------------------------------------------------------------------------
@@ -193,5 +195,5 @@ def test_a_changed_tape_is_reported_in_one_message(
     path.write_text(path.read_text().replace('"result":""', '"result":"late"', 1))
     assert run_command(["replay", str(path), "--decisions"]) == 2
     message = capsys.readouterr().err
-    assert "decisions of answer differ" in message
+    assert_mentions(message, "answer", "'late'", "''")
     assert message.count("\n") == 1

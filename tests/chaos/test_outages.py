@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from facts import assert_mentions
 from probe import Probe, altered, malformed
 from run import (
     FRAGMENTS,
@@ -101,7 +102,7 @@ def test_a_live_name_is_refused_to_a_second_learner_and_the_first_continues(run:
     merged = run.merged_of("learner-2")
     with join(run, "learner-2") as second:
         assert second.wait(90) == 8
-        assert "the name learner-2 is in use by a live learner" in second.output
+        assert_mentions(second.output.splitlines()[-1], "learner-2", "--name")
     wait_for(lambda: run.merged_of("learner-2") > merged, "the first one's work is merged")
     assert run.learner("learner-2")["incarnation"] == incarnation
     assert abs(float(run.learner("learner-2")["joined_at"]) - float(joined)) < 1

@@ -14,6 +14,7 @@ from typing import Any, cast
 import pytest
 import zmq
 from composed import BUILT, FOR_EVER, FRAGMENTS, START_SECONDS, Project, run
+from decoupled_diloco.common.net.connection_monitor import Refusal
 from decoupled_diloco.common.net.messages import Plane
 from decoupled_diloco.common.net.sockets import Address
 from http_client import get
@@ -191,7 +192,7 @@ def test_a_learner_from_this_machine_joins_with_a_key_and_not_without(project: P
         )
         assert len(merged) == 1
         assert stranger.wait(120) == 2
-        assert f"the broker at {address} requires a key: pass --key" in stranger.output
+        assert Refusal.WANTS_KEY.message(address, None) in stranger.output
         revoked = project.compose("run", "--rm", "-T", "keys", "revoke", "--role", "learner", "--name", "far")
         assert "far" in revoked.stdout
         wait_for(lambda: not any(name.startswith("far-") for name in project.learners()), "it is cut off", 60)

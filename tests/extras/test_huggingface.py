@@ -12,9 +12,10 @@ import pytest
 import torch
 import transformers
 from decoupled_diloco.adapters.huggingface import DilocoCallback
-from decoupled_diloco.common.errors import DilocoError
+from decoupled_diloco.common.errors import DilocoError, SettingError
 from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
 from decoupled_diloco.learner.session import Session
+from facts import raises_with
 from lockstep import STEPS, Lockstep
 from manual_syncer import ManualSyncer
 from transport import running_broker
@@ -184,7 +185,7 @@ def test_a_trainer_with_two_callbacks_is_refused(broker: str, syncer: ManualSync
 
 def test_a_trainer_without_steps_is_refused(tmp_path: Path) -> None:
     joined = DilocoCallback("tcp://127.0.0.1:9")
-    with pytest.raises(DilocoError, match=r"^this Trainer has no steps to take; raise [^\n]*$"):
+    with raises_with(SettingError, "max_steps", "num_train_epochs"):
         trainer(tmp_path, joined, dataset=[next(iter(Rows()))], max_steps=-1, num_train_epochs=0).train()
 
 

@@ -49,6 +49,7 @@ from decoupled_diloco.syncer.storage.model_file import check_model_file, read_mo
 from diloco_lab.simulator.replay import replay
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
 from diloco_lab.simulator.virtual_run import run
+from facts import assert_mentions, raises_with
 from syncer_run import syncer_run
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
@@ -284,7 +285,8 @@ def test_text_is_packed_without_padding_or_loss(folder: Path) -> None:
     assert it.tokens(batch) == 4 * LENGTH
     assert torch.equal(inputs.flatten()[1:], targets.flatten()[:-1])
     assert not torch.equal(inputs, next(it.batches(0, "b", 1))[0])
-    documents = [*rows.Rows(folder / "text", SETTINGS)._read(), rows.Row("", text="é")]
+    pieces = sorted(rows.Rows(folder / "text", SETTINGS).head, key=lambda row: TEXT.rindex(row.text))
+    documents = [*pieces, rows.Row("", text="é")]
     first, *others = sequences(documents, it.tokenizer, LENGTH)
     tokens = [*first.tokens, *(token for each in others for token in each.tokens[1:])]
     assert it.tokenizer.decode(tokens) == f"{TEXT}</s>é</s>"
@@ -306,9 +308,11 @@ def test_all_formats_give_the_same_rows(tmp_path: Path) -> None:
         table.to_parquet(tmp_path / name)
     (tmp_path / "plain" / "empty.txt").touch()
     (tmp_path / "repository" / "README.md").write_text("---\nlicense: mit\n---\n")
-    for path in tmp_path.iterdir():
-        found = [list(row.messages) for row in rows.Rows(path, SETTINGS)._read()]
-        assert found == [chat(*record.values()) for record in records], path.name
+    reference = rows.Rows(tmp_path / "a.json", SETTINGS)
+    found = sorted((list(row.messages) for row in reference.head), key=str)
+    assert found == sorted((chat(*record.values()) for record in records), key=str)
+    for path in tmp_path.iterdir():  # the hash covers the rows and their order
+        assert rows.Rows(path, SETTINGS).sha256 == reference.sha256, path.name
 
 
 @pytest.mark.parametrize("source", ["memory", "file", "repository"])
@@ -347,7 +351,7 @@ def test_eval_data_is_reported_per_token_and_remembered(folder: Path, tmp_path: 
     resumed = prepare({"resume": tmp_path / "run"})
     resumed.lock.close()
     it = task(folder, eval_data=resumed.config.eval_data)
-    assert it._rows.training == it._rows.head
+    assert not rows.Rows(folder / "text", it.settings).held_out
     finish(resumed.folder, model := it.model(0))
     judge_final(resumed.folder, folder / "text")
     losses = []
@@ -375,7 +379,7 @@ def test_passes_over_the_data_are_printed(folder: Path, tmp_path: Path, capsys: 
     data = jsonl(tmp_path / "a.jsonl", [{"chat": row["messages"]} for row in CHATS * 2])
     given = {"model": str(folder / "llama"), "data": data, "columns": "messages=chat", "eval_data": folder / "text"}
     prepare({**given, "steps": 150, "learners": 2, "directory": tmp_path / "run"}).lock.close()
-    assert "about 3 passes over the data" in capsys.readouterr().err
+    assert re.search(r"--steps 150 .*--learners 2 .* 3 passes\b", capsys.readouterr().err)
     it = task(folder, hold_out=False)
     assert it.passes(100) == pytest.approx(100 * 4 * LENGTH / len(it.tokenizer.encode(TEXT)), rel=0.01)
 
@@ -443,7 +447,7 @@ def test_an_unsuitable_model_is_refused(folder: Path, tmp_path: Path, changes: d
 
 
 def test_a_model_that_sees_ahead_is_refused(folder: Path, tmp_path: Path) -> None:
-    with pytest.raises(SettingError, match="sees the tokens that it should predict"):
+    with raises_with(SettingError, "bert", "--model", "causal"):
         task(folder, variant(folder, tmp_path, model_type="bert"), from_scratch=True).model(0)
     task(folder, variant(folder, tmp_path, model_type="bert", is_decoder=True), from_scratch=True).model(0)
 
@@ -485,12 +489,12 @@ def test_only_the_users_own_model_gets_the_token_and_the_cache(
             with pytest.raises(SettingError, match=expected):
                 hub.model_folder(replace(settings, model=name), "", weights=True)
         assert tokens == {None}
-        with pytest.raises(SettingError, match="no public model of that name; check the name"):
+        with raises_with(SettingError, "org/unknown", "private", "hf auth login"):
             hub.new_task_settings({"model": "org/unknown"})
         assert tokens == {None, "Bearer secret"}
         assert hub.model_folder(settings, "org/gated", weights=True) == cached
         server.shutdown()
-    with pytest.raises(SettingError, match=r"cannot be reached .* check the network"):
+    with raises_with(SettingError, "org/unknown", "network", "--model"):
         hub.new_task_settings({"model": "org/unknown"})
 
 
@@ -582,7 +586,7 @@ def test_an_export_names_what_it_cannot_write(folder: Path, tmp_path: Path, caps
     options = ["--to", str(tmp_path / "out"), "--model", str(folder / "llama")]
     with_head = torch.nn.ModuleDict({"model": task(folder, "llama").model(3), "value": torch.nn.Linear(2, 1)})
     assert run_command(["export", trained(tmp_path / "a", with_head, None), *options]) == 0
-    assert "outside the language model, such as value." in capsys.readouterr().err
+    assert re.search(r" value\.(weight|bias)\b.* --to FILE\.safetensors", capsys.readouterr().err)
 
     classifier = transformers.AutoModelForSequenceClassification.from_pretrained(folder / "llama", dtype="float32")
     adapted = peft.get_peft_model(classifier, peft.LoraConfig(task_type="SEQ_CLS"))
@@ -610,7 +614,7 @@ def test_an_adapter_is_not_merged_into_a_changed_base(
     made = trained(tmp_path, it.model(0), it.settings)
     transformers.AutoModelForCausalLM.from_config(CONFIGS["llama"]).save_pretrained(tmp_path / "base")
     assert run_command(["export", made, "--merge"]) == 2
-    assert "differs from the run's, first in base_model.model.model.embed_tokens" in capsys.readouterr().err
+    assert_mentions(capsys.readouterr().err, "base model", "base_model.model.model.embed_tokens", "--model")
 
 
 def test_the_configuration_of_a_different_model_is_refused(folder: Path, tmp_path: Path) -> None:

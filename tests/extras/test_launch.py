@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from decoupled_diloco.common.run.folder import RunFolder
+from facts import assert_mentions
 from run import START_SECONDS, Process, wait_until_ended
 from safetensors.torch import load_file
 from transport import free_port
@@ -52,7 +53,7 @@ def test_copies_are_interrupted_resumed_and_awaited(tmp_path: Path) -> None:
         up.wait_for_output("[learner-1] training", 2 * START_SECONDS)
         up.wait_for_output("[learner-2] training")
         assert up.interrupt(120) == 130, up.output
-    assert "continue with: diloco up --resume runs/it" in up.output
+    assert_mentions(up.output, "diloco up --resume runs/it")
     assert up.output.count("world 2") == 4
     workers = [int(pid) for pid in re.findall(r"loading (\d+)", up.output)]
     assert len(workers) == 4
@@ -67,5 +68,5 @@ def test_copies_are_interrupted_resumed_and_awaited(tmp_path: Path) -> None:
         saving.unlink()
         assert up.wait(120) == 1, up.output
     assert re.findall(r"final (.*)", up.output) == [f"True {load_file(folder.model)['bias'].item()}"] * 2
-    assert "its model is saved, but learner-2 failed (exit code 1)" in up.error_message
+    assert_mentions(up.error_message, "saved", "learner-2", "exit code 1")
     assert re.search(r"steps +24", up.output)

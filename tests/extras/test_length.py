@@ -54,7 +54,7 @@ def test_diloco_stop_finishes_a_run_with_keys(tmp_path: Path) -> None:
         with Process(tmp_path / "operator", "stop", str(tmp_path / "runs" / "it")) as stop:
             assert stop.wait(START_SECONDS) == 0, stop.output
         assert [row[:2] for row in results(tmp_path, up)] == [("learner-1", "True"), ("learner-2", "False")], up.output
-    assert re.search(r"finished at step \d+ of 1000000;", stop.output)
+    assert re.search(r"finished\D+\d+\D+1000000\b", stop.output), "the step reached, and the planned length"
 
 
 SITES = """

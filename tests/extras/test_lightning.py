@@ -10,8 +10,9 @@ import torch
 from child import output_of
 from decoupled_diloco.adapters.batches import count_tokens
 from decoupled_diloco.adapters.lightning import DilocoCallback
-from decoupled_diloco.common.errors import DilocoError
+from decoupled_diloco.common.errors import DilocoError, SettingError
 from decoupled_diloco.common.net.messages import LAST_DELTA, Delta, Goodbye
+from facts import raises_with
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lockstep import STEPS, Lockstep
@@ -199,7 +200,7 @@ def test_a_trainer_with_two_callbacks_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_trainer_without_steps_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(DilocoError, match=r"^this Trainer had no steps to take; raise [^\n]*$"):
+    with raises_with(SettingError, "max_steps", "max_epochs"):
         trainer(tmp_path, DilocoCallback("tcp://127.0.0.1:9"), max_steps=0).fit(Module(), batches())
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -10,6 +11,7 @@ from typing import Any
 import mesh_layouts
 import pytest
 import torch
+from facts import assert_mentions
 from mesh_layouts import LAYOUTS, SCENARIOS, STEPS
 from mesh_training import batches
 from ranks import results
@@ -54,7 +56,7 @@ def test_ranks_that_share_a_batch_have_the_same_seed_and_data_rank(found: Found,
 
 def test_process_groups_of_one_job_are_separate_learners_with_one_final_model(found: Found) -> None:
     parts = found("three-learners")
-    assert "process_group must be a process group that contains this process" in parts.pop(3)["error"]
+    assert_mentions(parts.pop(3)["error"], "SettingError", "process_group", "new_group()")
     assert [part["name"] for part in parts] == ["job", *["job-rank1"] * 2, *["job-rank4"] * 4]
     for part in parts:
         assert part["tokens"] == next(batches()).numel()
@@ -85,11 +87,14 @@ def test_a_mesh_sets_the_length_of_a_run_and_ends_it(found: Found, how: str, ste
 
 
 def test_a_model_that_spans_different_ranks_than_the_learner_is_refused(found: Found) -> None:
+    rank_list = re.compile(r"\[[\d, ]+\]")
     for ddp, tp, wider, hidden in found("wrong-groups"):
-        assert "global ranks [0, 1], but the learner consists of [0, 1, 2, 3]; pass the group" in ddp
+        assert_mentions(ddp, "SettingError", "process_group")
+        assert rank_list.findall(ddp) == ["[0, 1]", "[0, 1, 2, 3]"], "the model's ranks, then the learner's"
         assert tp == ddp
-        assert "global ranks [0, 1, 2, 3], but the learner consists of [" in wider
-        assert "hides the shards of a tensor-parallel model; use fully_shard" in hidden
+        of_model, of_learner = rank_list.findall(wider)
+        assert of_model == "[0, 1, 2, 3]" != of_learner
+        assert_mentions(hidden, "SettingError", "DistributedDataParallel", "fully_shard")
 
 
 def test_the_hash_of_a_base_does_not_depend_on_its_sharding(found: Found) -> None:

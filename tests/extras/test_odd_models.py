@@ -13,9 +13,10 @@ import torch
 from adapted import LIBRARIES, Model
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig
-from decoupled_diloco.common.errors import DilocoError
+from decoupled_diloco.common.errors import DilocoError, Refused, SettingError
 from decoupled_diloco.common.net.auth_keys import new_key
 from decoupled_diloco.common.net.messages import Goodbye
+from facts import raises_with
 from manual_syncer import ManualSyncer
 from safetensors.torch import load_file
 from syncer_run import SyncerRun, syncer_run
@@ -58,7 +59,7 @@ def left_nothing() -> bool:
 
 def test_an_optimizer_of_another_model_is_refused(run: SyncerRun, library: str) -> None:
     optimizer = torch.optim.SGD(Model().parameters(), lr=0.1)
-    with pytest.raises(DilocoError, match=r"scale is trainable, but no optimizer group holds it"):
+    with raises_with(SettingError, "scale", "trainable", "optimizer"):
         LIBRARIES[library](run.address, Model(), optimizer=optimizer)
     assert left_nothing()
 
@@ -77,11 +78,13 @@ def test_a_run_that_is_over_gives_its_model(broker: str, syncer: ManualSyncer, t
 
 def test_parameters_in_another_order_are_refused(run: SyncerRun, library: str) -> None:
     ordered, others = Model(), Model()
-    others.scale = others._parameters.pop("scale")  # type: ignore[assignment]
+    scale = others.scale
+    del others.scale
+    others.scale = scale  # registered last this time
     first: Any = nn.ModuleDict({"model": ordered}) if library == "lightning" else ordered
     with (
         decoupled_diloco.join(run.address, first, torch.optim.SGD(first.parameters()), name="first"),
-        pytest.raises(DilocoError, match=r"your model differs from the run's: .*; build the same model"),
+        raises_with(Refused, "scale"),
     ):
         LIBRARIES[library](run.address, others)
     assert left_nothing()

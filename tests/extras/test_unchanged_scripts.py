@@ -19,6 +19,7 @@ from decoupled_diloco.adapters import huggingface, lightning
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.learner.session import Session
+from facts import raises_with
 from logged import logged
 from manual_syncer import ManualSyncer
 from safetensors.torch import load_file
@@ -249,7 +250,7 @@ def test_a_second_training_under_up_is_refused(run: SyncerRun, monkeypatch: pyte
     monkeypatch.setenv("DILOCO_COPY", "1")
     monkeypatch.setenv("DILOCO_BROKER", run.address)
     Script("huggingface", run.address).train(max_steps=12)
-    with pytest.raises(SettingError, match="a separate run for each stage"):
+    with raises_with(SettingError, "finished", "train()", "fit()"):
         Script("lightning", run.address).train()
 
 

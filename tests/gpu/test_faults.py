@@ -10,6 +10,7 @@ from decoupled_diloco.common.errors import LimitReached, Unavailable
 from decoupled_diloco.common.tensors.device import select_device
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.learner.session import join
+from facts import raises_with
 from simulated_gpu.controls import MODE, fault
 from syncer_run import syncer_run
 from torch import nn
@@ -27,13 +28,13 @@ def test_auto_takes_the_devices_in_turn() -> None:
 
 
 def test_a_missing_device_is_refused() -> None:
-    with pytest.raises(Unavailable, match=r"--device cuda:2 cannot be used here: .*invalid device ordinal"):
+    with raises_with(Unavailable, "--device cuda:2", "invalid device ordinal"):
         select_device("cuda:2")
 
 
 @pytest.mark.parametrize("name", ["cuda", "auto"])
 def test_a_build_without_kernels_for_the_card_is_refused(name: str) -> None:
-    with fault("lacks_kernels"), pytest.raises(Unavailable, match=r"no kernel image.*was built for it"):
+    with fault("lacks_kernels"), raises_with(Unavailable, "no kernel image", f"PyTorch {torch.__version__}"):
         select_device(name)
 
 
@@ -55,7 +56,7 @@ def test_a_learner_that_runs_out_of_memory_leaves_and_the_run_keeps_its_model(tm
             return False
 
         wait_for(step, "a fragment is merged")
-        with pytest.raises(LimitReached, match=r"out of device memory.*more --fragments"):
+        with raises_with(LimitReached, "memory", "--fragments"):
             wait_for(step_without_memory, "a fragment is exchanged")
         wait_for(lambda: run.coordinator.members.by_name["me"].state == "left", "it has left")
         assert set(run.rejected) <= {"stranger", "late", "attempt"}, "an earlier delta may arrive after the goodbye"

@@ -70,12 +70,21 @@ def test_a_queued_capture_holds_the_model_as_it_was_although_training_went_on(
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_an_adoption_through_staging_buffers_rounds_like_a_cpu(dtype: torch.dtype) -> None:
+def test_an_adoption_through_staging_buffers_rounds_like_a_cpu(
+    dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
+) -> None:
     model, local_model = local_model_of(dtype)
     fragment = local_model.plan.fragments[0]
+    allocate, allocated = local_model.new_buffer, list[Tensor]()
+
+    def new_buffer(length: int) -> Tensor:
+        allocated.append(allocate(length))
+        return allocated[-1]
+
+    monkeypatch.setattr(local_model, "new_buffer", new_buffer)
     for _ in range(5):
         local_model.overwrite(fragment, torch.randn(fragment.length))
-    assert [buffer.is_pinned() for buffer, _ in local_model._staging] == ([True, True] if IS_ASYNCHRONOUS else [])
+    assert [buffer.is_pinned() for buffer in allocated] == ([True, True] if IS_ASYNCHRONOUS else [])
     public = torch.randn(fragment.length)
     local_model.overwrite(fragment, public)
     span = fragment.spans[0]

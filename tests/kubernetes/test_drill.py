@@ -20,7 +20,7 @@ import drill_learner
 import pytest
 import zmq
 from decoupled_diloco.common.net.auth_keys import Key
-from decoupled_diloco.common.net.messages import Delta, Goodbye, Update, heartbeat_topic, prefix
+from decoupled_diloco.common.net.messages import Delta, Goodbye, Message, Update, Who, heartbeat_topic, prefix
 from decoupled_diloco.common.net.sockets import Address, SubscribeSocket
 from diloco_lab.benchmarks.chaos.history import History
 from kubernetes_cluster import PATIENCE_SECONDS, POLL_SECONDS, Namespace, Release, until
@@ -28,6 +28,19 @@ from kubernetes_cluster import PATIENCE_SECONDS, POLL_SECONDS, Namespace, Releas
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(1200)]
 
 RUN = "drill"
+
+
+class DrillHistory(History):
+    """A history that also keeps the token count in each learner's goodbye."""
+
+    def __init__(self) -> None:
+        super().__init__(drill_learner.FRAGMENTS)
+        self.trained: dict[Who, int] = {}
+
+    def record(self, message: Message, now: float) -> None:
+        super().record(message, now)
+        if isinstance(message, Goodbye):
+            self.trained.setdefault(message.who, message.tokens)
 
 
 @contextmanager
@@ -83,7 +96,7 @@ def test_the_run_finishes_with_no_merge_undone_and_an_exact_ledger(namespace: Na
     keys = namespace.get("secret", f"{RUN}-keys")["data"]
     for role in ("observer", "syncer"):
         (tmp_path / f"{role}.key").write_bytes(base64.b64decode(keys[f"{role}.key"]))
-    history = History(drill_learner.FRAGMENTS)
+    history = DrillHistory()
     states: list[dict[str, str]] = []
 
     with ExitStack() as stack:
@@ -137,7 +150,7 @@ def test_the_run_finishes_with_no_merge_undone_and_an_exact_ledger(namespace: Na
     assert len(history.first_heartbeats) >= 3
     pause = history.longest_pause(0, math.inf)
     assert pause < 120, "no client waits for TCP to give up on the deleted broker"
-    trained = {who: goodbye.tokens for who, goodbye in history._goodbyes.items()}
+    trained = history.trained
     assert len(trained) == 9, "5 learners, 2 replacements and 2 from elsewhere have each said goodbye"
     assert list(history.ledger_violations(summary, trained)) == []
     assert summary["tokens_pending"] == 0

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from decoupled_diloco.cli.kubernetes_secret import new_secret
+from facts import assert_mentions
 from kubernetes_cluster import CHART, ROOT, Namespace, until
 from safetensors.torch import load_file
 
@@ -68,7 +69,9 @@ def test_an_upgrade_starts_a_new_run_from_a_checkpoint(namespace: Namespace) -> 
 def test_invalid_settings_fail_the_install_with_the_reason(namespace: Namespace) -> None:
     run = namespace.install("bad", settings={"width": 33}, check=False)
     assert "INSTALLATION FAILED" in run.notes
-    assert (2, "--width must be a multiple of 32, not 33\n") in run.terminations("setup")
+    reason = dict(run.terminations("setup"))[2]
+    assert_mentions(reason, "--width", 32, 33)
+    assert len(reason.splitlines()) == 1
     assert len(run.find("pods", "setup")) == 1
     assert namespace.get("deployments")["items"] == []
 

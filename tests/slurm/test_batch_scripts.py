@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 from decoupled_diloco.common.net.auth_keys import new_key
+from decoupled_diloco.common.net.connection_monitor import Refusal
 from decoupled_diloco.common.run.folder import RunFolder
+from facts import assert_mentions
 from run import FOR_EVER, MODEL, SCHEDULE, TEXT
 from slurm_cluster import SCRIPTS, Cluster, Job, eventually
 
@@ -17,6 +19,8 @@ pytestmark = [pytest.mark.slurm, pytest.mark.timeout(900)]
 
 BUILT_IN = [*MODEL, *SCHEDULE, "--data", TEXT, "--no-evaluator"]
 DELIVERED = "last_deltas_delivered"
+STARTED = "starting remote-"
+"""Printed with the name of the learner each time that a job starts it."""
 
 
 def events(cwd: Path, kind: str) -> list[dict[str, Any]]:
@@ -70,7 +74,8 @@ def test_a_requeued_learner_hands_in_its_last_deltas_and_rejoins(slurm: Cluster,
 
     late = slurm.submit(tmp_path, "--array=1 learners.sbatch it").task(1)
     assert late.wait() == ("COMPLETED", 0, 0)
-    assert "run it has finished" in late.output
+    assert STARTED not in late.output
+    assert_mentions(late.output, "run it", "finished")
 
 
 def test_learners_follow_a_hub_that_is_requeued_to_a_different_address(slurm: Cluster, tmp_path: Path) -> None:
@@ -86,7 +91,7 @@ def test_learners_follow_a_hub_that_is_requeued_to_a_different_address(slurm: Cl
     with socket.create_server(("127.0.0.1", int(address.rpartition(":")[2]))):
         hub.update(f"ExcNodeList={node}")
         slurm.call("scontrol", "release", hub.id)
-        learner.wait_for_output("the hub is at", times=2)
+        learner.wait_for_output(STARTED, times=2)
         wait_for_merges(tmp_path, learner)
     assert hub.field("NodeList") != node
 
@@ -125,12 +130,12 @@ def test_a_learner_of_two_nodes_hands_in_its_last_deltas_and_rejoins(slurm: Clus
     assert learner.field("NumNodes") == "2"
 
     slurm.call("scontrol", "requeue", learner.id)
-    learner.wait_for_output("the hub is at", times=2)
+    learner.wait_for_output(STARTED, times=2)
     assert learner.output.count(DELIVERED) == 1
     wait_for_cycle(tmp_path, events(tmp_path, "seeded")[0]["fragments"])
 
     slurm.call("scancel", "--batch", "--signal=USR1", learner.id)  # as before the time limit
-    learner.wait_for_output("the hub is at", times=3)
+    learner.wait_for_output(STARTED, times=3)
     assert learner.output.count(DELIVERED) == 2
     wait_for_merges(tmp_path, learner)
 
@@ -152,7 +157,7 @@ def test_failing_jobs_end_instead_of_restarting_forever(slurm: Cluster, tmp_path
 
     assert misspelled.wait() == ("FAILED", 2, 0)
     assert rejected.wait() == ("FAILED", 2, 0)
-    assert rejected.output.count("the hub is at") == 1
+    assert rejected.output.count(STARTED) == 1
     assert crashing.wait() == ("FAILED", 1, 0)
     assert crashing.output.count("crash of remote-spot-1\n") == 3
     assert without_hub.wait() == ("FAILED", 3, 0)
@@ -161,7 +166,7 @@ def test_failing_jobs_end_instead_of_restarting_forever(slurm: Cluster, tmp_path
     address = (tmp_path / "runs/it/address").read_text().strip()
     wrong_key = learner("it", DILOCO_BROKER=address, DILOCO_KEY=str(tmp_path / "wrong.key"))
     assert wrong_key.wait() == ("FAILED", 2, 0)
-    assert "is not the one that the key" in wrong_key.output
+    assert Refusal.OTHER_BROKER.value.format(file=tmp_path / "wrong.key") in wrong_key.output
 
 
 def test_a_learner_frees_its_node_while_the_hub_is_queued(slurm: Cluster, tmp_path: Path) -> None:

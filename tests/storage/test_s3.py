@@ -18,6 +18,7 @@ from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.errors import Superseded
 from decoupled_diloco.syncer.storage.backend import ObjectStorage, open_storage, patiently
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
+from facts import assert_mentions
 from logged import logged
 from run import START_SECONDS, TEXT, Run, wait_until_ended
 from s3_server import S3Server, running_s3
@@ -150,7 +151,7 @@ def test_a_store_that_ignores_conditional_writes_is_refused(
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{old.server_port}")
         code = run_command(["syncer", "--own-model", "--storage", s3.url()])
         old.shutdown()
-    assert "does not support conditional writes" in capsys.readouterr().err
+    assert_mentions(capsys.readouterr().err, "If-None-Match", "--storage")
     assert (code, objects) == (2, {})
 
 

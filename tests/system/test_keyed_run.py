@@ -13,6 +13,7 @@ from pathlib import Path
 import by_hand
 import pytest
 from decoupled_diloco.common.net.auth_keys import Role, new_key, revoke
+from decoupled_diloco.common.net.connection_monitor import Refusal
 from decoupled_diloco.common.run.folder import RunFolder
 from run import FOR_EVER, Process
 from transport import free_port
@@ -96,10 +97,8 @@ def test_a_client_that_has_no_good_key_is_notified_and_ends_when_the_join_times_
     without = site.learner("a", "--join-timeout", "10")
     wrong = site.learner("u", "--key", unknown, "--join-timeout", "10")
     assert without.wait(SECONDS) == wrong.wait(SECONDS) == 2
-    assert f"the broker at {site.broker} requires a key: pass --key FILE" in without.output.splitlines()[-1]
-    assert (
-        f"the broker at {site.broker} rejects the key {unknown} (unknown or revoked)" in wrong.output.splitlines()[-1]
-    )
+    assert Refusal.WANTS_KEY.message(site.broker, None) in without.output.splitlines()[-1]
+    assert Refusal.UNKNOWN_KEY.message(site.broker, Path(unknown)) in wrong.output.splitlines()[-1]
     assert "waiting" in wrong.output  # it was reported before it ended, too
 
 

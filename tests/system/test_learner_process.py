@@ -21,6 +21,7 @@ from decoupled_diloco.recipes.main import main
 from decoupled_diloco.recipes.state_file import FOLDER, read_state
 from decoupled_diloco.recipes.text_task import load_corpus
 from decoupled_diloco.recipes.transformer import Transformer
+from facts import raises_with
 from logged import logged
 from manual_syncer import ManualSyncer, settings
 from transport import free_port, running_broker
@@ -91,13 +92,13 @@ def test_a_learner_without_enough_text_reports_it_and_never_introduces_itself(
 
 @pytest.mark.parametrize("changes", [{"task": None}])
 def test_a_run_of_somebodys_own_model_is_no_place_for_the_built_in_learner(run: ManualSyncer, book: Path) -> None:
-    with pytest.raises(SettingError, match=r"run text has no built-in task, .* their own model; join it from your own"):
+    with raises_with(SettingError, "run text", "decoupled_diloco.join()"):
         main(config(run), data=book)
 
 
-@pytest.mark.parametrize("device", ["warp", "cuda:99"])
-def test_a_device_that_is_not_here_is_named(device: str) -> None:
-    with pytest.raises(SettingError, match=f"--device {device} (is unknown; choose|cannot be used here: .+)"):
+@pytest.mark.parametrize(("device", "remedy"), [("warp", "cuda:N"), ("cuda:99", "--device cpu")])
+def test_a_device_that_is_not_here_is_named(device: str, remedy: str) -> None:
+    with raises_with(SettingError, f"--device {device}", remedy):
         main(LearnerConfig(broker="tcp://127.0.0.1:1", name="a"), device=device)
 
 
@@ -196,8 +197,6 @@ def test_the_evaluator_judges_version_zero_and_the_final_model_and_ends(book: Pa
 
 @pytest.mark.parametrize("changes", [OTHER_TEXT])
 def test_an_evaluator_with_another_text_than_the_run_is_notified(run: ManualSyncer, book: Path) -> None:
-    with pytest.raises(
-        SettingError, match=r"run text trains on a different dataset than .*book\.txt; pass the run's --data"
-    ):
+    with raises_with(SettingError, "run text", "dataset", "book.txt", "--data"):
         evaluate_run(config(run), book, 1.0)
     assert run.all_of(Hello) == []

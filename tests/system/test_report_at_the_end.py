@@ -17,6 +17,7 @@ from decoupled_diloco.common.files import write_json
 from decoupled_diloco.common.run.folder import RunFolder, Setup
 from decoupled_diloco.launcher import final_report
 from decoupled_diloco.launcher.final_report import evaluate_and_report
+from facts import assert_mentions, raises_with
 from run import Process
 from transport import running_broker
 from waiting import wait_for
@@ -47,7 +48,7 @@ def check_shown(place: Path, process: Process) -> None:
     shown = process.out.read_text("utf-8")
     assert re.search(r"validation loss +\d\.\d+ nats per byte", shown), shown
     assert re.search(r"steps +12\b", shown), shown
-    assert "200 bytes written by the model" in shown
+    assert_mentions(shown, "200 bytes")
     assert "metrics.csv" in shown
     folder = place / "runs" / "it"
     assert '"state":"finished"' in (folder / "report.html").read_text()
@@ -113,6 +114,6 @@ def test_a_folder_that_never_tells_of_the_end_is_named(tmp_path: Path, monkeypat
     folder = RunFolder.create(tmp_path / "it", Setup(settings=RunSettings(steps=20), task=TaskSettings()))
     write_json(folder.path / "summary.json", {"state": "finished", "t": 10})  # the end that it had before
     monkeypatch.setattr("decoupled_diloco.recipes.evaluator.main", lambda *given: [given[-1](), 0][1])
-    with pytest.raises(DilocoError, match=r"it/summary\.json does not say so"):
+    with raises_with(DilocoError, "it/summary.json", "0.3 s", "--dir"):
         evaluate_and_report(LearnerConfig(broker="tcp://h:1", name="e", directory=folder.path), None, 1.0)
     assert json.loads((folder.path / "summary.json").read_text())["t"] == 10

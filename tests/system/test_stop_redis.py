@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +28,7 @@ class Guarded:
     """A store with a password and a disk of its own, and the URL by which a syncer gets in."""
 
     store: EmbeddedRedis
+    server: subprocess.Popen[bytes]
     directory: Path
     url: str
 
@@ -36,15 +38,17 @@ class Guarded:
 
     def end(self) -> int | None:
         """Its exit code; None while it is there."""
-        return self.store._child.poll() if self.store._child else None
+        return self.server.poll()
 
 
 @pytest.fixture
 def guarded(tmp_path: Path) -> Iterator[Guarded]:
     directory, password = tmp_path / "store", tmp_path / "the password"
     password.write_text(SECRET + "\n", encoding="utf-8")
-    with EmbeddedRedis(directory, options=("--requirepass", SECRET)) as store:
-        yield Guarded(store, directory, f"redis://127.0.0.1:{store.port}/0?password_file={quote(str(password))}")
+    store = EmbeddedRedis(directory, options=("--requirepass", SECRET))
+    server = store.start()
+    yield Guarded(store, server, directory, f"redis://127.0.0.1:{store.port}/0?password_file={quote(str(password))}")
+    store.stop()
 
 
 def whole_run(place: Path, broker: str, url: str, *more: str) -> None:

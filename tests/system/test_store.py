@@ -13,6 +13,7 @@ from decoupled_diloco.common.errors import DilocoError, SettingError
 from decoupled_diloco.launcher import embedded_redis as store_module
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis, find_server
 from decoupled_diloco.launcher.ports import free_port
+from facts import raises_with
 from waiting import wait_for
 
 HOLDER = """
@@ -69,7 +70,7 @@ def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         store = EmbeddedRedis(tmp_path, port=port)
-        with pytest.raises(SettingError, match=f"127.0.0.1:{port} .the port is in use"):
+        with raises_with(SettingError, f"127.0.0.1:{port}", "in use"):
             store.start()
     assert not store.running
 
@@ -122,7 +123,7 @@ def test_a_server_on_path_comes_first_then_the_packaged_one(tmp_path: Path, monk
         (tmp_path / name).write_text("#!/bin/sh\nexit 1\n")
         (tmp_path / name).chmod(0o755)
         assert find_server() == tmp_path / name
-    with pytest.raises(SettingError, match=r"did not start on .*redis\.log"):
+    with raises_with(SettingError, tmp_path / "run" / "redis.log"):
         EmbeddedRedis(tmp_path / "run").start()
 
 

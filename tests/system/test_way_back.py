@@ -55,9 +55,10 @@ def diverged(tmp_path_factory: pytest.TempPathFactory) -> Process:
 def test_the_summary_names_the_way_back_and_it_gives_exactly_the_evaluated_model(diverged: Process) -> None:
     place = diverged.place
     (best,) = (row for row in checkpoints(place, "old") if row["best"])
-    assert re.search(r"warning: the eval_loss has risen.*--init runs/old@best", diverged.output)
+    assert re.search(r"warning: .*eval_loss.*--init runs/old@best", diverged.output)
     assert re.search(rf"step {best['step']} .*diloco export runs/old --best", diverged.output)
-    assert "The model has become worse" in (place / "runs/old/report.html").read_text()
+    alert = r'"kind":"model","level":"warning",[^}]*eval_loss[^}]*--init [^ ]*old@best'
+    assert re.search(alert, (place / "runs/old/report.html").read_text())
     diloco(place, "export", "old", "--best", "--to", "best.safetensors")
     assert loss_of(place / "best.safetensors") == pytest.approx(best["evaluation_loss"], rel=1e-5)
     assert loss_of(place / "runs/old/model.safetensors") > 2 * best["evaluation_loss"]
