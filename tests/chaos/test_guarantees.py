@@ -326,7 +326,10 @@ def test_learners_train_on_while_the_storage_is_away_and_merging_resumes(tmp_pat
 # --- the command -----------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("faults", "options"),
-    [(2, "--learners 1 --outage-seconds 0.5 --sync-every 3 --fragments 3"), full(12, "", group=4)],
+    [
+        pytest.param(2, "--learners 1 --outage-seconds 0.5 --sync-every 3 --fragments 3", marks=pytest.mark.slow),
+        full(12, "", group=4),
+    ],
 )
 def test_bench_chaos_reports_each_fault(
     faults: int, options: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -147,6 +147,7 @@ def test_a_finished_run_is_replayed_to_the_same_bits(finished: Run, capsys: pyte
 
 
 # --- runs that cannot start ------------------------------------------------------------------------------------------
+@pytest.mark.slow
 def test_a_learner_that_cannot_start_ends_the_run_with_its_own_message(tmp_path: Path) -> None:
     with Run(tmp_path, "--device", "nonsense") as run:
         assert run.wait(START_SECONDS) == 2, run.output

@@ -18,6 +18,8 @@ from safetensors.torch import load_file
 from transport import free_port
 from waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = (sys.executable, regression_script.__file__)
 BREAKS_AT = 140
 
@@ -80,7 +82,6 @@ def test_a_new_run_continues_from_the_best_step_and_leaves_the_old_one_untouched
     assert contents(place / "runs/old") == before
 
 
-@pytest.mark.slow
 def test_a_step_that_is_missing_or_damaged_lists_the_others(diverged: Process, tmp_path: Path) -> None:
     shutil.copytree(diverged.place / "runs/old", tmp_path / "runs/old")
     steps = [row["step"] for row in checkpoints(tmp_path, "old") if row["bytes"]]
@@ -98,7 +99,6 @@ def test_a_step_that_is_missing_or_damaged_lists_the_others(diverged: Process, t
     assert [path.name for path in (tmp_path / "runs").iterdir()] == ["old"]
 
 
-@pytest.mark.slow
 def test_a_syncer_finds_the_old_run_next_to_its_storage_as_under_helm(diverged: Process, tmp_path: Path) -> None:
     shutil.copytree(diverged.place / "runs/old/global", tmp_path / "volume/old")
     options = ("--run", "new", "--own-model", "--dir", "scratch", "--storage", "volume/new", "--check")
@@ -106,7 +106,6 @@ def test_a_syncer_finds_the_old_run_next_to_its_storage_as_under_helm(diverged: 
     assert "volume/other" in diloco(tmp_path, "syncer", *options, "--init", "other@best", code=2).error_message
 
 
-@pytest.mark.slow
 def test_the_built_in_task_goes_back_with_a_lower_rate(tmp_path: Path) -> None:
     with Run(tmp_path, "--eval-every", "0.5", "--checkpoint-every", "30", steps=120, evaluator=True) as run:
         run.final_metrics()
@@ -125,7 +124,6 @@ def test_the_built_in_task_goes_back_with_a_lower_rate(tmp_path: Path) -> None:
     assert first["val_loss"] < 5  # 5.545 for a new model
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_script", [False, True], ids=["built-in", "script"])
 def test_ctrl_c_merges_the_last_deltas(tmp_path: Path, *, has_script: bool) -> None:
     options = ("--run", "it", "--steps", "100000", "--no-dashboard", "--broker-port", str(free_port()))
@@ -144,7 +142,6 @@ def test_ctrl_c_merges_the_last_deltas(tmp_path: Path, *, has_script: bool) -> N
         assert "reached its end" not in output
 
 
-@pytest.mark.slow
 def test_up_gives_its_dashboard_the_token_from_the_environment(tmp_path: Path) -> None:
     port, token = free_port(), "a-long-enough-secret"
     options = ("--learners", "0", "--dashboard-port", str(port), "--broker-port", str(free_port()))

@@ -57,7 +57,12 @@ def test_every_method_trains_and_is_a_function_of_its_seed(cell: Cell) -> None:
 
 
 @pytest.mark.parametrize(
-    "cluster", [{"absent": 0.5, "absence_seconds": 5.0}, {"slowest": 2.0, "stragglers": 1}, {"chips": 2_400_000}]
+    "cluster",
+    [
+        {"absent": 0.5, "absence_seconds": 5.0},
+        pytest.param({"slowest": 2.0, "stragglers": 1}, marks=pytest.mark.slow),
+        pytest.param({"chips": 2_400_000}, marks=pytest.mark.slow),
+    ],
 )
 def test_equal_tokens_are_merged_whoever_is_away_or_slow(cluster: dict[str, Any]) -> None:
     there = replace(OURS, steps=96)

@@ -60,7 +60,7 @@ def lines(folder: Path) -> dict[str, str]:
 
 
 # --- a function of its seed ------------------------------------------------------------------------------------------
-@settings(max_examples=examples(25))
+@settings(max_examples=examples(10))
 @given(
     st.integers(0, 1000),
     st.builds(

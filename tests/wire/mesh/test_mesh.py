@@ -1,9 +1,10 @@
-"""A learner that is a mesh of two processes (gloo, CPU): the scenarios of mesh_training.py, all in one pair of them."""
+"""A learner that is a mesh of two processes (gloo, CPU): the scenarios of mesh_training.py."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Any
 
 import mesh_training
@@ -14,14 +15,24 @@ from mesh_models import Model
 from ranks import SIZE, results, run_ranks
 
 Found = Callable[[str], list[Any]]
+ODD = ("odd-ddp", "odd-fsdp")
+"""The most expensive scenarios, which only slow tests use."""
+
+
+def run_scenarios(folder: Path, names: Iterable[str]) -> Found:
+    """Run scenarios in one pair of processes. The result looks up what a scenario returned in each process."""
+    run_ranks(mesh_training, folder, *names)
+    return lambda name: results(folder, name)
 
 
 @pytest.fixture(scope="module")
 def found(tmp_path_factory: pytest.TempPathFactory) -> Found:
-    """What a scenario returned in each process."""
-    folder = tmp_path_factory.mktemp("mesh")
-    run_ranks(mesh_training, folder)
-    return lambda name: results(folder, name)
+    return run_scenarios(tmp_path_factory.mktemp("mesh"), (n for n in mesh_training.SCENARIOS if n not in ODD))
+
+
+@pytest.fixture(scope="module")
+def found_odd(tmp_path_factory: pytest.TempPathFactory) -> Found:
+    return run_scenarios(tmp_path_factory.mktemp("odd"), ODD)
 
 
 @pytest.fixture(scope="module")
@@ -85,10 +96,11 @@ def test_all_processes_read_the_same_progress_at_the_same_step(found: Found) -> 
     assert len(set(first)) > mesh_training.STEPS // 4, "it advances"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["ddp", "fsdp"])
-def test_unusual_tensors_survive_in_a_mesh(found: Found, how: str) -> None:
+def test_unusual_tensors_survive_in_a_mesh(found_odd: Found, how: str) -> None:
     """Tied, frozen, bf16, scalar and empty ones, a prime length, compiled names, and rows that no token uses."""
-    first, second = found(f"odd-{how}")
+    first, second = found_odd(f"odd-{how}")
     assert {spec.partition(".")[0] for spec in first["names"]} == {
         "bias",
         "block",
@@ -113,9 +125,10 @@ def test_unusual_tensors_survive_in_a_mesh(found: Found, how: str) -> None:
     assert not first["after"]["bias.weight"][33:].any(), "rows without a gradient stay zero"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["ddp", "fsdp"])
-def test_global_weights_are_shown_in_all_processes_and_taken_back(found: Found, how: str) -> None:
-    first, second = found(f"odd-{how}")
+def test_global_weights_are_shown_in_all_processes_and_taken_back(found_odd: Found, how: str) -> None:
+    first, second = found_odd(f"odd-{how}")
     assert first["same"]
     assert second["same"]
     assert all(torch.equal(values, second["shown"][name]) for name, values in first["shown"].items())
