@@ -69,6 +69,10 @@ def dropping(kind: type[Message]) -> Alter:
     return lambda message: None if isinstance(message, kind) else message
 
 
+class _Dismissed(DilocoError):
+    """Interrupts a learner that the test has told to leave."""
+
+
 class LearnerThread:
     """Joins and trains at once. It stays in its session until `leave`, also after the run has finished.
 
@@ -176,7 +180,7 @@ class LearnerThread:
         self._leaving.set()
         wait_for(lambda: self._link or self.error, f"{self.name} has started")
         if self._link is not None:  # ends a join, or a wait for the final model
-            self._link.mailbox.fail(DilocoError("the test has stopped this learner"))
+            self._link.mailbox.fail(_Dismissed("the test has stopped this learner"))
         self._thread.join(30)
         assert not self._thread.is_alive(), f"{self.name} has not left"
 
@@ -213,6 +217,8 @@ class LearnerThread:
                         take_step(self.model)
                         session.step(tokens=self.tokens, loss=LOSS)
                 session.close("stopped")
+        except _Dismissed:
+            pass
         except Exception as error:  # noqa: BLE001 handed to the test
             self.error = error
 

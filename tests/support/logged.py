@@ -20,7 +20,8 @@ def logged(place: Path) -> Iterator[Events]:
     configure("test", json_file=file, level="debug", terminal=False)
 
     def events(name: str) -> list[dict[str, Any]]:
-        return [row for row in map(json.loads, file.read_text().splitlines()) if row["event"] == name]
+        *lines, _unfinished = file.read_bytes().split(b"\n")  # another thread may be writing a line
+        return [row for row in map(json.loads, lines) if row["event"] == name]
 
     try:
         yield events

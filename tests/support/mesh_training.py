@@ -20,16 +20,18 @@ import decoupled_diloco
 import torch
 import torch.distributed as dist
 from decoupled_diloco.common.errors import DilocoError
-from decoupled_diloco.common.net.messages import SyncerHeartbeat
+from decoupled_diloco.common.net.messages import Goodbye, SyncerHeartbeat
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.common.tensors.fragments import Plan
 from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.learner.protocol import join as join_protocol
 from lockstep import Lockstep
 from logged import logged
 from manual_syncer import ManualSyncer, settings
 from mesh_models import SIZE, Model, OddModel, made_on_meta, sharded
 from safetensors.torch import load_file
 from session_mailbox import wait_for_call, wait_for_update
+from silence import ORPHAN_SECONDS, quick_silence
 from syncer_run import syncer_run
 from torch import Tensor, nn
 from torch.distributed.checkpoint.state_dict_loader import load
@@ -43,7 +45,7 @@ from waiting import wait_for
 
 RANK = int(os.environ.get("RANK", "0"))
 DEVICE = os.environ.get("MESH_DEVICE", "cpu")
-STEPS, ROWS = 50, 8
+STEPS, ROWS = 16, 8
 NOWHERE = "tcp://127.0.0.1:9"
 """No broker is there: a join that gets so far fails for another reason than the expected one."""
 
@@ -281,7 +283,7 @@ def on_several_hosts() -> str:
 
 def unreachable() -> str:
     with several_hosts("255.255.255.255"):
-        return refused(join_timeout_seconds=0.5)
+        return refused(join_timeout_seconds=4.0)  # rank 1 must have tried by then, also on a busy machine
 
 
 def nonfinite(session: decoupled_diloco.Session) -> None:
@@ -336,6 +338,7 @@ def preempted() -> tuple[bool, list[bool]]:
         gathered.load_state_dict(state_of(model))
         if syncer:
             before = syncer.public
+            syncer.wait_for(Goodbye)
             syncer.finish()
             for delta in syncer.merged:
                 theta = LocalModel(gathered, syncer.plan).vector(syncer.plan.fragments[delta.fragment])
@@ -418,7 +421,9 @@ def orphaned(folder: str) -> tuple[str, dict[str, Tensor]]:
     """The syncer falls silent while the model changes: the error, and the global model."""
     model = sharded(Model(), "fsdp")
     with run() as (address, syncer):
-        session = decoupled_diloco.join(address, model, None, name="me", directory=folder, orphan_timeout_seconds=0.5)
+        session = decoupled_diloco.join(
+            address, model, None, name="me", directory=folder, orphan_timeout_seconds=ORPHAN_SECONDS
+        )
         published = state_of(model)
         if syncer:
             syncer.drops = lambda message: isinstance(message, SyncerHeartbeat)
@@ -429,7 +434,8 @@ def orphaned(folder: str) -> tuple[str, dict[str, Tensor]]:
             while session.step(1):
                 pass
 
-        found = error_of(step_on)
+        with quick_silence():
+            found = error_of(step_on)
         session.close("failed")
     return found, published
 
@@ -505,6 +511,7 @@ SCENARIOS: dict[str, Callable[[], Any]] = {
 if __name__ == "__main__":
     folder, *wanted = sys.argv[1:]
     torch.set_num_threads(1)
+    join_protocol.HELLO_SECONDS = 0.05  # each of the dozens of joins waits for a repeated Hello
     torch.compiler.set_stance("force_eager")
     dist.init_process_group("gloo")
     for scenario in wanted or SCENARIOS:

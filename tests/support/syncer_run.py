@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
 
+import pytest
 from decoupled_diloco.broker.broker import Broker
 from decoupled_diloco.common.config import BrokerConfig, RunSettings, SyncerConfig
 from decoupled_diloco.common.log import get_logger
+from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.common.registry.registry import Registry
 from decoupled_diloco.common.run.folder import RunFolder, Setup
+from decoupled_diloco.syncer.listener import Heartbeat, Listener
 from decoupled_diloco.syncer.loop import Syncer
 from decoupled_diloco.syncer.protocol.coordinator import Coordinator
 from decoupled_diloco.syncer.protocol.core import SyncerCore
@@ -40,6 +43,27 @@ def settings(**changes: Any) -> RunSettings:
         "codec_down": "int4",
     }
     return RunSettings(**(defaults | changes))
+
+
+def listen_until(monkeypatch: pytest.MonkeyPatch, is_enough: Callable[[list[Heartbeat]], bool]) -> None:
+    """Make starting syncers listen until they have heard enough, since a stalled peer can miss any fixed period."""
+    take = Listener.take_heartbeats
+
+    def take_enough(listener: Listener, seconds: float) -> list[Heartbeat]:
+        heard = take(listener, seconds)
+
+        def has_enough() -> bool:
+            heard.extend(take(listener, 0.0))
+            return is_enough(heard)
+
+        wait_for(has_enough, "the starting syncer hears its peers")
+        return heard
+
+    monkeypatch.setattr(Listener, "take_heartbeats", take_enough)
+
+
+def reports_a_merge(name: str, heard: list[Heartbeat]) -> bool:
+    return any(isinstance(each, LearnerHeartbeat) and each.name == name and any(each.versions) for each in heard)
 
 
 class _Crash(BaseException):
@@ -156,7 +180,7 @@ class SyncerRun:
     def rejected(self) -> Counter[str]:
         """Rejections by reason."""
         total: Counter[str] = Counter()
-        for (_, reason), times in self.syncer.telemetry.rejected.items():
+        for (_, reason), times in dict(self.syncer.telemetry.rejected).items():  # a copy, since it may grow
             total[reason] += times
         return total
 

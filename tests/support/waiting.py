@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeVar
+
+from decoupled_diloco.common.errors import DilocoError
 
 T = TypeVar("T")
 PAUSE_SECONDS = 0.01
@@ -23,3 +26,16 @@ def wait_for(predicate: Callable[[], T], what: str, seconds: float = 30, *, paus
         if time.monotonic() >= deadline:
             raise AssertionError(f"{what}: not so within {seconds:g} s (last: {last!r})")
         time.sleep(pause_seconds)
+
+
+def with_growing_timeout(check: Callable[[float], object]) -> None:
+    """Call `check(timeout_seconds)` with a timeout that doubles until the check passes.
+
+    For checks of what a call reports once its timeout has passed. The report depends on what was heard until then, so
+    a short timeout fails on a busy machine, and a long one wastes time on every other.
+    """
+    for seconds in (0.5, 1.0, 2.0, 4.0):
+        with suppress(AssertionError, DilocoError):
+            check(seconds)
+            return
+    check(8.0)

@@ -124,7 +124,7 @@ def test_a_learner_trains_from_the_first_seed_to_the_end_of_the_run(run: ManualS
     assert delta.norm > 0
     run.finish()
     assert ended(process) == 0
-    (*_, goodbye) = run.all_of(Goodbye)
+    (*_, goodbye) = run.wait_for(Goodbye)
     assert goodbye.reason == "finished"
 
 
@@ -138,7 +138,7 @@ def test_a_stopped_learner_says_goodbye_and_continues_after_a_restart(run: Manua
     (file,) = wait_for(lambda: list(Path(FOLDER).glob("*/state.safetensors")), "a save at the run's checkpoint")
     process.send_signal(signal.SIGTERM)
     assert ended(process) == 143
-    goodbye = run.all_of(Goodbye)[-1]
+    goodbye = run.wait_for(Goodbye)[-1]
     assert (goodbye.reason, goodbye.local_steps) == ("left", read_state(file)["batches"]["count"])
 
     def finish() -> None:
@@ -169,7 +169,7 @@ def test_a_learner_with_a_text_of_its_own_warns_and_trains(run: ManualSyncer, bo
     told = process.communicate(timeout=60)[1]
     assert process.returncode == 129, told
     assert "WARNING text_differs" in told
-    assert [goodbye.reason for goodbye in run.all_of(Goodbye)][-1] == "left", "its terminal was closed"
+    assert [goodbye.reason for goodbye in run.wait_for(Goodbye)][-1] == "left", "its terminal was closed"
 
 
 def test_a_learner_that_still_waits_for_a_run_stops_at_once() -> None:

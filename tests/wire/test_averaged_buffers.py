@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from decoupled_diloco.learner.session import Session, join
-from decoupled_diloco.syncer.protocol import end_of_run
+from decoupled_diloco.syncer.protocol import end_of_run, weighting
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from logged import logged
 from safetensors.torch import load_file
@@ -29,7 +29,7 @@ def network() -> nn.Sequential:
 def train(address: str, name: str, into: dict[str, Any]) -> None:
     model, random = network(), torch.Generator().manual_seed(len(into))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-2)
-    with join(address, model, optimizer, name=name) as session:
+    with join(address, model, optimizer, name=name, shared_data=False) as session:  # equal weights at any speed
         into[name] = session, model
         while not session.finished:
             x = torch.randn(256, 4, generator=random) + CENTRE[name]
@@ -45,8 +45,9 @@ def test_after_a_restart_of_the_syncer_all_learners_and_the_file_have_the_mean_o
 ) -> None:
     monkeypatch.setattr(end_of_run, "LINGER_SECONDS", 0.2)
     into: dict[str, tuple[Session, nn.Sequential]] = {}
-    # The default weighting may clip a delta of this tiny model, and would then leave out that learner's statistics.
-    settings: dict[str, Any] = {"weighting": "paper", "grace_seconds": 10, "outer_momentum": 0.5}
+    # If a delta of this tiny model were clipped, that learner's statistics would be left out.
+    monkeypatch.setattr(weighting, "CLIP_RATIO", 1e9)
+    settings: dict[str, Any] = {"grace_seconds": 10, "outer_momentum": 0.5}
     with syncer_run(tmp_path, steps=60, sync_every=6, quorum=2, **settings) as run:
         threads = [Thread(target=train, args=(run.address, name, into), daemon=True) for name in CENTRE]
         for thread in threads:
@@ -61,8 +62,8 @@ def test_after_a_restart_of_the_syncer_all_learners_and_the_file_have_the_mean_o
     for name in ("0.running_mean", "0.running_var", "3.weight"):
         assert torch.equal(first.state_dict()[name], second.state_dict()[name])
         assert torch.equal(first.state_dict()[name], stored[name])
-    # Between the learners' own, -2 and 2; how far from each depends on how many steps each made in the same time.
-    assert stored["0.running_mean"].abs().max() < 1.9
+    # Halfway between the learners' own, which approach -2 and 2 with each step since their last adoption.
+    assert stored["0.running_mean"].abs().max() < 1.5
     torch.testing.assert_close(stored["0.running_var"], torch.ones(4), atol=0.3, rtol=0)
 
 
@@ -134,7 +135,6 @@ def test_a_learner_cut_off_at_the_end_gets_the_final_model_from_a_restarted_sync
         return save(checkpoints, state, bookkeeping)
 
     monkeypatch.setattr(Checkpoints, "save", cut_off)
-    monkeypatch.setattr(end_of_run, "RETURN_LINGER_SECONDS", 0.1)
     with syncer_run(tmp_path, steps=6) as run:
         run.stop()
         run.start(drain_seconds=0.3)
@@ -150,6 +150,8 @@ def test_a_learner_cut_off_at_the_end_gets_the_final_model_from_a_restarted_sync
         run.start_broker()
         run.start(drain_seconds=1000.0)
         wait_for(lambda: models or run.failure, "the learner has ended")
+        # Only now: any earlier, it could run out between an old heartbeat of the learner and its Hello.
+        monkeypatch.setattr(end_of_run, "RETURN_LINGER_SECONDS", 0.1)
         wait_for(lambda: run.has_exited, "the syncer exits once the learner has left")
     final = {name: values for name, values in models["a"].state_dict().items() if values.is_floating_point()}
     assert all(torch.equal(values, stored[name]) for name, values in final.items())

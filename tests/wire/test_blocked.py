@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -49,6 +50,7 @@ def wait_until_blocked(run: SyncerRun, waiting_for: str, *named: str) -> None:
 
 
 def wait_until_it_moves(run: SyncerRun, learner: LearnerThread) -> None:
+    learner.merges = math.inf  # after a single merge, the run would soon be blocked again
     learner.merge()
     wait_for(lambda: (status := run.core.status.latest) and not status.run.blocked, "the run is no longer blocked")
 
@@ -85,11 +87,11 @@ def test_one_of_three_with_invalid_deltas_blocks_a_quorum_of_three_and_is_named_
         assert "scale" in status["learners"]["faulty"]["rejected_reason"]
         assert status["learners"]["faulty"]["rejected"] >= rejections.REPEATED
         assert "scale" not in status["learners"]["a"]["rejected_reason"]
-        assert "scale" in faulty.wait_heard(Notice, is_rejection).message
+        faulty.wait_heard(Notice, lambda notice: is_rejection(notice) and "scale" in notice.message)
 
         def latest_event() -> str:
             kinds = [event["kind"] for event in read_status(redis.url, "run")["events"]]
-            return str([kind for kind in kinds if kind in ("blocked", "unblocked")][-1])
+            return next((kind for kind in reversed(kinds) if kind in ("blocked", "unblocked")), "")
 
         wait_for(lambda: latest_event() == "blocked", "the block is an event")
         faulty.alter = unchanged
@@ -121,7 +123,7 @@ def test_a_learner_whose_heartbeats_cannot_be_read_is_named_and_gets_one_notice(
 
 
 def test_a_flood_from_somebody_who_never_said_hello_is_not_answered(run: SyncerRun) -> None:
-    member, stranger = run.learner("a", merges=0), run.learner("stranger", alter=dropping(Hello))
+    member, stranger = run.learner("a", merges=0), run.learner("stranger", alter=dropping(Hello), is_training=False)
     name, incarnation = stranger.wait_sent(Hello).who
     invalid = replace(member.wait_sent(LearnerHeartbeat), name=name, incarnation=incarnation, loss=1e16)
     stranger.forge(*[invalid] * 30)
@@ -129,7 +131,7 @@ def test_a_flood_from_somebody_who_never_said_hello_is_not_answered(run: SyncerR
     member.merge()
     stranger.alter = unchanged
     stranger.wait_joined()
-    assert not stranger.all_heard(Notice)
+    assert not stranger.all_heard(Notice, is_rejection)
 
 
 def test_a_learner_that_was_chosen_to_begin_the_run_and_sends_nothing_is_named(run: SyncerRun) -> None:

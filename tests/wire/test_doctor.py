@@ -30,7 +30,7 @@ from session_mailbox import mailbox_of
 from syncer_run import syncer_run
 from torch import nn
 from transport import context, free_port
-from waiting import wait_for
+from waiting import wait_for, with_growing_timeout
 
 HEARTBEAT = SyncerHeartbeat(
     run="r",
@@ -144,12 +144,14 @@ def test_without_a_key_the_run_is_any_or_the_named_one(send_heartbeats: Callable
 def test_the_broker_with_the_run_decides_in_a_list(send_heartbeats: Callable[..., None]) -> None:
     with broker() as spare, broker() as leader:
         send_heartbeats(leader)
-        checks = list(diagnose(f"{spare},{leader}", quick=True, require_run=True, timeout_seconds=2))
-    assert [(check.broker, check.status) for check in checks if check.name == "run"] == [
-        (spare, "warn"),
-        (leader, "ok"),
-    ]
-    assert exit_code(checks) == 0
+
+        def check_list(seconds: float) -> None:
+            checks = list(diagnose(f"{spare},{leader}", quick=True, require_run=True, timeout_seconds=seconds))
+            runs = [(check.broker, check.status) for check in checks if check.name == "run"]
+            assert runs == [(spare, "warn"), (leader, "ok")]
+            assert exit_code(checks) == 0
+
+        with_growing_timeout(check_list)
 
 
 def test_a_rejection_is_distinguished_from_silence(tmp_path: Path) -> None:

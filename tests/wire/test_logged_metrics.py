@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from decoupled_diloco import join
 from decoupled_diloco.common.net.messages import MAX_METRIC_NAMES, Metrics
+from decoupled_diloco.common.registry.registry import list_runs
 from decoupled_diloco.common.run.folder import RunFolder
 from decoupled_diloco.common.run.metrics import LoggedValue
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
@@ -43,6 +44,7 @@ def test_values_reach_the_folder_and_redis_and_invalid_ones_are_only_warnings(tm
                     session.log(count=count, **invalid)
                 session.log({"<b>val loss": np.float32(0.5)}, nan=math.nan, huge=10**400)  # type: ignore[dict-item]
                 session.log(0.5)  # type: ignore[arg-type]
+                wait_for(lambda: "run" in list_runs(redis.url), "Redis has the run")
                 source = RunSource("run", redis.url)
                 wait_for(lambda: any(len(each.logged) == 4 for each in source.read().learners), "Redis has them")
                 session.log(last=torch.tensor([2.0], requires_grad=True, device="cpu"))
@@ -122,6 +124,7 @@ def test_the_syncer_limits_senders_names_steps_and_rate_and_survives_a_full_disk
         send("another", "m0", value=2.0)
         wait_for(lambda: run.rejected["names"], "the last message is handled")
         assert (run.rejected["stranger"], run.rejected["field"]) == (1, 3)
+        wait_for(lambda: newest(tmp_path).get("m0") == 2.0, "its valid part is recorded")
         assert newest(tmp_path) == dict.fromkeys(names, 1.0) | {"m0": 2.0}
         assert max(row["step"] for row in RunFolder(tmp_path).logged()) == run.settings.steps
 

@@ -21,7 +21,7 @@ from manual_syncer import ManualSyncer, settings
 from session_mailbox import wait_for_call
 from torch import nn
 from transport import running_broker
-from waiting import wait_for
+from waiting import wait_for, with_growing_timeout
 
 
 @pytest.fixture
@@ -107,7 +107,8 @@ def test_a_run_whose_syncer_has_ended_is_not_taken_for_the_only_one(address: str
 
 def test_of_several_runs_the_named_one_is_taken_and_without_a_name_all_are_listed(address: str) -> None:
     with syncer_at(address, "seen"), syncer_at(address, "seen2"):
-        assert discover(address, "seen").run == "seen"
+        for name in ("seen", "seen2"):  # from then on, the broker repeats the heartbeats of both
+            assert discover(address, name).run == name
         with raises_with(SettingError, address, "seen", "seen2", "--run"):
             discover(address)
 
@@ -137,11 +138,14 @@ def test_a_syncer_of_another_version_is_named_as_the_reason(address: str) -> Non
         while not stop.wait(0.02):
             up.socket.send_multipart(frames)
 
+    def check(seconds: float) -> None:
+        with raises_with(PeerLost, "run newer", "version"):
+            discover(address, "newer", timeout_seconds=seconds)
+
     thread = threading.Thread(target=heartbeat)
     thread.start()
     try:
-        with raises_with(PeerLost, "run newer", "version"):
-            discover(address, "newer", timeout_seconds=1)
+        with_growing_timeout(check)
     finally:
         stop.set()
         thread.join()

@@ -17,6 +17,7 @@ from decoupled_diloco.common.tensors.digests import base_digest
 from decoupled_diloco.launcher.preflight import syncer_config
 from decoupled_diloco.syncer.storage.model_file import read_base
 from safetensors.torch import load_file
+from silence import ORPHAN_SECONDS, quick_silence
 from syncer_run import syncer_run
 from torch import nn
 from waiting import wait_for
@@ -49,16 +50,17 @@ def test_a_new_run_continues_from_the_file_of_an_orphaned_learner(
     monkeypatch.chdir(tmp_path)
     model = new_model()
     with syncer_run(tmp_path / "lost", steps=10**6) as run:
-        with join(run.address, model, None, name="me", orphan_timeout_seconds=2.0) as session:
+        with join(run.address, model, None, name="me", orphan_timeout_seconds=ORPHAN_SECONDS) as session:
             wait_for(lambda: train(model, session) and min(session.versions) >= 2, "every fragment is merged twice")
             run.crash()
-            with pytest.raises(Orphaned) as orphaned:
+            with quick_silence(), pytest.raises(Orphaned) as orphaned:
                 wait_for(lambda: not train(model, session), "the learner is orphaned")
             with session.global_weights():
                 published = weights(model)
             assert not torch.equal(weights(model), published), "the learner keeps its local weights"
             session.close("failed")
 
+        assert f"{ORPHAN_SECONDS:g} s" in str(orphaned.value)
         config = config_of_the_command_in(orphaned.value)
         start_step = config.settings.start_step
         assert run.settings.sync_every <= start_step <= run.coordinator.rounds.clock.t, "the step of the last merge"
@@ -76,10 +78,10 @@ def orphan_file(folder: Path, model: nn.Module, **options: Any) -> Path:
     """Join a new run, which stays at version 0, and lose its syncer."""
     with (
         syncer_run(folder / "lost", steps=10**7, sync_every=10**6) as run,
-        join(run.address, model, None, name="me", orphan_timeout_seconds=1.0, **options) as session,
+        join(run.address, model, None, name="me", orphan_timeout_seconds=ORPHAN_SECONDS, **options) as session,
     ):
         run.crash()
-        with pytest.raises(Orphaned):
+        with quick_silence(), pytest.raises(Orphaned):
             wait_for(lambda: not session.step(tokens=10), "the learner is orphaned")
         session.close("failed")
     [file] = folder.glob("*-orphan.safetensors")

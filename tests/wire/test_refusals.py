@@ -25,7 +25,7 @@ from decoupled_diloco.syncer.transport import Transport
 from facts import assert_mentions, raises_with
 from torch import nn
 from transport import context, free_port
-from waiting import wait_for
+from waiting import wait_for, with_growing_timeout
 
 
 @dataclass
@@ -207,10 +207,14 @@ def endpoints(address: Address) -> list[Endpoint]:
 def test_discovery_and_syncer_say_why_they_wait(place: Place) -> None:
     with keyed(place) as address:
         wants_key = Refusal.WANTS_KEY.message(str(address), None)
-        with raises_with(Refused, wants_key, "4 s"):
-            discover(str(address), timeout_seconds=4)
-        with raises_with(Refused, wants_key, "me", "4 s"):
-            join(str(address), nn.Linear(2, 2), None, run="r", name="me", join_timeout_seconds=4)
+
+        def check(seconds: float) -> None:
+            with raises_with(Refused, wants_key, f"{seconds:g} s"):
+                discover(str(address), timeout_seconds=seconds)
+            with raises_with(Refused, wants_key, "me", f"{seconds:g} s"):
+                join(str(address), nn.Linear(2, 2), None, run="r", name="me", join_timeout_seconds=seconds)
+
+        with_growing_timeout(check)
         file = place.new(broker="elsewhere", role="syncer", name="s")
         syncer = Transport(str(address), "r", lambda *_: None, file)
         try:

@@ -19,21 +19,25 @@ from facts import assert_mentions
 from logged import logged
 from torch import nn
 from transport import HWM, BrokerChild, context
-from waiting import wait_for
+from waiting import wait_for, with_growing_timeout
 
 NOWHERE = "tcp://nowhere.invalid:5550"
 MESSAGE = r"host name nowhere\.invalid cannot be resolved \(.*\); is it spelled right\?"
 
 
 def test_a_process_that_looks_for_a_broker_whose_name_leads_nowhere_reports_it(tmp_path: Path) -> None:
-    (check,) = diagnose(NOWHERE, timeout_seconds=0.3)
-    assert re.match(MESSAGE, check.message)
-    with pytest.raises(PeerLost, match=MESSAGE):
-        discover(NOWHERE, timeout_seconds=0.3)
-    with logged(tmp_path) as events:
+    def check(seconds: float) -> None:
+        (diagnosis,) = diagnose(NOWHERE, timeout_seconds=seconds)
+        assert re.match(MESSAGE, diagnosis.message)
         with pytest.raises(PeerLost, match=MESSAGE):
-            Observer(NOWHERE, nn.Linear(2, 2), run="r", join_timeout_seconds=1.0)
-        assert len(events("host_unresolved")) == 1
+            discover(NOWHERE, timeout_seconds=seconds)
+        before = len(events("host_unresolved"))
+        with pytest.raises(PeerLost, match=MESSAGE):
+            Observer(NOWHERE, nn.Linear(2, 2), run="r", join_timeout_seconds=seconds)
+        assert len(events("host_unresolved")) == before + 1
+
+    with logged(tmp_path) as events:
+        with_growing_timeout(check)
     lines = Transport(NOWHERE, "r", lambda *_: None)
     try:
 

@@ -99,6 +99,7 @@ def test_sigterm_ends_the_loop_and_uploads_every_fragment(
         assert (me.step(), me.session.preempted, me.session.finished) == (False, True, False)
     assert signal.getsignal(signal.SIGTERM) is previous
     assert received == [signal.SIGTERM] * has_handler
+    syncer.wait_for(Goodbye)
     syncer.finish()
     assert [(delta.tokens_from, delta.tokens_to) for delta in syncer.merged] == [(0, 20)] * 2
     assert all((vector[:40] == 7).all() for vector in syncer.public)

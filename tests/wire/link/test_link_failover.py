@@ -24,7 +24,7 @@ from logged import logged
 from manual_syncer import ManualSyncer, settings
 from session_mailbox import mailbox_of
 from transport import running_broker
-from waiting import wait_for
+from waiting import wait_for, with_growing_timeout
 
 UNREACHABLE = "tcp://nowhere.invalid:5550,tcp://127.0.0.1:1"
 
@@ -68,7 +68,8 @@ def test_only_the_undelivered_chunks_of_the_last_update_are_fetched(
         return syncer.all_of(LearnerHeartbeat)[-1].bytes_down
 
     me.answer(syncer)
-    syncer.drops, before = is_lost, bytes_down()
+    before = syncer.wait_for(LearnerHeartbeat, local_steps=1)[-1].bytes_down  # includes the download of the model
+    syncer.drops = is_lost
     syncer.merge()
     if 0 not in lost:
         wait_for(lambda: bytes_down() > before + 2**20, "the first chunk has arrived")
@@ -124,6 +125,7 @@ def test_a_learner_that_leaves_while_it_rejoins_hands_in_its_work(syncer: Manual
     syncer.restart()
     syncer.wait_for(Hello, hellos + 1)
     me.session.close()
+    syncer.wait_for(Goodbye)
     syncer.finish()
     assert [summary(delta) for delta in syncer.merged] == [(0, 1, 1)] * 2
 
@@ -168,10 +170,14 @@ def test_a_learner_stays_with_its_leader_if_an_outdated_syncer_has_a_higher_epoc
 def test_stop_and_doctor_take_a_list_of_brokers(broker: str, syncer: ManualSyncer) -> None:
     brokers = f"{UNREACHABLE},{broker}"
     assert stop_run(brokers, "r").model_hash == syncer.model_hash
-    checks = list(diagnose(brokers, quick=True, timeout_seconds=2))
-    assert [check.status for check in checks] == ["warn", "warn", "ok"]
-    assert checks[2].broker == broker
-    unresolved, silent = checks = list(diagnose(UNREACHABLE, quick=True, timeout_seconds=0.3))
-    assert exit_code(checks) == 3
-    assert "nowhere.invalid" in unresolved.message
-    assert "tcp://127.0.0.1:1" in silent.message
+
+    def check_doctor(seconds: float) -> None:
+        checks = list(diagnose(brokers, quick=True, timeout_seconds=seconds))
+        assert [check.status for check in checks] == ["warn", "warn", "ok"]
+        assert checks[2].broker == broker
+        unresolved, silent = checks = list(diagnose(UNREACHABLE, quick=True, timeout_seconds=seconds))
+        assert exit_code(checks) == 3
+        assert "nowhere.invalid" in unresolved.message
+        assert "tcp://127.0.0.1:1" in silent.message
+
+    with_growing_timeout(check_doctor)

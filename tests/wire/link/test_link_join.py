@@ -16,7 +16,7 @@ from decoupled_diloco.learner.state.mailbox import Joined
 from link_trainer import Model, Trainer, in_thread, once, trainer
 from manual_syncer import ManualSyncer, settings
 from torch import nn
-from waiting import wait_for
+from waiting import wait_for, with_growing_timeout
 
 
 def test_a_joiner_holds_the_global_model_and_the_static_values_before_its_first_step(
@@ -104,8 +104,11 @@ def test_a_plan_that_both_sides_cut_differently_is_refused(broker: str, syncer: 
 
 
 def test_a_join_that_nobody_answers_says_what_it_waited_for(broker: str) -> None:
-    with pytest.raises(PeerLost, match="syncer"):
-        trainer(broker, run="nobody", join_timeout_seconds=1)
+    def check(seconds: float) -> None:
+        with pytest.raises(PeerLost, match="syncer"):
+            trainer(broker, run="nobody", join_timeout_seconds=seconds)
+
+    with_growing_timeout(check)
 
 
 def test_a_join_without_a_broker_says_what_it_waited_for() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from decoupled_diloco.common.net.messages import Fetch, Hello, Keyframe, SyncerHeartbeat, Update
+from decoupled_diloco.common.net.messages import Fetch, Hello, Keyframe, Update, Welcome
 from decoupled_diloco.syncer.protocol import retransmissions
 from decoupled_diloco.syncer.storage.log import entry_key
 from learner_thread import LearnerThread
@@ -25,10 +25,11 @@ def fetch(learner: LearnerThread, update: Update, epoch: int) -> Update | Keyfra
     learner.forge(Fetch(run=update.run, name=name, incarnation=incarnation, epoch=epoch, **wanted))
 
     def answers() -> list[Update | Keyframe]:
-        return [m for m in learner.heard[before:] if isinstance(m, Update | Keyframe) and m.is_addressed]
+        # Answers to the learner's own requests may still arrive too.
+        addressed = [m for m in learner.heard[before:] if isinstance(m, Update | Keyframe) and m.is_addressed]
+        return [m for m in addressed if (m.epoch, m.fragment, m.version) == (epoch, update.fragment, update.version)]
 
     answer: Update | Keyframe = learner.wait_until(answers, "gets an answer")[0]
-    assert (answer.epoch, answer.fragment) == (epoch, update.fragment)
     return answer
 
 
@@ -41,14 +42,14 @@ def test_a_lost_update_is_sent_again_with_the_same_bytes_and_contributors(run: S
 def test_updates_come_from_the_log_also_behind_a_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, limit in (("SUPERSEDED_BYTES", 0), ("CACHE_BYTES", 0), ("CACHE_UPDATES", 1)):
         monkeypatch.setattr(retransmissions, name, limit)
-    with syncer_run(tmp_path, checkpoint_every=0) as run:
+    with syncer_run(tmp_path, checkpoint_every=0, overlap=1) as run:  # so that the fragments merge in turn
         a = run.learner("a", merges=0)
         first, truncated, corrupt = (a.merge() for _ in range(3))
         assert content(fetch(a, first, first.epoch)) == content(first)
 
         run.stop()
         run.start()
-        epoch = a.wait_heard(SyncerHeartbeat, lambda heartbeat: heartbeat.epoch > first.epoch).epoch
+        epoch = a.wait_heard(Welcome, lambda welcome: welcome.epoch > first.epoch).epoch  # the syncer hears it
         assert content(fetch(a, first, epoch)) == content(first)
 
         # The cache has room for `first` only, so a keyframe must replace an update whose log entry is lost.
@@ -57,6 +58,4 @@ def test_updates_come_from_the_log_also_behind_a_checkpoint(tmp_path: Path, monk
         storage.delete(keys[truncated.fragment, truncated.version])
         storage.put(keys[corrupt.fragment, corrupt.version], b"torn")
         for lost in (truncated, corrupt):
-            answer = fetch(a, lost, epoch)
-            assert isinstance(answer, Keyframe)
-            assert answer.version == lost.version
+            assert isinstance(fetch(a, lost, epoch), Keyframe)

@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.lease import process_name
 from decoupled_diloco.syncer.storage.log import Log, entry_key
 from logged import logged
-from syncer_run import SyncerRun, syncer_run
+from syncer_run import SyncerRun, listen_until, reports_a_merge, syncer_run
 from waiting import wait_for
 
 
@@ -94,7 +95,9 @@ def test_up_refuses_a_served_run_and_an_idle_leader_notices_a_takeover(tmp_path:
 
 
 @pytest.mark.parametrize("witness", ["Redis", "learner-7"])
-def test_an_outdated_copy_of_the_storage_is_refused(tmp_path: Path, witness: str) -> None:
+def test_an_outdated_copy_of_the_storage_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, witness: str
+) -> None:
     with EmbeddedRedis(tmp_path) as redis, syncer_run(tmp_path, redis.url) as run:
         learner = run.learner("learner-7", merges=0)
         learner.wait_joined()
@@ -106,9 +109,11 @@ def test_an_outdated_copy_of_the_storage_is_refused(tmp_path: Path, witness: str
         run.stop()
         if witness == "Redis":
             learner.kill()
+        else:
+            listen_until(monkeypatch, partial(reports_a_merge, witness))
         before = read_status(redis.url, run.settings.run)
         copy = SyncerRun(tmp_path / "copy", run.port, run.settings, redis.url if witness == "Redis" else None)
-        copy.start(listen_seconds=1.0)
+        copy.start()
         wait_for(lambda: copy.failure or copy.syncer.core, "the syncer decides")
         copy.stop()
         with pytest.raises(SettingError, match=f"{witness}.*--storage"):

@@ -45,7 +45,7 @@ def test_the_first_learner_seeds_and_nobody_is_welcome_before_version_0_is_on_th
 
 def test_a_seeder_whose_model_is_not_finite_is_refused_and_another_one_seeds(run: SyncerRun) -> None:
     refusal_of(run.learner("a", model=tiny_model(math.nan)))
-    assert run.rejected["nonfinite"]
+    wait_for(lambda: run.rejected["nonfinite"], "the rejection is counted")
     assert weights_after_joining(run.learner("b", model=tiny_model(0.5), is_training=False)) == {0.5}
 
 
@@ -80,7 +80,7 @@ def test_a_different_or_unreadable_model_is_refused(run: SyncerRun) -> None:
         return replace(message, fingerprint=layout.fingerprint, payload=pack_layout(layout))
 
     assert refusal_of(run.learner("hostile", alter=with_control_characters)).isprintable()
-    assert run.rejected["layout"]
+    wait_for(lambda: run.rejected["layout"], "the rejection is counted")
 
 
 def test_two_live_learners_cannot_have_one_name_and_the_first_is_not_disturbed(run: SyncerRun) -> None:

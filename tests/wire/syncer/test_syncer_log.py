@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from decoupled_diloco.common.errors import SaveFailed
 from decoupled_diloco.common.net.messages import Goodbye, SyncerHeartbeat, Update
 from decoupled_diloco.syncer import loop
 from decoupled_diloco.syncer.status import advice
+from link_trainer import held_up
 from logged import logged
 from syncer_run import syncer_run
 from waiting import wait_for
@@ -21,7 +21,6 @@ from waiting import wait_for
 def test_nothing_is_published_while_the_storage_is_away(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_stopped: bool
 ) -> None:
-    monkeypatch.setattr(advice, "PATIENCE_SECONDS", 1.5)
     with logged(tmp_path) as events, syncer_run(tmp_path / "run", checkpoint_every=0) as run:
         a = run.learner("a", merges=0)
         first = a.merge()
@@ -44,8 +43,9 @@ def test_nothing_is_published_while_the_storage_is_away(
             run.start()
             assert a.wait_heard(SyncerHeartbeat, lambda heartbeat: heartbeat.epoch > first.epoch).versions == before
         else:
-            blocked = wait_for(lambda: events("blocked"), "the stall is explained")
-            assert events("log_failed")[0]["message"] in blocked[0]["message"]
+            monkeypatch.setattr(advice, "PATIENCE_SECONDS", 0.3)
+            cause = events("log_failed")[0]["message"]
+            wait_for(lambda: any(cause in event["message"] for event in events("blocked")), "the stall is explained")
             (tmp_path / "away").rename(folder)
             a.wait_heard(Update, lambda update: update.slot > first.slot)
             wait_for(lambda: events("log_recovered"), "the end of the outage is logged")
@@ -55,14 +55,12 @@ def test_a_stop_waits_for_a_slow_log_write(tmp_path: Path, monkeypatch: pytest.M
     with logged(tmp_path) as events, syncer_run(tmp_path / "run", checkpoint_every=0) as run:
         a = run.learner("a", merges=0)
         a.wait_joined()
-        gate, append, wal = threading.Event(), run.syncer.checkpoints.log.append, run.core.wal
-        monkeypatch.setattr(run.syncer.checkpoints.log, "append", lambda records: (gate.wait(60), append(records))[1])
-        a.merges = 1
-        wait_for(lambda: wal.waiting or wal.writing, "a merge waits for the log")
-        wal.began_at -= loop.SLOW_SAVE_SECONDS
-        run.syncer.stop()
-        wait_for(lambda: run.failure or events("checkpoint_slow"), "the slow write is reported")
-        gate.set()
+        monkeypatch.setattr(loop, "SLOW_SAVE_SECONDS", 0.2)
+        with held_up(run.syncer.checkpoints.log, "append") as called:
+            a.merges, wal = 1, run.core.wal
+            wait_for(lambda: called.is_set() and (wal.waiting or wal.writing), "a merge waits for the log")
+            run.syncer.stop()
+            wait_for(lambda: run.failure or events("checkpoint_slow"), "the slow write is reported")
         run.stop()
         assert [event["saved"] for event in events("syncer_stopped")] == [True]
         assert any(run.versions)
