@@ -21,6 +21,11 @@ class Ema:
         """share: weight of the newest measurement."""
         self.share = share
 
+    @property
+    def value_or_zero(self) -> float:
+        """The average, or 0 until the first measurement."""
+        return 0.0 if self.value is None else self.value
+
     def take(self, measured: float) -> float:
         self.value = measured if self.value is None else self.value + self.share * (measured - self.value)
         return self.value

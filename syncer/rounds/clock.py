@@ -53,8 +53,7 @@ class Schedule:
 
 def about_to_begin(member: Member, now: float) -> bool:
     """Whether a learner joined so recently that it may not have completed its first step."""
-    has_begun = member.step_seconds > 0 or member.is_idle
-    return not has_begun and now - member.joined_at < FIRST_STEP_PATIENCE_SECONDS
+    return not member.has_begun and now - member.joined_at < FIRST_STEP_PATIENCE_SECONDS
 
 
 class Clock:
@@ -94,6 +93,7 @@ class Clock:
         self._begins_at: float | None = None
         """When the newest round begins."""
         self._opened_early_by = 0.0
+        """Seconds from the opening of the newest round to its beginning."""
 
     # --- the schedule ------------------------------------------------------------------------------------------------
     def set_length(self, steps: int) -> None:
@@ -134,7 +134,11 @@ class Clock:
 
     # --- the global step ---------------------------------------------------------------------------------------------
     def measure(self, members: Membership, now: float) -> None:
-        """Move `step_seconds` toward the step time of the typical learner."""
+        """Move `step_seconds` toward the step time of the typical learner.
+
+        The rate of change is limited, so that one wrong heartbeat has little effect. Example: if the typical step time
+        jumps from 0.5 s to 4 s, `step_seconds` is 1 s a second later, and takes two more seconds to reach 4 s.
+        """
         target = members.typical_step_seconds()
         if target:
             self._first_timed_at = min(self._first_timed_at, now)
@@ -146,8 +150,10 @@ class Clock:
 
     def advance(self, now: float) -> None:
         """Interpolate a timed global step between two slots. It stops short of the next slot and of the run's end."""
-        if self.pacing.is_counted or self._begins_at is None:
-            return
+        if self.pacing.is_counted:
+            return  # `count` advances it instead
+        if self._begins_at is None:
+            return  # the clock starts with the first round
         first = self.schedule.step_of(self.slot - 1)
         last = max(first, min(self.schedule.step_of(self.slot), self.settings.steps) - 1)
         elapsed = (now - self._begins_at) / self.interval_seconds * self.schedule.steps_between
@@ -163,23 +169,33 @@ class Clock:
         """The global step of the next slot. At the run's length, that slot ends the run instead of opening."""
         return self.t if self.pacing.is_counted else self.schedule.step_of(self.slot)
 
-    def opens_at(self, members: Membership, now: float) -> float | None:
-        """Return when the next slot is due to open, or None while the first one waits for learners to begin."""
+    def opens_at(self, members: Membership, now: float) -> float:
+        """Return when the next slot is due to open; infinity while the first one waits for learners to begin."""
         if self._begins_at is None:
-            is_early = now - self._first_timed_at < START_SECONDS
-            awaits_learners = is_early and any(about_to_begin(member, now) for member in members.live())
-            return None if awaits_learners else now
+            return math.inf if self._awaits_first_steps(members, now) else now
         begins_at = self._begins_at + self.interval_seconds
         ends_run = not self.pacing.is_counted and self.next_step >= self.settings.steps
-        return begins_at if ends_run else begins_at - self.plan.horizon
+        if ends_run:
+            return begins_at  # this slot calls nobody, so opening it early would only shorten the run
+        return begins_at - self.plan.horizon
+
+    def _awaits_first_steps(self, members: Membership, now: float) -> bool:
+        """Whether to hold the first round for learners that have joined but not timed a step. It would miss them."""
+        if now - self._first_timed_at >= START_SECONDS:
+            return False
+        return any(about_to_begin(member, now) for member in members.live())
 
     def begins_at(self, now: float) -> float:
-        """Return when a round begins that opens now."""
-        # A round that opens late keeps the lead times that are in effect, but hardly waits for longer ones. Otherwise
-        # one slow learner could delay the schedule by its whole lead time at once.
+        """Return when a round begins that opens now.
+
+        The gap between opening and beginning is the room for lead times. It grows only gradually, because otherwise one
+        slow learner could delay the schedule by its whole lead time at once. Example: rounds are 1 s apart, and the
+        last one opened 0.2 s early. A new learner needs 3 s. A round that opens late now begins 0.25 s later, not 3 s.
+        """
         longest_lead = self._opened_early_by + HORIZON_GROWTH * self.interval_seconds
         begins_at = now + min(self.plan.horizon, longest_lead)
         if self._begins_at is not None and self.plan.horizon:
+            # A round that opens early must not begin before its slot.
             return max(begins_at, self._begins_at + self.interval_seconds)
         return begins_at
 

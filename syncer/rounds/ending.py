@@ -47,5 +47,7 @@ class Ending:
 
     def is_out_of_time(self, attempt_seconds: float, response_seconds: float, now: float) -> bool:
         """Whether a last round has waited long enough, given how long its deltas are expected to take."""
+        if self.waiting_since is None:
+            return False  # a slow log write has just restarted the wait
         patience = max(DRAIN_SECONDS, DRAIN_ATTEMPTS * attempt_seconds, 2 * response_seconds)
-        return self.waiting_since is not None and now - self.waiting_since >= patience
+        return now - self.waiting_since >= patience

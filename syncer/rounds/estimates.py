@@ -89,24 +89,35 @@ class Uplink:
             del self._pending[next(iter(self._pending))]
 
     def record_upload(self, slot: int, share: float, size: int, waited_seconds: float, now: float) -> None:
-        """Time the first `share` (`size` bytes) of a delta that was captured `waited_seconds` after its call."""
+        """Time the first `share` (`size` bytes) of a delta that was captured `waited_seconds` after its call.
+
+        Example: a learner with a round trip of 0.2 s is called at 10 s, and captures 0.3 s after the call reaches it.
+        Its first byte can arrive at 10.5 s. If the delta is complete at 11.5 s, the upload took 1 s.
+        """
         if slot not in self._pending:
             return
         called_at, parameters = self._pending[slot]
+        # A larger share of the same delta replaces the earlier sample.
         is_continued = bool(self._uploads) and self._uploads[-1].slot == slot
         if is_continued:
             self._uploads.pop()
         began_at = called_at + self.rtt_seconds + waited_seconds
-        if self._uploads:
+        if self._uploads:  # it may have been queued behind the previous delta
             began_at = max(began_at, self._uploads[-1].ended_at)
         # No codec needs 8 bytes per parameter, so a forged total size cannot make the share arbitrarily small.
         arrived = max(1.0, share * parameters, min(parameters, size / 8))
         self._uploads.append(_Upload(slot, min(began_at, now), now, arrived, size))
         self._link.record_transfer(arrived, max(0.0, now - began_at), replaces_last=is_continued)
-        self._pending = {s: call for s, call in self._pending.items() if s > slot or (s == slot and share < 1)}
-        samples = [(upload.ended_at - upload.began_at, upload.parameters) for upload in self._uploads]
-        excess = sorted([0.0, 0.0, *(seconds - self.upload_seconds(size) for seconds, size in samples)])
-        self.jitter_seconds = excess[-2]
+
+        # Learners answer in order, so earlier calls will not be answered anymore.
+        first_pending = slot if share < 1 else slot + 1
+        self._pending = {each: call for each, call in self._pending.items() if each >= first_pending}
+        self._update_statistics()
+
+    def _update_statistics(self) -> None:
+        excess = [each.ended_at - each.began_at - self.upload_seconds(each.parameters) for each in self._uploads]
+        # The slowest upload may be a single stall. The two zeros keep the result from being negative or undefined.
+        self.jitter_seconds = sorted([0.0, 0.0, *excess])[-2]
         if total_seconds := self.upload_seconds(sum(upload.parameters for upload in self._uploads)):
             self.bytes_per_second = sum(upload.bytes for upload in self._uploads) / total_seconds
 
@@ -121,10 +132,13 @@ class StepRate:
         self._intervals: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
 
     def record(self, steps: int, now: float) -> None:
+        """Take the step counter of a heartbeat. An interval that cannot be timed yet extends to the next one."""
         if self._last is not None:
             seconds, done = now - self._last[0], steps - self._last[1]
-            if done <= 0 or seconds < HEARTBEAT_SECONDS / 2:
-                return
+            if done <= 0:
+                return  # a step may take longer than a heartbeat interval
+            if seconds < HEARTBEAT_SECONDS / 2:
+                return  # delayed heartbeats arrive in a burst, which would look like a very fast learner
             self._intervals.append((seconds, done))
             steady = sorted(self._intervals, key=lambda interval: interval[0] / interval[1])[:-2]
             self.sustained_seconds = sum(span for span, _ in steady) / (1 + sum(count for _, count in steady))
@@ -142,6 +156,7 @@ class StepRate:
         if not self.is_measured:  # a counter that does not advance is evidence, too
             idle = now - self._last[0] - HEARTBEAT_SECONDS if self._last else 0.0
             return max(reported_seconds, idle / STEP_TIME_TOLERANCE)
+        # An interval may have missed almost a whole step, or have been shortened by a delayed heartbeat.
         low = min(seconds / (steps + 1) for seconds, steps in self._intervals)
         high = max((seconds + HEARTBEAT_SECONDS) / steps for seconds, steps in self._intervals)
         if low / STEP_TIME_TOLERANCE <= reported_seconds <= high * STEP_TIME_TOLERANCE:

@@ -58,6 +58,9 @@ def grace_seconds(
     Returns:
         gamma * (tau * xi_step - xi_quorum - xi_sync), clamped to [0, limit]; `limit` while any term is unknown.
     """
-    if quorum is None or sync is None or step <= 0:
-        return limit
-    return min(max(gamma * (tau * step - quorum - sync), 0.0), limit)
+    if step <= 0:
+        return limit  # no learner has timed a step yet
+    if quorum is None or sync is None:
+        return limit  # no round has been timed yet
+    slack = tau * step - quorum - sync
+    return min(max(gamma * slack, 0.0), limit)

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from ...common.config import ADAPTIVE, HYBRID_STEPS, MAX_SYNC_EVERY, USUAL_SYNC_EVERY, AdoptName, RunSettings
 from ...common.net.capacity import HEADROOM, LOW_MERGED_SHARE, MIN_CYCLES, UPLINK_HEADROOM, describe_traffic
 from ...common.printable import first_names
+from .clock import Clock
 from .lead_times import covering
 from .membership import Member, compute_weights
 from .open_rounds import MAX_LOG_SHARE
@@ -64,12 +65,21 @@ class LearnerCost:
     def useful_share(self, sync_every: int, fragments: int, adopt: AdoptName) -> float:
         """Estimate the share of its work that is merged without delay (docs/slow-links.md)."""
         delay = self.delay(fragments)
-        is_too_late = delay > RunSettings.max_lead * sync_every + 1
-        if is_too_late or HEADROOM * self.download > sync_every:  # unlike deltas, updates cannot be skipped
-            return 0.0
-        rebases = adopt == "rebase" or (adopt == "hybrid" and delay <= HYBRID_STEPS / 2)  # with a margin for jitter
-        lost = delay * (1 - REBASED_VALUE if rebases else 1)
-        return (1 - lost / sync_every) / max(1.0, self.min_sync_every / sync_every)
+        if delay > RunSettings.max_lead * sync_every + 1:
+            return 0.0  # even with the longest lead time, its deltas are late
+        if HEADROOM * self.download > sync_every:
+            return 0.0  # unlike deltas, updates cannot be skipped
+        lost_steps = delay * (1 - REBASED_VALUE) if _rebases(adopt, delay) else delay
+        # An uplink that is overloaded by a factor of three is called for a third of the fragments.
+        overload = max(1.0, self.min_sync_every / sync_every)
+        return (1 - lost_steps / sync_every) / overload
+
+
+def _rebases(adopt: AdoptName, delay: float) -> bool:
+    """Whether a learner keeps the steps that it takes during a delay of this many steps."""
+    if adopt == "hybrid":
+        return delay <= HYBRID_STEPS / 2  # with a margin for jitter
+    return adopt == "rebase"
 
 
 class Choice(NamedTuple):
@@ -116,6 +126,7 @@ def choose_sync_every(
         max(USUAL_SYNC_EVERY, settings.steps // MIN_CYCLES),
         math.ceil((1 + 1 / STALENESS) * max(needs)),  # no learner gains from more
     )
+    # Search a geometric grid, plus the exact intervals from which each link keeps up.
     while candidates[-1] < longest:
         candidates.append(min(longest, math.ceil(SEARCH_FACTOR * candidates[-1])))
     candidates += [math.ceil(each.min_sync_every) for each in learners if candidates[0] < each.min_sync_every < longest]
@@ -127,6 +138,8 @@ def choose_sync_every(
         return math.pow(H, -STALENESS) * math.fsum(map(mul, weights, shares_at(H).values()))
 
     H = max(sorted(set(candidates)), key=value)
+    # Keep the current H unless the best one is clearly better. A raised H is credited with the value of a slightly
+    # longer one, so that noise in a link's estimate does not raise it again and again.
     tolerated = TOLERANCE * current if current > shortest else current
     near_current = [each for each in (*candidates, current) if current <= each <= tolerated]
     is_sustainable = TOLERANCE * current >= candidates[0]
@@ -134,14 +147,17 @@ def choose_sync_every(
         H, served = current, shares_at(max(near_current, key=value))
     else:
         served = shares_at(H)
+
     if shortest > wanted:
         otherwise = "limited by the syncer or its storage"
     elif shortest < H:
         otherwise = "to suit the delay of a merge"
     elif is_alone:
         otherwise = "the default for one learner"
+    elif settings.sync_every == ADAPTIVE:
+        otherwise = "the default for a run of this length"
     else:
-        otherwise = "the default for a run of this length" if settings.sync_every == ADAPTIVE else "the links are fast"
+        otherwise = "the links are fast"
     reason = _reason(shares_at(shortest), served, otherwise)
     if H > USUAL_SYNC_EVERY and settings.steps < MIN_CYCLES * H:
         reason += f"; the run has fewer than {MIN_CYCLES} cycles, so the learners rarely share their progress"
@@ -164,12 +180,16 @@ def syncer_steps(fragments: int, merge_seconds: float, log_seconds: float, step_
 
 
 class IntervalController:
-    """Applies the rule to a run's measurements, and ignores brief changes. Its state need not survive a restart."""
+    """Applies the rule to a run's measurements, and ignores brief changes. Its state need not survive a restart.
+
+    Example: at H = 24, the rule asks for 90, 60 and 84 in three consecutive seconds. A second later, H is raised by the
+    smallest of these changes, to 60. If the rule had asked for 24 in between, the wait would have started again.
+    """
 
     def __init__(self) -> None:
         self._planned: Choice | None = None
         """The last result of `poll`."""
-        self._request: tuple[int, int, str] | None = None
+        self._request: tuple[int, str, str] | None = None
         """What the rule has been asking for: the current H, the direction of the change, or else a new reason."""
         self._since = 0.0
         self._smallest = Choice(0, "")
@@ -189,17 +209,15 @@ class IntervalController:
         if choice is None:
             self._request = None
             return None
-        direction = (choice.sync_every > H) - (choice.sync_every < H)
-        request = (H, direction, "" if direction else choice.reason)
+        if choice.sync_every > H:
+            request, patience = (H, "raise", ""), RAISE_SECONDS
+        elif choice.sync_every < H:
+            # The learner that H was raised for may only have been preempted, so wait for up to a cycle.
+            request, patience = (H, "lower", ""), max(LOWER_SECONDS, (H - USUAL_SYNC_EVERY) * rounds.step_seconds)
+        else:
+            request, patience = (H, "keep", choice.reason), _seconds_to_confirm(rounds.clock)
         if request != self._request:
             self._request, self._since, self._smallest = request, now, choice
-        is_change_planned = rounds.clock.next_interval is not None and rounds.clock.next_interval[0] != H
-        if direction > 0:
-            patience = RAISE_SECONDS
-        elif direction < 0:  # the learner that H was raised for may only have been preempted
-            patience = max(LOWER_SECONDS, (H - USUAL_SYNC_EVERY) * rounds.step_seconds)
-        else:
-            patience = 0.0 if is_change_planned or not rounds.clock.sync_choice else LOWER_SECONDS
         if now - self._since < patience:
             self._smallest = min(choice, self._smallest, key=lambda each: abs(each.sync_every - H))
             return None
@@ -209,17 +227,29 @@ class IntervalController:
         return self._planned
 
 
+def _seconds_to_confirm(clock: Clock) -> float:
+    """Return how long the rule must ask for the current H before that is reported."""
+    if not clock.sync_choice:
+        return 0.0  # the user has not been told any H yet
+    if clock.next_interval is not None and clock.next_interval[0] != clock.schedule.H:
+        return 0.0  # cancel the planned change before it takes effect
+    return LOWER_SECONDS  # only the reason would change, which is not urgent
+
+
 def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
-    """Apply the rule to the learners that train or wait for a longer H. Returns None below the quorum."""
+    """Apply the rule to the learners that train or wait for a longer H. Returns None if it cannot be applied."""
     step, P = rounds.step_seconds, rounds.clock.schedule.P
-    if not rounds.is_running or rounds.outage.returning or not step:
-        return None
-    present = [member for member in rounds.members.live() if not (member.leaving or member.is_idle)]
-    shortest = settings.min_sync_every * step
-    measured = [each for each in present if each.step_seconds or _is_thin(each, shortest) or _is_far(each, shortest)]
+    if not rounds.is_running:
+        return None  # no further cycle follows
+    if rounds.outage.returning:
+        return None  # the learner that H was raised for may not be back yet
+    if not step:
+        return None  # all costs are measured in steps
+    shortest_cycle = settings.min_sync_every * step
+    measured = [member for member in rounds.members.training() if _affects_interval(member, shortest_cycle)]
     if len(measured) < settings.quorum:
         return None
-    merge_seconds, log_seconds = rounds.open.latencies.sync.value or 0.0, rounds.open.latencies.log_seconds
+    merge_seconds, log_seconds = rounds.open.latencies.sync.value_or_zero, rounds.open.latencies.log_seconds
     choice = choose_sync_every(
         _costs(rounds, measured, merge_seconds + log_seconds),
         settings,
@@ -230,30 +260,31 @@ def _measured_choice(rounds: Rounds, settings: RunSettings) -> Choice | None:
     return choice._replace(sync_every=min(choice.sync_every, max(settings.steps, USUAL_SYNC_EVERY)))
 
 
-def _is_thin(member: Member, cycle_seconds: float) -> bool:
-    """Whether a learner's downlink cannot carry the updates of cycles this short, in which case it cannot join."""
-    return member.heartbeat is not None and HEADROOM * member.heartbeat.download_seconds > cycle_seconds
-
-
-def _is_far(member: Member, cycle_seconds: float) -> bool:
-    """Whether a learner's round trip exceeds the longest lead time, so that its first deltas would all be late."""
+def _affects_interval(member: Member, cycle_seconds: float) -> bool:
+    """Whether the rule considers a learner. Before its first timed step, it does so only if the learner needs that."""
+    if member.step_seconds:
+        return True
+    if HEADROOM * member.download_seconds > cycle_seconds:
+        return True  # its downlink cannot carry the updates of such short cycles, so it could never finish joining
+    # If its round trip exceeds the longest lead time, its first deltas would all be late.
     return member.link.rtt_seconds > RunSettings.max_lead * cycle_seconds
 
 
 def _costs(rounds: Rounds, members: Sequence[Member], round_seconds: float) -> list[LearnerCost]:
-    """Where they are not measured yet, a learner's compute is assumed to be typical, and its link symmetric."""
+    """Return each learner's costs. Until measured, its compute is assumed to be typical, and its link symmetric."""
     step, training = rounds.step_seconds, [member for member in members if member.step_seconds]
     weights = dict(zip((member.name for member in training), compute_weights(training), strict=True))
     typical_weight, costs = median_low(weights.values() or [1.0]), []
     for member in members:
-        download = member.heartbeat.download_seconds if member.heartbeat else 0.0
+        download = member.download_seconds
+        upload = member.link.upload_seconds(sum(rounds.sizes)) if member.link.has_uploads else download
         is_training = member.name in weights
         cost = LearnerCost(
             name=member.name,
             weight=weights.get(member.name, typical_weight),
             step=member.credible_step_seconds / step if is_training else 1.0,
             latency=(member.link.rtt_seconds + round_seconds) / step,
-            upload=(member.link.upload_seconds(sum(rounds.sizes)) if member.link.has_uploads else download) / step,
+            upload=upload / step,
             download=download / step,
         )
         costs.append(cost)

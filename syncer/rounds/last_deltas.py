@@ -41,8 +41,11 @@ class LastDeltas:
     def wants(self, delta: Contribution) -> bool:
         """Whether there is room for `delta`, and it can be part of its fragment's next merge."""
         held = self._held[delta.fragment]
-        has_room = delta.who[0] not in held and len(held) < self._limit
-        return has_room and self._is_mergeable(delta)
+        if delta.who[0] in held:
+            return False  # a duplicate, or the delta of a later incarnation
+        if len(held) >= self._limit:
+            return False
+        return self._is_mergeable(delta)
 
     def has_work_of(self, delta: Contribution) -> bool:
         """Whether the work in `delta` is already held or merged, so that refusing it loses nothing."""
@@ -62,8 +65,10 @@ class LastDeltas:
         self._held[fragment].clear()
 
     def _is_mergeable(self, delta: Contribution) -> bool:
+        if delta.fragment in self._accounts.final:
+            return False  # the fragment has had its last round
+        if self._accounts.is_merged(delta):
+            return False  # no work may count twice
         # A leaver cannot adopt a merge that finishes during its upload, so its delta may lag by that one version.
-        accounts = self._accounts
-        lag = accounts.versions[delta.fragment] - delta.base_version
-        has_another_round = delta.fragment not in accounts.final
-        return 0 <= lag <= 1 and has_another_round and not accounts.is_merged(delta)
+        lag = self._accounts.versions[delta.fragment] - delta.base_version
+        return 0 <= lag <= 1

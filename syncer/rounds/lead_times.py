@@ -71,7 +71,7 @@ def plan_round(
         begins_at: When the round begins.
     """
     if not settings.max_lead:
-        return RoundPlan()
+        return RoundPlan()  # as in the paper, everyone is called at once
     P, size, largest = len(sizes), sizes[slot % len(sizes)], max(sizes)
     cycle = settings.sync_every * step
     longest, resolution = settings.max_lead * cycle, RESOLUTION_STEPS * step
@@ -89,14 +89,14 @@ def plan_round(
     may_skip = len(members) > settings.quorum
     for member, own_response in zip(members, responses, strict=True):
         link, lead = member.link, own_response - response
-        is_unresponsive = link.unanswered_calls(before=member.heard_at - own_response) >= MISSED_CALLS
-        is_given_a_chance = slot % MISSED_CALLS == 0
-        if lead > longest + resolution or (is_unresponsive and not is_given_a_chance):
+        is_too_slow = lead > longest + resolution
+        if is_too_slow or _is_unresponsive(member, slot, own_response):
             plan.optional.add(member.who)
 
         # An uplink that needs three cycles for the whole model is called for a third of the fragments.
         upload = link.upload_seconds(sum(sizes)) / UTILIZATION
-        share = cycle / upload if may_skip and upload > cycle else 1.0
+        is_thin = may_skip and upload > cycle
+        share = cycle / upload if is_thin else 1.0
         if link.transit_seconds(size) > response + longest:
             # It cannot be in time. An occasional call notices when its link recovers.
             is_called = begins_at - link.last_call_at > max(cycle, 4 * link.upload_seconds(size))
@@ -106,6 +106,7 @@ def plan_round(
         if not is_called:
             plan.skipped.add(member.who)
 
+        # An upload that outlasts an interval delays the following ones, so the earlier ones must start sooner.
         if may_skip and link.upload_seconds(largest) > cycle / P:
             lead += _backlog(member, sizes, slot, share, interval=cycle / P, longest=longest)
         lead = min(longest, rounded(lead))
@@ -127,25 +128,41 @@ def plan_round(
 def plan_last_round(
     settings: RunSettings, size: int, members: Sequence[Member], *, step: float, now: float
 ) -> RoundPlan:
-    """Plan a fragment's last round, which has no lead times. It waits at most one cycle longer than it has to."""
-    plan = RoundPlan()
-    if settings.max_lead and len(members) >= settings.quorum:
-        arrivals = [
-            max(m.link.busy_until(), now + m.link.rtt_seconds) + m.link.upload_seconds(size) + m.credible_step_seconds
-            for m in members
-        ]
-        patience = max(MIN_LAST_WAIT_SECONDS, settings.sync_every * step)
-        expected = covering(arrivals, compute_weights(members), settings.quorum)
-        plan.response, deadline = expected - now, expected + patience
-        plan.skipped = {member.who for member, at in zip(members, arrivals, strict=True) if at > deadline}
-        plan.optional = {m.who for m in members if m.link.unanswered_calls(before=now - patience) >= MISSED_CALLS}
-        plan.horizon = min(deadline, max(arrivals)) - now
-    return plan
+    """Plan a fragment's last round, which has no lead times.
+
+    The round skips learners that would need over a cycle longer than the ones that it must wait for. Example: with a
+    cycle of 12 s, and most deltas expected in 2 s, a learner that needs 10 s is called, but one that needs 20 s is not.
+    """
+    if not settings.max_lead:
+        return RoundPlan()  # as in the paper, everyone is called and awaited
+    if len(members) < settings.quorum:
+        return RoundPlan()  # nobody can be spared
+    arrivals = [
+        max(m.link.busy_until(), now + m.link.rtt_seconds) + m.link.upload_seconds(size) + m.credible_step_seconds
+        for m in members
+    ]
+    patience = max(MIN_LAST_WAIT_SECONDS, settings.sync_every * step)
+    expected = covering(arrivals, compute_weights(members), settings.quorum)
+    deadline = expected + patience
+    return RoundPlan(
+        response=expected - now,
+        horizon=min(deadline, max(arrivals)) - now,
+        skipped={member.who for member, at in zip(members, arrivals, strict=True) if at > deadline},
+        optional={m.who for m in members if m.link.unanswered_calls(before=now - patience) >= MISSED_CALLS},
+    )
 
 
 def covering(values: Sequence[float], weights: Sequence[float], quorum: int) -> float:
     """The smallest value that covers both a quorum and PACE_SHARE of the compute."""
     return max(sorted(values)[quorum - 1], weighted_quantile(zip(values, weights, strict=True), PACE_SHARE))
+
+
+def _is_unresponsive(member: Member, slot: int, response_seconds: float) -> bool:
+    """Whether this round should not wait for a learner, because it has stopped answering its calls."""
+    if slot % MISSED_CALLS == 0:
+        return False  # if no round ever waited for it, its deltas might never be in time again
+    # A call counts as missed only if its delta was due before the learner's last heartbeat arrived.
+    return member.link.unanswered_calls(before=member.heard_at - response_seconds) >= MISSED_CALLS
 
 
 def _in_subset(slot: int, P: int, share: float) -> bool:
@@ -157,7 +174,11 @@ def _in_subset(slot: int, P: int, share: float) -> bool:
 def _backlog(
     member: Member, sizes: Sequence[int], slot: int, share: float, *, interval: float, longest: float
 ) -> float:
-    """How many seconds early this slot's upload must end to leave room for larger ones that follow."""
+    """How many seconds early this slot's upload must end to leave room for larger ones that follow.
+
+    Example: slots are 1 s apart, and the next two uploads take 1.5 s each. Each overruns its interval by 0.5 s, so this
+    one must end 1 s early for both to be in time.
+    """
     backlog, P = 0.0, len(sizes)
     for later in range(slot + math.ceil(longest / interval), slot, -1):
         upload = member.link.upload_seconds(sizes[later % P])

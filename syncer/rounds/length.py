@@ -22,17 +22,21 @@ RETURN_SECONDS = 300.0
 REJOIN_SECONDS = 30.0
 """How long they wait for others to reconnect to a restarted syncer."""
 MAX_SPEEDUP, SPARE_STEPS = 32, 2
-"""With keys, the run counts at most this many steps for each step of its senior learner, plus a few per heartbeat."""
+"""With keys, the global step advances at most this many times as fast as the senior, plus a few steps per heartbeat.
+"""
 UNTIMED_STEP_SECONDS = 1.0
 """The step time assumed for a senior that is still loading its data or compiling."""
 
 
 class PaceLimit:
-    """Keeps one key from ending a run by claiming steps.
+    """Prevents the holder of one learner key from ending a run early by reporting false step counts.
 
     A key can use any number of names and claim any number of tokens, so it can win every vote. It cannot forge
     seniority. The *senior* is the learner that joined first among those that are training. A learner that claims to be
     more than MAX_SPEEDUP times as fast is marked `is_too_fast`: its deltas are merged, but it does not set the pace.
+
+    Example: the senior takes 2 steps per heartbeat, and reports at global step 100. Until its next report, no other
+    learner can move the global step past 100 + 32 * 2 + 2 = 166.
     """
 
     def __init__(self) -> None:
@@ -43,37 +47,48 @@ class PaceLimit:
 
     def allows(self, member: Member, step: int) -> bool:
         """Whether `member` can plausibly have reached global step `step`."""
-        return member is self.senior or (not member.is_too_fast and step <= self._max_step)
+        if member is self.senior:
+            return True  # the limit is derived from its own reports
+        return not member.is_too_fast and step <= self._max_step
 
     def check(self, members: Membership, member: Member, t: int, returning: Collection[str]) -> None:
         """Take the latest report of `member` at global step `t`, and set its `is_too_fast`.
 
         `returning` names the learners that a restarted syncer has yet to hear from. They keep their seniority.
         """
+        eligible = {each.name for each in members.training()}.union(returning)
         by_seniority = members.by_name.values()  # in the order of their first joins
-        senior = next((m for m in by_seniority if _is_training(m) or m.name in returning), None)
-        report = member.heartbeat
-        if senior is None or report is None:
+        senior = next((each for each in by_seniority if each.name in eligible), None)
+        if senior is None:  # nobody is training, so there is no pace to compare with
             self.senior, self._max_step, member.is_too_fast = None, math.inf, False
-        elif senior.name in returning:
+        elif senior.name in returning:  # hold the global step until the senior is back
             self.senior, self._max_step = None, t
         elif member is senior:
-            # After an outage, one report covers many steps. Without an earlier report, trust the senior's own estimate.
-            taken = report.local_steps - self._senior_steps if senior is self.senior else 0
-            reached = t if senior is self.senior else max(t, report.t)
-            expected = HEARTBEAT_SECONDS / (senior.step_seconds or UNTIMED_STEP_SECONDS)
-            self._max_step = reached + MAX_SPEEDUP * max(taken, expected) + SPARE_STEPS
-            self.senior, self._senior_steps, member.is_too_fast = senior, report.local_steps, False
+            self._raise_limit(senior, t)
+            member.is_too_fast = False
         else:
             if self._max_step == math.inf:  # the senior has not reported yet
                 self._max_step = t + SPARE_STEPS
-            claims_speed = 0 < MAX_SPEEDUP * member.credible_step_seconds < senior.step_seconds
-            member.is_too_fast = (bool(member.step_seconds) and claims_speed) or report.t > self._max_step
+            member.is_too_fast = self._is_too_fast(member, senior)
 
+    def _raise_limit(self, senior: Member, t: int) -> None:
+        """Set the highest global step that others may claim until the senior's next report."""
+        if senior is self.senior:
+            # After an outage, one report covers many steps, and the others have taken as many.
+            reached, taken = t, senior.local_steps - self._senior_steps
+        else:
+            # There is no earlier report to compare with, so trust the senior's own estimate of the global step.
+            reached, taken = max(t, senior.claimed_step), 0
+        expected = HEARTBEAT_SECONDS / (senior.step_seconds or UNTIMED_STEP_SECONDS)
+        self._max_step = reached + MAX_SPEEDUP * max(taken, expected) + SPARE_STEPS
+        self.senior, self._senior_steps = senior, senior.local_steps
 
-def _is_training(member: Member) -> bool:
-    has_stopped = member.is_idle or member.leaving
-    return member.state in ("live", "stalled") and not has_stopped
+    def _is_too_fast(self, member: Member, senior: Member) -> bool:
+        if member.claimed_step > self._max_step:
+            return True
+        if not member.step_seconds:
+            return False  # it has not claimed any speed yet
+        return MAX_SPEEDUP * member.credible_step_seconds < senior.step_seconds
 
 
 @dataclass
@@ -99,19 +114,30 @@ class Pacing:
         self.limit = PaceLimit() if limits_pace else None
 
     def choose(self, members: Membership, quorum: int, now: float, *, is_recovering: bool) -> None:
-        """Choose the pacer. A restarted syncer keeps the old one while it waits, since it has counted the outage."""
-        may_return = self.pacer is not None and self.pacer is members.get(self.pacer.who) and self.pacer.state != "left"
-        if self.is_counted and not (is_recovering and may_return):
-            self.pacer = _choose_pacer(members, self.pacer, quorum, now)
+        """Choose the pacer of a counted run. `is_recovering`: a restarted syncer is waiting for its learners."""
+        if not self.is_counted:
+            return
+        may_return = self.pacer is not None and self.pacer is members.current(self.pacer.who)
+        if is_recovering and may_return:
+            return  # the old pacer has counted the steps during the outage
+        self.pacer = _choose_pacer(members, self.pacer, quorum, now)
 
     def step_reached(self, member: Member, local_steps: int, run_steps: int) -> int:
-        """Return the global step that `member` proves by having taken `local_steps`, or 0 if it proves none."""
-        if member is not self.pacer or member.heartbeat is None:
+        """Return the global step that follows from `member` having taken `local_steps`, or 0 if they do not count.
+
+        Example: the pacer's last heartbeat reported global step 50 at its local step 20. Its delta that ends at local
+        step 23 then advances the run to global step 53.
+        """
+        if member is not self.pacer:
             return 0
-        # A delta may be ahead of the last heartbeat. Only the heartbeat itself is exact enough to end the run.
-        ahead = local_steps - member.heartbeat.local_steps
-        step = min(member.heartbeat.t + ahead, run_steps - 1 if ahead else run_steps)
-        return step if self.limit is None or self.limit.allows(member, step) else 0
+        if member.heartbeat is None:
+            return 0  # only a heartbeat relates its local steps to global steps
+        ahead = local_steps - member.local_steps
+        # Only the heartbeat itself is exact enough to end the run.
+        last_step = run_steps - 1 if ahead else run_steps
+        step = min(member.claimed_step + ahead, last_step)
+        is_plausible = self.limit is None or self.limit.allows(member, step)
+        return step if is_plausible else 0
 
     def to_json(self) -> list[Any]:
         return [self.starters, self.passes_per_step, self.limit is not None, self.pacer.name if self.pacer else None]
@@ -123,32 +149,36 @@ class Pacing:
 
 
 def _choose_pacer(members: Membership, current: Member | None, quorum: int, now: float) -> Member | None:
-    """Return the learner whose steps count from now on, or None while no work can be merged."""
-    present = [member for member in members.live() if not member.leaving]
-    training = [member for member in present if not member.is_idle]
-    if len(present) < quorum or not training:
+    """Return the learner whose steps count from now on, or None while no steps should count."""
+    if len(members.staying()) < quorum:
+        return None  # nothing can be merged, so counting would use up the run's steps without training the model
+    training = members.training()
+    if not training:
         return None
-    candidates = [member for member in members.awaited() if not member.is_idle] or training
+    # Stalled learners, and those without a timed step, are candidates only if there are no others.
+    candidates = [member for member in training if member.is_awaited] or training
     typical = members.typical_step_seconds()
 
     def deviation(member: Member) -> float:
-        ratio = member.credible_step_seconds / typical if typical and member.step_seconds else 1.0
-        return max(ratio, 1 / ratio) / (PACER_TOLERANCE if member is current else 1.0)
+        """Return the factor between its step time and the typical one, with a discount for the current pacer."""
+        is_comparable = typical > 0 and member.step_seconds > 0
+        ratio = member.credible_step_seconds / typical if is_comparable else 1.0
+        discount = PACER_TOLERANCE if member is current else 1.0
+        return max(ratio, 1 / ratio) / discount
 
     best = min(candidates, key=lambda member: (member.is_too_fast, deviation(member)))
     best.best_pacer_at = now
-    for member in candidates:
-        if member is current and now - member.best_pacer_at < PACER_SECONDS:
-            return member
-    return best
+    recently_best = [member for member in candidates if now - member.best_pacer_at < PACER_SECONDS]
+    return current if any(member is current for member in recently_best) else best
 
 
 def is_out_of_data(members: Membership, quorum: int, now: float, *, is_restarted: bool) -> bool:
     """Whether a quorum of learners has no data left, and no other learner is training or likely to return."""
-    everyone = [member for member in members.by_name.values() if not member.is_restored]
-    staying = [member for member in everyone if member.state == "live" and not member.leaving]
-    if sum(member.is_idle for member in staying) < quorum:
+    joined = [member for member in members.by_name.values() if not member.is_restored]
+    idle = [member for member in joined if member.is_idle]
+    if sum(member.is_awaited for member in idle) < quorum:
         return False
-    if is_restarted and now - min(member.joined_at for member in everyone) < REJOIN_SECONDS:
-        return False
-    return all(member.is_idle or now - member.heard_at >= RETURN_SECONDS for member in everyone)
+    if is_restarted and now - min(member.joined_at for member in joined) < REJOIN_SECONDS:
+        return False  # learners that still have data may not have reconnected yet
+    with_data = [member for member in joined if not member.is_idle]
+    return all(now - member.heard_at >= RETURN_SECONDS for member in with_data)

@@ -11,7 +11,7 @@ No I/O: the caller passes the time, in seconds on the syncer's steady clock.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import reduce
 from operator import attrgetter
@@ -99,7 +99,7 @@ STALL_FACTOR = 10
 PACE_FACTOR, SPARE_STEPS = 2, 2
 """Since its last report, a learner may plausibly have worked at this multiple of its pace, plus this many steps."""
 MAX_WEIGHT = 16
-"""In the run's clock, a learner counts for at most this many median learners."""
+"""Limit of a learner's weight in timing decisions, as a multiple of the median weight."""
 STEP_SECONDS_FLOOR, UNCONFIRMED_STEP_SECONDS, MAX_RTT_SECONDS = 1e-6, 1e-3, 30.0
 """Bounds on plausible reported values."""
 REMEMBERED = 256
@@ -153,7 +153,7 @@ class Member:
     best_pacer_at: float = float("-inf")
     """When it was last the best choice of pacer (length.py)."""
     is_too_fast: bool = False
-    """Its claims exceed the run's `PaceLimit`, so it has no say in the run's pace."""
+    """It reports more steps than `PaceLimit` allows, so the clock ignores it."""
     leaving: bool = False
     """It has stopped training and is uploading its last deltas."""
     is_restored: bool = False
@@ -163,25 +163,69 @@ class Member:
     def who(self) -> Who:
         return self.name, self.incarnation
 
+    # --- its last heartbeat, with defaults for the time before the first one -----------------------------------------
+    @property
+    def step_seconds(self) -> float:
+        """EMA of its inner step time in seconds; 0 until it has timed a step after joining."""
+        return self.heartbeat.step_seconds if self.heartbeat else 0.0
+
+    @property
+    def local_steps(self) -> int:
+        return self.heartbeat.local_steps if self.heartbeat else 0
+
+    @property
+    def tokens(self) -> int:
+        return self.heartbeat.tokens if self.heartbeat else 0
+
+    @property
+    def claimed_step(self) -> int:
+        """The global step that it claims to have reached."""
+        return self.heartbeat.t if self.heartbeat else 0
+
+    @property
+    def download_seconds(self) -> float:
+        """Time that its downlink takes for one update of every fragment; 0 if that is not measured yet."""
+        return self.heartbeat.download_seconds if self.heartbeat else 0.0
+
+    @property
+    def remaining(self) -> tuple[int, ...] | None:
+        """Once it is idle, the fragments on which it has unmerged work. None while it trains."""
+        return self.heartbeat.remaining if self.heartbeat else None
+
+    # --- its state ---------------------------------------------------------------------------------------------------
+    @property
+    def is_present(self) -> bool:
+        """Whether its heartbeats arrive, even if it is stalled."""
+        return self.state in ("live", "stalled")
+
     @property
     def is_idle(self) -> bool:
         """Whether it has stopped training and waits for the final model. It still answers calls."""
-        return self.heartbeat is not None and self.heartbeat.remaining is not None
+        return self.remaining is not None
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether it has timed a step, or needs none because it is idle."""
+        return self.step_seconds > 0 or self.is_idle
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether rounds wait for it."""
+        if self.leaving:
+            return False  # it sends its last deltas without a call
+        if not self.has_begun:
+            return False  # without its step time, a round could not know how long to wait
+        return self.state == "live"
 
     def is_done_with(self, fragment: int) -> bool:
         """Whether it is idle and has no unmerged work on this fragment."""
-        remaining = None if self.heartbeat is None else self.heartbeat.remaining
-        return remaining is not None and fragment not in remaining
+        return self.remaining is not None and fragment not in self.remaining
 
     def is_gone(self, now: float) -> bool:
         """Whether it has left or fallen silent, so that another process may take its name."""
         return self.state in ("left", "lost") or now - self.heard_at >= SILENCE_SECONDS
 
-    @property
-    def is_awaited(self) -> bool:
-        """Whether rounds wait for it. Before its first timed step, they could not know for how long."""
-        has_begun = self.step_seconds > 0 or self.is_idle
-        return self.state == "live" and has_begun and not self.leaving
+    # --- checks of what it sends -------------------------------------------------------------------------------------
 
     def reject(self, kind: str, reason: str) -> bool:
         """Count a rejected message. Returns whether too many answers in a row were rejected for their content."""
@@ -200,35 +244,43 @@ class Member:
         return True
 
     @property
-    def step_seconds(self) -> float:
-        """EMA of its inner step time in seconds; 0 until it has timed a step after joining."""
-        return self.heartbeat.step_seconds if self.heartbeat else 0.0
-
-    @property
-    def tokens(self) -> int:
-        return self.heartbeat.tokens if self.heartbeat else 0
-
-    @property
     def credible_tokens(self) -> int:
-        """Upper bound on its token counter until it reports again or times out, assuming PACE_FACTOR times its pace."""
-        heartbeat = self.heartbeat
-        if heartbeat is None or not heartbeat.local_steps:
+        """Upper bound on its token counter until it reports again or times out.
+
+        Example: it has reported 100 steps of 0.5 s and 1,000 tokens each. At twice that pace, it takes 12 more steps in
+        the 3 s until it times out. With the 2 spare steps, the bound is 114,000 tokens.
+        """
+        if not self.local_steps:
             return 0
-        more = PACE_FACTOR * SILENCE_SECONDS / heartbeat.step_seconds if heartbeat.step_seconds > 0 else 0
+        more = PACE_FACTOR * SILENCE_SECONDS / self.step_seconds if self.step_seconds > 0 else 0
         steps = SPARE_STEPS + min(more, MAX_COUNT)  # a tiny step time would give an infinite number of steps
-        return heartbeat.tokens + math.ceil(steps * heartbeat.tokens / heartbeat.local_steps)
+        return self.tokens + math.ceil(steps * self.tokens / self.local_steps)
 
 
 def compute_weights(members: Sequence[Member]) -> list[float]:
-    """Each awaited member's tokens per second, capped at MAX_WEIGHT times the median."""
+    """Return each member's tokens per second, capped at MAX_WEIGHT times the median."""
     rates = []
     for member in members:
         claimed = member.credible_step_seconds
         counted = max(claimed, member.step_rate.sustained_seconds)
-        batch = max(1, member.tokens) / max(1, member.heartbeat.local_steps if member.heartbeat else 0)
+        batch = max(1, member.tokens) / max(1, member.local_steps)
         rates.append(batch / counted * claimed / counted)  # overstating its speed must lose weight, not gain it
     median = median_low(rates) if rates else 0.0
     return [min(rate, MAX_WEIGHT * median) for rate in rates]
+
+
+def _prefer(members: list[Member], is_preferred: Callable[[Member], bool]) -> list[Member]:
+    """Return the preferred members, or all of them if none is preferred."""
+    return [member for member in members if is_preferred(member)] or members
+
+
+def _is_stalled(heartbeat: LearnerHeartbeat) -> bool:
+    """Whether a learner's next step is long overdue."""
+    if heartbeat.remaining is not None:
+        return False  # it is idle, so no step is expected
+    if not heartbeat.step_seconds:
+        return False  # loading data or compiling may take any time
+    return heartbeat.last_step_age_seconds > max(STALL_FACTOR * heartbeat.step_seconds, SILENCE_SECONDS)
 
 
 @dataclass
@@ -244,9 +296,22 @@ class Membership:
         member = self.by_name.get(who[0])
         return member if member is not None and member.incarnation == who[1] else None
 
+    def current(self, who: Who) -> Member | None:
+        """Like `get`, but None for a learner that has left. A lost learner is still current, because it may return."""
+        member = self.get(who)
+        return None if member is None or member.state == "left" else member
+
     def live(self) -> list[Member]:
         """Return the members heard within 3 heartbeat intervals, including stalled ones, sorted by name."""
-        return sorted((m for m in self.by_name.values() if m.state in ("live", "stalled")), key=attrgetter("name"))
+        return sorted((member for member in self.by_name.values() if member.is_present), key=attrgetter("name"))
+
+    def staying(self) -> list[Member]:
+        """Return the live members that are not leaving, sorted by name."""
+        return [member for member in self.live() if not member.leaving]
+
+    def training(self) -> list[Member]:
+        """Return the staying members that are not idle, sorted by name. Some may not have timed a step yet."""
+        return [member for member in self.staying() if not member.is_idle]
 
     def awaited(self) -> list[Member]:
         """Return the members that rounds wait for, sorted by name."""
@@ -255,54 +320,67 @@ class Membership:
     def admit(self, name: str, incarnation: int, now: float) -> Literal["welcome", "wait", "refused"]:
         """Decide whether this incarnation may use `name`, which becomes free after 3 missed heartbeats.
 
-        The incarnation is refused only if the holder is still heard 3 heartbeat intervals after the first Hello, since
-        earlier messages may be delayed ones from a dead learner. The successor of a leaving holder waits instead.
+        Example: a second process named "a" sends its first Hello at 10 s. If the first one was last heard at 9 s, the
+        name is free at 12 s. If the first one is still heard at 13 s, the second is refused. An earlier heartbeat
+        proves nothing, because it may be a delayed one from a dead process.
         """
-        holder = self.by_name.get(name)
-        if holder is None or holder.incarnation == incarnation or holder.is_gone(now):
+        holder = self._other_holder(name, incarnation, now)
+        if holder is None:
             self._waiting.pop(name, None)
             return "welcome"
         if len(self._waiting) > REMEMBERED:
-            self._waiting.clear()
+            self._waiting.clear()  # invented names must not exhaust the memory
         waiting, since = self._waiting.get(name, (incarnation, now))
         if waiting != incarnation:
             since = now
         self._waiting[name] = (incarnation, since)
-        is_holder_staying = holder.heard_at - since >= SILENCE_SECONDS and not holder.leaving
-        return "refused" if is_holder_staying else "wait"
+        if holder.leaving:
+            return "wait"  # the name is free once its last deltas are uploaded
+        return "refused" if holder.heard_at - since >= SILENCE_SECONDS else "wait"
+
+    def _other_holder(self, name: str, incarnation: int, now: float) -> Member | None:
+        """Return the other process that is still using `name`, if there is one."""
+        holder = self.by_name.get(name)
+        if holder is None or holder.is_gone(now):
+            return None
+        if holder.incarnation == incarnation:
+            return None  # a member repeats its Hello until the Welcome arrives
+        return holder
 
     def join(self, name: str, incarnation: int, now: float) -> Member:
         """Add a member or return the existing one, replacing any other incarnation of the name."""
-        member = self.by_name.get(name)
-        if member is not None and member.incarnation == incarnation:
-            member.heard_at, member.state = now, "live"
-            if member.is_restored:
-                member.joined_at, member.is_restored = now, False
-        else:
+        member = self.get((name, incarnation))
+        if member is None:
             member = self.by_name[name] = Member(name, incarnation, joined_at=now, heard_at=now)
+            return member
+        member.heard_at, member.state = now, "live"
+        if member.is_restored:
+            member.joined_at, member.is_restored = now, False
         return member
 
     def heartbeat(self, heartbeat: LearnerHeartbeat, now: float) -> Member | None:
         """Record a report and return its sender, or None for a non-member. A lost member becomes live again."""
-        member = self.get(heartbeat.who)
-        if member is None or member.state == "left":
+        member = self.current(heartbeat.who)
+        if member is None:
             return None
-        last, was_idle = member.heartbeat or heartbeat, member.is_idle
-        if heartbeat.tokens < last.tokens or heartbeat.local_steps < last.local_steps:
+        if heartbeat.tokens < member.tokens or heartbeat.local_steps < member.local_steps:
             return member  # counters never decrease, so a newer heartbeat has overtaken this one
+        was_idle = member.is_idle
         member.heartbeat, member.heard_at = heartbeat, now
+        member.state = "stalled" if _is_stalled(heartbeat) else "live"
         member.leaving |= heartbeat.leaving
         self.counters.report(heartbeat)
-        ema = heartbeat.step_seconds
-        if ema:  # the first step may include compilation
+
+        # Counting starts after the first timed step, because the one before it may include compilation.
+        if heartbeat.step_seconds:
             member.step_rate.record(heartbeat.local_steps, now)
-        if not (member.is_idle and was_idle):  # waiting is not slowness
-            member.credible_step_seconds = max(STEP_SECONDS_FLOOR, member.step_rate.credible(ema, now))
+        # An idle learner keeps its last step time. Otherwise its constant step counter would make it look slow.
+        stays_idle = was_idle and member.is_idle
+        if not stays_idle:
+            credible = member.step_rate.credible(heartbeat.step_seconds, now)
+            member.credible_step_seconds = max(STEP_SECONDS_FLOOR, credible)
         if heartbeat.echo is not None and 0 <= now - heartbeat.echo <= MAX_RTT_SECONDS:
             member.link.record_rtt(now - heartbeat.echo)
-        is_training = ema > 0 and not member.is_idle
-        is_step_overdue = heartbeat.last_step_age_seconds > max(STALL_FACTOR * ema, SILENCE_SECONDS)
-        member.state = "stalled" if is_training and is_step_overdue else "live"
         return member
 
     def leave(self, who: Who, local_steps: int = 0, tokens: int = 0) -> None:
@@ -339,13 +417,15 @@ class Membership:
 
     def typical_step_seconds(self) -> float:
         """Median step time of the awaited members, weighted by token rate; 0 while there are none."""
-        members = [m for m in self.awaited() if not m.is_too_fast]
-        members = [m for m in members if not m.is_idle] or members
-        # A step time that no counter has confirmed counts only at the start, and can speed up the clock only so far.
-        members = [m for m in members if m.step_rate.is_measured] or members
-        floor = min(
-            median_high([m.credible_step_seconds for m in members] or [0.0]) / MAX_WEIGHT, UNCONFIRMED_STEP_SECONDS
-        )
+        members = [member for member in self.awaited() if not member.is_too_fast]
+        if not members:
+            return 0.0
+        members = _prefer(members, lambda member: not member.is_idle)
+        # A step time that no step counter has confirmed may be forged, so it counts only if there is no other. Even
+        # then it has a lower bound, so that one tiny value cannot race the clock to the end of the run.
+        members = _prefer(members, lambda member: member.step_rate.is_measured)
+        median = median_high(member.credible_step_seconds for member in members)
+        floor = min(median / MAX_WEIGHT, UNCONFIRMED_STEP_SECONDS)
         steps = (max(m.credible_step_seconds, 0.0 if m.step_rate.is_measured else floor) for m in members)
         return weighted_quantile(zip(steps, compute_weights(members), strict=True), 0.5)
 

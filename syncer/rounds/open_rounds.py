@@ -95,12 +95,16 @@ class OpenRounds:
         The paper allows tau open rounds. A round that is open longer for a known reason gets room for that time too:
         with an interval of 1 s, a lead time of 1.2 s and an upload of 0.6 s allow two more rounds.
         """
+        if fragment in self.calls:
+            return False  # its next round needs the version that the open one produces
+        if not self.free_calls:
+            return False
         clock, plan = self._clock, self._clock.plan
         tau = math.ceil(self.tau / min(1.0, clock.schedule.steps_between))  # if P > H, several rounds share a step
         transit = max(plan.transit, plan.response - clock.step_seconds)  # tau already allows for one typical step
-        expected_delay = plan.horizon + transit + (self.latencies.hidden_log.value or 0.0)
+        expected_delay = plan.horizon + transit + self.latencies.hidden_log.value_or_zero
         overlap = tau + round(expected_delay / clock.interval_seconds)
-        return fragment not in self.calls and len(self.calls) < overlap and self.free_calls > 0
+        return len(self.calls) < overlap
 
     def add(self, call: OpenCall, now: float) -> None:
         """Open a round, and decide when each live learner is called."""
@@ -117,15 +121,16 @@ class OpenRounds:
     # --- answers -----------------------------------------------------------------------------------------------------
     def refusal(self, delta: Contribution) -> str:
         """Return the keyword for why `delta` would be rejected, or '' if it would be accepted. No side effects."""
-        member = self._members.get(delta.who)
-        if member is None or member.state == "left":
+        if self._members.current(delta.who) is None:
             return "stranger"
         return self._refusal_to_hold(delta) if delta.is_last else self._refusal_of_answer(delta)
 
     def _refusal_of_answer(self, answer: Contribution) -> str:
         call = self.calls.get(answer.fragment)
-        if call is None or not call.accepts(answer.slot):
-            return "late"
+        if call is None or call.slot != answer.slot:
+            return "late"  # its round is over
+        if call.merge is not None:
+            return "late"  # its round has closed, and is being merged
         if answer.attempt != call.attempt:
             return "attempt"
         if (known := call.answers.get(answer.who)) is not None:
@@ -146,7 +151,9 @@ class OpenRounds:
             return "empty"
         if not self.is_credible(delta):
             return "early"  # it may have overtaken the heartbeat that reports its work
-        if self._ending.is_overdue or not self.last_deltas.wants(delta):
+        if self._ending.is_overdue:
+            return "unwanted"  # each held delta needs a merge, which would delay the stop further
+        if not self.last_deltas.wants(delta):
             return "unwanted"
         return ""
 
@@ -158,7 +165,7 @@ class OpenRounds:
             self.calls[delta.fragment].answers[delta.who] = delta
 
     def is_credible(self, delta: Contribution) -> bool:
-        """Whether `delta` counts. If not, it stays in its round, and counts once a heartbeat confirms its work."""
+        """Whether the token count of `delta` is plausible. If not, it waits in its round for a newer heartbeat."""
         return self._accounts.is_credible(delta, self._members)
 
     # --- closing -----------------------------------------------------------------------------------------------------
@@ -172,6 +179,7 @@ class OpenRounds:
             yield Called(call)
 
         tally = self._tally(call, called)
+        # A quorum of only idle learners that are done with the fragment leaves nothing to merge.
         if tally.deltas and self._is_quorum(tally.answered):
             is_complete = self._is_complete(call, tally, now)
             closes_at = self._grace_deadline(call, tally, now, is_complete=is_complete)
@@ -196,7 +204,7 @@ class OpenRounds:
     def _is_complete(self, call: OpenCall, tally: _Tally, now: float) -> bool:
         """Whether the round has nobody left to wait for."""
         if self._ending.is_overdue and self.last_deltas.of(call.fragment):
-            return True
+            return True  # the syncer is about to exit, which would lose the held deltas
         required = tally.called - call.plan.optional
         if call.follows_outage and now < self._outage.patient_until:
             # These deltas cover the whole outage, so even stalled and optional learners are worth waiting for.
@@ -207,10 +215,12 @@ class OpenRounds:
         return required <= tally.answered
 
     def _with_pending_work(self, call: OpenCall) -> set[Who]:
-        training = {member.who for member in self._members.live() if member.step_seconds and not member.leaving}
+        """Return the called learners whose unmerged work on the fragment this round would overwrite."""
+        training = {member.who for member in self._members.staying() if member.step_seconds}
         return {who for who in training - call.plan.skipped if self._accounts.ledger.pending(who, call.fragment) > 0}
 
     def _missing_with_work(self, call: OpenCall) -> set[Who]:
+        """Return the learners that fell silent around the end of the run, and may have work on the fragment."""
         return {member.who for member in self._ending.missing(self._members) if not member.is_done_with(call.fragment)}
 
     def _grace_deadline(self, call: OpenCall, tally: _Tally, now: float, *, is_complete: bool) -> float:
@@ -231,10 +241,16 @@ class OpenRounds:
         return call.closes_at
 
     def _start_grace_window(self, call: OpenCall, now: float) -> float:
-        """Record the time to the quorum, and return the end of the window."""
+        """Record the time to the quorum, and return the end of the window.
+
+        Example: a round begins at 10 s, and its deltas are due between 10.2 s and 10.7 s. The quorum is in at 10.3 s,
+        and equation 3 allows 0.1 s. Closing at 10.4 s would discard most deltas, so with steps of 0.4 s, the window
+        ends a quarter of a step after the last ones are due, at 10.8 s.
+        """
         expected_from = call.begins_at + call.plan.transit
         self.latencies.answer.take(max(0.0, now - call.attempt_at))
-        if call.attempt == 1 and not call.drains:
+        is_typical = call.attempt == 1 and not call.drains
+        if is_typical:
             self.latencies.quorum.take(max(0.0, now - expected_from))
 
         limit = self._clock.settings.grace_seconds
@@ -242,12 +258,14 @@ class OpenRounds:
         # The window starts once deltas can arrive, but --grace-seconds counts from the beginning of the round.
         latest = max(now, call.begins_at) + limit
         closes_at = min(max(now, expected_from) + grace, latest)
-        if limit > 0 and call.plan.response:
-            # Long steps or slow merges leave no slack, but closing before the deltas are due would discard most.
-            return max(closes_at, call.due_at + min(limit, JITTER_STEPS * self._clock.step_seconds))
-        return closes_at
+        if not limit:
+            return closes_at  # --grace-seconds 0 asks for a merge at the quorum
+        if not call.plan.response:
+            return closes_at  # without lead times, no due time is known
+        return max(closes_at, call.due_at + min(limit, JITTER_STEPS * self._clock.step_seconds))
 
     def _grace_seconds(self, call: OpenCall) -> float:
+        """Return the length of the grace window: a cycle after an outage (outage.py), and otherwise equation 3."""
         settings = self._clock.settings
         if call.follows_outage:
             return min(settings.grace_seconds, max(OUTAGE_SECONDS, self._clock.cycle_seconds))
@@ -271,20 +289,28 @@ class OpenRounds:
 
         That is one interval, but long enough for every learner to reach a step boundary, and at least twice the usual
         time to a quorum. Otherwise, on a slow link, every answer would arrive after the next attempt began.
+
+        Example: with an interval of 1 s, steps of at most 0.8 s and 0.5 s to a quorum, an attempt lasts 1.6 s. While
+        enough learners are live, `settle` doubles that for each further attempt: 3.2 s, 6.4 s, and so on.
         """
         awaited = self._members.awaited()
         if not (awaited and self._clock.step_seconds):
-            return 1.0
+            return 1.0  # there is no step time to go by
         slowest = max(member.credible_step_seconds for member in awaited)
-        return max(self._clock.interval_seconds, 2 * slowest, 2 * (self.latencies.answer.value or 0.0), 0.05)
+        return max(self._clock.interval_seconds, 2 * slowest, 2 * self.latencies.answer.value_or_zero, 0.05)
 
     def _gives_up(self, call: OpenCall, tally: _Tally, now: float) -> bool:
         """Whether to stop waiting for the quorum."""
         if self._ending.is_stopping:
-            # The next syncer repeats the round, so only held deltas, which it would not get, are a reason to close it.
-            expects_no_more = self._ending.is_overdue or tally.called <= tally.answered
-            return bool(self.last_deltas.of(call.fragment)) and expects_no_more
-        return self._ending.state == "draining" and self._gives_up_last_round(call, tally, now)
+            return self._gives_up_before_stop(call, tally)
+        if self._ending.state == "draining":
+            return self._gives_up_last_round(call, tally, now)
+        return False  # in the middle of a run, a round waits for as long as it takes
+
+    def _gives_up_before_stop(self, call: OpenCall, tally: _Tally) -> bool:
+        if not self.last_deltas.of(call.fragment):
+            return False  # the next syncer repeats the round, and only held deltas would not reach it
+        return self._ending.is_overdue or tally.called <= tally.answered
 
     def _gives_up_last_round(self, call: OpenCall, tally: _Tally, now: float) -> bool:
         # A counted run can reach its end without any merge. For example, a quorum of two learners takes all its steps
@@ -298,9 +324,10 @@ class OpenRounds:
         may_answer = {member.who for member in self._members.live()} | self._missing_with_work(call)
         if may_answer - tally.answered:
             return False
+        if tally.answered == tally.done:
+            return True  # nobody has any work to send
         # Deltas that are too few even with the held ones are kept until the deadline, in case another learner joins.
-        can_merge = self._is_quorum(tally.answered | {delta.who for delta in self.last_deltas.of(call.fragment)})
-        return can_merge or tally.answered == tally.done
+        return self._is_quorum(tally.answered | {delta.who for delta in self.last_deltas.of(call.fragment)})
 
     def _close_below_quorum(self, call: OpenCall, tally: _Tally) -> Iterator[Decision]:
         """No more answers will come, so held deltas now count toward the quorum."""
@@ -315,8 +342,9 @@ class OpenRounds:
 
     def is_hopeless(self) -> bool:
         """Whether the present learners cannot complete any open round, so that a stop need not wait for one."""
-        has_closing_round = any(call.closes_at is not None for call in self.calls.values())
-        return len(self._members.awaited()) < self._quorum and not has_closing_round
+        if any(call.closes_at is not None for call in self.calls.values()):
+            return False  # that round already has its quorum
+        return len(self._members.awaited()) < self._quorum
 
     def deadlines(self) -> Iterator[float]:
         """Yield the times at which `settle` has something to do even if no message arrives."""

@@ -32,6 +32,7 @@ class Outage:
         self.returning: set[str] = set()
         """Learners that were live under the previous syncer and have not sent a heartbeat to this one yet."""
         self.patient_until = -math.inf
+        """Until this time, the first rounds after an outage also wait for stalled and slow learners."""
         self._fragments, self._patience_seconds = fragments, patience_seconds
         self._return_by = 0.0
         self._uncalled: set[int] = set()
@@ -41,9 +42,10 @@ class Outage:
         """After a restart, wait for these learners."""
         self.returning, self._return_by = set(names), now + RECONNECT_SECONDS
 
-    def keep_waiting(self, now: float) -> None:
-        """Restart the wait, because one of the expected learners has just reconnected."""
-        self._return_by = now + RECONNECT_SECONDS
+    def reconnected(self, name: str, now: float) -> None:
+        """Record a Hello. If it is from an expected learner, the others are likely to follow, so the wait restarts."""
+        if name in self.returning:
+            self._return_by = now + RECONNECT_SECONDS
 
     def give_up(self, now: float) -> list[str]:
         """Stop waiting if the time is up, and return the learners that did not come back."""
@@ -58,7 +60,7 @@ class Outage:
 
     def take_first_round(self, fragment: int, now: float) -> bool:
         """Record that a round opens, and return whether it is the fragment's first since an outage."""
-        if len(self._uncalled) == self._fragments:
+        if len(self._uncalled) == self._fragments:  # the very first round after the outage
             self.patient_until = now + self._patience_seconds
         is_first = fragment in self._uncalled
         self._uncalled.discard(fragment)

@@ -50,13 +50,18 @@ class Recorder:
 
     def record(self, method: str, arguments: dict[str, Any], result: Any) -> None:
         """Write one call. Polls that have no effect are left out, since they would fill the disk."""
-        if method == "forget_oldest" and not result:
-            return
-        # The first tick after an input may start a timer without returning a decision.
-        if method == "tick" and not (result or self._has_news):
+        if not self._has_effect(method, result):
             return
         self._has_news = method != "tick"
         self.file.write(method, **{name: to_row(value) for name, value in arguments.items()}, result=to_row(result))
+
+    def _has_effect(self, method: str, result: Any) -> bool:
+        if method == "forget_oldest":
+            return bool(result)
+        if method == "tick":
+            # The first tick after an input may start a timer without returning a decision.
+            return bool(result) or self._has_news
+        return True
 
 
 class _HasRecorder(Protocol):

@@ -17,6 +17,7 @@ A round opens, calls its distant and slow learners (lead_times.py), begins by ca
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -93,8 +94,8 @@ class Rounds:
         known = self.members.get((name, incarnation))
         if known is None:  # a new process has no work from before a restart
             self.outage.returning.discard(name)
-        elif known.is_restored and name in self.outage.returning:
-            self.outage.keep_waiting(now)
+        elif known.is_restored:
+            self.outage.reconnected(name, now)
         member = self.members.join(name, incarnation, now)
         member.site, member.dataset_size = site, dataset_size
         self.accounts.admit(member.who)
@@ -139,7 +140,7 @@ class Rounds:
         return gone
 
     def _is_survey_due(self, now: float) -> bool:
-        """Whether to look at all members now. Doing so for every message would take quadratic time."""
+        """Whether to update the clock and the pacer now. Doing so for every message would take quadratic time."""
         return len(self.members.by_name) <= MANY_MEMBERS or now - self.clock.measured_at >= SURVEY_SECONDS
 
     def _choose_pacer(self, now: float) -> None:
@@ -178,7 +179,8 @@ class Rounds:
         merge = self.open.merge_of(slot)
         if log_seconds >= self.open.latencies.outage_seconds:
             self.outage.ended()
-        if log_seconds >= OUTAGE_SECONDS:  # even if that is usual, it must not use up the time for the last rounds
+        # A slow write must not use up the time for the last rounds, even if the storage is always this slow.
+        if log_seconds >= OUTAGE_SECONDS:
             self.ending.waiting_since = None
         self.accounts.book(merge)
         self.open.merged(merge.call, seconds, log_seconds)
@@ -212,14 +214,14 @@ class Rounds:
 
     @recorded
     def reconnected(self) -> None:
-        """The broker is back. Learners reconnect up to seconds apart, so each fragment's next round waits for them."""
+        """Record that the broker is back. Learners reconnect seconds apart, so the next rounds wait for them."""
         self.outage.ended()
         for call in self.open.calls.values():
             call.follows_outage = True
 
     @recorded
     def finish(self) -> None:
-        """The run has its final model, so a syncer that has resumed it must not open the last rounds again."""
+        """Record that the final model exists, so that a resumed syncer does not repeat the last rounds."""
         self.ending.state = "drained"
 
     @recorded
@@ -236,6 +238,7 @@ class Rounds:
         if self.clock.pacing.has_lost_pacer:
             self._choose_pacer(now)
 
+        # A counted run ends here. A timed run ends in `_open_next_slot`, with the first slot beyond its length.
         if self.clock.pacing.is_counted and self.clock.t >= self.settings.steps:
             self._end(now)
         elif is_out_of_data(self.members, self.settings.quorum, now, is_restarted=self.epoch > 1):
@@ -243,12 +246,11 @@ class Rounds:
 
         for call in self.open.accepting():
             decisions += self._settle(call, now)
-        opens_at = self._opens_at(now)
-        if opens_at is not None and now >= opens_at:
+        if now >= self._opens_at(now):
             decisions += self._open_next_slot(now)
         if self.ending.is_stopping:
             decisions += self._merge_last_deltas(now)
-        elif self.ending.state == "draining" and not self.outage.returning:
+        elif self.ending.state == "draining":
             decisions += self._open_last_rounds(now)
 
         if self.accounts.has_retired:
@@ -257,10 +259,7 @@ class Rounds:
 
     def next_deadline(self, now: float) -> float:
         """Return when the next `tick` is due if no message arrives; at most 1 s after `now`."""
-        times = [now + 1.0, *self.open.deadlines()]
-        if (opens_at := self._opens_at(now)) is not None:
-            times.append(opens_at)
-        return max(now, min(times))
+        return max(now, min(now + 1.0, *self.open.deadlines(), self._opens_at(now)))
 
     def _settle(self, call: OpenCall, now: float) -> Iterator[Decision]:
         for decision in self.open.settle(call, now):
@@ -271,16 +270,18 @@ class Rounds:
                     self.ending.unmet.add(call.fragment)
             yield decision
 
-    def _opens_at(self, now: float) -> float | None:
-        """Return when the next slot opens, or None while it is waiting for something other than time."""
+    def _opens_at(self, now: float) -> float:
+        """Return when the next slot opens; infinity while it is waiting for something other than time."""
         if not self.is_running or self.ending.is_stopping:
-            return None
-        if self.outage.returning or self.may_answer() < self.settings.quorum:
-            return None
-        if not self.clock.step_seconds:  # no learner has timed a step yet
-            return None
+            return math.inf  # the schedule is over
+        if self.outage.returning:
+            return math.inf  # a merge without these learners would overwrite their work of the whole outage
+        if self.may_answer() < self.settings.quorum:
+            return math.inf
+        if not self.clock.step_seconds:
+            return math.inf  # no learner has timed a step yet
         if not self.open.has_room_for(self.clock.schedule.fragment_of(self.clock.slot)):
-            return None
+            return math.inf
         return self.clock.opens_at(self.members, now)
 
     def _open_next_slot(self, now: float) -> Iterator[Decision]:
@@ -289,6 +290,7 @@ class Rounds:
         if t >= self.settings.steps:
             self._end(now)
             return
+        # Idle learners done with this fragment send nothing, so the plan omits them unless the quorum needs them.
         awaited = self.members.awaited()
         working = [member for member in awaited if not member.is_done_with(fragment)]
         members = working if len(working) >= self.settings.quorum else awaited
@@ -316,6 +318,7 @@ class Rounds:
 
     # --- the end -----------------------------------------------------------------------------------------------------
     def _end(self, now: float, early_because: str = "") -> None:
+        """Fix the final global step, and start the last rounds."""
         if not self.is_running:
             return
         self.clock.t = self.step(now) if early_because else self.settings.steps
@@ -324,15 +327,18 @@ class Rounds:
 
     def _open_last_rounds(self, now: float) -> Iterator[Decision]:
         """Call every fragment once more, as many at a time as a heartbeat can list."""
+        if self.outage.returning:
+            return  # as in `_opens_at`, no round opens without them
         ending, room = self.ending, self.open.free_calls
         unfinished = [p for p in range(len(self.sizes)) if p not in self.accounts.final]
         waiting = [p for p in unfinished if p not in self.open.calls]
-        # Calls that had to wait for room get as much time as the first ones.
-        opens_postponed = ending.is_crowded and bool(waiting[:room])
-        if ending.waiting_since is None or opens_postponed:
-            ending.waiting_since = now
+        opening = waiting[:room]
+        if ending.waiting_since is None:
+            ending.waiting_since = now  # a slow log write has restarted the wait (see `merged`)
+        if ending.is_crowded and opening:
+            ending.waiting_since = now  # calls that had to wait for room get as much time as the first ones
         ending.is_crowded = len(waiting) > room
-        for fragment in waiting[:room]:
+        for fragment in opening:
             yield Called(self._open_unscheduled(fragment, self.clock.t, now))
         if not unfinished:
             ending.state = "drained"
@@ -344,6 +350,7 @@ class Rounds:
         for fragment in sorted(fragments)[: self.open.free_calls]:
             t = self.clock.t
             if self.is_running and not self.clock.pacing.is_counted:
+                # A timed round has the step of its slot, but it must not end the run.
                 t = min(self.clock.next_step, self.settings.steps - 1)
             call = self._open_unscheduled(fragment, t, now)
             self.clock.continue_from(t)  # this slot takes no steps
@@ -383,7 +390,7 @@ class Rounds:
         for merge in merges:
             accounts.book(merge)
         repeated = [call.slot for call in self.open.calls.values() if call.slot > accounts.merged_slot]
-        live = {member.name for member in self.members.live() if not member.leaving}
+        live = {member.name for member in self.members.staying()}
         ending = {"ended_early": self.ending.ended_early, "unmet": sorted(self.ending.unmet)}
         return {
             **self.clock.to_json(slot=min(repeated, default=self.clock.slot)),

@@ -91,10 +91,6 @@ class OpenCall:
         """When the deltas of all awaited learners are expected to have arrived."""
         return self.begins_at + self.plan.response
 
-    def accepts(self, slot: int) -> bool:
-        """Whether an answer to `slot` is still in time."""
-        return slot == self.slot and self.merge is None
-
     def release(self, now: float) -> bool:
         """Stop deferring the learners whose turn has come, and return whether there were any."""
         before = len(self.deferred)
@@ -102,7 +98,7 @@ class OpenCall:
         return len(self.deferred) < before
 
     def retry_at(self, usual_seconds: float) -> float:
-        """When this attempt is abandoned if it is still below the quorum."""
+        """When this attempt is replaced by a new one if it is still below the quorum."""
         return self.attempt_at + max(self.patience * usual_seconds, 2 * self.plan.response)
 
     def attempt_again(self, now: float, patience: float) -> Called:
@@ -114,7 +110,7 @@ class OpenCall:
         return Called(self)
 
     def close(self, deltas: Iterable[Contribution], unreported: Iterable[Contribution] = ()) -> ClosedRound:
-        """Accept no more answers. The deltas are sorted, so that the merge does not depend on their arrival."""
+        """Accept no more answers. The deltas are sorted, so that the merge does not depend on their arrival order."""
         self.merge = ClosedRound(self, tuple(sorted(deltas, key=lambda delta: delta.who)), tuple(unreported))
         return self.merge
 
