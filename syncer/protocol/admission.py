@@ -180,7 +180,7 @@ class Admission:
     def answer_stranger(self, heartbeat: LearnerHeartbeat, members: Membership) -> None:
         """Tell a learner that it is no longer a member after a long silence; otherwise it would train in vain."""
         holder = members.by_name.get(heartbeat.name)
-        if holder is not None and holder.state in ("live", "stalled"):
+        if holder is not None and holder.is_present:
             message = f"another learner took the name {heartbeat.name} while you were silent"
             self.notify(heartbeat.who, "name_taken", message)
         else:

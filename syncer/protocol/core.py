@@ -36,6 +36,7 @@ from ...common.net.messages import (
     Stop,
     SyncerHeartbeat,
     Upload,
+    Who,
 )
 from ...common.net.transfer import receipt_for
 from ...common.printable import printable
@@ -43,6 +44,7 @@ from ...common.run.evaluation import Evaluation
 from ..model.global_model import MergeResult
 from ..rounds.interval import IntervalController
 from ..rounds.membership import PRIVATE_SITE, RESET_AFTER, Member
+from ..rounds.rounds import Rounds
 from ..rounds.types import Abandoned, Called, ClosedRound, Contribution, Drained, Lost
 from ..status.advice import Advice
 from ..status.rejections import describe_rejection, sender_from_topic
@@ -70,6 +72,7 @@ from .weighting import CLIP_RATIO
 from .write_ahead import REQUEST_SECONDS, Milestone, PendingMerge, Records, WriteAhead, encode_entry
 
 RECENT_LOSS_SECONDS = 30.0
+"""A checkpoint records the training loss of the learners that were heard this recently."""
 SETTLING_ROUND_TRIPS = 8
 """For this many round trips after a join, late deltas are expected: the learner's lead time is still being measured."""
 TRANSIENT_REJECTIONS = ("early", "stranger", "epoch", "disk")
@@ -148,10 +151,30 @@ class SyncerCore:
         assert self._store is not None  # noqa: S101 `serve` sets both
         return self._store
 
+    @property
+    def _rounds(self) -> Rounds:
+        """Available whenever there is a coordinator, which the phases RUNNING, DRAINING and FINISHED imply."""
+        assert self.coordinator is not None  # noqa: S101 `serve` comes first
+        return self.coordinator.rounds
+
+    @property
+    def _has_rounds(self) -> bool:
+        """Whether the run has a version 0 and no final model yet."""
+        return self.coordinator is not None and self.phase is not Phase.FINISHED
+
+    @property
+    def _may_serve_fetches(self) -> bool:
+        return self.coordinator is not None and not self.health.bulk_blocked
+
+    def _member(self, who: Who) -> Member | None:
+        """Return the member of this name and incarnation. There are none before version 0."""
+        return None if self.coordinator is None else self.coordinator.members.get(who)
+
     def serve(self, coordinator: Coordinator, store: FragmentStore, now: float = 0.0) -> None:
         """Start serving a new or resumed model. Learners can be admitted from now on."""
         self.coordinator, self._store, clock = coordinator, store, coordinator.rounds.clock
         self.admission.plan, self.admission.seeding = store.model.plan, None
+        # A resumed run that has already started does not gather its first learners again.
         self.admission.gate.is_open = clock.slot > 0 or clock.pacing.is_counted
         self.wal.durable = Milestone.of(coordinator.rounds)
         self.wal.start_clock(clock.t, now)
@@ -170,6 +193,7 @@ class SyncerCore:
         self.status.lost_causes.resume(self.coordinator.rounds, metrics.now, was_stopped=was_stopped)
         if was_stopped:
             metrics.pause()
+        # A finished run stays finished, unless a higher --steps has returned it to RUNNING.
         if bookkeeping["phase"] == Phase.FINISHED.value and self.phase is Phase.DRAINING:
             self.finish(real, is_resumed=True)
 
@@ -204,8 +228,8 @@ class SyncerCore:
         except Malformed as error:
             self._reject(message, error, now)
         else:
+            # A delta counts as accepted only after its last chunk (see `_add_chunk`).
             if isinstance(message, Identified) and not isinstance(message, Delta):
-                # a delta counts as accepted only after its last chunk
                 self.status.rejections.accepted(message.who, message.KIND)
             if isinstance(message, Hello | Fetch | LearnerHeartbeat | Metrics):
                 self.end_of_run.note_activity(real)
@@ -247,20 +271,30 @@ class SyncerCore:
             self.actions.send(receipt_for(upload, missing))
 
     def _delta(self, delta: Delta, coordinator: Coordinator, now: float) -> None:
-        """Handle a chunk or the marker of a delta. Raises Malformed if a chunk is rejected by its sender's fault."""
+        """Handle a chunk or the marker of a delta. Raises Malformed if the rejection counts against its sender."""
         try:
             self._acknowledge(delta, self._add_chunk(delta, coordinator, now))
         except Malformed as error:
-            # A leaving learner cannot know which last deltas are already held or merged.
-            is_unwanted = error.reason == "unwanted"
-            if delta.ends_pass and error.reason not in TRANSIENT_REJECTIONS:
-                reason = printable(describe_rejection(error.reason, str(error)[:200]))[:1000]
-                if is_unwanted:
-                    is_lost = not coordinator.rounds.open.last_deltas.has_work_of(Contribution.announced(delta))
-                    reason = "the fragment has moved on, or the syncer holds too many last deltas" if is_lost else ""
-                self.actions.send(receipt_for(delta, reason=reason))
-            if not (is_unwanted or delta.is_marker):
-                raise
+            self._settle_rejected_upload(delta, error)
+            if error.reason == "unwanted":
+                return  # a leaving learner cannot know which last deltas are already held or merged
+            if delta.is_marker:
+                return  # it only asks about chunks, which have been counted themselves
+            raise
+
+    def _settle_rejected_upload(self, delta: Delta, error: Malformed) -> None:
+        """Send the Receipt that makes the sender stop uploading a rejected delta."""
+        if not delta.ends_pass:
+            return  # one Receipt per pass is enough
+        if error.reason in TRANSIENT_REJECTIONS:
+            return  # without a Receipt, the sender tries again
+        if error.reason != "unwanted":
+            reason = printable(describe_rejection(error.reason, str(error)[:200]))[:1000]
+        elif self._rounds.open.last_deltas.has_work_of(Contribution.announced(delta)):
+            reason = ""  # no work is lost, so the upload counts as a success
+        else:
+            reason = "the fragment has moved on, or the syncer holds too many last deltas"
+        self.actions.send(receipt_for(delta, reason=reason))
 
     def _add_chunk(self, delta: Delta, coordinator: Coordinator, now: float) -> Collection[int]:
         """Add a chunk to its delta, and return the chunks that are still missing. Raises Malformed."""
@@ -281,22 +315,22 @@ class SyncerCore:
         gets_final_model = reply is not None and (reply.verdict, hello.role) == ("finished", "learner")
         if gets_final_model and self.end_of_run.wait_for(hello.who):
             self.actions.event("joined_after_end", learner=hello.name)
-        if self.coordinator is not None and (starters := self.admission.gate.release()):
-            self._start(starters, self.coordinator, now, real)
+        if starters := self.admission.gate.release():  # the gate holds learners only once there is a version 0
+            self._start(starters, now, real)
         elif reply is not None:
             if self._heartbeats.has_news(self._news()):  # a learner needs the length and pacer for its first step
                 self._publish_heartbeat(now, real)
             is_admitted = reply.verdict in ("welcome", "finished")
             self.admission.welcome(hello.who, reply, self.store.model if is_admitted else None)
 
-    def _start(self, starters: list[Hello], coordinator: Coordinator, now: float, real: float) -> None:
+    def _start(self, starters: list[Hello], now: float, real: float) -> None:
         """Determine the run's length, and welcome its first learners together."""
         length, count = run_length(starters), len(starters)
         is_news = length.steps > 0 or self.steps == 0
         self._fix_length(length.global_steps(count))
         if length.steps:
             has_keys = self.config.key is not None  # without keys, anyone may end the run anyway
-            coordinator.rounds.set_length(self.steps, count, length.passes_per_step(count), limits_pace=has_keys)
+            self._rounds.set_length(self.steps, count, length.passes_per_step(count), limits_pace=has_keys)
         if is_news:
             self.actions.event("run_length", steps=self.steps, message=length.describe(self.steps, count))
         if trade_off := length.trade_off(self.steps, count):
@@ -305,34 +339,40 @@ class SyncerCore:
             self._hello(hello, now, real)
 
     def _fix_length(self, declared: int = 0) -> None:
-        if not self.steps:
-            self.steps = declared or self.settings.steps
-            self.settings = replace(self.settings, steps=self.steps)
-            self._heartbeats.set_settings(self.settings)
-            self.actions.append(StoreLength(self.steps))
-
-    def _choose_interval(self, coordinator: Coordinator, now: float) -> None:
-        rounds, sizes = coordinator.rounds, self.store.payload_bytes
-        if not self.settings.adapts or (choice := self._interval.poll(rounds, self.settings, now)) is None:
+        """Set the run's length, unless it has one: to `declared` global steps, or to the default if that is 0."""
+        if self.steps:
             return
-        message = choice.describe(rounds.step_seconds, sizes["delta_bytes"], sizes["update_bytes"])
-        coordinator.rounds.set_interval(choice.sync_every, message)
+        self.steps = declared or self.settings.steps
+        self.settings = replace(self.settings, steps=self.steps)
+        self._heartbeats.set_settings(self.settings)
+        self.actions.append(StoreLength(self.steps))
+
+    def _choose_interval(self, now: float) -> None:
+        """Adapt H to the measured links, unless the user has fixed it."""
+        if not self.settings.adapts:
+            return
+        choice = self._interval.poll(self._rounds, self.settings, now)
+        if choice is None:
+            return
+        sizes = self.store.payload_bytes
+        message = choice.describe(self._rounds.step_seconds, sizes["delta_bytes"], sizes["update_bytes"])
+        self._rounds.set_interval(choice.sync_every, message)
 
     def _end_early(self, stop: Stop, now: float) -> None:
-        if self.coordinator is not None and self.phase is Phase.RUNNING:
+        if self.phase is Phase.RUNNING:
             self._fix_length()
-            self.coordinator.rounds.end_early(f"stopped by {stop.name}", now)
+            self._rounds.end_early(f"stopped by {stop.name}", now)
 
     def _heartbeat(self, heartbeat: LearnerHeartbeat, coordinator: Coordinator, now: float) -> None:
-        members = coordinator.members
-        was = members.get(heartbeat.who)
-        if was is not None and was.is_restored:
-            return  # it was sent to the previous syncer
-        was_lost = was is not None and was.state == "lost"
-        member = coordinator.report(heartbeat, now)
+        member = coordinator.members.get(heartbeat.who)
         if member is None:
-            if was is None:
-                self.admission.answer_stranger(heartbeat, members)
+            coordinator.report(heartbeat, now)  # this has no effect, except that the tape shows the heartbeat
+            self.admission.answer_stranger(heartbeat, coordinator.members)
+            raise Malformed("stranger", "not a member")
+        if member.is_restored:
+            return  # it was sent to the previous syncer
+        was_lost = member.state == "lost"
+        if coordinator.report(heartbeat, now) is None:  # it has left, and its Goodbye has overtaken this heartbeat
             raise Malformed("stranger", "not a member")
         if was_lost:
             self.actions.event("returned", learner=member.name)
@@ -344,9 +384,10 @@ class SyncerCore:
             self._reset(member, "its copy of the public model differs from the run's", now)
 
     def _metrics(self, message: Metrics, now: float) -> None:
-        if self.coordinator is None or (member := self.coordinator.members.get(message.who)) is None:
+        member = self._member(message.who)
+        if member is None:
             raise Malformed("stranger", "not a member")
-        values = self.status.logged.accept(message, self.steps or self.settings.steps, now)
+        values = self.status.logged.accept(message, self.settings.steps, now)
         if values:
             self.actions.append(RecordMetrics(message.name, values))
         if message.evaluation is not None:
@@ -354,7 +395,7 @@ class SyncerCore:
             # Private sites have validation sets of their own, whose losses cannot be compared.
             source = member.name if member.site.startswith(PRIVATE_SITE) else ""
             # In a timed run, a learner extrapolates the step by its clock, even while nothing is merged.
-            latest = self.steps if self.coordinator.rounds.clock.pacing.starters else self.coordinator.rounds.clock.t
+            latest = self.steps if self._rounds.clock.pacing.is_counted else self._rounds.clock.t
             self.evaluated(Evaluation(min(step, latest), loss, metric, source, versions))
         if dropped := [name for name, *_ in message.values if name not in values]:
             raise Malformed("names", f"the run already has {MAX_METRIC_NAMES} metric names, so {dropped[0]} is ignored")
@@ -362,18 +403,22 @@ class SyncerCore:
     def evaluated(self, evaluation: Evaluation) -> None:
         """Handle an evaluation of the global model, from a learner or from the evaluator's file."""
         versions = self.store.model.versions
-        if len(evaluation.versions) == len(versions) and all(map(le, evaluation.versions, versions)):
+        if len(evaluation.versions) != len(versions):
+            return  # it is of a different model
+        # Versions that do not exist yet are forged, or from before a loss of storage.
+        if all(map(le, evaluation.versions, versions)):
             self.actions.append(RecordEvaluation(evaluation, self.wal.position))
 
     def _goodbye(self, goodbye: Goodbye) -> None:
-        coordinator = self.coordinator
-        member = coordinator.members.get(goodbye.who) if coordinator else None
         self.end_of_run.note_goodbye(goodbye.who)
-        if coordinator is None or member is None or member.state == "left":
+        member = self._member(goodbye.who)
+        if member is None:
             return  # for example, a learner that joined after the end
-        coordinator.rounds.left(goodbye.who, goodbye.local_steps, goodbye.tokens)
+        if member.state == "left":
+            return  # a duplicate
+        self._rounds.left(goodbye.who, goodbye.local_steps, goodbye.tokens)
         with self.optional("metrics"):
-            self.status.lost_causes.note_departure(coordinator.rounds, goodbye.name)
+            self.status.lost_causes.note_departure(self._rounds, goodbye.name)
         self.wal.is_requested = True  # nobody would repeat these counters to the next syncer
         self.actions.event("left", learner=goodbye.name, reason=goodbye.reason, tokens=goodbye.tokens)
         if goodbye.reason == "diverged":
@@ -410,8 +455,10 @@ class SyncerCore:
         (name, incarnation), kind, detail = who, about["message"], about.get("detail", "")
         self.actions.append(Rejected(name, reason, about))
         member = self.coordinator.members.by_name.get(name) if self.coordinator else None
-        if member is None or incarnation not in (None, member.incarnation):
+        if member is None:
             return
+        if incarnation not in (None, member.incarnation):
+            return  # another process of that name sent it; None stands for an undecodable message
         if member.reject(kind, reason):
             self._reset(member, f"{RESET_AFTER} rejected answers in a row, the last one: {detail}", now)
         is_expected = reason == "late" and now - member.joined_at < SETTLING_ROUND_TRIPS * member.link.rtt_seconds
@@ -427,23 +474,22 @@ class SyncerCore:
     # --- results of actions ------------------------------------------------------------------------------------------
     def merged(self, closed: ClosedRound, result: MergeResult | MergeFailed, now: float, seconds: float) -> None:
         """Handle the result of a StartMerge that took `seconds`."""
-        assert self.coordinator is not None  # noqa: S101 it has started the merge
         fragment = closed.call.fragment
         if isinstance(result, MergeFailed):
             self.actions.warn("merge_failed", fragment=fragment, slot=closed.call.slot, detail=str(result))
             try:
-                retry = self.coordinator.rounds.failed(closed.call.slot, now)
-                self.actions.send(self.coordinator.rounds.wire_call(retry.call))
+                retry = self._rounds.failed(closed.call.slot, now)
+                self.actions.send(self._rounds.wire_call(retry.call))
             except Diverged as diverged:
                 self._end(diverged)
             return
-        update = self.store.update_of(closed, result, self.coordinator.rounds.step(now))
+        update = self.store.update_of(closed, result, self._rounds.step(now))
         self.wal.waiting.append(PendingMerge(closed, result, seconds, now, update))
-        self._log_if_due(self.coordinator, now)
+        self._log_if_due(now)
 
-    def _log_if_due(self, coordinator: Coordinator, now: float) -> None:
-        if self.wal.is_due(coordinator.rounds, now):
-            self.wal.begin(coordinator.rounds, now)
+    def _log_if_due(self, now: float) -> None:
+        if self.wal.is_due(self._rounds, now):
+            self.wal.begin(self._rounds, now)
             self.actions.append(AppendLog())
 
     def log_entry(self) -> Records:
@@ -459,7 +505,7 @@ class SyncerCore:
             self.actions.event("sync_every_chosen", sync_every=self.wal.durable.sync_every, message=message)
         for merge in merges:
             self._commit(self.coordinator, merge, now)
-        self._log_if_due(self.coordinator, now)
+        self._log_if_due(now)
         return merges
 
     def _commit(self, coordinator: Coordinator, merge: PendingMerge, now: float) -> None:
@@ -488,12 +534,12 @@ class SyncerCore:
     def idle_seconds(self, now: float, real: float) -> float:
         """Return the seconds until the next `tick` is due if no message arrives."""
         due = [self._heartbeats.due_in(self._news(), real)]
-        if self.coordinator is not None and self.phase is not Phase.FINISHED:
-            due.append(self.coordinator.rounds.next_deadline(now) - now)
+        if self._has_rounds:
+            due.append(self._rounds.next_deadline(now) - now)
         if self.wal.is_requested and not self.wal.is_writing:
+            # The extra millisecond keeps rounding from waking the loop just before the entry is due.
             due.append(self.wal.began_at + REQUEST_SECONDS - now + 1e-3)
-        may_serve_fetches = self.coordinator is not None and not self.health.bulk_blocked
-        if may_serve_fetches and self.store.retransmissions.pending:
+        if self._may_serve_fetches and self.store.retransmissions.pending:
             return 0.0
         return max(0.0, min(due))
 
@@ -501,49 +547,57 @@ class SyncerCore:
         """Perform all time-driven work that is due."""
         if self.ended:
             return
-        if self.coordinator is not None:
-            if self.phase is not Phase.FINISHED:
-                self._tick_rounds(self.coordinator, now)
-            if not self.health.bulk_blocked:
-                for message in self.store.retransmissions.next_batch(self.coordinator.rounds.clock.t):
-                    self.actions.send(message)
-                if (entry := self.store.retransmissions.next_read()) is not None:
-                    self.actions.append(ReadLog(entry))
+        if self._has_rounds:
+            self._tick_rounds(now)
+        if self._may_serve_fetches:
+            self._serve_fetches()
         if self._heartbeats.due_in(self._news(), real) <= 0:
             self._publish_heartbeat(now, real)
         if self.coordinator is not None:
-            self._log_if_due(self.coordinator, now)
+            self._log_if_due(now)
         self._end_if_over(real)
 
-    def _tick_rounds(self, coordinator: Coordinator, now: float) -> None:
-        if self._lacked_broker and not self.health.broker_problem:
-            coordinator.rounds.reconnected()
+    def _serve_fetches(self) -> None:
+        for message in self.store.retransmissions.next_batch(self._rounds.clock.t):
+            self.actions.send(message)
+        if (entry := self.store.retransmissions.next_read()) is not None:
+            self.actions.append(ReadLog(entry))
+
+    def _tick_rounds(self, now: float) -> None:
+        rounds = self._rounds
+        is_broker_back = self._lacked_broker and not self.health.broker_problem
+        if is_broker_back:
+            rounds.reconnected()
         self._lacked_broker = bool(self.health.broker_problem)
-        for action in coordinator.rounds.tick(now):
+        for action in rounds.tick(now):
             match action:
                 case Called(call):
-                    self.actions.send(coordinator.rounds.wire_call(call))
+                    self.actions.send(rounds.wire_call(call))
                 case ClosedRound():
-                    self._start_merge(action, coordinator)
+                    self._start_merge(action)
                 case Lost(member):
                     self.actions.event("lost", learner=member.name, incarnation=member.incarnation)
-                case Abandoned(call, is_unmet=True) if coordinator.rounds.ending.is_stopping:
+                case Abandoned(call, is_unmet=True) if rounds.ending.is_stopping:
                     message = f"its last deltas are lost, because fewer than --quorum {self.settings.quorum} arrived"
                     self.actions.warn("last_deltas_discarded", fragment=call.fragment, message=message)
                 case Abandoned(call, is_unmet=True):
                     self.actions.warn("drain_unmet", fragment=call.fragment, attempt=call.attempt)
                 case Drained():
-                    if reason := coordinator.rounds.ending.ended_early:
-                        self.actions.event("ended_early", step=coordinator.rounds.clock.t, reason=reason)
-                    with self.optional("advice"):
-                        end = self.end_of_run
-                        end.missing_work = end.missing_work or describe_missing_work(coordinator.rounds)
-                    self.save(now)
-        if self.wal.needs_checkpoint(coordinator.metrics.parameters, self.settings.checkpoint_every, now):
+                    self._save_final_model(now)
+        if self.wal.needs_checkpoint(sum(rounds.sizes), self.settings.checkpoint_every, now):
             self.save(now)
 
-    def _start_merge(self, closed: ClosedRound, coordinator: Coordinator) -> None:
-        weighting = self.store.weigher.weigh(closed.answers, coordinator.members.by_name)
+    def _save_final_model(self, now: float) -> None:
+        if reason := self._rounds.ending.ended_early:
+            self.actions.event("ended_early", step=self._rounds.clock.t, reason=reason)
+        # A description from before a restart is kept: this syncer no longer knows who was silent.
+        if not self.end_of_run.missing_work:
+            with self.optional("advice"):
+                self.end_of_run.missing_work = describe_missing_work(self._rounds)
+        self.save(now)
+
+    def _start_merge(self, closed: ClosedRound) -> None:
+        weighting = self.store.weigher.weigh(closed.answers, self._rounds.members.by_name)
         self.actions.append(StartMerge(closed, weighting))
         if not self.store.model.plan.fragments[closed.call.fragment].is_averaged:
             with self.optional("metrics"):
@@ -563,15 +617,25 @@ class SyncerCore:
         if self.coordinator is None:
             self._end()
             return
-        rounds = self.coordinator.rounds
-        if is_overdue and not rounds.ending.is_overdue:
-            rounds.stop(is_overdue=True)
-        # Merging the last deltas has no deadline, since their learners are gone and cannot send them again.
-        is_storage_failing = self.health.spill_aborted or (is_overdue and bool(self.health.storage_problem))
-        is_merging_last_deltas = bool(rounds.open.last_deltas) and not is_storage_failing
-        awaits_rounds = bool(rounds.open.calls) and not (is_overdue or rounds.open.is_hopeless())
-        if not (is_merging_last_deltas or awaits_rounds):
-            self._end()
+        if is_overdue and not self._rounds.ending.is_overdue:
+            self._rounds.stop(is_overdue=True)
+        if self._awaits_last_deltas(is_overdue=is_overdue) or self._awaits_open_rounds(is_overdue=is_overdue):
+            return
+        self._end()
+
+    def _awaits_last_deltas(self, *, is_overdue: bool) -> bool:
+        """Whether a stop waits for held deltas. Their learners are gone, so only failing storage ends this wait."""
+        if self.health.spill_aborted:
+            return False  # there is no disk space to merge them
+        if is_overdue and self.health.storage_problem:
+            return False  # their merges cannot be logged
+        return bool(self._rounds.open.last_deltas)
+
+    def _awaits_open_rounds(self, *, is_overdue: bool) -> bool:
+        """Whether a stop waits for open rounds. The next syncer can repeat them, so this wait has a deadline."""
+        if is_overdue:
+            return False
+        return bool(self._rounds.open.calls) and not self._rounds.open.is_hopeless()
 
     def _end(self, error: DilocoError | None = None) -> None:
         self.ended = True
@@ -645,19 +709,32 @@ class SyncerCore:
         )
 
     def _publish_heartbeat(self, now: float, real: float) -> None:
+        """Send a heartbeat, and do the other work that is due at the same interval."""
         self._heartbeats.sent(self._news(), real)
-        heartbeat, coordinator = self.heartbeat(now), self.coordinator
+        heartbeat = self.heartbeat(now)
         self.actions.send(heartbeat, Plane.CONTROL)
+        # On the bulk plane, it queues behind the updates, which shows a learner how far its downlink lags.
         self.actions.send(heartbeat, Plane.BULK)
-        if coordinator is not None and not self.wal.is_writing:
-            self.wal.is_requested |= self.wal.durable.is_outdated(coordinator.rounds)
-        forgotten = tuple(member.name for member in coordinator.rounds.forget_oldest()) if coordinator else ()
-        for name in forgotten:
-            self.status.forget(name)
-        if coordinator is not None and self.phase not in (Phase.FINISHED, Phase.STOPPING):
-            self._choose_interval(coordinator, now)
+        forgotten: tuple[str, ...] = ()
+        if self.coordinator is not None:
+            self._request_log_if_outdated()
+            forgotten = self._forget_oldest()
+        if self.phase in (Phase.RUNNING, Phase.DRAINING):
+            self._choose_interval(now)
         self.update_status(now, real)
         self.actions.append(PublishStatus(forgotten))
+
+    def _request_log_if_outdated(self) -> None:
+        """Log changes that no merge has carried into the log, such as a new member."""
+        if not self.wal.is_writing:  # otherwise the entry in flight may already have them
+            self.wal.is_requested |= self.wal.durable.is_outdated(self._rounds)
+
+    def _forget_oldest(self) -> tuple[str, ...]:
+        """Forget the former members beyond the limit, and return their names."""
+        names = tuple(member.name for member in self._rounds.forget_oldest())
+        for name in names:
+            self.status.forget(name)
+        return names
 
     # --- status ------------------------------------------------------------------------------------------------------
     def update_status(self, now: float, real: float, *, has_exited: bool = False) -> None:
@@ -683,16 +760,16 @@ class SyncerCore:
 
     def _announce(self, advice: Advice) -> None:
         """Log advice, and send it to the learner that it concerns."""
-        if self.coordinator is None or not advice.learner:
+        if not advice.learner:
             self.actions.warn(advice.kind, message=advice.message)
             return
         self.actions.warn(advice.kind, learner=advice.learner, message=advice.message)
         if advice.kind in WARNING_NOTICES:
-            self.admission.notify(self.coordinator.members.by_name[advice.learner].who, advice.kind, advice.message)
+            self.admission.notify(self._rounds.members.by_name[advice.learner].who, advice.kind, advice.message)
 
 
 def _training_loss(coordinator: Coordinator, now: float) -> float | None:
     """Return the mean of the losses that learners have reported recently."""
-    recent = (m.heartbeat for m in coordinator.members.by_name.values() if now - m.heard_at < RECENT_LOSS_SECONDS)
-    losses = [heartbeat.loss for heartbeat in recent if heartbeat is not None and heartbeat.loss is not None]
+    recent = (m for m in coordinator.members.by_name.values() if now - m.heard_at < RECENT_LOSS_SECONDS)
+    losses = [member.loss for member in recent if member.loss is not None]
     return fmean(losses) if losses else None

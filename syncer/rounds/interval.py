@@ -212,7 +212,7 @@ class IntervalController:
         if choice.sync_every > H:
             request, patience = (H, "raise", ""), RAISE_SECONDS
         elif choice.sync_every < H:
-            # The learner that H was raised for may only have been preempted, so wait for up to a cycle.
+            # The learner that H was raised for may only have been preempted, so wait for about a cycle.
             request, patience = (H, "lower", ""), max(LOWER_SECONDS, (H - USUAL_SYNC_EVERY) * rounds.step_seconds)
         else:
             request, patience = (H, "keep", choice.reason), _seconds_to_confirm(rounds.clock)

@@ -56,9 +56,8 @@ class PaceLimit:
 
         `returning` names the learners that a restarted syncer has yet to hear from. They keep their seniority.
         """
-        eligible = {each.name for each in members.training()}.union(returning)
         by_seniority = members.by_name.values()  # in the order of their first joins
-        senior = next((each for each in by_seniority if each.name in eligible), None)
+        senior = next((each for each in by_seniority if each.is_training or each.name in returning), None)
         if senior is None:  # nobody is training, so there is no pace to compare with
             self.senior, self._max_step, member.is_too_fast = None, math.inf, False
         elif senior.name in returning:  # hold the global step until the senior is back

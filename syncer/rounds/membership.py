@@ -178,6 +178,10 @@ class Member:
         return self.heartbeat.tokens if self.heartbeat else 0
 
     @property
+    def loss(self) -> float | None:
+        return self.heartbeat.loss if self.heartbeat else None
+
+    @property
     def claimed_step(self) -> int:
         """The global step that it claims to have reached."""
         return self.heartbeat.t if self.heartbeat else 0
@@ -202,6 +206,12 @@ class Member:
     def is_idle(self) -> bool:
         """Whether it has stopped training and waits for the final model. It still answers calls."""
         return self.remaining is not None
+
+    @property
+    def is_training(self) -> bool:
+        """Whether further steps are expected of it. It may be stalled, or not have timed a step yet."""
+        has_stopped = self.is_idle or self.leaving
+        return self.is_present and not has_stopped
 
     @property
     def has_begun(self) -> bool:
@@ -310,8 +320,8 @@ class Membership:
         return [member for member in self.live() if not member.leaving]
 
     def training(self) -> list[Member]:
-        """Return the staying members that are not idle, sorted by name. Some may not have timed a step yet."""
-        return [member for member in self.staying() if not member.is_idle]
+        """Return the live members that are neither leaving nor idle, sorted by name."""
+        return [member for member in self.live() if member.is_training]
 
     def awaited(self) -> list[Member]:
         """Return the members that rounds wait for, sorted by name."""

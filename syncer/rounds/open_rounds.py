@@ -243,9 +243,9 @@ class OpenRounds:
     def _start_grace_window(self, call: OpenCall, now: float) -> float:
         """Record the time to the quorum, and return the end of the window.
 
-        Example: a round begins at 10 s, and its deltas are due between 10.2 s and 10.7 s. The quorum is in at 10.3 s,
+        Example: a round begins at 10 s, and its deltas are due between 10.2 s and 10.6 s. The quorum is in at 10.3 s,
         and equation 3 allows 0.1 s. Closing at 10.4 s would discard most deltas, so with steps of 0.4 s, the window
-        ends a quarter of a step after the last ones are due, at 10.8 s.
+        ends a quarter of a step after the last ones are due, at 10.7 s.
         """
         expected_from = call.begins_at + call.plan.transit
         self.latencies.answer.take(max(0.0, now - call.attempt_at))

@@ -146,7 +146,7 @@ def learner_metrics(rounds: Rounds, member: Member, **more: Any) -> LearnerMetri
         device=member.process.device,
         pid=member.process.pid,
         step_seconds=round(member.step_seconds, 6),
-        loss=member.heartbeat.loss if member.heartbeat else None,
+        loss=member.loss,
         loss_step=member.heard_step,
         merged_share=round(account.merged / settled, 4) if settled else None,
         rtt_ms=round(member.link.rtt_seconds * 1000, 1) or None,
