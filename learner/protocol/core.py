@@ -58,7 +58,13 @@ class Phase(Enum):
 
 
 class LearnerCore:
-    """One learner's side of the protocol."""
+    """One learner's side of the protocol.
+
+    The first Welcome provides `_admitted`, `_model`, `_downlink` and `_announced`. All four exist in the phases
+    FOLLOWING and FINISHED, and whenever `public_model` is not None.
+    """
+
+    _downlink: Downlink
 
     def __init__(
         self, config: LearnerConfig, me: Identity, mailbox: Mailbox, initial_model: InitialModelOf | None = None
@@ -84,8 +90,8 @@ class LearnerCore:
         """Fragments that differed from a new syncer's. Their calls are held back until their next version arrives."""
         self._joined = False
         """The mailbox has the result of the join."""
-        self._downlink: Downlink | None = None
         self._mismatches = 0
+        """How often the final model did not match its hash."""
         self._ignored: set[int] = set()
         """The syncers that `ignores` has warned about."""
         self._hears_ignored = False
@@ -93,8 +99,25 @@ class LearnerCore:
         epoch, which may equal this one's."""
 
     @property
-    def _admitted(self) -> Admitted | None:
+    def _admitted(self) -> Admitted:
+        assert self.join_request.admitted is not None  # noqa: S101 see the class docstring
         return self.join_request.admitted
+
+    @property
+    def _model(self) -> PublicModel:
+        assert self.public_model is not None  # noqa: S101 see the class docstring
+        return self.public_model
+
+    @property
+    def _announced(self) -> SyncerHeartbeat:
+        """The syncer's latest heartbeat on the control plane."""
+        assert self._contact.heartbeat is not None  # noqa: S101 a Welcome is accepted only after a heartbeat
+        return self._contact.heartbeat
+
+    @property
+    def _is_learner(self) -> bool:
+        """False for an observer, which only follows the model."""
+        return self.me.role == "learner"
 
     # --- receiving ---------------------------------------------------------------------------------------------------
     def receive(self, message: Message, plane: Plane, now: float) -> None:
@@ -109,8 +132,8 @@ class LearnerCore:
                     return
                 case Call():
                     self._on_call(message, now)
-                case Update() | Keyframe() if self.public_model and self.phase is not Phase.JOINING:
-                    self._on_fragment(message, self.public_model, now)
+                case Update() | Keyframe() if self.phase is not Phase.JOINING:
+                    self._on_fragment(message, now)
                 case Welcome() if self._is_for_me(message):
                     self._on_welcome(message, now)
                 case Notice() if self._is_for_me(message):
@@ -140,9 +163,11 @@ class LearnerCore:
         the only ones left. Without a syncer, the learner is eventually orphaned, and saves its copy.
         """
         if not self._joined or self.public_model is None:
-            return False
-        if heartbeat.epoch < self.epoch or heartbeat.syncer == self._syncer:
-            return False
+            return False  # there is no copy to protect
+        if heartbeat.syncer == self._syncer:
+            return False  # a delayed heartbeat of the current syncer may well show older versions
+        if heartbeat.epoch < self.epoch:
+            return False  # a superseded syncer is never followed anyway, and needs no warning
         if heartbeat.syncer in self._ignored:
             return True  # even if it catches up by merging other learners' work, its model is a different one
         held = self.public_model.versions()
@@ -165,13 +190,26 @@ class LearnerCore:
         self._hears_ignored = self.ignores(heartbeat)
         if self._hears_ignored:
             return
-        if plane is Plane.BULK:  # proves the path; its content may be older than that of the control plane
-            self._contact.bulk_heartbeat = heartbeat
-            if self.public_model is not None and heartbeat.syncer == self._syncer:
-                self.public_model.fetcher.drained_at = min(now, self._contact.drained_at)
-            if self._downlink is not None and not self._contact.has_backlog:
-                self._downlink.note_caught_up()
+        if plane is Plane.BULK:
+            self._on_bulk_heartbeat(heartbeat, now)
+        else:
+            self._on_control_heartbeat(heartbeat, now)
+
+    def _on_bulk_heartbeat(self, heartbeat: SyncerHeartbeat, now: float) -> None:
+        """Record how far the downlink lags. The content is not used, because it may be outdated.
+
+        Example: the heartbeat that was sent at 20 s has arrived on the control plane, but the newest one on the bulk
+        plane is from 15 s. The downlink has a backlog of 5 s, and only chunks from before 15 s can be known to be lost.
+        """
+        self._contact.bulk_heartbeat = heartbeat
+        if self.public_model is None:
             return
+        if heartbeat.syncer == self._syncer:  # the times of different syncers cannot be compared
+            self.public_model.fetcher.drained_at = min(now, self._contact.drained_at)
+        if not self._contact.has_backlog:
+            self._downlink.note_caught_up()
+
+    def _on_control_heartbeat(self, heartbeat: SyncerHeartbeat, now: float) -> None:
         self._contact.receive(heartbeat, now)
         self.mailbox.post_heartbeat(heartbeat, now, is_pacer=heartbeat.pacer == self.me.who)
         if self.phase is Phase.FINISHED:
@@ -196,8 +234,9 @@ class LearnerCore:
             log.info("epoch_changed", epoch=epoch, before=self.epoch)
         self.epoch = epoch
         if not self._joined:
-            self._join_again()
+            self._join_again()  # an incomplete download starts over
             return
+        # The model and its unmerged work are kept. Only the old syncer's calls are obsolete.
         self.phase = Phase.JOINING
         self.outbox.drop()
         self.mailbox.drop_calls()
@@ -224,17 +263,25 @@ class LearnerCore:
             self._publish_calls()
 
     def _publish_calls(self) -> None:
-        if self.me.role == "learner" and self.phase is Phase.FOLLOWING and not self._fetching_all:
-            self.mailbox.open_calls([c for c in self.outbox.calls.values() if c.fragment not in self._outdated])
+        """Pass the open calls to the training thread, which answers them at its next step boundary."""
+        if not self._is_learner:
+            return
+        if self.phase is not Phase.FOLLOWING:
+            return  # no syncer would accept the answers
+        if self._fetching_all:
+            return  # the download will replace the anchors that the deltas would refer to
+        self.mailbox.open_calls([call for call in self.outbox.calls.values() if call.fragment not in self._outdated])
 
     # --- joining -----------------------------------------------------------------------------------------------------
     def _on_welcome(self, welcome: Welcome, now: float) -> None:
         heartbeat = self._contact.heartbeat
-        if heartbeat is None or self.phase is not Phase.JOINING:
+        if heartbeat is None:
+            return  # the run's settings come with a heartbeat
+        if self.phase is not Phase.JOINING:
             return  # Hellos are repeated, so the answers to several may arrive
         admitted = self.join_request.receive(welcome, heartbeat, now)
         if admitted is not None:
-            self._heartbeats.begin(is_member=self.me.role == "learner" and welcome.verdict == "welcome")
+            self._heartbeats.begin(is_member=self._is_learner and welcome.verdict == "welcome")
             self._follow(admitted, welcome, heartbeat, now)
 
     def _on_notice(self, notice: Notice) -> None:
@@ -242,10 +289,12 @@ class LearnerCore:
             log.warning(notice.kind, learner=self.me.name, message=notice.message)
         elif notice.kind == "name_taken":
             raise Occupied(f"run {self.me.run} rejects {self.me.name}: {notice.message}")
-        elif notice.kind == "reset" and self.phase is Phase.FOLLOWING:
+        elif self.phase is not Phase.FOLLOWING:
+            return  # the other notices make it fetch the model again, which is pointless during a join or after the end
+        elif notice.kind == "reset":
             log.warning("reset_ordered", reason=notice.message)
             self._reset()
-        elif notice.kind == "membership_lost" and self.phase is Phase.FOLLOWING:
+        elif notice.kind == "membership_lost":
             log.warning("membership_lost", reason=notice.message)
             self._join_again()
 
@@ -253,6 +302,7 @@ class LearnerCore:
         """Fetch what is missing of the public model, and follow it from then on."""
         plan = admitted.plan
         if self.public_model is None:
+            # Frozen tensors and constant buffers never change, so only the first join fetches them.
             static_bytes = 0 if self._joined else plan.layout.static_bytes
             self.public_model = self.new_model(plan, admitted.settings.codec_down, self.epoch, static_bytes)
             self._fetching_all = True
@@ -272,94 +322,113 @@ class LearnerCore:
         self._conclude()
 
     def _take_own_parts(self, now: float) -> None:
-        if not self.join_request.is_comparing or self.public_model is None:
+        """During a join, take the parts of the run's model that the local model already has, a few at a time."""
+        if not self.join_request.is_comparing:
             return
         self.mailbox.connection.note_progress(now)
         for part in self.join_request.compare():
-            self.public_model.take_content(*part, now)
-        if self.public_model.complete:
-            self._complete_fetch(self.public_model)
+            self._model.take_content(*part, now)
+        if self._model.complete:
+            self._complete_fetch()
 
     def new_model(self, plan: Plan, codec_down: str, epoch: int, static_bytes: int) -> PublicModel:
         """An empty copy of the global model."""
         return PublicModel(plan, codec_down, epoch, static_bytes, self.me.public_device)
 
     # --- the public model --------------------------------------------------------------------------------------------
-    def _on_fragment(self, message: Update | Keyframe, public_model: PublicModel, now: float) -> None:
+    def _on_fragment(self, message: Update | Keyframe, now: float) -> None:
         if message.epoch != self.epoch:
             return
-        was_fetching = public_model.is_fetching
-        public_model.fetcher.clock_offset = self._contact.clock_offset
+        model = self._model
+        was_fetching = model.is_fetching
+        model.fetcher.clock_offset = self._contact.clock_offset
         if isinstance(message, Update):
-            public = public_model.take_update(message, now)
+            public = model.take_update(message, now)
             if public is not None:
                 self.mailbox.note_merge(message.t, now)
         else:
-            public = public_model.take_keyframe(message, now)
-        self._judge_downlink(message, now, was_fetching=was_fetching)
+            public = model.take_keyframe(message, now)
+        self._measure_downlink(now, was_fetching=was_fetching)
+        if not self._joined:
+            self._report_join_progress(message, now)
         if self._fetching_all:
-            if public_model.complete:
-                self._complete_fetch(public_model)
+            if model.complete:
+                self._complete_fetch()
         elif public is not None:
-            is_delayed = isinstance(message, Update) and (message.delayed or message.fragment in self._outdated)
-            self.mailbox.deliver([self._arrival(message.fragment, public, is_delayed=is_delayed)])
-            if message.fragment in self._outdated:
-                self._outdated.remove(message.fragment)
-                self._publish_calls()
+            self._deliver(message, public)
         self._conclude()
 
-    def _judge_downlink(self, chunk: Update | Keyframe, now: float, *, was_fetching: bool) -> None:
-        """After each chunk: update what the heartbeats report about the downlink, and whether the join progresses."""
-        downlink, heartbeat, has_backlog = self._downlink, self._contact.heartbeat, self._contact.has_backlog
-        if downlink is None or heartbeat is None:
-            return
+    def _deliver(self, last_chunk: Update | Keyframe, public: PublicFragment) -> None:
+        """Pass a fragment's new version to the training thread."""
+        fragment = last_chunk.fragment
+        was_outdated = fragment in self._outdated
+        # An update that an outage has held up must not overwrite a contributor's newer work (learner/exchange.py).
+        is_delayed = isinstance(last_chunk, Update) and (last_chunk.delayed or was_outdated)
+        self.mailbox.deliver([self._arrival(fragment, public, is_delayed=is_delayed)])
+        if was_outdated:
+            self._outdated.remove(fragment)
+            self._publish_calls()
+
+    def _measure_downlink(self, now: float, *, was_fetching: bool) -> None:
+        """After each chunk, update what the heartbeats report about the downlink."""
+        downlink, has_backlog = self._downlink, self._contact.has_backlog
         if has_backlog or was_fetching:
-            downlink.note_busy(heartbeat, now, has_backlog=has_backlog)
+            downlink.note_busy(self._announced, now, has_backlog=has_backlog)
         else:
             downlink.note_idle()
         is_saturated = has_backlog or downlink.is_slow
         self._heartbeats.downlink = (downlink.rate, downlink.needed) if is_saturated else (0.0, 0.0)
         if (seconds := downlink.cycle_seconds) is not None:
             self._heartbeats.download_seconds = seconds
-        if self._joined:
+
+    def _report_join_progress(self, chunk: Update | Keyframe, now: float) -> None:
+        """Restart the join timeout, unless this chunk brings the join no closer to its end."""
+        downlink, connection = self._downlink, self.mailbox.connection
+        if downlink.is_slow and self._announced.t >= downlink.may_adapt_until:
+            # The syncer has had time to raise H, and the link still cannot keep up. Let the join time out.
+            connection.note_slow_downlink(downlink.problem)
             return
-        is_too_slow = downlink.is_slow and heartbeat.t >= downlink.may_adapt_until
-        self.mailbox.connection.note_slow_downlink(downlink.problem if is_too_slow else "")
+        connection.note_slow_downlink("")
         # A broadcast counts as progress only while the fetched chunks are queued behind it.
-        is_progress = chunk.is_addressed or has_backlog
-        if is_progress and not is_too_slow:
-            self.mailbox.connection.note_progress(now)
+        if chunk.is_addressed or self._contact.has_backlog:
+            connection.note_progress(now)
 
     @property
     def _is_falling_behind(self) -> bool:
         """Whether updates pile up in front of the downlink. A low rate alone may only mean a busy machine."""
-        is_running = self._contact.heartbeat is not None and self._contact.heartbeat.state == "running"
-        return is_running and self._downlink is not None and self._downlink.is_slow and self._contact.has_backlog
+        if self._announced.state != "running":
+            return False  # the updates are about to stop, so any link catches up
+        return self._downlink.is_slow and self._contact.has_backlog
 
     def _arrival(self, fragment: int, public: PublicFragment, *, is_delayed: bool = False) -> Arrival:
         return Arrival(fragment, self.epoch, public, public.part_of(self.me.who), is_delayed)
 
-    def _complete_fetch(self, public_model: PublicModel) -> None:
+    def _complete_fetch(self) -> None:
         """Handle a complete download: finish the join, or deliver the whole model again after a reset."""
-        fragments = tuple(public_model.fragments())
+        fragments = tuple(self._model.fragments())
         self._fetching_all = False
         self.join_request.end_comparison()
         self._outdated.clear()
         self._conclude()
         if self._fetching_all:
             return  # the final model did not match its hash and is fetched again
-        heartbeat = self._contact.heartbeat
         if self._joined:
             self.mailbox.deliver([self._arrival(p, public) for p, public in enumerate(fragments)], reset=True)
-        elif heartbeat is not None and self._admitted is not None:
-            self._joined = True
-            if not (self.me.role == "learner" and self._downlink is not None and self._downlink.is_bottleneck):
-                self.mailbox.connection.note_slow_downlink("")
-            plan, settings, task, welcomed_at_step, weights_id = self._admitted
-            t = welcomed_at_step if heartbeat.starters else heartbeat.t  # a pacer does not wait for others' downloads
-            joined = Joined(plan, settings, task, self.epoch, t, fragments, public_model.take_static(), weights_id)
-            self.mailbox.post_joined(joined)
+        else:
+            self._finish_join(fragments)
         self._publish_calls()
+
+    def _finish_join(self, fragments: tuple[PublicFragment, ...]) -> None:
+        self._joined = True
+        # A slow download fails the join only if the link was the cause, and only for a learner.
+        is_link_at_fault = self._is_learner and self._downlink.is_bottleneck
+        if not is_link_at_fault:
+            self.mailbox.connection.note_slow_downlink("")
+        plan, settings, task, welcomed_at_step, weights_id = self._admitted
+        # In a counted run, the pacer does not wait for the others' downloads, so they start at the step of the Welcome.
+        t = welcomed_at_step if self._announced.starters else self._announced.t
+        joined = Joined(plan, settings, task, self.epoch, t, fragments, self._model.take_static(), weights_id)
+        self.mailbox.post_joined(joined)
 
     def _reset(self) -> None:
         """Fetch every fragment again and discard all of this learner's unmerged work."""
@@ -370,15 +439,17 @@ class LearnerCore:
 
     def _conclude(self) -> None:
         """If the run has finished and all final fragments are here, verify the hash and deliver the final model."""
-        heartbeat, public_model = self._contact.heartbeat, self.public_model
-        if self.phase is not Phase.FOLLOWING or public_model is None:
+        if self.phase is not Phase.FOLLOWING:
             return
-        if heartbeat is None or heartbeat.state != "finished":
+        heartbeat, model = self._announced, self._model
+        if heartbeat.state != "finished":
             return
-        fragments = public_model.fragments()
-        if not public_model.complete or tuple(p.version for p in fragments) != heartbeat.versions:
-            return
-        own_hash = public_model.hash()
+        fragments = model.fragments()
+        if not model.complete:
+            return  # keyframes are still in flight
+        if tuple(public.version for public in fragments) != heartbeat.versions:
+            return  # the last updates are still in flight
+        own_hash = model.hash()
         if own_hash != heartbeat.model_hash:
             self._mismatches += 1
             if self._mismatches >= FINAL_TRIES:
@@ -407,19 +478,19 @@ class LearnerCore:
         """
         self._contact.exclude_pause(now)
         self._check_contact(now, proven=control_proven and bulk_proven)
-        is_learner = self.me.role == "learner" and self._admitted is not None
+        is_member = self._is_learner and self.join_request.admitted is not None
         if not control_proven:
-            self.over |= self._departure.gives_up(now, is_member=is_learner)
+            self.over |= self._departure.gives_up(now, is_member=is_member)
             return
         self.outbox.log.update(self.outbox.sender.queued_bytes, now)
         if self.phase is Phase.JOINING:
             yield from self._hellos(now, bulk_proven=bulk_proven)
-        elif self.phase is Phase.FOLLOWING and self.public_model is not None:
-            yield from self._heartbeats.due(self.public_model, traffic, now)
-            yield from self._fetches(self.public_model, now)
-        if is_learner:
+        elif self.phase is Phase.FOLLOWING:
+            yield from self._heartbeats.due(self._model, traffic, now)
+            yield from self._fetches(now)
+        if is_member:
             yield from self._reports(traffic, now)
-        else:
+        else:  # the syncer expects no Goodbye
             self.over |= bool(self.mailbox.leaving)
 
     def _reports(self, traffic: ByteCounts, now: float) -> Iterator[Message]:
@@ -437,12 +508,12 @@ class LearnerCore:
         if goodbye is not None:
             yield goodbye
 
-    def _fetches(self, public_model: PublicModel, now: float) -> Iterator[Fetch]:
-        if self._downlink is not None:
-            self._downlink.log.update(public_model.missing_bytes, now)
+    def _fetches(self, now: float) -> Iterator[Fetch]:
+        self._downlink.log.update(self._model.missing_bytes, now)
         if self.join_request.is_comparing:
-            return
-        for request in public_model.requests(now, keyframes=not self._is_falling_behind):
+            return  # the local model may already have what is missing
+        # Keyframes are larger than updates, so a link that cannot carry the updates would only fall further behind.
+        for request in self._model.requests(now, keyframes=not self._is_falling_behind):
             if not self._fetching_all:
                 log.info("gap", fragment=request.fragment, version=request.version, fetches=request.what)
             yield Fetch(**self.me.sender, epoch=self.epoch, **vars(request))
@@ -452,7 +523,7 @@ class LearnerCore:
 
         This changes no state, so a second thread may call it while `tick` is delayed by a long computation.
         """
-        model = self.public_model
+        model = self.public_model  # read once, because the network thread may discard it at any time
         if self.over:
             return None
         if self.phase is Phase.FOLLOWING and model is not None:
@@ -460,19 +531,24 @@ class LearnerCore:
         return self.me.hello if self.join_request.is_seeding else None
 
     def _check_contact(self, now: float, *, proven: bool) -> None:
-        is_following = self._joined and self.phase is not Phase.FINISHED
-        if is_following and (orphan := self._contact.orphan_error(now)) is not None:
-            self.mailbox.fail(orphan)
-        if proven or not self._joined:
+        """Warn about a silent syncer or broker, and fail the session after the orphan timeout."""
+        if not self._joined:
+            self._contact.note_proof(now)  # the join has its own timeout and messages
+            return
+        if proven:
             self._contact.note_proof(now)
-        if is_following and not self.mailbox.leaving:
+        if self.phase is Phase.FINISHED:
+            return  # it has the final model, so the syncer is free to exit
+        if (orphan := self._contact.orphan_error(now)) is not None:
+            self.mailbox.fail(orphan)
+        if not self.mailbox.leaving:
             self._contact.log_silence(now)
 
     def _hellos(self, now: float, *, bulk_proven: bool) -> Iterator[Message]:
-        heartbeat, bulk_heartbeat = self._contact.heartbeat, self._contact.bulk_heartbeat
-        if heartbeat is None:
+        """Yield a due Hello, but only once messages pass on both planes. Otherwise the download would be lost."""
+        if self._contact.heartbeat is None:
             self.mailbox.connection.note_wait("a heartbeat from the syncer" + other_version(self.rejected))
-        elif not (bulk_proven and bulk_heartbeat and bulk_heartbeat.epoch == heartbeat.epoch):
+        elif not (bulk_proven and self._contact.is_heard_on_both_planes):
             self.mailbox.connection.note_wait("its bulk connections to the broker")
         else:
             yield from self.join_request.hello(now)
@@ -482,22 +558,27 @@ class LearnerCore:
         if self.mailbox.take_reset_request() and self.phase is not Phase.FINISHED:
             self._reset()
         for capture in self.mailbox.take_captures():
-            if self._admitted is not None and self.outbox.wanted(capture.call):
+            if self.outbox.wanted(capture.call):
                 yield self._admitted.plan.fragments[capture.call.fragment], capture
-        is_current = self.public_model is not None and self.phase is not Phase.FINISHED and not self._fetching_all
-        last = self._departure.due_last_deltas(now, self._outdated, is_current=is_current)
+        last = self._departure.due_last_deltas(now, self._outdated, is_current=self._has_mergeable_work)
         if last is not None and self.phase is Phase.FOLLOWING:  # otherwise a new syncer has yet to welcome this learner
             last.upload(self._encode_last)
 
+    @property
+    def _has_mergeable_work(self) -> bool:
+        """Whether the run could still merge this learner's work."""
+        if self.phase is Phase.FINISHED:
+            return False
+        # A lost membership or a reset has discarded the anchors that its deltas would refer to.
+        return self.public_model is not None and not self._fetching_all
+
     def _encode_last(self, capture: Capture) -> list[Delta]:
-        assert self._admitted is not None  # noqa: S101 there are no captures before admission
         fragment = self._admitted.plan.fragments[capture.call.fragment]
         deltas = self.encode(fragment, self._admitted.settings.codec_up, capture)
         return [replace(delta, epoch=self.epoch) for delta in deltas]
 
     def answer(self, fragment: Fragment, capture: Capture, now: float) -> None:
         """Encode a capture, taken at `now`, and queue its chunks. The encoding counts as upload time."""
-        assert self._admitted is not None  # noqa: S101 there are no captures before admission
         try:
             deltas = self.encode(fragment, self._admitted.settings.codec_up, capture)
         except Malformed as error:

@@ -43,6 +43,13 @@ class SyncerContact:
         self.heartbeat, self._heartbeat_at = heartbeat, now
 
     @property
+    def is_heard_on_both_planes(self) -> bool:
+        """Whether heartbeats of the same epoch have arrived on the control plane and on the bulk plane."""
+        if self.heartbeat is None or self.bulk_heartbeat is None:
+            return False
+        return self.bulk_heartbeat.epoch == self.heartbeat.epoch
+
+    @property
     def drained_at(self) -> float:
         """When the latest bulk heartbeat would have arrived on an idle link."""
         if self.heartbeat is None or self.bulk_heartbeat is None or self.heartbeat.syncer != self.bulk_heartbeat.syncer:
