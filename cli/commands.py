@@ -37,12 +37,13 @@ from ..common.process.limits import limit_of, usable_cores
 from ..common.process.loading import loading
 from ..common.process.signals import stop_exit_code
 from ..common.process.stdio import echo, make_stdout_expendable, protect
+from ..common.redaction import KeySource, KeyText, redact
 from ..common.run.folder import RunFolder, display_path, find_run
 from ..launcher.config import UpConfig
 from ..recipes.options import LocalOptions
 from .environment import EnvironmentGroup, effective_settings, from_environment, unknown_variables
 from .keys_command import keys
-from .options_from_settings import AS_JSON, PATH, explicit_options, options_of, reject_options
+from .options_from_settings import AS_JSON, PATH, KeyOption, explicit_options, options_of, reject_options
 from .plan import plan
 
 if TYPE_CHECKING:
@@ -220,6 +221,8 @@ def learner(context: click.Context, /, command: tuple[str, ...], **options: Any)
             [name for name in options if name not in target], "applies only to the built-in learner, not to a COMMAND"
         )
         given = {variable(name): str(options[name]) for name in target if options[name]}
+        if isinstance(key := options["key"], KeyText):
+            given[variable("key")] = os.fsdecode(key.content)
         return run_learner_command(command, given)
     from ..learner.net.discovery import resolve_name
 
@@ -329,11 +332,11 @@ def _device_checks(device: str) -> Iterator[Check]:
     "--broker",
     help="Comma-separated broker addresses. Defaults to the broker of the run's `diloco up`, or the default address.",
 )
-@click.option("--key", type=PATH, help="Key file: the syncer's, or one created with --may-stop.")
+@click.option("--key", type=KeyOption(), help="Key file or its text: the syncer's, or one created with --may-stop.")
 @click.option(
     "--timeout", "timeout_seconds", default=10.0, show_default=True, help="Seconds to wait for an unresponsive syncer."
 )
-def stop(run: str, broker: str | None, key: Path | None, timeout_seconds: float) -> None:
+def stop(run: str, broker: str | None, key: KeySource | None, timeout_seconds: float) -> None:
     """Finish a run early.
 
     RUN is a run name or folder. The syncer merges the remaining work and saves the final model, and every learner
@@ -593,7 +596,7 @@ def run_command(arguments: list[str] | None = None, program: click.Group = group
     try:
         return int(program.main(arguments, prog_name=program.name, standalone_mode=False, obj=logging) or 0)
     except click.ClickException as error:
-        message, code = error.format_message(), 2
+        message, code = redact(error.format_message()), 2
     except DilocoError as error:
         message, code = str(error), error.exit_code
     except (KeyboardInterrupt, click.Abort):

@@ -19,6 +19,7 @@ from click.core import ParameterSource
 from ..common.config import COPY_VARIABLE, ENV_PREFIX, variable
 from ..common.errors import DilocoError
 from ..common.printable import printable
+from ..common.redaction import redact_url
 from .help_sections import SectionedCommand
 
 _SERVICES = ("BROKER", "SYNCER", "LEARNER", "EVALUATOR", "REDIS")
@@ -123,8 +124,4 @@ def effective_settings(config: Any, **more: Any) -> dict[str, Any]:
     for name, value in vars(config).items():
         values |= effective_settings(value) if is_dataclass(value) else {name: value}
     values |= more
-    if values.get("redis"):
-        from ..common.registry.client import redact_url
-
-        values["redis"] = redact_url(values["redis"])
-    return values
+    return values | {name: redact_url(values[name]) for name in ("broker", "redis") if values.get(name)}

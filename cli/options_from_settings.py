@@ -17,6 +17,7 @@ import click
 
 from ..common.config import ADAPTIVE, AUTO, DERIVED, SYNC_EVERY_NAMES, Settings, choices, flag
 from ..common.errors import SettingError
+from ..common.redaction import KeySource, key_source
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 PATH = click.Path(path_type=Path)
@@ -95,7 +96,16 @@ class _SyncInterval(click.ParamType):  # type: ignore[type-arg]  # older release
         return self.fail(f"{value!r} is not a positive integer, adaptive or auto.", param, ctx)
 
 
+class KeyOption(click.ParamType):  # type: ignore[type-arg]  # as above
+    name = "path|text"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> KeySource | None:  # noqa: ARG002
+        return key_source(value)
+
+
 def _click_type(hint: Any) -> Any:
+    if hint == KeySource | None:
+        return KeyOption()
     if names := choices(hint):
         return click.Choice(names)
     if get_origin(hint) in (Union, UnionType):

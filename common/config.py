@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, Self, TypeVar, get_args, get_origin, get_type_hints
 
 from .errors import Malformed, SettingError
+from .redaction import KeySource
 
 NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
 DEFAULT_PORT = 5550
@@ -549,7 +550,7 @@ class SyncerConfig(Settings):
     storage: str = ""
     """Shared folder or object store (s3://BUCKET/PREFIX, gs://, az://) for the run's checkpoints and log, from which
     any machine can resume the run. Defaults to the run's folder."""
-    redis: str | None = None
+    redis: str | None = field(default=None, repr=False)
     """URL of the Redis or Valkey server to publish the run's state to, such as redis://HOST:6379/0. If omitted, nothing
     is published."""
     init: Path | None = None
@@ -578,8 +579,8 @@ class SyncerConfig(Settings):
     have not left. The exit code is still 0."""
     drain_most_seconds: float = 600.0
     """Maximum seconds to serve a finished run. A learner gives up after the same time without a heartbeat."""
-    key: Path | None = None
-    """Key file with the syncer role, if the broker requires keys. The key also determines the run's name."""
+    key: KeySource | None = None
+    """Key file with the syncer role, or its text, if the broker requires keys. It also determines the run's name."""
     threads: int = setting(0, at_least=0)
     """Maximum number of threads for merges. 0 = one per core."""
     memory_gb: float = setting(0.0, at_least=0, at_most=10**6)
@@ -628,8 +629,8 @@ class LearnerConfig(Settings):
     directory: Path | None = None
     """Folder for the learner's state, and for the global model if it loses contact with the run. Defaults to the
     working directory."""
-    key: Path | None = None
-    """Key file from `diloco keys new`, if the broker requires keys. The key also determines the run's name."""
+    key: KeySource | None = None
+    """Key file from `diloco keys new`, or its text, if the broker requires keys. It also determines the run's name."""
     tape: Path | None = None
     """Folder in which to record this learner's event tape (docs/tapes.md). By default, none is recorded."""
     length: ScriptLength | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Self
 
 from .printable import printable
+from .redaction import redact
 
 LOST_STORAGE_ADVICE = (
     "leave the learners running without a syncer until they save the global model, and start a new run with that file "
@@ -22,8 +23,8 @@ class DilocoError(Exception):
     exit_code = 1
 
     def __init__(self, *words: object) -> None:
-        """Reduce the message to one printable line, because it may contain untrusted names, paths and causes."""
-        super().__init__(*(printable(" ".join(w.splitlines())) if isinstance(w, str) else w for w in words))
+        """Reduce the message to one printable line without secrets, because it may quote any name, path or cause."""
+        super().__init__(*(printable(redact(" ".join(w.splitlines()))) if isinstance(w, str) else w for w in words))
 
 
 class SettingError(DilocoError):

@@ -31,6 +31,7 @@ from structlog.typing import FilteringBoundLogger
 
 from .errors import SettingError
 from .printable import encodable, json_value, printable
+from .redaction import redact
 
 _THROTTLE_SECONDS, _THROTTLE_LINES = 10.0, 3
 """The terminal's rate limit per event name and learner: the window, and its maximum lines. Warnings are exempt."""
@@ -175,7 +176,8 @@ def _complete(_: Any, method: str, event: MutableMapping[str, Any]) -> MutableMa
     if part and part != process:
         complete["part"] = part
     for key, value in event.items():
-        complete[f"{key}_" if key in _OWN_FIELDS or key == "part" else encodable(key)] = json_value(value)
+        shown = redact(str(value)) if isinstance(value, str | Path) else value
+        complete[f"{key}_" if key in _OWN_FIELDS or key == "part" else encodable(key)] = json_value(shown)
     return complete
 
 

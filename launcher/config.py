@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -64,7 +64,7 @@ class UpConfig(LocalOptions):
     """
     resume: Path | None = None
     """Name or folder of a stopped run to resume. The run keeps its settings, except that --steps can be raised."""
-    redis: str | None = None
+    redis: str | None = field(default=None, repr=False)
     """URL of a running Redis or Valkey, such as redis://HOST:6379/0. By default, an embedded server is started."""
     redis_port: int = setting(0, at_least=0, at_most=65_535)
     """TCP port of the embedded Redis. 0 = any free port."""

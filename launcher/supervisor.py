@@ -17,7 +17,7 @@ from ..common.files import write_text
 from ..common.log import Silence, get_logger
 from ..common.process import outcome
 from ..common.process.signals import STOP_EXIT_CODES
-from ..common.registry.client import redact_url
+from ..common.redaction import redact_url
 from . import programs
 from .child_processes import Child, ChildProcesses, Tail, last_line
 from .embedded_redis import EmbeddedRedis

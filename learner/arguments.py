@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from functools import wraps
-from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar, cast, overload
 
 from ..common.config import DEFAULT_PORT, variable
 from ..common.errors import SettingError
+from ..common.redaction import KeySource, key_source
 
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
@@ -49,10 +49,12 @@ class Target(NamedTuple):
     address: str
     run: str
     name: str | None
-    key: Path | str | None
+    key: KeySource | None
 
 
-def resolve_target(address: str | Sequence[str] | None, run: str, name: str | None, key: Path | str | None) -> Target:
+def resolve_target(
+    address: str | Sequence[str] | None, run: str, name: str | None, key: KeySource | str | None
+) -> Target:
     """Fill in missing arguments from the environment. Raise SettingError if there is no address."""
     address = _variable("broker") if address is None else address
     if address is None:
@@ -61,7 +63,8 @@ def resolve_target(address: str | Sequence[str] | None, run: str, name: str | No
             f"{variable('broker')}, or pass address='tcp://HOST:{DEFAULT_PORT}'"
         )
     name = _variable("name") if name is None else name
-    return Target(address_text(address), run or _variable("run") or "", name, _variable("key") if key is None else key)
+    source = key_source(_variable("key") if key is None else key)
+    return Target(address_text(address), run or _variable("run") or "", name, source)
 
 
 def address_text(address: str | Sequence[str]) -> str:

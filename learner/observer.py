@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Self
 
 from torch import nn
@@ -12,6 +11,7 @@ from torch import nn
 from ..common.config import RunSettings, TaskSettings
 from ..common.errors import DilocoError
 from ..common.net.messages import SyncerHeartbeat
+from ..common.redaction import KeySource
 from ..common.tensors.fragments import Plan
 from .arguments import address_text
 from .checks.owner import Owner
@@ -35,7 +35,7 @@ class Observer:
             parameters and its constant buffers; afterwards only `load` modifies it.
         run: The run's name, as in `join`.
         name: The observer's name, as in `join`.
-        key: Path to a key file with the observer or learner role, if the broker requires one.
+        key: The path or text of a key file with the observer or learner role, if the broker requires one.
         merge: The value that the run's learners pass to `join`.
         send_frozen: The value that the run's learners pass to `join`.
         join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
@@ -61,7 +61,7 @@ class Observer:
         *,
         run: str = "",
         name: str | None = None,
-        key: Path | str | None = None,
+        key: KeySource | str | None = None,
         merge: Merge = None,
         send_frozen: bool = False,
         join_timeout_seconds: float = 60.0,

@@ -34,6 +34,7 @@ from ..common.config import RunSettings, TaskSettings
 from ..common.errors import DilocoError, Diverged, LimitReached, SettingError
 from ..common.log import get_logger
 from ..common.process import outcome
+from ..common.redaction import KeySource
 from ..common.run.folder import Setup
 from ..common.tensors.device import LeadLimit
 from ..common.tensors.fragments import MergeKind, Plan
@@ -107,7 +108,7 @@ def join(
     shared_data: bool = True,
     dataset_size: int | None = None,
     data_hash: str = "",
-    key: Path | str | None = None,
+    key: KeySource | str | None = None,
     join_timeout_seconds: float = 60.0,
     orphan_timeout_seconds: float = 600.0,
     leave_on_sigterm: bool = False,
@@ -158,7 +159,7 @@ def join(
             with private data that give no size have equal weights.
         data_hash: SHA-256 of the dataset, if the run checks it. With `dataset_size`, learners of different hashes are
             weighted like private sites.
-        key: Path to a key file, if the broker requires one (see `diloco keys new`). Defaults to DILOCO_KEY.
+        key: A key file's path or text, if the broker requires a key (see `diloco keys new`). Defaults to DILOCO_KEY.
         join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
         orphan_timeout_seconds: Seconds to train without a syncer heartbeat before step() raises Orphaned.
         leave_on_sigterm: If True, SIGTERM makes the next step() return False, so that the loop ends and close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from contextlib import ExitStack, closing
-from pathlib import Path
 
 from ..common.config import DEFAULT_BROKER, NAME_PATTERN, check_bounds
 from ..common.errors import PeerLost, SettingError
@@ -12,12 +11,13 @@ from ..common.net.auth_keys import held_key, run_of
 from ..common.net.brokers import BrokerList, contexts_for
 from ..common.net.messages import Stop, SyncerHeartbeat
 from ..common.net.sockets import CONTROL_MESSAGES, Address, PublishSocket, check_sockets
+from ..common.redaction import KeySource
 from ..common.run.folder import find_run
 
 POLL_SECONDS = 0.2
 
 
-def locate(run: str, broker: str | None, key: Path | None) -> tuple[str, str, Path | None]:
+def locate(run: str, broker: str | None, key: KeySource | None) -> tuple[str, str, KeySource | None]:
     """Return the broker address, name and key file for a run that is given by its name or folder."""
     try:
         folder = find_run(run)
@@ -33,7 +33,7 @@ def locate(run: str, broker: str | None, key: Path | None) -> tuple[str, str, Pa
     return broker or DEFAULT_BROKER, run_of(held_key(key), run, key), key
 
 
-def stop_run(address: str, run: str, key: Path | None = None, timeout_seconds: float = 10.0) -> SyncerHeartbeat:
+def stop_run(address: str, run: str, key: KeySource | None = None, timeout_seconds: float = 10.0) -> SyncerHeartbeat:
     """Finish a run early and return the heartbeat that announces its final model.
 
     Raises:

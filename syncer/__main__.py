@@ -12,7 +12,8 @@ from ..common.errors import DilocoError, Malformed
 from ..common.log import get_logger
 from ..common.process.loading import loading
 from ..common.process.signals import handle_stop_signals, stop_exit_code
-from ..common.registry.client import redact_url, save_and_shut_down
+from ..common.redaction import redact_url
+from ..common.registry.client import save_and_shut_down
 from ..common.registry.registry import Registry
 from .status.exporters import Exporters
 from .status.rejections import sender_from_topic

@@ -6,7 +6,6 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import zmq
@@ -28,6 +27,7 @@ from ..common.net.messages import (
     heartbeat_topic,
     prefix,
 )
+from ..common.redaction import KeySource
 
 QUEUE_MESSAGES = {Plane.CONTROL: sockets.CONTROL_MESSAGES, Plane.BULK: 256}
 """High-water marks; bulk messages have up to 1 MiB."""
@@ -47,7 +47,7 @@ class Transport:
     """Connection to a broker. Used by one thread only."""
 
     def __init__(
-        self, broker: str, run: str, on_malformed: Callable[[bytes, Malformed], Any], key: Path | None = None
+        self, broker: str, run: str, on_malformed: Callable[[bytes, Malformed], Any], key: KeySource | None = None
     ) -> None:
         """`key` is the syncer's key file, for a broker that requires keys."""
         address, held = sockets.Address.parse(broker), held_key(key, "syncer")

@@ -24,6 +24,7 @@ import zmq
 from ..config import NAME_PATTERN, check_name
 from ..errors import SettingError
 from ..files import write_text
+from ..redaction import KeySource, KeyText
 
 Role = Literal["syncer", "learner", "observer"]
 ROLES: tuple[Role, ...] = get_args(Role)
@@ -73,9 +74,9 @@ class Key(Grant):
     """Z85."""
 
     @classmethod
-    def load(cls, path: Path) -> Self:
-        """Load a key file. Raise SettingError if it is unreadable or invalid."""
-        return cls(**_read(path, "run", "role", "name", "public", "secret", "broker"))
+    def load(cls, source: KeySource) -> Self:
+        """Load a key from its file or text. Raise SettingError if it is unreadable or invalid."""
+        return cls(**_read(source, "run", "role", "name", "public", "secret", "broker"))
 
     def save(self, path: Path) -> None:
         """Write the key file atomically with mode 0600. Raise SettingError if `path` exists or is unwritable."""
@@ -244,14 +245,25 @@ def _is_transient(read: Grant | SettingError) -> bool:
     return isinstance(read, SettingError) and isinstance(read.__cause__, OSError)
 
 
-def _read(path: Path, *names: str) -> dict[str, Any]:
-    """Read and validate the fields `names`. Errors never quote the file's content."""
+def _content(source: KeySource) -> bytes:
+    if isinstance(source, KeyText):
+        return source.content
     try:
-        with path.open("rb") as file:
-            octets = file.read(FILE_BYTES + 1)
+        with source.open("rb") as file:
+            return file.read(FILE_BYTES + 1)
     except OSError as cause:
-        raise SettingError(f"the key file {path} cannot be read: {cause.strerror}") from cause
-    invalid = SettingError(f"{path} is not a valid key file; create one with diloco keys new")
+        raise SettingError(f"the key file {source} cannot be read: {cause.strerror}") from cause
+
+
+def _read(source: KeySource, *names: str) -> dict[str, Any]:
+    """Read and validate the fields `names`. Errors never quote the content."""
+    octets = _content(source)
+    invalid = SettingError(
+        f"the key ({len(octets)} bytes, not shown) is neither an existing file nor the text of a valid key; pass a key "
+        "file's path, or set DILOCO_KEY to its whole content, including the braces and quotes"
+        if isinstance(source, KeyText)
+        else f"{source} is not a valid key file; create one with diloco keys new"
+    )
     try:
         fields = json.loads(octets) if len(octets) <= FILE_BYTES else None
     except (ValueError, RecursionError):
@@ -288,33 +300,33 @@ def _write_new(path: Path, text: str, mode: int) -> None:
         raise SettingError(f"{path} cannot be written: {cause.strerror}") from cause
 
 
-def held_key(file: Path | None, *roles: Role) -> Key | None:
-    """Load the key in `file`, if any. Raise SettingError if it is invalid or has none of the given `roles`."""
-    if file is None:
+def held_key(source: KeySource | None, *roles: Role) -> Key | None:
+    """Load the key in `source`, if any. Raise SettingError if it is invalid or has none of the given `roles`."""
+    if source is None:
         return None
-    key = Key.load(file)
+    key = Key.load(source)
     if key.role not in (roles or ROLES):
         raise SettingError(
-            f"the key {file} is for {key.role}s and cannot be used here; use a key created with diloco keys new "
+            f"the key {source} is for {key.role}s and cannot be used here; use a key created with diloco keys new "
             f"--role {roles[0]} --run {key.run}"
         )
     return key
 
 
-def run_of(key: Key | None, run: str, file: Path | None) -> str:
+def run_of(key: Key | None, run: str, source: KeySource | None) -> str:
     """Return the key's run, or `run` without a key. Raise SettingError if the two conflict."""
     if key is None:
         return run
     if run not in ("", key.run):
-        raise SettingError(f"the key {file} is for the run {key.run}, not for --run {run}; omit --run")
+        raise SettingError(f"the key {source} is for the run {key.run}, not for --run {run}; omit --run")
     return key.run
 
 
-def check_called(key: Key | None, name: str, file: Path | None) -> str:
+def check_called(key: Key | None, name: str, source: KeySource | None) -> str:
     """Return `name` if the key permits it. Raise SettingError otherwise."""
     if key is not None and not key.may_be_called(name):
         raise SettingError(
-            f"the key {file} permits only the names {key.name} and {key.name}-*, not {name}; use {key.name}-{name}, "
+            f"the key {source} permits only the names {key.name} and {key.name}-*, not {name}; use {key.name}-{name}, "
             "or omit the name"
         )
     return name

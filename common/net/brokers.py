@@ -6,11 +6,11 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 
 import zmq
 
 from ..config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS
+from ..redaction import KeySource
 from .auth_keys import Key
 from .messages import SyncerHeartbeat, heartbeat_topic
 from .sockets import CONTROL_MESSAGES, Address, Context, SubscribeSocket, refusal_of
@@ -84,7 +84,7 @@ class BrokerList:
                 heartbeats.append(heartbeat)
         return heartbeats
 
-    def problems(self, key: Path | None) -> list[str]:
+    def problems(self, key: KeySource | None) -> list[str]:
         """Return an error message for each broker that rejects the key in the file `key`, or cannot be resolved."""
         found = (refusal_of([each], str(address), key) or each.unresolved for address, each in self.downlinks.items())
         return [problem for problem in found if problem]

@@ -14,13 +14,13 @@ import threading
 import time
 from concurrent.futures import Future
 from enum import Enum
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
+from ..redaction import KeySource
 from .channels import Endpoint
 
 VERSION = b"\x03"
@@ -76,7 +76,7 @@ class Refusal(Enum):
     OTHER_BROKER = "is not the one that the key {file} was created for: get this hub's learner.key, or a new key"
     NO_BROKER = "uses a different protocol: it is not a diloco broker"
 
-    def message(self, broker: str, file: Path | None) -> str:
+    def message(self, broker: str, file: KeySource | None) -> str:
         """Return the error message. `file` is the key file."""
         return f"the broker at {broker} {self.value.format(file=file)}"
 

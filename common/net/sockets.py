@@ -15,7 +15,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any, Self
 from urllib.parse import urlsplit
 
@@ -24,6 +23,7 @@ import zmq
 from ..config import DEFAULT_PORT, MESSAGE_BYTES
 from ..errors import Malformed, SettingError
 from ..process.limits import check_room
+from ..redaction import KeySource, redact_url
 from .auth_keys import Key
 from .channels import Channel, Endpoint
 from .connection_monitor import ConnectionMonitor, HostWatch, Refusal
@@ -73,18 +73,17 @@ class Address:
     @classmethod
     def parse(cls, text: str) -> Self:
         """Parse `tcp://HOST:PORT`. Raise SettingError if `text` has a different form."""
-        if "," in text:
-            raise SettingError(
-                f"a syncer uses one broker, not the list {text[:200]!r}; pass the address of its own broker"
-            )
+        shown = redact_url(text)[:200]
+        if "," in text and "@" not in text:
+            raise SettingError(f"a syncer uses one broker, not the list {shown!r}; pass the address of its own broker")
         invalid = SettingError(
-            f"the broker's address {text[:200]!r} must look like tcp://HOST:{DEFAULT_PORT} (IPv6: tcp://[::1]:{DEFAULT_PORT})"
+            f"the broker's address {shown!r} must look like tcp://HOST:{DEFAULT_PORT} (IPv6: tcp://[::1]:{DEFAULT_PORT})"
         )
         try:
             parts = urlsplit(text)
             host, port = parts.hostname or "", parts.port
-        except ValueError as cause:
-            raise invalid from cause
+        except ValueError:
+            raise invalid from None  # the cause may quote a password
         has_login = "@" in parts.netloc
         if text != f"tcp://{parts.netloc}" or has_login:
             raise invalid
@@ -101,7 +100,9 @@ class Address:
         >>> [address.host for address in Address.parse_list("tcp://a:5550, tcp://b:5550")]
         ['a', 'b']
         """
-        return list(dict.fromkeys(cls.parse(part) for part in re.split(r"\s*,\s*", text)))
+        # A login is invalid anyway, and its password could not be redacted once it is split at a comma.
+        parts = [text] if "@" in text else re.split(r"\s*,\s*", text)
+        return list(dict.fromkeys(map(cls.parse, parts)))
 
     @property
     def control_in(self) -> Endpoint:
@@ -216,7 +217,7 @@ class BrokerConnection:
         self.socket.close(None if linger else 0)
 
 
-def refusal_of(connections: Iterable[BrokerConnection], broker: str, key: Path | None) -> str:
+def refusal_of(connections: Iterable[BrokerConnection], broker: str, key: KeySource | None) -> str:
     """Return an error message if the broker rejects one of `connections`; "" if it rejects none or is unreachable."""
     return next((each.refusal.message(broker, key) for each in connections if each.refusal is not None), "")
 

@@ -5,7 +5,7 @@
     redis://USER@HOST:PORT/0?password_file=/run/secrets/redis     the password from a file, not encoded
     unix:///path/redis.sock?db=3
 
-No error and no log line shows a password: they quote `redact_url` of a URL.
+No error and no log line shows a password: they quote `redact_url` of a valid URL, and no part of an invalid one.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from redis.connection import parse_url
 from redis.retry import Retry
 
 from ..errors import DilocoError, PeerLost, SettingError
+from ..redaction import redact_url
 from .keys import PREFIX, RedisKeys
 
 TIMEOUT_SECONDS = 1.0
@@ -45,18 +46,6 @@ _FILES = ("ssl_ca_certs", "ssl_ca_path", "ssl_certfile", "ssl_keyfile")
 _QUERY_OPTIONS = ("db", "password_file", "ssl_cert_reqs", "ssl_check_hostname", *_FILES)
 EVICTS_ANY_KEY = "allkeys-"
 """Prefix of eviction policies that may evict a run's keys; these have no expiry, so `volatile-` policies spare them."""
-
-
-def redact_url(url: str) -> str:
-    """Return `url` with its password replaced by ***. For a malformed URL, it errs on the side of hiding too much."""
-    scheme, mark, rest = url.partition("://")
-    if not mark:
-        scheme, rest = "", url
-    login, at, place = rest.rpartition("@")
-    if at:
-        user = login.partition(":")[0] if ":" in login else ""
-        place = f"{user}:***@{place}"
-    return scheme + mark + re.sub(r"(?i)(password=)[^&]*", r"\1***", place)
 
 
 def connect(url: str, answer_seconds: float = TIMEOUT_SECONDS) -> Any:
@@ -177,7 +166,7 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 def _parse(url: str) -> dict[str, Any]:
     """Return redis-py's connection arguments for `url`. Raises SettingError, even for mistakes that it ignores."""
     invalid = SettingError(
-        f"--redis {redact_url(url)} is invalid; use redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss:// for TLS, "
+        "the --redis URL is invalid; use redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE], rediss:// for TLS, "
         "or unix://PATH. Characters such as / @ # ? % in a password must be percent-encoded, and the supported "
         f"options are {', '.join(_QUERY_OPTIONS)}"
     )
@@ -191,7 +180,8 @@ def _parse(url: str) -> dict[str, Any]:
     is_password_split = "@" in url and "@" not in parts.netloc
     has_database = re.fullmatch(r"/?\d{0,9}", parts.path) is not None and options.get("db", 0) >= 0
     is_tcp_address = "host" in options and parts.port != 0 and has_database and not is_password_split
-    is_address = parts.scheme == "unix" or is_tcp_address
+    is_socket_path = parts.scheme == "unix" and not (parts.netloc and is_password_split)
+    is_address = is_socket_path or is_tcp_address
     has_unknown_option = not set(parse_qs(parts.query, keep_blank_values=True)) <= set(_QUERY_OPTIONS)
     if not is_address or parts.fragment or has_unknown_option:
         raise invalid

@@ -20,7 +20,8 @@ from redis import WatchError
 from structlog.typing import FilteringBoundLogger
 
 from ..errors import SettingError
-from .client import FAILURES, connect, explain, is_wrong_type, redact_url
+from ..redaction import redact_url
+from .client import FAILURES, connect, explain, is_wrong_type
 from .keys import RedisKeys
 
 WRITE_SECONDS = 0.5

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any, cast
 
 import torch
@@ -16,6 +15,7 @@ from ...common.config import LearnerConfig, RunSettings, TaskSettings
 from ...common.errors import DilocoError, PeerLost, SettingError
 from ...common.log import get_logger
 from ...common.net.frames import pack_layout, unpack_layout
+from ...common.redaction import KeySource
 from ...common.tensors.fragments import Plan, Provenance
 from ...common.tensors.kernels import load_kernels
 from ..model.base import hash_base
@@ -63,7 +63,7 @@ class Mesh:
         *,
         run: str,
         name: str | None,
-        key: Path | str | None,
+        key: KeySource | None,
         initial_model: LocalModelOf,
         data_hash: str,
         public_device: torch.device | str,

@@ -8,13 +8,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import torch
 
 from ...common.config import LearnerConfig
 from ...common.log import get_logger
+from ...common.redaction import KeySource, key_source
 from ...common.tensors.fragments import Provenance
 from ...common.tensors.kernels import load_kernels
 from ..model.base import hash_base
@@ -38,7 +38,7 @@ def connect(
     *,
     run: str,
     name: str | None,
-    key: Path | str | None,
+    key: KeySource | str | None,
     initial_model: InitialModelOf | None = None,
     data_hash: str = "",
     public_device: torch.device | str = "cpu",
@@ -53,9 +53,9 @@ def connect(
     """
     hash_base(entries)
     layout = replace(layout_to_send(entries), provenance=provenance or Provenance())
-    file = None if key is None else Path(key)
-    own = resolve_name(run, name, file, *(("learner",) if initial_model else ("observer", "learner")))
-    config = LearnerConfig(broker=address, key=file, run=own["run"], name=own["name"], **more)
+    source = key_source(key)
+    own = resolve_name(run, name, source, *(("learner",) if initial_model else ("observer", "learner")))
+    config = LearnerConfig(broker=address, key=source, run=own["run"], name=own["name"], **more)
     if not config.run:
         config = replace(config, run=discover(address, "", config.join_timeout_seconds).run)
     me = identify(

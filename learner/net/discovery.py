@@ -7,7 +7,6 @@ import secrets
 import socket
 import time
 from contextlib import closing
-from pathlib import Path
 
 from ...common.config import check_name
 from ...common.errors import PeerLost, Refused, SettingError
@@ -16,6 +15,7 @@ from ...common.net.auth_keys import Key, Role, check_called, held_key, run_of
 from ...common.net.brokers import BrokerList, contexts_for
 from ...common.net.messages import SyncerHeartbeat
 from ...common.net.sockets import Address, check_sockets
+from ...common.redaction import KeySource
 from ..protocol.syncer_contact import other_version
 
 log = get_logger("learner")
@@ -27,7 +27,9 @@ SAY_SECONDS = 5.0
 NAME_CHARACTERS = 40
 
 
-def discover(address: str, run: str = "", timeout_seconds: float = 60.0, key: Path | None = None) -> SyncerHeartbeat:
+def discover(
+    address: str, run: str = "", timeout_seconds: float = 60.0, key: KeySource | None = None
+) -> SyncerHeartbeat:
     """Return a heartbeat of `run`, or else of the key's run, or else of the only run on the brokers in `address`.
 
     Logs what it is waiting for every few seconds.
@@ -53,7 +55,7 @@ def discover(address: str, run: str = "", timeout_seconds: float = 60.0, key: Pa
 
 
 def _listen(
-    brokers: BrokerList, address: str, run: str, timeout_seconds: float, key: Path | None
+    brokers: BrokerList, address: str, run: str, timeout_seconds: float, key: KeySource | None
 ) -> dict[str, SyncerHeartbeat]:
     start = time.monotonic()
     until, logged_at = start + timeout_seconds, start
@@ -108,7 +110,9 @@ def default_name(key: Key | None = None) -> str:
     return f"{key.name}-{f'{host}-{mark}' if host else mark[:room]}"
 
 
-def resolve_name(run: str, name: str | None, key: Path | None, *roles: Role, otherwise: str = "") -> dict[str, str]:
+def resolve_name(
+    run: str, name: str | None, key: KeySource | None, *roles: Role, otherwise: str = ""
+) -> dict[str, str]:
     """Return the `run` and `name` to join with: the given values if the key permits them, or the key's by default.
 
     `otherwise` is the name to use without a name or a key. Raises SettingError before any connection is made.

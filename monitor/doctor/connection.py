@@ -7,7 +7,6 @@ import random
 import secrets
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 import zmq
 
@@ -33,6 +32,7 @@ from ...common.net.sockets import (
     refusal_of,
     unresolved_of,
 )
+from ...common.redaction import KeySource
 from .bandwidth import BandwidthTest, Rate
 from .checks import Version
 
@@ -116,9 +116,9 @@ class Connection:
         if not self.run:
             self._wait(lambda: len(self.runs) != 1, seconds=OTHER_RUNS_SECONDS)
 
-    def refusal(self, key_file: Path | None) -> str:
+    def refusal(self, source: KeySource | None) -> str:
         """Return why the broker rejects the connection; empty if it does not."""
-        return refusal_of(self._sockets, str(self.address), key_file)
+        return refusal_of(self._sockets, str(self.address), source)
 
     def silence(self) -> str:
         """Return why a broker that does not reject the connection is not reachable."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from pathlib import Path
 
 from ...common.config import check_bounds, check_name
 from ...common.errors import PeerLost, Refused
@@ -13,6 +12,7 @@ from ...common.net.auth_keys import Key, held_key, run_of
 from ...common.net.brokers import contexts_for
 from ...common.net.messages import PROTOCOL, Plane, SyncerHeartbeat
 from ...common.net.sockets import Address, check_sockets
+from ...common.redaction import KeySource
 from .checks import OWN_VERSION, Check, Link, Version, check_capacity, check_run, check_versions
 from .connection import Connection
 
@@ -20,7 +20,7 @@ from .connection import Connection
 def diagnose(
     brokers: str,
     *,
-    key: Path | None = None,
+    key: KeySource | None = None,
     run: str = "",
     quick: bool = False,
     require_run: bool = False,
@@ -79,10 +79,10 @@ def _preference(connection: Connection) -> tuple[bool, int, bool]:
 
 
 def _checks(
-    connection: Connection, key_file: Path | None, key: Key | None, *, quick: bool, require_run: bool
+    connection: Connection, source: KeySource | None, key: Key | None, *, quick: bool, require_run: bool
 ) -> Iterator[Check]:
     if not connection.is_reachable:
-        if refusal := connection.refusal(key_file):
+        if refusal := connection.refusal(source):
             yield Check("key", "fail", refusal, exit_code=Refused.exit_code)
         else:
             message = f"{connection.silence()} (waited {connection.timeout_seconds:g} s)"

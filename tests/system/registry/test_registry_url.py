@@ -14,9 +14,10 @@ import pytest
 import redis
 from decoupled_diloco.cli.commands import run_command
 from decoupled_diloco.common.errors import DilocoError, PeerLost, SettingError
+from decoupled_diloco.common.redaction import redact_url
 from decoupled_diloco.common.registry import client as redis_client
 from decoupled_diloco.common.registry import writer as registry_writer
-from decoupled_diloco.common.registry.client import check_redis, redact_url, redis_advice
+from decoupled_diloco.common.registry.client import check_redis, redis_advice
 from decoupled_diloco.common.registry.registry import Registry, list_runs, read_status
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from facts import assert_mentions, raises_with
