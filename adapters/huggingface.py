@@ -21,7 +21,7 @@ from typing import Any
 
 from torch import distributed
 
-from ..common.errors import MissingLibrary, SettingError
+from ..common.errors import DilocoError, MissingLibrary, SettingError
 from ..learner.mesh.topology import learner_group
 from ..learner.session import Session
 from .batches import count_rows, count_tokens, is_stream, reseed_loader, reseed_process
@@ -95,7 +95,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         if state.max_steps <= 0:
             raise SettingError("this Trainer has no steps to take; raise max_steps or num_train_epochs")
         if hasattr(self, "session"):  # still open if the last train() failed outside its epochs
-            self.session.close("failed")
+            self.session.abort(DilocoError("train() failed"))
             self._training.close()
         options: dict[str, Any] = {
             "steps": state.max_steps,
@@ -108,7 +108,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         training = Training(trainer.model, trainer.optimizer, state.global_step, options | self._options)
         self._training = training
         self.session, self._loss, self._resumed_step = training.session, None, state.global_step
-        training.cleanup.callback(weakref.finalize(self, self.session.close, "failed").detach)
+        training.cleanup.callback(weakref.finalize(self, self.session.abort, DilocoError("train() failed")).detach)
         training.follow(trainer.lr_scheduler)
         training.report_copies(handler.callbacks)
         state.compute_steps(args, self.session.progress.steps)  # intervals that are given as fractions

@@ -119,7 +119,7 @@ class BoundaryHandler:
             self._recorder.publish()
             self._journal.boundary(self._counters.now, ())
 
-    def offer_unmerged_work(self, now: float, *, has_local_weights: bool) -> float | None:
+    def offer_unmerged_work(self, now: float) -> float | None:
         """Hand the work since the last merges to the network thread, because the session is closing early.
 
         Returns:
@@ -131,7 +131,7 @@ class BoundaryHandler:
         if preempted_at is None:
             log.warning("left_before_the_end", learner=self._link.me.name, message=_EARLY)
         accepts_work = pending.failure is None and pending.final is None
-        if not (accepts_work and has_local_weights):
+        if not accepts_work:
             return None
         # The weights are left as they are. An arrival would have overwritten its fragment, so that work is dropped.
         overwritten = {arrival.fragment for arrival in pending.arrivals}

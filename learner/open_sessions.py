@@ -23,10 +23,20 @@ from typing import Any, Protocol
 
 from torch import nn
 
+from ..common.log import get_logger
 from .arguments import Target
+
+log = get_logger("learner")
+
+_NOT_CLOSED = (
+    "the script exited without closing its session, so its work since each fragment's last merge is not uploaded; call "
+    "session.close() after the training loop, or use `with join(...) as session:`"
+)
 
 
 class _Session(Protocol):
+    name: str
+
     @property
     def finished(self) -> bool: ...
 
@@ -51,7 +61,7 @@ class OpenSessions:
         self._shell: Any = None
         self._cell = ""
         os.register_at_fork(after_in_child=self._entries.clear)
-        atexit.register(self._close_finished)
+        atexit.register(self._at_exit)
 
     def make_room(self, model: nn.Module, target: Target, *, is_named: bool) -> Target:
         """Close the sessions that a new one replaces, and return the new one's target.
@@ -84,11 +94,13 @@ class OpenSessions:
     def discard(self, session: _Session) -> None:
         self._entries.pop(session, None)
 
-    def _close_finished(self) -> None:
+    def _at_exit(self) -> None:
         """Leave finished runs for a script that exits without close(). Their syncers would wait for it in vain."""
         for session in self._entries.copy():
             if session.finished:
                 session.close()
+            else:  # no upload, because the script may have failed mid-step or loaded other weights
+                log.warning("work_discarded", learner=session.name, message=_NOT_CLOSED)
 
     def _of_this_thread(self) -> list[_Entry]:
         return [entry for entry in self._entries.copy().values() if entry.thread is threading.current_thread()]

@@ -5,16 +5,16 @@ that have arrived, and captures the fragments that the syncer has called for. Th
 encoding and I/O. They share only the mailbox (state/mailbox.py), so training waits for the network only after its last
 step.
 
-Training ends in one of these ways, and close() then tells the syncer:
+Training ends in one of these ways, and close() or abort() then tells the syncer:
 
-    ending     cause                                 step()                the model holds   close() uploads its work
+    ending     cause                                 step()                the model holds   its work is uploaded
     finished   the final model has arrived           returns False         final weights     no
     left       SIGTERM (see sigterm.py)              returns False         local weights     yes
-               the script leaves its loop                                  local weights     yes
+               the loop ends, or sys.exit(0)                               local weights     yes
     orphaned   the syncer stays silent               raises Orphaned       local weights     no (see orphan.py)
     diverged   non-finite values after a reset       raises Diverged       local weights     no
     failed     any other error                       raises it, if ours    local weights     no
-    stopped    Ctrl-C, sys.exit() or a new join()                          local weights     no
+    stopped    Ctrl-C, abort() or a new join()                             local weights     no
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import fmean
+from traceback import walk_tb
 from typing import Any, Self
 
 import torch
@@ -84,6 +85,7 @@ _NO_RIGHT = (
     "this learner may not end the run, so the run continues; end it with `diloco stop {run}`, or grant the permission "
     "with `diloco keys new --may-stop` (on a broker without keys, set DILOCO_MAY_STOP=1 for this learner)"
 )
+_ABORTED = "the session was aborted, so this learner's work since each fragment's last merge is not uploaded"
 GRACE_SECONDS = 3.0
 """Extra time that close() may take after its upload deadline, to let the sockets linger."""
 
@@ -285,6 +287,8 @@ class Session:
         """The global step at which should_checkpoint() last returned True."""
         self._shown: tuple[int, tuple[int, ...]] | None = None
         """Global step and versions of the last global_weights(), until the next step."""
+        self._swapped: tuple[list[Tensor], list[Tensor]] | None = None
+        """Inside global_weights(): the local parameters, and the global fragments that replace them."""
 
         # The adoption check compares the weights from before and after this block. The other checks start from after.
         adoption = AdoptionCheck(max(local_model.sources(joined.plan.fragments[0]), key=Tensor.numel))
@@ -369,7 +373,7 @@ class Session:
         try:
             self._boundaries.handle(pending)
         except torch.OutOfMemoryError as error:
-            self.close("failed")  # a fragment may be half written, so this learner must not upload anything more
+            self.abort(error)  # a fragment may be half written, so this learner must not upload anything more
             megabytes = 4e-6 * max(fragment.length for fragment in self.plan.fragments)
             raise LimitReached(_OUT_OF_MEMORY.format(self.name, megabytes)) from error
         self._recorder.end_call()
@@ -616,13 +620,13 @@ class Session:
         local_model, entered_at = self._exchange.local_model, self._link.now()
         public = self._lockstep.newest(self._exchange.public)
         versions = tuple(fragment.version for fragment in public)
-        kept = local_model.keep_parameters()
-        self._guard.is_swapped = True
+        kept, shown = local_model.keep_parameters(), [fragment.vector for fragment in public]
+        self._guard.is_swapped, self._swapped = True, (kept, shown)
         self._shown = self._lockstep.progress(entered_at).step, versions
         self._checks.steps.before_swap()
         saving_seconds = self._link.now() - entered_at
         try:
-            local_model.show([fragment.vector for fragment in public])
+            local_model.show(shown)
             yield versions
         finally:
             # A process forked inside the block may share the parameters' memory. The block of an abandoned session
@@ -631,52 +635,81 @@ class Session:
                 restoring_at = self._link.now()
                 local_model.put_back(kept)
                 self._checks.steps.disregard_writes()
-                self._guard.is_swapped = False
+                self._guard.is_swapped, self._swapped = False, None
                 now = self._link.now()
                 self._recorder.timer.leave_out(now - entered_at, ours=saving_seconds + now - restoring_at)
 
-    @outside_inference_mode
-    def close(self, reason: str = "left") -> None:
+    def close(self) -> None:
         """Leave the run. Call it at the end, or use the session as a context manager.
 
         If the run has not finished, this method uploads the unmerged work for up to `notice_seconds`, so call it before
         you load other weights into the model. It returns within a few seconds if the broker or the syncer is
         unreachable. It has no effect on a closed session or in a forked process.
+        """
+        self._leave("left")
+
+    def abort(self, error: BaseException | None = None) -> None:
+        """Leave the run and discard the unmerged work. Use it instead of close() if the weights may be damaged.
+
+        A `with` block calls this method if it exits with an exception, other than that of `sys.exit(0)`. It has no
+        effect on a closed session or in a forked process.
 
         Args:
-            reason: "left", "stopped", "diverged" or "failed". Only "left" uploads the unmerged work.
+            error: The exception that ended training, if any. It determines whether the run reports this learner as
+                stopped, diverged or failed.
         """
+        self._leave(_abort_reason(error))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        # After SIGTERM, the cause is usually a DataLoader whose workers got the signal too. The weights are sound.
+        is_due_to_sigterm = _abort_reason(error) == "failed" and self._link.mailbox.preempted_at is not None
+        if error is None or _is_clean_exit(error) or is_due_to_sigterm:
+            self.close()
+        else:
+            self.abort(error)
+
+    @outside_inference_mode
+    def _leave(self, reason: str) -> None:
+        """Close the session with one of GOODBYE_REASONS. Only "left" uploads the unmerged work."""
         if self._guard.is_closed or not self._guard.here:
             return
         self._guard.is_closed = True
         open_sessions.discard(self)
         self._checks.optimizers.close()
         now, upload_deadline = self._link.now(), None
-        if self.finished:
-            reason = "finished"
-        elif reason == "left":
-            upload_deadline = self._boundaries.offer_unmerged_work(now, has_local_weights=not self._guard.is_swapped)
-        patience_seconds = HURRY_SECONDS if upload_deadline is None else max(0.0, upload_deadline - now)
-        self._journal.close(finished=self.finished)  # first, because the process may be killed while it uploads
-        try:
+        with ExitStack() as afterwards:
+            afterwards.callback(self._sigterm.uninstall)
+            try:
+                if self.finished:
+                    reason = "finished"
+                elif reason == "left":
+                    afterwards.enter_context(self._local_weights())
+                    upload_deadline = self._boundaries.offer_unmerged_work(now)
+                elif self.local_steps:
+                    log.warning("work_discarded", learner=self.name, reason=reason, message=_ABORTED)
+                self._journal.close(finished=self.finished)  # first, because the process may be killed while it uploads
+            except BaseException:
+                self._link.leave("stopped", 0.0)  # or the network thread would keep reading the model
+                raise
+            patience_seconds = HURRY_SECONDS if upload_deadline is None else max(0.0, upload_deadline - now)
             self._link.leave(reason, patience_seconds + GRACE_SECONDS)
-        finally:
-            self._sigterm.uninstall()
         log.info("left", learner=self.name, reason=reason, local_steps=self.local_steps, tokens=self.tokens)
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        if error is None:
-            self.close()
-        elif isinstance(error, KeyboardInterrupt | SystemExit | GeneratorExit):
-            self.close("stopped")
-        elif isinstance(error, Diverged):
-            self.close("diverged")
-        else:
-            # After SIGTERM, the cause is usually a DataLoader whose workers got the signal too. The weights are sound.
-            self.close("failed" if self._link.mailbox.preempted_at is None else "left")
+    @contextmanager
+    def _local_weights(self) -> Iterator[None]:
+        """Inside global_weights(), temporarily load the local weights, which hold the unmerged work."""
+        if self._swapped is None:
+            yield
+            return
+        kept, shown = self._swapped
+        self._exchange.local_model.put_back(kept)
+        try:
+            yield
+        finally:
+            self._exchange.local_model.show(shown)
 
     def _load_global_model(self, joined: Joined) -> None:
         if replaced := self._exchange.begin(joined):
@@ -722,4 +755,16 @@ class Session:
         """Leave without an upload, because the program may have stopped mid-step or changed the model since."""
         log.info("session_closed", learner=self.name, message=why)
         self._guard.abandoned_because = why
-        self.close("stopped")
+        self.abort()
+
+
+def _abort_reason(error: BaseException | None) -> str:
+    if error is None or isinstance(error, KeyboardInterrupt | SystemExit | GeneratorExit):
+        return "stopped"
+    return "diverged" if isinstance(error, Diverged) else "failed"
+
+
+def _is_clean_exit(error: BaseException) -> bool:
+    """Whether the script has called sys.exit(0), but not from a signal handler while a fragment may be half written."""
+    methods = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__) if frame.f_globals is globals()}
+    return isinstance(error, SystemExit) and error.code in (None, 0) and methods <= {"global_weights"}

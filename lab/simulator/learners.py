@@ -98,7 +98,10 @@ class TaskTrainee:
         return self.session.step(tokens=tokens, loss=loss)
 
     def close(self) -> None:
-        self.session.close("left" if self.session.preempted else "stopped")
+        if self.session.preempted:
+            self.session.close()
+        else:
+            self.session.abort()
 
 
 @dataclass

@@ -375,7 +375,7 @@ class _ReplayedLearner:
             self._trainee.repeat_step(tokens - session.tokens)
             self._trainee.end_step()
         elif calls:  # a last capture when it left
-            session.close("left")
+            session.close()
         if (session.local_steps, session.tokens) != (steps, tokens):
             ours = f"{session.local_steps} and {session.tokens} in the replay"
             raise self.file.error(number, f"{steps} steps and {tokens} tokens on the tape, {ours}")

@@ -55,11 +55,13 @@ class RankZeroLink(Link):
         return mailbox, MeshCore(self.config, self.me, mailbox, initial_model, self._others)
 
     def leave(self, reason: str, patience_seconds: float) -> None:
-        super().leave(reason, patience_seconds)
-        self._others.close()
-        if self.all_joined:
-            for stream in self._training:
-                stream.close()
+        try:
+            super().leave(reason, patience_seconds)
+        finally:  # also after Ctrl-C, or the other ranks would wait out the notice period
+            self._others.close()
+            if self.all_joined:
+                for stream in self._training:
+                    stream.close()
 
 
 class MeshCore(LearnerCore):

@@ -65,8 +65,10 @@ class ShardKeeper:
 
     def end(self, timeout_seconds: float) -> None:
         """Wait up to `timeout_seconds` for rank 0 to finish its requests, then close the stream."""
-        self._thread.join(timeout_seconds)
-        self._stream.close()
+        try:
+            self._thread.join(timeout_seconds)
+        finally:  # also after Ctrl-C: rank 0 must not receive shards that the script may now change
+            self._stream.close()
 
     # --- the thread --------------------------------------------------------------------------------------------------
     def _run(self) -> None:

@@ -138,9 +138,9 @@ class Link:
         self._waker.wake()
 
     def leave(self, reason: str, patience_seconds: float) -> None:
-        self.mailbox.leave(reason)
-        self._waker.wake()
         try:
+            self.mailbox.leave(reason)
+            self._waker.wake()
             self._thread.join(patience_seconds)
         finally:  # also after Ctrl-C: the thread must stop reading the model, which the script may now change
             self._abandoned = True
@@ -322,7 +322,8 @@ class Link:
         core = self.core
         for _ in range(SEND_BATCH):
             bulk = None if self._abandoned else core.next_bulk(time.monotonic())
-            if bulk is None or not uplink.send(bulk):
+            # That call may have read the model. If leave() returned meanwhile, the script may have been changing it.
+            if bulk is None or self._abandoned or not uplink.send(bulk):
                 break
             core.sent(bulk, time.monotonic())
 

@@ -216,7 +216,7 @@ class LearnerThread:
                     if self.is_training and not session.finished:
                         take_step(self.model)
                         session.step(tokens=self.tokens, loss=LOSS)
-                session.close("stopped")
+                session.abort()
         except _Dismissed:
             pass
         except Exception as error:  # noqa: BLE001 handed to the test

@@ -241,7 +241,7 @@ def in_a_session(work: Callable[[decoupled_diloco.Session], Any]) -> str:
     with run() as (address, _):
         session = decoupled_diloco.join(address, model, optimizer, name="me")
         found = error_of(lambda: work(session))
-        session.close("failed")
+        session.abort()
     return found
 
 
@@ -436,7 +436,7 @@ def orphaned(folder: str) -> tuple[str, dict[str, Tensor]]:
 
         with quick_silence():
             found = error_of(step_on)
-        session.close("failed")
+        session.abort()
     return found, published
 
 
@@ -465,7 +465,7 @@ def restored_state(folder: str) -> list[dict[str, Any]]:
             moments = [whole(optimizer.state[p]) for p in optimizer.param_groups[0]["params"]]
             found.append({"moments": moments, "random": torch.rand(4), "steps": session.total_steps})
             step_on(model, optimizer, next(batches()))
-            session.close("failed")
+            session.abort()
     return found
 
 

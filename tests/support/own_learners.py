@@ -45,7 +45,7 @@ class OwnLearner:
         return self.session.step(tokens=self._tokens)
 
     def close(self) -> None:
-        self.session.close("stopped")
+        self.session.abort()
 
 
 def run_of(learners: Mapping[str, OwnLearner], first: nn.Module, **settings: Any) -> VirtualRun:

@@ -26,6 +26,6 @@ def test_documented_errors_are_exported(function: object) -> None:
         assert getattr(decoupled_diloco, name) is getattr(errors, name)
 
 
-@pytest.mark.parametrize("function", [join, Session.step, Session.close, Observer])
+@pytest.mark.parametrize("function", [join, Session.step, Session.close, Session.abort, Observer])
 def test_every_argument_is_documented(function: Callable[..., object]) -> None:
     assert documented(function, "Args") == [name for name in inspect.signature(function).parameters if name != "self"]

@@ -57,7 +57,7 @@ def test_an_observer_sees_the_public_model_move_and_end_and_says_nothing(address
         trained.get_parameter("0.weight").data += 1
         session.step(tokens=1)
         new = syncer.merge()
-        session.close("stopped")
+        session.abort()
         wait_for(lambda: seen.versions == (1, 0), "the observer follows")
         seen.load()
         assert torch.equal(weight.detach().view(-1), new[:200])
@@ -82,7 +82,7 @@ def test_an_observer_of_a_run_that_is_not_seeded_waits_for_it(address: str) -> N
     with ManualSyncer(address, settings()) as syncer, ThreadPoolExecutor() as pool:
         observing = pool.submit(Observer, address, model, run="r")
         syncer.wait_for(Hello)
-        join(address, model_of(5.0), None, run="r").close("stopped")
+        join(address, model_of(5.0), None, run="r").abort()
         with observing.result() as seen:
             assert seen.load() == (0, 0)
     assert (model.get_parameter("0.weight") == 5).all()

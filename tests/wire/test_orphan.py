@@ -58,7 +58,7 @@ def test_a_new_run_continues_from_the_file_of_an_orphaned_learner(
             with session.global_weights():
                 published = weights(model)
             assert not torch.equal(weights(model), published), "the learner keeps its local weights"
-            session.close("failed")
+            session.abort()
 
         assert f"{ORPHAN_SECONDS:g} s" in str(orphaned.value)
         config = config_of_the_command_in(orphaned.value)
@@ -83,7 +83,7 @@ def orphan_file(folder: Path, model: nn.Module, **options: Any) -> Path:
         run.crash()
         with quick_silence(), pytest.raises(Orphaned):
             wait_for(lambda: not session.step(tokens=10), "the learner is orphaned")
-        session.close("failed")
+        session.abort()
     [file] = folder.glob("*-orphan.safetensors")
     return file
 

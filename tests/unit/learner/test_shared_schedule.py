@@ -29,7 +29,7 @@ def rates_from(t: int, state: Path) -> list[float]:
         schedule.step()
         session.step(tokens=1)
         rates.append(optimizer.param_groups[0]["lr"])
-    session.close("stopped")
+    session.abort()
     torch.save(optimizer.state_dict(), state)
     return rates
 

@@ -47,7 +47,7 @@ def syncer(broker: str, changes: dict[str, Any]) -> Iterator[ManualSyncer]:
 def me(broker: str, syncer: ManualSyncer) -> Iterator[Trainer]:
     joined = trainer(broker)
     yield joined
-    joined.session.close("stopped")
+    joined.session.abort()
 
 
 @pytest.fixture
@@ -55,4 +55,4 @@ def you(broker: str, syncer: ManualSyncer) -> Iterator[Trainer]:
     """A second learner, whose work makes the updates that `me` has no part in."""
     joined = trainer(broker, name="you")
     yield joined
-    joined.session.close("stopped")
+    joined.session.abort()

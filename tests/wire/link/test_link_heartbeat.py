@@ -32,7 +32,7 @@ def test_progress_is_reported_while_a_delta_is_encoded_and_an_update_is_hashed(
 def test_hellos_continue_while_version_zero_is_hashed(broker: str) -> None:
     with ManualSyncer(broker, settings()) as syncer:
         with held_up(join_protocol, "digest") as called:
-            thread, errors = in_thread(lambda: trainer(broker).session.close("stopped"))
+            thread, errors = in_thread(lambda: trainer(broker).session.abort())  # noqa: PLW0108 it joins there
             wait_for(called.is_set, "hashing has started")
             syncer.wait_for(Hello, len(syncer.all_of(Hello)) + 5)
         thread.join()

@@ -53,7 +53,7 @@ def test_a_learner_waits_for_the_seeder_but_gives_up_if_that_makes_no_progress(b
         seeding.join()
         waiting.join()
         for joined in (*seeder, *patient):
-            joined.session.close("stopped")
+            joined.session.abort()
         assert len({hello.incarnation for hello in syncer.all_of(Hello, name="patient")}) == 1
         assert {seed.name for seed in syncer.all_of(Seed)} == {"seeder"}
 
@@ -64,10 +64,10 @@ def test_a_learner_that_is_not_welcomed_yet_does_not_hear_what_another_joiner_fe
     syncer.drops = lambda message: isinstance(message, Hello) and message.name == "later"
     thread, later = in_thread(lambda: trainer(broker, name="later"))
     syncer.wait_for(Hello, name="later")
-    trainer(broker, name="first").session.close("stopped")
+    trainer(broker, name="first").session.abort()
     syncer.drops = lambda _: False
     thread.join()
-    later[0].session.close("stopped")
+    later[0].session.abort()
     syncer.wait_for(Goodbye, name="later")
     model_bytes = sum(4 * vector.numel() for vector in syncer.public)
     assert model_bytes < syncer.all_of(LearnerHeartbeat, name="later")[-1].bytes_down < 2 * model_bytes
@@ -82,7 +82,7 @@ def test_missing_arguments_come_from_the_environment(
     monkeypatch.setenv("DILOCO_BROKER", broker)
     monkeypatch.setenv("DILOCO_NAME", "from-outside")
     session = join(None, Model(), None)
-    session.close("stopped")
+    session.abort()
     assert (session.name, session.run) == ("from-outside", "r")
     monkeypatch.setenv("DILOCO_RUN", "other")
     with pytest.raises(PeerLost, match=r"mine.*tcp://127.0.0.1:1.*other"):

@@ -39,7 +39,7 @@ def test_a_gap_of_several_versions_is_healed_by_a_keyframe(broker: str, syncer: 
     for _ in range(3):
         you = trainer(broker, name="you")  # it gets no updates either, so it joins again for each round
         you.answer(syncer)
-        you.session.close("stopped")
+        you.session.abort()
         syncer.merge()
     syncer.drops = lambda message: isinstance(message, Update)
     me.gets(0, 3)

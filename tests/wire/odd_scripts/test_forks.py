@@ -77,7 +77,7 @@ def test_a_forked_process_that_ends_inside_the_loop_does_nothing_in_its_parents_
         assert tape.read_text() == before
         assert session.step(tokens=1)
         assert not syncer.all_of(Goodbye)
-        session.close("stopped")
+        session.abort()
         assert len(syncer.wait_for(Goodbye)) == 1
 
 
@@ -94,7 +94,7 @@ def test_a_process_that_is_forked_inside_global_weights_leaves_shared_parameters
         assert torch.equal(model.get_parameter("wide").detach(), shown)
         looking.__exit__(None, None, None)
         assert model.get_parameter("wide").eq(6).all()
-        session.close("stopped")
+        session.abort()
 
 
 def test_a_forked_process_may_join_by_itself(broker: str) -> None:
@@ -153,7 +153,7 @@ def test_whatever_the_links_thread_dies_of_the_next_step_reports_it(broker: str,
         for _ in range(2):
             with pytest.raises(DilocoError, match=how.__name__):
                 session.step(tokens=1)
-        session.close("failed")
+        session.abort()
 
 
 def serves(thread: threading.Thread) -> bool:

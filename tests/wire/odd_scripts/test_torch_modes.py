@@ -111,7 +111,7 @@ def test_no_mode_of_torch_changes_a_bit_of_what_a_session_sends_and_adopts(broke
         assert not events("rejected")
         sum(p.float().square().sum() for p in trained_of(model)).backward()  # type: ignore[union-attr]
         with torch.inference_mode(), torch.device("meta"):
-            session.close("stopped")
+            session.abort()
         assert syncer.wait_for(Goodbye)
 
 
@@ -127,7 +127,7 @@ def test_a_join_inside_a_mode_of_torch_is_like_any_other(broker: str, name: str,
         one_round(syncer, session, model, contextlib.nullcontext)
         assert model.get_parameter("tiny").ne(0).all()
         assert not events("rejected")
-        session.close("stopped")
+        session.abort()
 
 
 @pytest.mark.parametrize("where", ["inside", "outside"])
@@ -139,6 +139,6 @@ def test_a_model_that_was_made_in_inference_mode_can_be_written(broker: str, whe
         session = member(broker, model)
         with torch.inference_mode(mode=where == "inside"):
             assert session.step(tokens=1)
-        session.close("stopped")
+        session.abort()
         assert model.get_parameter("wide").eq(5).all()
         assert model.get_buffer("mask").eq(5).all()

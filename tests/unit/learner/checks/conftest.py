@@ -31,4 +31,4 @@ def optimizer(model: Model) -> Optimizer:
 def lone(model: Model, optimizer: Optimizer) -> Iterator[Lone]:
     joined = Lone(model, optimizer)
     yield joined
-    joined.session.close("stopped")
+    joined.session.abort()

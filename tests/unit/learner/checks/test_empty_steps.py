@@ -61,7 +61,7 @@ def test_steps_that_a_gradient_scaler_skips_are_not_counted(
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=0.01, fused=fused)
     lone = Lone(model, optimizer)
     made = scaled_steps(lone, model, optimizer, lambda n: float("inf") if n % 8 else 1.0, 40)
-    lone.session.close("stopped")
+    lone.session.abort()
     assert made == 5
     assert (lone.session.local_steps, lone.session.tokens) == (5, 50)
     assert len(lone.answers()) == 5

@@ -129,7 +129,7 @@ def test_tied_weights_that_are_two_objects_must_stay_one_memory() -> None:
     second.weight.data = second.weight.data.clone()
     with raises_with(SettingError, "0.weight", "memory"):
         lone.session.step(tokens=1)
-    lone.session.close("failed")
+    lone.session.abort()
 
 
 class Wrapped(nn.Module):
@@ -147,4 +147,4 @@ def test_a_change_inside_a_wrapper_is_refused(model: Model, optimizer: Optimizer
     model.body.append(nn.Linear(1, 1))
     with raises_with(SettingError, "body.2.weight", "added"):
         lone.session.step(tokens=10)
-    lone.session.close("failed")
+    lone.session.abort()

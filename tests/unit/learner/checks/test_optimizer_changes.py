@@ -42,7 +42,7 @@ def test_a_buffer_that_would_be_trained_is_refused_at_join() -> None:
 def test_a_parameter_and_its_master_in_one_optimizer_are_refused_at_join() -> None:
     model = nn.Linear(2, 2).bfloat16()
     masters = {name: p.detach().clone().float() for name, p in model.named_parameters()}
-    Lone(model, torch.optim.SGD(masters.values(), lr=1), masters).session.close("stopped")
+    Lone(model, torch.optim.SGD(masters.values(), lr=1), masters).session.abort()
     with raises_with(SettingError, "weight", "master"):
         Lone(model, torch.optim.SGD([*masters.values(), model.weight], lr=1), masters)
 
@@ -54,7 +54,7 @@ def test_frozen_parameters_may_lie_in_the_groups_until_they_are_trained(model: M
     model.old.requires_grad_(requires_grad=True)
     with pytest.raises(SettingError, match=r"old\.weight"):
         step(lone, model, optimizer)
-    lone.session.close("failed")
+    lone.session.abort()
 
 
 def add_group(optimizer: Optimizer, parameter: nn.Parameter) -> None:
@@ -88,7 +88,7 @@ def test_a_new_layer_that_a_new_optimizer_steps_is_refused_at_once_by_its_name(
     anew = torch.optim.Adam(model.body.parameters(), lr=0.1)
     with raises_with(SettingError, "body.2.weight", "added"):
         step(lone, model, anew)
-    lone.session.close("failed")
+    lone.session.abort()
 
 
 def test_a_state_that_is_loaded_into_an_optimizer_changes_nothing(
@@ -190,7 +190,7 @@ def test_steps_of_every_kind_of_optimizer_are_counted(make: Callable[[Any], Opti
         optimizer.zero_grad()
         backward(model)
         lone.session.step(tokens=10)
-    lone.session.close("stopped")
+    lone.session.abort()
     assert (lone.session.local_steps, lone.session.tokens) == (3, 50)
 
 
@@ -208,7 +208,7 @@ def test_steps_with_a_closure_and_steps_in_the_backward_pass_are_counted() -> No
     optimizer.step(closure)  # type: ignore[no-untyped-call]
     lone.session.step(tokens=10)
     assert lone.session.local_steps == 1
-    lone.session.close("stopped")
+    lone.session.abort()
 
 
 def test_two_optimizers_that_both_step_make_one_inner_step() -> None:
@@ -220,7 +220,7 @@ def test_two_optimizers_that_both_step_make_one_inner_step() -> None:
     for _ in range(2):
         step(lone, model, both[0])
     assert lone.session.local_steps == 5
-    lone.session.close("stopped")
+    lone.session.abort()
 
 
 def test_a_model_trained_by_hand_is_counted_when_it_moves() -> None:
@@ -232,7 +232,7 @@ def test_a_model_trained_by_hand_is_counted_when_it_moves() -> None:
         lone.merge()
         lone.session.step(tokens=10)
     assert lone.session.local_steps == 3
-    lone.session.close("stopped")
+    lone.session.abort()
 
 
 def test_a_step_by_hand_is_counted_however_few_values_it_moves() -> None:
@@ -246,7 +246,7 @@ def test_a_step_by_hand_is_counted_however_few_values_it_moves() -> None:
         lone.merge()
         lone.session.step(tokens=10)
     assert lone.session.local_steps == 3
-    lone.session.close("stopped")
+    lone.session.abort()
 
 
 def test_steps_are_counted_where_the_hooks_of_torch_are_taken_away_in_mid_run(
@@ -266,7 +266,7 @@ def test_steps_are_counted_where_the_hooks_of_torch_are_taken_away_in_mid_run(
             Own.step = hooked.__wrapped__  # type: ignore[method-assign]
         step(lone, model, optimizer)
         lone.merge()
-    lone.session.close("stopped")
+    lone.session.abort()
     assert lone.session.local_steps >= 39
     assert lone.session.tokens == 400
     assert "without_step" not in capsys.readouterr().err
@@ -285,7 +285,7 @@ def test_an_optimizer_of_another_kind_will_do_and_what_is_none_is_refused() -> N
         lone.session.step(tokens=10)
         assert lone.session.local_steps == 1
         assert lone.session.ramp < 1
-        lone.session.close("stopped")
+        lone.session.abort()
     for wrong in (model, model.parameters(), 3):
         with raises_with(SettingError, "optimizer", "param_groups"):
             Lone(model, wrong)  # type: ignore[arg-type]
@@ -297,7 +297,7 @@ def test_without_an_optimizer_every_call_is_a_step() -> None:
     for _ in range(3):
         lone.session.step(tokens=10)
     assert lone.session.local_steps == 3
-    lone.session.close("stopped")
+    lone.session.abort()
 
 
 def test_sessions_in_one_process_count_their_own_steps_and_leave_nothing_behind() -> None:
@@ -310,11 +310,11 @@ def test_sessions_in_one_process_count_their_own_steps_and_leave_nothing_behind(
         backward(model)
         lone.session.step(tokens=10)
         assert lone.session.local_steps == 1
-    lones[0].session.close("stopped")
+    lones[0].session.abort()
     gone = weakref.ref(models[2])
     del lone, model, optimizer, lones[2], models[2], made[2]  # dropped without a close
     gc.collect()
     assert gone() is None
     step(lones[1], models[1], made[1])
     assert lones[1].session.local_steps == 2
-    lones[1].session.close("stopped")
+    lones[1].session.abort()

@@ -34,7 +34,7 @@ def still_after(
         optimizer.zero_grad()
         if number % 8 == 7:
             lone.merge(by)
-    lone.session.close("stopped")
+    lone.session.abort()
     return "\n".join(line for line in capsys.readouterr().err.splitlines() if "parameters_stand_still" in line)
 
 
@@ -65,7 +65,7 @@ def test_a_parameter_that_gets_gradients_late_and_moves_then_is_not_named(capsys
         optimizer.step()
         lone.session.step(tokens=10)
     assert model.gain[0] != 1
-    lone.session.close("stopped")
+    lone.session.abort()
     assert "parameters_stand_still" not in capsys.readouterr().err
 
 
@@ -104,7 +104,7 @@ def test_masters_and_float32_are_not_watched_for_standing_still(capsys: pytest.C
             optimizer.step()
             model.get_parameter(name).data.copy_(master)
         lone.session.step(tokens=10)
-    lone.session.close("stopped")
+    lone.session.abort()
     assert lone.session.local_steps == 50
     assert "parameters_stand_still" not in capsys.readouterr().err
 
@@ -132,7 +132,7 @@ def test_a_late_joiner_whose_schedule_is_its_own_is_warned_once(
             assert lone.session.progress.fraction == 0
         optimizer.param_groups[0]["lr"] = rate(number)
         step(lone, model, optimizer)
-    lone.session.close("stopped")
+    lone.session.abort()
     heard = capsys.readouterr().err
     assert heard.count("rate_is_local") == said
     assert ("session.progress.fraction" in heard) == bool(said)
@@ -150,5 +150,5 @@ def test_an_optimizer_with_a_copy_of_the_weights_is_reported(
         optimizer.step()
         optimizer.zero_grad()
         lone.session.step(tokens=1)
-    lone.session.close("stopped")
+    lone.session.abort()
     assert capsys.readouterr().err.count("optimizer_copies_weights") == reports
