@@ -62,7 +62,7 @@ class TapeError(DilocoError):
 
 
 class Refused(DilocoError):
-    """The syncer rejected this learner, or the broker rejected its key. The message gives the reason."""
+    """The syncer rejected this learner or is incompatible, or the broker rejected its key. The message says why."""
 
     exit_code = 2
 

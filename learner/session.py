@@ -181,7 +181,7 @@ def join(
 
     Raises:
         SettingError: An argument or the model is invalid.
-        Refused: The syncer or the broker rejected this learner.
+        Refused: The syncer or the broker rejected this learner, or the syncer has a different protocol version.
         PeerLost: The broker or the syncer did not respond within `join_timeout_seconds`.
         LimitReached: The process has reached its limit on sockets or threads.
 

@@ -6,7 +6,7 @@ import time
 from contextlib import ExitStack, closing
 
 from ..common.config import DEFAULT_BROKER, NAME_PATTERN, check_bounds
-from ..common.errors import PeerLost, SettingError
+from ..common.errors import PeerLost, Refused, SettingError
 from ..common.net.auth_keys import held_key, run_of
 from ..common.net.brokers import BrokerList, contexts_for
 from ..common.net.messages import Stop, SyncerHeartbeat
@@ -38,6 +38,7 @@ def stop_run(address: str, run: str, key: KeySource | None = None, timeout_secon
 
     Raises:
         SettingError: The key may not end the run, or the run has no model yet.
+        Refused: The broker rejects the key, or the syncer has a different protocol version.
         PeerLost: The syncer neither finished nor reported its last rounds for `timeout_seconds`.
     """
     check_bounds("timeout_seconds", timeout_seconds, above=0)
@@ -68,4 +69,5 @@ def stop_run(address: str, run: str, key: KeySource | None = None, timeout_secon
             if brokers.leader is not None:
                 uplinks[brokers.leader].look()
                 uplinks[brokers.leader].send(request)
-    raise PeerLost("; ".join(brokers.problems(key)) or problem)
+    error = Refused if brokers.all_refuse else PeerLost
+    raise error("; ".join(brokers.problems(key)) or problem)

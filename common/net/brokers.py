@@ -85,14 +85,17 @@ class BrokerList:
         return heartbeats
 
     def problems(self, key: KeySource | None) -> list[str]:
-        """Return an error message for each broker that rejects the key in the file `key`, or cannot be resolved."""
-        found = (refusal_of([each], str(address), key) or each.unresolved for address, each in self.downlinks.items())
+        """Return a message for each broker that rejects `key`, cannot be resolved, or has an incompatible syncer."""
+        found = (
+            refusal_of([each], str(address), key) or each.unresolved or each.mismatch
+            for address, each in self.downlinks.items()
+        )
         return [problem for problem in found if problem]
 
     @property
     def all_refuse(self) -> bool:
-        """Whether every broker rejects the connection, so that retrying cannot help."""
-        return all(downlink.refusal is not None for downlink in self.downlinks.values())
+        """Whether every broker rejects the connection or has an incompatible syncer, so that retrying cannot help."""
+        return all(downlink.refusal is not None or downlink.mismatch for downlink in self.downlinks.values())
 
     def close(self) -> None:
         for downlink in self.downlinks.values():

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator, Sequence
-from typing import Any
+from contextlib import suppress
+from typing import Any, NamedTuple
 
 import msgpack
 
 from ..config import CHUNK_BYTES, MAX_FRAGMENTS, MAX_TENSORS, MESSAGE_BYTES
 from ..errors import Malformed, ProtocolMismatch
 from ..tensors.fragments import Layout, tensor_from_wire
+from ..version import __version__
 from .messages import CHECKS, MAX_CALLS, MESSAGES, PROTOCOL, Chunked, Message, Upload, build_message
 
 try:
@@ -26,8 +28,24 @@ except ImportError:
 LAYOUT_STEP_BYTES, LAYOUT_ROW_BYTES, LAYOUT_BYTES = 2**14, 2**16, 2**25
 """A Hello's layout is inflated in steps, with limits for one tensor with all its names and for the whole layout: zlib
 can inflate a message to a thousand times its size."""
+MAX_FIELDS = 256
+"""Maximum number of entries in a header, or in any other map."""
 MAX_NAMES = 1024
 """Maximum number of names of one tensor (tied weights have several)."""
+
+
+class Version(NamedTuple):
+    """The versions that a process reports. 0 and an empty string mean unknown."""
+
+    protocol: int
+    package: str
+
+    def __str__(self) -> str:
+        protocol = f"protocol {self.protocol}" if self.protocol else "an unknown protocol"
+        return f"{self.package} ({protocol})" if self.package else protocol
+
+
+OWN_VERSION = Version(PROTOCOL, __version__)
 
 
 def encode(message: Message) -> list[bytes | memoryview]:
@@ -52,6 +70,32 @@ def decode(frames: Sequence[bytes | memoryview]) -> Message:
 
     Allocates no more memory than the frames take.
     """
+    try:
+        return _decode(frames)
+    except Malformed:
+        # Another version may have different kinds, frames or field types, and fail any check before that of `protocol`.
+        stated = _version_fields(frames[1]) if len(frames) > 1 else {}
+        if stated.get("protocol", PROTOCOL) != PROTOCOL:
+            raise ProtocolMismatch(PROTOCOL, stated["protocol"], stated.get("package")) from None
+        raise
+
+
+def _version_fields(header: bytes | memoryview) -> dict[str, object]:
+    """Return `protocol` and `package`, as far as they can be read, without parsing the header's other values."""
+    found = {}
+    size = min(max(1, len(header)), MESSAGE_BYTES)
+    scan = msgpack.Unpacker(read_size=size, max_buffer_size=size, max_array_len=0, max_map_len=0)
+    with suppress(ValueError, msgpack.UnpackException):
+        scan.feed(header)
+        for _ in range(min(scan.read_map_header(), MAX_FIELDS)):
+            if (name := scan.unpack()) in ("protocol", "package"):
+                found[name] = scan.unpack()
+            else:
+                scan.skip()
+    return found
+
+
+def _decode(frames: Sequence[bytes | memoryview]) -> Message:
     if not 2 <= len(frames) <= 3:
         raise Malformed("frames", f"{len(frames)} frames")
     if len(frames[0]) > 256 or len(frames[1]) > MESSAGE_BYTES:
@@ -66,8 +110,8 @@ def decode(frames: Sequence[bytes | memoryview]) -> Message:
     header = unpack(frames[1], "header")
     if type(header) is not dict:
         raise Malformed("header", "not a map")
-    if (protocol := header.pop("protocol", None)) != PROTOCOL:
-        raise ProtocolMismatch(PROTOCOL, protocol, header.get("package"))
+    if header.pop("protocol", None) != PROTOCOL:
+        raise ProtocolMismatch(PROTOCOL)
     message = build_message(cls, header, **({"payload": frames[2]} if cls.HAS_PAYLOAD else {}))
     if message.topic() != topic:
         raise Malformed("topic", f"{topic[:80]!r} does not fit the {cls.KIND}'s header")
@@ -99,7 +143,7 @@ def unpack(frame: bytes | memoryview, what: str) -> Any:
             max_str_len=size,
             max_bin_len=0,
             max_array_len=min(size, MAX_FRAGMENTS),
-            max_map_len=min(size, 256),
+            max_map_len=min(size, MAX_FIELDS),
         )
     except (ValueError, TypeError, msgpack.UnpackException, UnicodeDecodeError, RecursionError) as error:
         raise Malformed(what, f"{type(error).__name__}: {error}"[:200]) from error

@@ -20,15 +20,15 @@ from urllib.parse import urlsplit
 
 import zmq
 
-from ..config import DEFAULT_PORT, MESSAGE_BYTES
-from ..errors import Malformed, SettingError
+from ..config import DEFAULT_PORT, HEARTBEAT_SECONDS, MESSAGE_BYTES, SILENT_HEARTBEATS
+from ..errors import Malformed, ProtocolMismatch, SettingError
 from ..process.limits import check_room
 from ..redaction import KeySource, redact_url
 from .auth_keys import Key
 from .channels import Channel, Endpoint
 from .connection_monitor import ConnectionMonitor, HostWatch, Refusal
-from .frames import decode, encode
-from .messages import MAX_COUNT, Message
+from .frames import OWN_VERSION, Version, decode, encode
+from .messages import MAX_COUNT, Message, heartbeat_topic
 
 Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
@@ -349,6 +349,9 @@ class SubscribeSocket(BrokerConnection):
         """Malformed messages by reason."""
         self.gaps = 0
         """Messages that did not arrive, counted by gaps in the sequence numbers."""
+        self.mismatch = ""
+        """An error message if heartbeats of a different protocol arrive instead of valid messages; "" otherwise."""
+        self._url, self._valid_at = endpoint.url, -math.inf
         self._newest: dict[tuple[str, str, str, int, int], int] = {}
 
     def subscribe(self, prefix: bytes) -> None:
@@ -367,12 +370,24 @@ class SubscribeSocket(BrokerConnection):
                 message = decode(frames)
             except Malformed as error:
                 self.rejected[error.reason] += 1
-                self.on_malformed(bytes(frames[0][:256]), error)
+                topic = bytes(frames[0][:256])
+                if isinstance(error, ProtocolMismatch) and topic.startswith(heartbeat_topic()):
+                    self._note_mismatch(Version(error.protocol, error.package))
+                self.on_malformed(topic, error)
                 continue
+            self.mismatch, self._valid_at = "", time.monotonic()
             if not self._note_sequence(message):
                 self.messages += 1
                 return message
         return None
+
+    def _note_mismatch(self, theirs: Version) -> None:
+        has_compatible_syncer = time.monotonic() - self._valid_at < SILENT_HEARTBEATS * HEARTBEAT_SECONDS
+        if not has_compatible_syncer:
+            self.mismatch = (
+                f"this machine has decoupled-diloco {OWN_VERSION}, but the syncer at {self._url} has {theirs}; install "
+                "the same version everywhere"
+            )
 
     def _read(self) -> list[memoryview]:
         frames: list[memoryview] = []

@@ -16,7 +16,6 @@ from ...common.net.brokers import BrokerList, contexts_for
 from ...common.net.messages import SyncerHeartbeat
 from ...common.net.sockets import Address, check_sockets
 from ...common.redaction import KeySource
-from ..protocol.syncer_contact import other_version
 
 log = get_logger("learner")
 
@@ -37,7 +36,7 @@ def discover(
     Raises:
         SettingError: There are several runs, or the key belongs to a different run.
         PeerLost: No heartbeat arrived within `timeout_seconds`.
-        Refused: The broker still rejects the key after `timeout_seconds`.
+        Refused: The broker still rejects the key, or the syncer has a different protocol, after `timeout_seconds`.
     """
     if run:
         check_name("--run", run)
@@ -60,7 +59,7 @@ def _listen(
     start = time.monotonic()
     until, logged_at = start + timeout_seconds, start
     heartbeats: dict[str, SyncerHeartbeat] = {}
-    problem = hint = ""
+    problem = ""
     missing = f"syncer of run {run}" if run else "syncer"
     while (now := time.monotonic()) < until:
         brokers.wait(min(0.1, until - now))
@@ -73,13 +72,12 @@ def _listen(
                 until = now + SINCE_FIRST_SECONDS
             if heartbeat.run not in heartbeats or heartbeat.epoch >= heartbeats[heartbeat.run].epoch:
                 heartbeats[heartbeat.run] = heartbeat
-        hint = max(other_version(downlink.rejected) for downlink in brokers.downlinks.values())
         problem = "; ".join(brokers.problems(key))
         if not heartbeats and now - logged_at >= SAY_SECONDS:
             logged_at = now
             log.info(
                 "waiting",
-                reason=problem or f"needs a {missing}{hint}",
+                reason=problem or f"needs a {missing}",
                 address=address,
                 seconds=round(now - start),
             )
@@ -88,7 +86,7 @@ def _listen(
             error = Refused if brokers.all_refuse else PeerLost
             raise error(f"{problem}; nothing arrived for {timeout_seconds:g} s")
         raise PeerLost(
-            f"no {missing} answered at {address} within {timeout_seconds:g} s{hint}; "
+            f"no {missing} answered at {address} within {timeout_seconds:g} s; "
             "are the broker and the syncer running, and is the address right?"
         )
     return heartbeats

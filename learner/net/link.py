@@ -215,7 +215,7 @@ class Link:
                     with self._control_lock:
                         poller.poll(BUSY_MS if self.core.busy else POLL_MS)
                         self._waker.clear()
-                        self._check_connections(connections, brokers)
+                        self._check_connections(connections, brokers, down[Plane.CONTROL].mismatch)
                     self._stuck_at = time.monotonic() + STUCK_SECONDS
                     self._receive(down)
                     self._answer_calls()
@@ -279,21 +279,23 @@ class Link:
             socket.subscribe(topic)
         return socket
 
-    def _check_connections(self, connections: list[BrokerConnection], brokers: BrokerList) -> None:
-        """Note whether the broker rejects this learner or cannot be found, and log it when that changes."""
+    def _check_connections(self, connections: list[BrokerConnection], brokers: BrokerList, mismatch: str) -> None:
+        """Note a rejected key, an unknown host or an incompatible syncer, and log it when that changes."""
         for connection in connections:
             connection.look()
         if brokers.downlinks:  # report a spare's broker now, not when it is needed
             problems, is_refused, event = brokers.problems(self.config.key), brokers.all_refuse, "broker_unusable"
+        elif refusal := refusal_of(connections, self.config.broker, self.config.key):
+            problems, is_refused, event = [refusal], True, "broker_refuses"
+        elif mismatch:
+            problems, is_refused, event = [mismatch], True, "version_differs"
         else:
-            refusal = refusal_of(connections, self.config.broker, self.config.key)
-            problems, is_refused = [refusal or unresolved_of(connections)], bool(refusal)
-            event = "broker_refuses" if refusal else "host_unresolved"
+            problems, is_refused, event = [unresolved_of(connections)], False, "host_unresolved"
         for problem in problems:
             if problem and problem not in self._problems:
                 log.warning(event, learner=self.me.name, message=problem)
         self._problems = problems
-        self.mailbox.connection.note_refusal("" if brokers.has_leader else "; ".join(problems), by_broker=is_refused)
+        self.mailbox.connection.note_refusal("" if brokers.has_leader else "; ".join(problems), is_permanent=is_refused)
 
     def _receive(self, down: dict[Plane, SubscribeSocket]) -> None:
         for plane, downlink in down.items():

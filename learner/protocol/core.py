@@ -39,7 +39,7 @@ from .heartbeat import ByteCounts, Departure, Heartbeats
 from .join import Admitted, InitialModelOf, JoinRequest
 from .outbox import Outbox, encode_answer
 from .public_model import PublicModel
-from .syncer_contact import SyncerContact, other_version
+from .syncer_contact import SyncerContact
 from .transfers import Downlink
 
 log = get_logger("learner")
@@ -547,7 +547,7 @@ class LearnerCore:
     def _hellos(self, now: float, *, bulk_proven: bool) -> Iterator[Message]:
         """Yield a due Hello, but only once messages pass on both planes. Otherwise the download would be lost."""
         if self._contact.heartbeat is None:
-            self.mailbox.connection.note_wait("a heartbeat from the syncer" + other_version(self.rejected))
+            self.mailbox.connection.note_wait("a heartbeat from the syncer")
         elif not (bulk_proven and self._contact.is_heard_on_both_planes):
             self.mailbox.connection.note_wait("its bulk connections to the broker")
         else:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 
 from ...common.config import HEARTBEAT_SECONDS, SILENT_HEARTBEATS, LearnerConfig
 from ...common.errors import Orphaned
@@ -131,12 +130,3 @@ class SyncerContact:
             f"global model and exits after {limit:g} s; before then, restore the network, the broker or the syncer. If "
             "the run's storage is lost, wait for that file: a new run can continue from it with --init"
         )
-
-
-def other_version(rejected: Counter[str]) -> str:
-    """Return a hint for an error message if messages from a different version of this package were received."""
-    return (
-        " (only a syncer of a different version was heard; install the same version on both sides)"
-        if rejected["protocol"]
-        else ""
-    )

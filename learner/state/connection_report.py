@@ -20,8 +20,8 @@ class ConnectionReport:
         self.waits_for = "a connection to the broker"
         self.refusal = self.slow_downlink = ""
         self.progress_at = 0.0
-        self._broker_refuses = False
-        """The broker is reachable but rejects the connection, so a restart would not help."""
+        self._is_permanent = False
+        """The broker rejects the connection or the syncer is incompatible, so a restart would not help."""
 
     def note_wait(self, what: str) -> None:
         self.waits_for = what
@@ -32,13 +32,13 @@ class ConnectionReport:
     def note_slow_downlink(self, problem: str) -> None:
         self.slow_downlink = problem
 
-    def note_refusal(self, message: str, *, by_broker: bool = False) -> None:
-        self._broker_refuses, self.refusal = by_broker, message
+    def note_refusal(self, message: str, *, is_permanent: bool = False) -> None:
+        self._is_permanent, self.refusal = is_permanent, message
 
     def join_error(self, config: LearnerConfig) -> PeerLost | Refused:
         """Return the error for a join that gives up, with the most specific cause that is known."""
         if self.refusal:
-            error = Refused if self._broker_refuses else PeerLost
+            error = Refused if self._is_permanent else PeerLost
             return error(f"{self.refusal}; {config.name} waited {config.join_timeout_seconds:g} s")
         if self.slow_downlink:
             return PeerLost(f"{config.name} cannot join run {config.run}: {self.slow_downlink}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 from ...common.config import RunSettings
 from ...common.errors import Malformed, PeerLost, Refused, Unavailable
@@ -19,9 +19,9 @@ from ...common.net.capacity import (
     sync_every_for_downlink,
     sync_every_for_uplink,
 )
+from ...common.net.frames import OWN_VERSION, Version
 from ...common.net.messages import PROTOCOL, SyncerHeartbeat
 from ...common.printable import first_names, printable
-from ...common.version import __version__
 from .bandwidth import Rate
 
 Status = Literal["ok", "warn", "fail", "skip"]
@@ -58,20 +58,6 @@ class Check:
     def to_json(self) -> dict[str, Any]:
         about = {"name": self.name, "status": self.status, "message": self.message, "broker": self.broker or None}
         return {**about, **self.metrics}
-
-
-class Version(NamedTuple):
-    """The versions that a process reports. 0 and an empty string mean unknown."""
-
-    protocol: int
-    package: str
-
-    def __str__(self) -> str:
-        protocol = f"protocol {self.protocol}" if self.protocol else "an unknown protocol"
-        return f"{self.package} ({protocol})" if self.package else protocol
-
-
-OWN_VERSION = Version(PROTOCOL, __version__)
 
 
 def check_versions(peers: Mapping[str, Version]) -> Check:

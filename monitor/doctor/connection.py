@@ -13,6 +13,7 @@ import zmq
 from ...common.config import HEARTBEAT_SECONDS, NAME_PATTERN
 from ...common.errors import Malformed, PeerLost, ProtocolMismatch
 from ...common.net.auth_keys import Key
+from ...common.net.frames import Version
 from ...common.net.messages import (
     MAX_COUNT,
     PROBE_BYTES,
@@ -34,7 +35,6 @@ from ...common.net.sockets import (
 )
 from ...common.redaction import KeySource
 from .bandwidth import BandwidthTest, Rate
-from .checks import Version
 
 INTERVAL_SECONDS = 0.1
 """A request is repeated, because its answer is lost until the broker has the subscription."""

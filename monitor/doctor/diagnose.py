@@ -10,10 +10,11 @@ from ...common.config import check_bounds, check_name
 from ...common.errors import PeerLost, Refused
 from ...common.net.auth_keys import Key, held_key, run_of
 from ...common.net.brokers import contexts_for
+from ...common.net.frames import OWN_VERSION, Version
 from ...common.net.messages import PROTOCOL, Plane, SyncerHeartbeat
 from ...common.net.sockets import Address, check_sockets
 from ...common.redaction import KeySource
-from .checks import OWN_VERSION, Check, Link, Version, check_capacity, check_run, check_versions
+from .checks import Check, Link, check_capacity, check_run, check_versions
 from .connection import Connection
 
 

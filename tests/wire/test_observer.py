@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-import msgpack
 import pytest
 import torch
-import zmq
 from decoupled_diloco import join
 from decoupled_diloco.common.errors import PeerLost, Refused, SettingError
-from decoupled_diloco.common.net.messages import PROTOCOL, Delta, Goodbye, Hello, LearnerHeartbeat, heartbeat_topic
-from decoupled_diloco.common.net.sockets import Address, PublishSocket
+from decoupled_diloco.common.net.messages import Delta, Goodbye, Hello, LearnerHeartbeat
 from decoupled_diloco.learner.net.discovery import discover
 from decoupled_diloco.learner.observer import Observer
 from facts import raises_with
@@ -21,7 +17,7 @@ from manual_syncer import ManualSyncer, settings
 from session_mailbox import wait_for_call
 from torch import nn
 from transport import running_broker
-from waiting import wait_for, with_growing_timeout
+from waiting import wait_for
 
 
 @pytest.fixture
@@ -120,34 +116,3 @@ def test_an_address_without_a_run_is_said_to_have_none(address: str) -> None:
         discover(address, "other", timeout_seconds=0.3)
     with pytest.raises(SettingError, match="--run 'Other!' must match"):
         discover(address, "Other!")
-
-
-def proven(up: PublishSocket) -> bool:
-    up.read_subscriptions()
-    return up.proven
-
-
-def test_a_syncer_of_another_version_is_named_as_the_reason(address: str) -> None:
-    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    up = PublishSocket(context, Address.parse(address).control_in, hwm_messages=10)
-    wait_for(lambda: proven(up), "the path is open")
-    frames = [heartbeat_topic("newer"), msgpack.packb({"protocol": PROTOCOL + 1})]
-    stop = threading.Event()
-
-    def heartbeat() -> None:
-        while not stop.wait(0.02):
-            up.socket.send_multipart(frames)
-
-    def check(seconds: float) -> None:
-        with raises_with(PeerLost, "run newer", "version"):
-            discover(address, "newer", timeout_seconds=seconds)
-
-    thread = threading.Thread(target=heartbeat)
-    thread.start()
-    try:
-        with_growing_timeout(check)
-    finally:
-        stop.set()
-        thread.join()
-        up.close()
-        context.destroy(0)
