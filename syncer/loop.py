@@ -17,7 +17,15 @@ from typing import Any, NamedTuple
 import torch
 
 from ..common.config import SyncerConfig
-from ..common.errors import LOST_STORAGE_ADVICE, DilocoError, MergeFailed, SaveFailed, SettingError, Superseded
+from ..common.errors import (
+    LOST_STORAGE_ADVICE,
+    DilocoError,
+    MergeFailed,
+    SaveFailed,
+    SettingError,
+    Superseded,
+    unhandled,
+)
 from ..common.files import LineTail
 from ..common.log import Repeats
 from ..common.net.messages import Hello, Plane
@@ -298,11 +306,13 @@ class Syncer:
                     self.writer.record_evaluation(action)
                 case actions.End(error):
                     self._error = error
-                case report:
+                case actions.Event() | actions.Rejected() | actions.RecordMetrics() | actions.PublishStatus() as report:
                     with telemetry.optional("metrics"):
                         self._report(core, report)
+                case unknown:
+                    unhandled(unknown)
 
-    def _report(self, core: SyncerCore, action: actions.Action) -> None:
+    def _report(self, core: SyncerCore, action: actions.Report) -> None:
         """Execute an action that merging does not depend on."""
         telemetry = self.telemetry
         match action:
@@ -317,6 +327,8 @@ class Syncer:
                     telemetry.registry.forget_learner(name)
                 self._publish_status(core)
                 self._take_evaluations(core)
+            case unknown:
+                unhandled(unknown)
 
     def _publish_status(self, core: SyncerCore) -> None:
         """Publish the core's latest status, with what only this loop knows."""

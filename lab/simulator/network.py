@@ -17,7 +17,7 @@ from itertools import count
 from typing import Any
 
 from decoupled_diloco.common.config import HEARTBEAT_SECONDS, LearnerConfig, SyncerConfig
-from decoupled_diloco.common.errors import DilocoError, MergeFailed
+from decoupled_diloco.common.errors import DilocoError, MergeFailed, unhandled
 from decoupled_diloco.common.net.messages import EVERYONE, Message, Plane, SyncerHeartbeat, Who
 from decoupled_diloco.common.run.journal import JournalWriter
 from decoupled_diloco.learner.protocol.core import LearnerCore
@@ -27,7 +27,22 @@ from decoupled_diloco.learner.state.identity import Identity
 from decoupled_diloco.learner.state.mailbox import Joined, Mailbox, PublicFragment
 from decoupled_diloco.monitor.plan.request import Machine
 from decoupled_diloco.syncer.model.global_model import GlobalModel, MergeResult
-from decoupled_diloco.syncer.protocol.actions import AppendLog, End, Event, ReadLog, Rejected, Save, Send, StartMerge
+from decoupled_diloco.syncer.protocol.actions import (
+    AppendLog,
+    End,
+    Event,
+    PublishStatus,
+    ReadLog,
+    ReadModel,
+    RecordEvaluation,
+    RecordMetrics,
+    Rejected,
+    Save,
+    Send,
+    StartMerge,
+    StoreLength,
+    StoreVersionZero,
+)
 from decoupled_diloco.syncer.protocol.coordinator import Coordinator
 from decoupled_diloco.syncer.protocol.core import SyncerCore
 from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
@@ -253,6 +268,12 @@ class VirtualNetwork:
                     self.rejected[learner, reason] += 1
                 case End(error):
                     self._error = error
+                case Save() | Event() | RecordMetrics() | RecordEvaluation() | PublishStatus() | StoreLength():
+                    pass  # a virtual run has no folder and no Redis
+                case ReadModel() | StoreVersionZero():
+                    raise DilocoError("a virtual run must start with version 0 of its model")
+                case unknown:
+                    unhandled(unknown)
         if self.syncer.awaits_save:
             self.syncer.finish(self.now)
             self.at_finish()

@@ -130,6 +130,8 @@ class End:
     error: DilocoError | None
 
 
+Report = Event | Rejected | RecordMetrics | PublishStatus
+"""The actions that merging does not depend on."""
 Action = (
     Send
     | StartMerge
@@ -139,11 +141,8 @@ Action = (
     | StoreVersionZero
     | StoreLength
     | Save
-    | Event
-    | Rejected
-    | RecordMetrics
     | RecordEvaluation
-    | PublishStatus
+    | Report
     | End
 )
 

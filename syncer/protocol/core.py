@@ -19,7 +19,7 @@ from statistics import fmean
 from typing import Any
 
 from ...common.config import HEARTBEAT_SECONDS, SyncerConfig
-from ...common.errors import DilocoError, Diverged, Malformed, MergeFailed, Superseded
+from ...common.errors import DilocoError, Diverged, Malformed, MergeFailed, Superseded, unhandled
 from ...common.net.messages import (
     MAX_METRIC_NAMES,
     WARNING_NOTICES,
@@ -582,8 +582,12 @@ class SyncerCore:
                     self.actions.warn("last_deltas_discarded", fragment=call.fragment, message=message)
                 case Abandoned(call, is_unmet=True):
                     self.actions.warn("drain_unmet", fragment=call.fragment, attempt=call.attempt)
+                case Abandoned():
+                    pass  # the next heartbeat tells the learners that the call has closed
                 case Drained():
                     self._save_final_model(now)
+                case unknown:
+                    unhandled(unknown)
         if self.wal.needs_checkpoint(sum(rounds.sizes), self.settings.checkpoint_every, now):
             self.save(now)
 
