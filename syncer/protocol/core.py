@@ -483,7 +483,7 @@ class SyncerCore:
             except Diverged as diverged:
                 self._end(diverged)
             return
-        update = self.store.update_of(closed, result, self._rounds.step(now))
+        update = self.store.update_of(closed, result, self._rounds.clock.t)
         self.wal.waiting.append(PendingMerge(closed, result, seconds, now, update))
         self._log_if_due(now)
 
@@ -680,7 +680,7 @@ class SyncerCore:
         if self.coordinator is not None:
             rounds, durable = self.coordinator.rounds, self.wal.durable
             model = {
-                "t": rounds.step(now),
+                "t": rounds.clock.t,
                 "step_seconds": rounds.step_seconds,
                 "versions": tuple(self.store.model.versions),
                 "fingerprint": self.store.model.plan.layout.fingerprint,

@@ -148,16 +148,16 @@ class Clock:
             self.step_seconds = target
         self.measured_at = now
 
-    def advance(self, now: float) -> None:
+    def step_at(self, now: float) -> int:
         """Interpolate a timed global step between two slots. It stops short of the next slot and of the run's end."""
         if self.pacing.is_counted:
-            return  # `count` advances it instead
+            return self.t  # `count` advances it instead
         if self._begins_at is None:
-            return  # the clock starts with the first round
+            return self.t  # the clock starts with the first round
         first = self.schedule.step_of(self.slot - 1)
         last = max(first, min(self.schedule.step_of(self.slot), self.settings.steps) - 1)
         elapsed = (now - self._begins_at) / self.interval_seconds * self.schedule.steps_between
-        self.t = max(self.t, int(min(first + elapsed, last)))
+        return max(self.t, int(min(first + elapsed, last)))
 
     def count(self, member: Member, local_steps: int) -> None:
         """Advance a counted global step, if `member` is the pacer. `local_steps` is from its heartbeat or delta."""
@@ -210,7 +210,7 @@ class Clock:
         self.plan, self._begins_at, self._opened_early_by = plan, begins_at, begins_at - now
         if self.schedule.fragment_of(self.slot) == 0:
             self._apply_interval(self.slot - 1, t)
-        self.advance(now)
+        self.t = self.step_at(now)
 
     # --- recovery ----------------------------------------------------------------------------------------------------
     def to_json(self, slot: int) -> dict[str, Any]:

@@ -47,25 +47,29 @@ class Recorder:
     def __init__(self, file: JournalWriter) -> None:
         self.file = file
         self._has_news = False
+        self._timed_state: object = None
 
-    def record(self, method: str, arguments: dict[str, Any], result: Any) -> None:
+    def record(self, method: str, arguments: dict[str, Any], result: Any, timed_state: object) -> None:
         """Write one call. Polls that have no effect are left out, since they would fill the disk."""
-        if not self._has_effect(method, result):
+        if timed_state == self._timed_state and not self._has_effect(method, result):
             return
-        self._has_news = method != "tick"
+        self._has_news, self._timed_state = method != "tick" or bool(result), timed_state
         self.file.write(method, **{name: to_row(value) for name, value in arguments.items()}, result=to_row(result))
 
     def _has_effect(self, method: str, result: Any) -> bool:
         if method == "forget_oldest":
             return bool(result)
         if method == "tick":
-            # The first tick after an input may start a timer without returning a decision.
+            # The first tick after an input or a decision may start a timer without returning a decision.
             return bool(result) or self._has_news
         return True
 
 
 class _HasRecorder(Protocol):
     recorder: Recorder | None
+
+    @property
+    def timed_state(self) -> object: ...
 
 
 Owner = TypeVar("Owner", bound=_HasRecorder)
@@ -84,7 +88,8 @@ def recorded(
     def recording(owner: Owner, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         result = method(owner, *args, **kwargs)
         if owner.recorder is not None:
-            owner.recorder.record(method.__name__, dict(zip(names, args, strict=False)) | kwargs, result)
+            arguments = dict(zip(names, args, strict=False)) | kwargs
+            owner.recorder.record(method.__name__, arguments, result, owner.timed_state)
         return result
 
     return recording

@@ -82,10 +82,13 @@ class Rounds:
         return len(self.members.awaited())
 
     def step(self, now: float) -> int:
-        """Return the global step t at `now`."""
-        if self.is_running:
-            self.clock.advance(now)
-        return self.clock.t
+        """Return the global step t at `now`. Only `tick` advances the clock to it."""
+        return self.clock.step_at(now) if self.is_running else self.clock.t
+
+    @property
+    def timed_state(self) -> object:
+        """What a `tick` can change without returning a decision, merely because time has passed."""
+        return self.clock.t, self.ending.state
 
     # --- learners ----------------------------------------------------------------------------------------------------
     @recorded
@@ -233,6 +236,7 @@ class Rounds:
     @recorded
     def tick(self, now: float) -> list[Decision]:
         """Advance to `now` and return the decisions that are due, in execution order."""
+        self.clock.t = self.step(now)
         decisions: list[Decision] = [Lost(member) for member in self.members.silent(now)]
         decisions += [Lost(self.members.by_name[name]) for name in self.outage.give_up(now)]
         if self.clock.pacing.has_lost_pacer:
