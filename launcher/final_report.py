@@ -17,6 +17,7 @@ from ..common.errors import DilocoError, PeerLost, SettingError
 from ..common.log import get_logger
 from ..common.printable import printable
 from ..common.process.stdio import echo
+from ..common.run.evaluation import EVALUATOR, Evaluation, from_evaluator
 from ..common.run.folder import REPORTED_PART, RunFolder, display_path
 from ..monitor.alerts import advice_alerts
 from ..monitor.checkpoints import read_checkpoints
@@ -194,7 +195,24 @@ def find_kept(folder: RunFolder, wanted: Wanted) -> KeptModel:
     if wanted == "best" and not models[-1].is_evaluated:
         note += f"; the newer model of step {models[-1].step} has not been evaluated"
     echo(f"diloco: {note}", err=True)
+    if wanted == "best" and kept.evaluation and (better := _better_than(kept.evaluation, folder)):
+        loss, step = min(better)
+        warning = (
+            f"step {step} had a lower loss ({loss:.4g}), but its model was not kept; see `best_not_kept` in the "
+            "syncer's log, and raise --checkpoint-every if evaluations are slow"
+        )
+        echo(f"diloco: warning: {warning}", err=True)
     return kept
+
+
+def _better_than(best: Evaluation, folder: RunFolder) -> list[tuple[float, int]]:
+    """Return the loss and the step of each comparable evaluation in the run's folder that has a lower loss."""
+    if best.source == EVALUATOR:
+        results = [(each.loss, each.step) for each in from_evaluator(folder.evaluations())]
+    else:
+        rows = (row for row in folder.logged() if row["name"] == best.metric and best.source in ("", row["learner"]))
+        results = [(row["value"], row["step"]) for row in rows if row["value"] is not None]
+    return [(loss, step) for loss, step in results if loss < best.loss]
 
 
 def _describe(kept: KeptModel) -> str:

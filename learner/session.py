@@ -392,7 +392,8 @@ class Session:
         warning. Any thread may call it. In a mesh, only the values of the learner's first rank are sent.
 
         Log the validation loss as `eval_loss` or `val_loss`, inside global_weights() or right after it. The syncer then
-        keeps the weights with the lowest value, for `diloco export --best`.
+        keeps the weights with the lowest value, for `diloco export --best`. Values are repeated until the syncer
+        confirms them. If it is down, close() waits up to `notice_seconds` to deliver an evaluation loss.
 
         The syncer of a finished run waits for the learners to close their sessions, so an evaluation of the final model
         is recorded too. It waits up to ten minutes if the script has logged before, and otherwise 30 s.
@@ -695,6 +696,8 @@ class Session:
                 self._link.leave("stopped", 0.0)  # or the network thread would keep reading the model
                 raise
             patience_seconds = HURRY_SECONDS if upload_deadline is None else max(0.0, upload_deadline - now)
+            if self._link.mailbox.metrics.count:  # the link decides how long to wait for the syncer's confirmation
+                patience_seconds = max(patience_seconds, self._link.config.notice_seconds)
             self._link.leave(reason, patience_seconds + GRACE_SECONDS)
         log.info("left", learner=self.name, reason=reason, local_steps=self.local_steps, tokens=self.tokens)
 

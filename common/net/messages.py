@@ -453,18 +453,20 @@ class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
 
 @dataclass(frozen=True, kw_only=True)
 class Metrics(Identified, kind="metrics"):
-    """Learner -> syncer: the values of session.log() since the last such message."""
+    """Learner -> syncer: the values of session.log() that no Receipt of this syncer has confirmed."""
 
+    upload: int = _f(_count, default=0)
+    """The number of the newest value, which the Receipt repeats."""
     values: tuple[MetricRow, ...] = _f(
         _list(_tuple(_metric_name, _count, _or_none(_real(-MAX_METRIC_VALUE, MAX_METRIC_VALUE))), MAX_METRIC_NAMES)
     )
-    evaluation: EvaluationRow | None = _f(
-        _or_none(
-            _tuple(_metric_name, _count, _real(-MAX_METRIC_VALUE, MAX_METRIC_VALUE), _list(_version, MAX_FRAGMENTS))
+    evaluations: tuple[EvaluationRow, ...] = _f(
+        _list(
+            _tuple(_metric_name, _count, _real(-MAX_METRIC_VALUE, MAX_METRIC_VALUE), _list(_version, MAX_FRAGMENTS)), 2
         ),
-        default=None,
+        default=(),
     )
-    """The lowest evaluation loss since the last such message, and the model that it belongs to."""
+    """The learner's lowest and latest evaluation losses, and the models that they belong to."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -520,6 +522,8 @@ class Receipt(Identified, kind="receipt"):
     """Syncer -> one learner: the gaps in one of its uploads or, without any, that the upload is settled."""
 
     epoch: int = _f(_epoch)
+    for_metrics: bool = _f(_flag, default=False)
+    """Whether it confirms a Metrics message. Those are numbered apart from the uploads of tensors."""
     upload: int = _f(_count)
     missing: tuple[int, ...] = _f(_list(_whole(0, 2**22), RECEIPT_CHUNKS), default=())
     """The chunks to send again."""

@@ -84,6 +84,7 @@ class LearnerCore:
         self._contact = SyncerContact(config, me, mailbox)
         self._departure = Departure(me, mailbox, self._contact, self.outbox)
         self._heartbeats = Heartbeats(me, mailbox, self._contact)
+        self._notice_seconds = config.notice_seconds
         self._fetching_all = False
         """The whole model is being fetched; it is handed over once all of it is here."""
         self._outdated: set[int] = set()
@@ -138,6 +139,8 @@ class LearnerCore:
                     self._on_welcome(message, now)
                 case Notice() if self._is_for_me(message):
                     self._on_notice(message)
+                case Receipt(for_metrics=True) if self._is_for_me(message):
+                    self.mailbox.metrics.confirm(message.upload)
                 case Receipt() if self._is_for_me(message):
                     self.outbox.sender.receive(message)
             self._take_own_parts(now)
@@ -212,6 +215,8 @@ class LearnerCore:
     def _on_control_heartbeat(self, heartbeat: SyncerHeartbeat, now: float) -> None:
         self._contact.receive(heartbeat, now)
         self.mailbox.post_heartbeat(heartbeat, now, is_pacer=heartbeat.pacer == self.me.who)
+        if heartbeat.epoch > self.epoch:
+            self.mailbox.metrics.resend()
         if self.phase is Phase.FINISHED:
             self.epoch = heartbeat.epoch
             return  # nothing is newer than the final model
@@ -480,7 +485,9 @@ class LearnerCore:
         self._check_contact(now, proven=control_proven and bulk_proven)
         is_member = self._is_learner and self.join_request.admitted is not None
         if not control_proven:
-            self.over |= self._departure.gives_up(now, is_member=is_member)
+            if not self._awaits_receipt(now) and self._departure.gives_up(now, is_member=is_member):
+                self._heartbeats.warn_unconfirmed()
+                self.over = True
             return
         self.outbox.log.update(self.outbox.sender.queued_bytes, now)
         if self.phase is Phase.JOINING:
@@ -493,13 +500,16 @@ class LearnerCore:
         else:  # the syncer expects no Goodbye
             self.over |= bool(self.mailbox.leaving)
 
+    def _awaits_receipt(self, now: float) -> bool:
+        return self._heartbeats.was_member and self._departure.awaits_receipt(now, self._notice_seconds)
+
     def _reports(self, traffic: ByteCounts, now: float) -> Iterator[Message]:
         """Yield the logged metrics, the last heartbeat and the Goodbye, as they become due.
 
         The Goodbye comes last, and only after close(), because the syncer of a finished run exits once all learners
         have left. Until then, the script can log an evaluation of the final model.
         """
-        goodbye = self._departure.due_goodbye(now)
+        goodbye = None if self._awaits_receipt(now) else self._departure.due_goodbye(now)
         is_leaving, is_finished = goodbye is not None, self.phase is Phase.FINISHED
         if is_leaving or self.phase is not Phase.JOINING:
             yield from self._heartbeats.metrics(now, is_finished=is_finished, is_last=is_leaving)

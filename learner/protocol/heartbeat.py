@@ -23,6 +23,7 @@ from ...common.net.messages import (
     Metrics,
     Stop,
 )
+from ...common.printable import first_names
 from ..state.counters import Counts
 from ..state.identity import Identity
 from ..state.mailbox import Mailbox, TrainingStatus
@@ -40,9 +41,10 @@ HURRY_SECONDS = 1.0
 """Replaces LEAVE_SECONDS when the learner leaves because of an error or Ctrl-C."""
 ABSENT_SECONDS = 1.0
 """Replaces LEAVE_SECONDS when no broker is reachable."""
-_TOO_LATE = (
-    "the last values of session.log() were probably lost, because the run had ended or its syncer was unreachable; the "
-    "syncer of a finished run waits ten minutes for a script that has logged before, and otherwise 30 s"
+_UNCONFIRMED = (
+    "the syncer has not confirmed the last values of session.log(), so the summary and `diloco export --best` may "
+    "ignore them; it was unreachable, or the run had ended. The syncer of a finished run waits ten minutes for a "
+    "script that has logged before, and otherwise 30 s"
 )
 
 
@@ -65,12 +67,15 @@ class Heartbeats:
         self.download_seconds = 0.0
         self._is_member, self._due = False, 0.0
         self._has_reported_speed = self._has_reported_leaving = self._has_reported_end = False
-        self._metrics_due = 0.0
+        self.was_member = False
+        """Whether the syncer accepts this learner's metrics. It still does after a rejoin of the finished run."""
+        self._metrics_due, self._metrics_sent = 0.0, 0
         self._remaining: tuple[int, ...] | None = None
 
     def begin(self, *, is_member: bool) -> None:
         """Start reporting after admission. Observers, and learners that join a finished run, send no heartbeats."""
         self._is_member, self._due = is_member, 0.0
+        self.was_member |= is_member
 
     def note_answer(self) -> None:
         """Report early, because a delta is ready and the syncer may not know this learner's speed yet."""
@@ -94,22 +99,25 @@ class Heartbeats:
                 yield Stop(run=self._me.run, name=self._me.name)
 
     def metrics(self, now: float, *, is_finished: bool, is_last: bool) -> Iterator[Metrics]:
-        """Yield the logged values, if any are due. They are kept while the syncer is silent, unless `is_last`."""
-        pending, heartbeat = self._mailbox.metrics, self._contact.heartbeat
-        has_exited = is_finished and heartbeat is not None and heartbeat.state == "stopping"
-        is_heard = self._is_member and self._contact.is_live(now) and not has_exited
-        is_due = is_last or (is_heard and now >= self._metrics_due)
+        """Yield the unconfirmed values, if they are due. They are kept while the syncer is silent."""
+        pending = self._mailbox.metrics
+        if is_last:
+            self.warn_unconfirmed()
+        is_delaying_close = bool(self._mailbox.leaving) and pending.count > self._metrics_sent
+        is_due = is_delaying_close or (self._contact.is_live(now) and now >= self._metrics_due)
         # A script that logs is likely to evaluate the final model, which can take minutes. Empty messages keep the
         # syncer from exiting in the meantime.
-        may_be_evaluating = is_finished and pending.is_used and not is_last
-        if not (is_due and (pending.has_values or may_be_evaluating)):
-            return
-        values, evaluation = pending.take()
-        self._metrics_due = now + METRICS_SECONDS
-        if not is_heard:
-            log.warning("metrics_not_sent", learner=self._me.name, first=values[0][0], message=_TOO_LATE)
-        if self._is_member:
-            yield Metrics(**self._me.sender, values=values, evaluation=evaluation)
+        may_be_evaluating = is_finished and pending.count > 0 and not is_last
+        if self.was_member and is_due and (pending.has_values or may_be_evaluating):
+            number, values, evaluations = pending.unconfirmed()
+            self._metrics_due, self._metrics_sent = now + METRICS_SECONDS, number
+            yield Metrics(**self._me.sender, upload=number, values=values, evaluations=evaluations)
+
+    def warn_unconfirmed(self) -> None:
+        """Name the logged values that a leaving learner gives up on."""
+        _, values, _ = self._mailbox.metrics.unconfirmed()
+        if names := [name for name, *_ in values]:
+            log.warning("metrics_not_sent", learner=self._me.name, names=first_names(names), message=_UNCONFIRMED)
 
     def current(self, model: PublicModel, traffic: ByteCounts, now: float) -> LearnerHeartbeat | None:
         """Return a member's report, whether or not one is due. Changes no state."""
@@ -189,6 +197,28 @@ class Departure:
             last.cancel()
         return last
 
+    def awaits_receipt(self, now: float, notice_seconds: float) -> bool:
+        """Whether a leaving learner stays until the syncer has confirmed its logged values.
+
+        An evaluation decides the best model, and a script typically logs its last one right before close(). So it is
+        worth the notice period, in which a crashed syncer can restart. Other values get time for one round trip.
+        """
+        mailbox = self._mailbox
+        if not (mailbox.leaving and mailbox.metrics.has_values):
+            return False
+        if self._leaving_since is None:
+            self._leaving_since = now
+        is_orderly = mailbox.leaving in ("left", "finished") and mailbox.failure is None
+        if is_orderly and mailbox.metrics.has_evaluation and not self._is_syncer_stopping:
+            noticed_at = self._leaving_since if mailbox.preempted_at is None else mailbox.preempted_at
+            if now < noticed_at + notice_seconds:
+                return True
+        return now < self._leaving_since + HURRY_SECONDS
+
+    @property
+    def _is_syncer_stopping(self) -> bool:
+        return self._contact.heartbeat is not None and self._contact.heartbeat.state == "stopping"
+
     def due_goodbye(self, now: float) -> Goodbye | None:
         """Return the Goodbye of a leaving learner, once the syncer has its deltas or the deadline has passed."""
         reason = self._mailbox.leaving
@@ -213,8 +243,7 @@ class Departure:
     def _deadline(self, now: float, most_seconds: float = LEAVE_SECONDS) -> float:
         if self._leaving_since is None:
             self._leaving_since = now
-        is_stopping = self._contact.heartbeat is not None and self._contact.heartbeat.state == "stopping"
-        patience = LEAVE_SECONDS if self._mailbox.leaving == "left" and not is_stopping else HURRY_SECONDS
+        patience = LEAVE_SECONDS if self._mailbox.leaving == "left" and not self._is_syncer_stopping else HURRY_SECONDS
         return self._leaving_since + min(patience, most_seconds)
 
 

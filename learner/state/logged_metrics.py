@@ -1,4 +1,4 @@
-"""Values of session.log() that wait for the network thread. Invalid input is a warning, never an error."""
+"""Values of session.log() that wait for the syncer. Invalid input is a warning, never an error."""
 
 from __future__ import annotations
 
@@ -28,14 +28,16 @@ _MAX_WARNINGS = 8
 
 
 class PendingMetrics:
-    """The newest unsent value of each name. Thread-safe."""
+    """The newest value of each name, and the lowest and the latest evaluation loss. Thread-safe.
+
+    Values are numbered as they are logged, and are pending until the syncer has confirmed their number.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._rows: dict[str, MetricRow] = {}
-        self._evaluation: EvaluationRow | None = None
-        self._evaluation_name = ""
-        self._names: set[str] = set()
+        self._rows: dict[str, tuple[int, MetricRow]] = {}
+        self._evaluations: dict[int, EvaluationRow] = {}
+        self._count = self._confirmed = 0
         self._warned: set[str] = set()
 
     def put(self, values: Mapping[Any, Any], step: int, versions: tuple[int, ...] = ()) -> None:
@@ -46,34 +48,41 @@ class PendingMetrics:
                 self.warn(name, "a name must have 1 to 64 characters")
             elif number is None:
                 self.warn(name, f"its value must be a number or a one-element tensor, not a {type(value).__name__}")
-            elif not self._store((name, step, number if abs(number) <= MAX_METRIC_VALUE else None)):
+            elif not self._store((name, step, number if abs(number) <= MAX_METRIC_VALUE else None), versions):
                 self.warn(name, f"a run can have {MAX_METRIC_NAMES} metric names; log fewer")
-            elif is_evaluation_loss(name) and abs(number) <= MAX_METRIC_VALUE:
-                self._keep_lowest((name, step, number, versions))
 
     @property
     def has_values(self) -> bool:
-        return bool(self._rows)
+        """Whether any value is unconfirmed."""
+        return self._count > self._confirmed
 
     @property
-    def is_used(self) -> bool:
-        """Whether the script has ever logged a value."""
-        return bool(self._names)
-
-    def take(self) -> tuple[tuple[MetricRow, ...], EvaluationRow | None]:
-        """Remove and return the newest values, and the lowest evaluation loss."""
+    def has_evaluation(self) -> bool:
+        """Whether an evaluation loss is unconfirmed."""
         with self._lock:
-            rows, self._rows = self._rows, {}
-            evaluation, self._evaluation = self._evaluation, None
-        return tuple(rows.values()), evaluation
+            return max(self._evaluations, default=0) > self._confirmed
 
-    def _keep_lowest(self, row: EvaluationRow) -> None:
-        """Only the first evaluation loss that a script logs counts: a later test loss is on different data."""
-        name, _, loss, _ = row
+    @property
+    def count(self) -> int:
+        """Number of values that the script has logged."""
+        return self._count
+
+    def unconfirmed(self) -> tuple[int, tuple[MetricRow, ...], tuple[EvaluationRow, ...]]:
+        """Return the number to confirm, the values and the evaluations."""
         with self._lock:
-            self._evaluation_name = self._evaluation_name or name
-            if name == self._evaluation_name and (self._evaluation is None or loss < self._evaluation[2]):
-                self._evaluation = row
+            values = tuple(row for number, row in self._rows.values() if number > self._confirmed)
+            evaluations = tuple(row for number, row in self._evaluations.items() if number > self._confirmed)
+            return self._count, values, evaluations
+
+    def confirm(self, number: int) -> None:
+        """Record that the syncer has the values up to `number`."""
+        with self._lock:
+            self._confirmed = max(self._confirmed, min(number, self._count))
+
+    def resend(self) -> None:
+        """Make all values pending again, because their syncer may have crashed before it stored them."""
+        with self._lock:
+            self._confirmed = 0
 
     def warn(self, name: str, reason: str) -> None:
         """Report an ignored metric once."""
@@ -81,13 +90,23 @@ class PendingMetrics:
             self._warned.add(name[:64])
             log.warning("metric_ignored", message=f"session.log() ignores {name[:64]!r}: {reason}")
 
-    def _store(self, row: MetricRow) -> bool:
+    def _store(self, row: MetricRow, versions: tuple[int, ...]) -> bool:
+        name, step, value = row
         with self._lock:
-            if row[0] not in self._names and len(self._names) >= MAX_METRIC_NAMES:
+            if name not in self._rows and len(self._rows) >= MAX_METRIC_NAMES:
                 return False
-            self._names.add(row[0])
-            self._rows[row[0]] = row
+            self._count += 1
+            self._rows[name] = self._count, row
+            if value is not None and is_evaluation_loss(name):
+                self._store_evaluation((name, step, value, versions))
             return True
+
+    def _store_evaluation(self, row: EvaluationRow) -> None:
+        if any(name != row[0] for name, *_ in self._evaluations.values()):
+            return  # only the first kind of loss counts: a later test loss is on different data
+        rows = self._evaluations | {self._count: row}
+        lowest = min(rows, key=lambda number: rows[number][2])
+        self._evaluations = {lowest: rows[lowest], self._count: row}
 
 
 def as_number(value: Any) -> float | None:

@@ -32,6 +32,7 @@ from ...common.net.messages import (
     Message,
     Metrics,
     Plane,
+    Receipt,
     Seed,
     Stop,
     SyncerHeartbeat,
@@ -390,14 +391,17 @@ class SyncerCore:
         values = self.status.logged.accept(message, self.settings.steps, now)
         if values:
             self.actions.append(RecordMetrics(message.name, values))
-        if message.evaluation is not None:
-            metric, step, loss, versions = message.evaluation
+        for metric, step, loss, versions in message.evaluations:
             # Private sites have validation sets of their own, whose losses cannot be compared.
             source = member.name if member.site.startswith(PRIVATE_SITE) else ""
             # In a timed run, a learner extrapolates the step by its clock, even while nothing is merged.
             latest = self.steps if self._rounds.clock.pacing.is_counted else self._rounds.clock.t
             self.evaluated(Evaluation(min(step, latest), loss, metric, source, versions))
-        if dropped := [name for name, *_ in message.values if name not in values]:
+        if message.values:
+            to: dict[str, Any] = {"run": message.run, "name": message.name, "incarnation": message.incarnation}
+            self.actions.send(Receipt(**to, epoch=self.epoch, for_metrics=True, upload=message.upload))
+        stored = self.status.logged.of(message.name)
+        if dropped := [name for name, *_ in message.values if name not in stored]:
             raise Malformed("names", f"the run already has {MAX_METRIC_NAMES} metric names, so {dropped[0]} is ignored")
 
     def evaluated(self, evaluation: Evaluation) -> None:

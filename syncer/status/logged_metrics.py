@@ -27,7 +27,7 @@ class LoggedMetrics:
         return dict(self._newest.get(learner, {}))
 
     def accept(self, message: Metrics, last_step: int, now: float) -> dict[str, LoggedValue]:
-        """Store and return a member's values, except those with one name too many. Malformed if it sends too often."""
+        """Store a member's values, and return those that are new. Raises Malformed if it sends too often."""
         allowed_at = max(self._allowed_at.get(message.name, now - BURST_SECONDS), now - BURST_SECONDS)
         if allowed_at > now:
             raise Malformed("rate", f"more than {1 / INTERVAL_SECONDS:g} messages per second")
@@ -37,7 +37,9 @@ class LoggedMetrics:
             if name in self._names or len(self._names) < MAX_METRIC_NAMES:
                 self._names.add(name)
                 accepted[name] = LoggedValue(min(step, last_step), value)
-        self._newest.setdefault(message.name, {}).update(accepted)
+        newest = self._newest.setdefault(message.name, {})
+        accepted = {name: logged for name, logged in accepted.items() if logged != newest.get(name)}
+        newest.update(accepted)
         for name, logged in accepted.items():
             if logged.step >= self._of_run.get(name, logged).step:
                 self._of_run[name] = logged

@@ -12,6 +12,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from operator import le
 from typing import Any, Literal, NamedTuple
 
 from ...common.errors import Malformed, SettingError
@@ -19,6 +20,7 @@ from ...common.run.evaluation import Evaluation
 from ...common.run.folder import CHECKPOINT, MANIFEST
 from .atomic_folder import read_folder
 from .backend import Storage
+from .log import Log
 
 BEST = "best.json"
 Wanted = int | Literal["best"]
@@ -114,6 +116,17 @@ def best_model(evaluation: Evaluation, checkpoint: FolderName | None, log_upto: 
     )
 
 
+def locate(evaluation: Evaluation, checkpoints: Sequence[KeptModel], log: Log, log_upto: int) -> KeptModel | None:
+    """Return how to restore an evaluated model, or None if its log entries have been deleted. Raises OSError.
+
+    `checkpoints` are sorted oldest first. The model must have been published by entry `log_upto`.
+    """
+    base = next((each for each in reversed(checkpoints) if all(map(le, each.versions, evaluation.versions))), None)
+    needs_log = evaluation.versions != base.versions if base else any(evaluation.versions)
+    model = best_model(evaluation, base.checkpoint if base else None, log_upto if needs_log else 0)
+    return model if log.is_complete(model.log_upto, after=model.log_entries.start - 1) else None
+
+
 def write_best(storage: Storage, best: KeptModel) -> None:
     checkpoint = str(best.checkpoint) if best.checkpoint else None
     content = {"evaluation": best.evaluation, "checkpoint": checkpoint, "log": best.log_upto}
@@ -135,14 +148,19 @@ def kept_models(storage: Storage, evaluations: Sequence[Evaluation] = ()) -> lis
 
     Args:
         storage: The run's storage.
-        evaluations: The evaluator's results. It evaluates the final model after the syncer has exited.
+        evaluations: The evaluator's results. best.json lacks those that ended while no syncer was running.
     """
     names, best = list_folders(storage, CHECKPOINT)[0], read_best(storage)
     # The end of a run saves the same weights twice. The newer checkpoint stands for both.
     models = {model.versions: model for name in names if (model := read_checkpoint(storage, name))}
+    checkpoints = list(models.values())
     if best is not None and best.evaluation is not None and best.checkpoint in (None, *names):
         models.setdefault(best.versions, best)
         evaluations = [*(each for each in evaluations if each.is_comparable(best.evaluation)), best.evaluation]
+    winner, log = min(evaluations, key=lambda each: each.loss, default=None), Log(storage)
+    if winner and winner.versions not in models and (last_entry := log.last()):
+        unmarked = locate(winner, checkpoints, log, last_entry)
+        models |= {unmarked.versions: unmarked} if unmarked else {}
     for evaluation in evaluations:
         if evaluation.versions in models:
             models[evaluation.versions] = replace(models[evaluation.versions], evaluation=evaluation)

@@ -19,7 +19,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from operator import le
 from pathlib import Path
 from typing import Any
 
@@ -39,10 +38,10 @@ from .backend import CHUNK_BYTES, FolderStorage, Storage, patiently, reported
 from .catalog import (
     FolderName,
     KeptModel,
-    best_model,
     describe_checkpoint,
     list_folders,
     list_steps,
+    locate,
     read_best,
     read_checkpoint,
     write_best,
@@ -200,14 +199,13 @@ class Checkpoints:
         lowest = best.evaluation if best else None
         if lowest and not evaluation.is_comparable(lowest):
             return True
-        self._evaluation = evaluation
+        if self._evaluation is None or sum(evaluation.versions) >= sum(self._evaluation.versions):
+            self._evaluation = evaluation  # learners repeat older ones after a restart
         if lowest and evaluation.loss >= lowest.loss:
             return True
         models = self._intact_models(list_folders(self.storage, CHECKPOINT)[0])
-        base = next((each for each in reversed(models) if all(map(le, each.versions, evaluation.versions))), None)
-        needs_log = evaluation.versions != base.versions if base else any(evaluation.versions)
-        model = best_model(evaluation, base.checkpoint if base else None, log_position if needs_log else 0)
-        if not self.log.is_complete(model.log_upto, after=model.log_entries.start - 1):
+        model = locate(evaluation, models, self.log, log_position)
+        if model is None:
             return False
         self._unwritten_best = model
         self._write_best()

@@ -18,7 +18,7 @@ from .checkpoint import Checkpoints
 RETRY_SECONDS = 5.0
 """Initial delay after a failed write; it doubles with each consecutive failure, up to RETRY_LIMIT_SECONDS."""
 RETRY_LIMIT_SECONDS = 60.0
-EVENTS_KEPT = 100
+EVENTS_KEPT = EVALUATIONS_KEPT = 100
 
 
 class CheckpointWriter:
@@ -40,7 +40,7 @@ class CheckpointWriter:
         self._job: Save | None = None
         self._untried: Save | None = None
         """The latest job, until its first attempt has ended."""
-        self._evaluations: deque[RecordEvaluation] = deque(maxlen=EVENTS_KEPT)
+        self._evaluations: deque[RecordEvaluation] = deque()
         self._evaluation_warnings = Repeats(60.0)
         self._not_before = 0.0
         self._closing = False
@@ -83,6 +83,8 @@ class CheckpointWriter:
         """Queue an evaluation without blocking. It is handled before the next checkpoint can delete its model."""
         with self._changed:
             self._evaluations.append(job)
+            if len(self._evaluations) > EVALUATIONS_KEPT:  # they pile up behind a slow checkpoint
+                self._evaluations.remove(max(self._evaluations, key=lambda each: each.evaluation.loss))
             self._changed.notify()
 
     def events(self) -> list[Event]:

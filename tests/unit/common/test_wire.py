@@ -108,7 +108,10 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "pacer": st.none() | st.tuples(NAMES, INCARNATIONS),
     "ended_early": text(200),
     "missing_work": text(1000),
-    "evaluation": st.none() | st.tuples(st.just("eval_loss"), COUNTS, st.floats(-1e38, 1e38), tuples(COUNTS)),
+    "evaluations": st.lists(
+        st.tuples(st.just("eval_loss"), COUNTS, st.floats(-1e38, 1e38), tuples(COUNTS)), max_size=2
+    ).map(tuple),
+    "for_metrics": st.booleans(),
     "epochs_per_step": SECONDS,
     "in_epochs": st.booleans(),
     "shared_data": st.booleans(),

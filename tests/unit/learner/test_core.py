@@ -23,6 +23,7 @@ from decoupled_diloco.common.net.messages import (
     Metrics,
     Notice,
     Plane,
+    Receipt,
     SyncerHeartbeat,
     Update,
     Welcome,
@@ -186,7 +187,9 @@ def test_a_finished_learner_says_goodbye_only_after_its_last_metrics(joined: Tal
     assert [joined.kinds(101.2), joined.kinds(102.4)] == [[LearnerHeartbeat], []]
     joined.mailbox.metrics.put({"accuracy": 0.5}, step=1)
     joined.mailbox.leave("finished")
-    metrics, last = joined.tick(102.6)
+    [metrics] = joined.tick(102.6)
+    joined.hear(Receipt(**ME.sender, epoch=1, for_metrics=True, upload=1), 102.6)
+    [last] = joined.tick(102.6)
     assert (type(metrics), type(last)) == (Metrics, Goodbye)
     joined.core.sent(last, 102.6)
     assert joined.core.over

@@ -14,12 +14,14 @@ from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import Update
 from decoupled_diloco.common.run.evaluation import Evaluation
+from decoupled_diloco.syncer.protocol.actions import RecordEvaluation
 from decoupled_diloco.syncer.protocol.write_ahead import Milestone, WriteAhead, encode_entry
 from decoupled_diloco.syncer.storage import retention
 from decoupled_diloco.syncer.storage.backend import open_storage
 from decoupled_diloco.syncer.storage.catalog import KeptModel, Wanted, find_model, kept_models
 from decoupled_diloco.syncer.storage.checkpoint import Checkpoints
 from decoupled_diloco.syncer.storage.published import read_kept
+from decoupled_diloco.syncer.storage.writer import CheckpointWriter
 from states import PLAN, delta, fresh, merge, settings
 
 CHECKPOINT_BYTES = 8 * sum(fragment.length for fragment in PLAN.fragments)
@@ -166,3 +168,26 @@ def test_larger_models_wait_longer_between_checkpoints(parameters: int, seconds:
     assert not log.needs_checkpoint(parameters, 100, 1000.0 + seconds / 3)
     assert log.needs_checkpoint(parameters, 100, 1000.0 + seconds)
     assert not log.needs_checkpoint(parameters, 300, 1000.0 + seconds)
+
+
+def test_an_evaluation_that_no_syncer_has_read_can_be_the_best(tmp_path: Path) -> None:
+    run = StoredRun(tmp_path, 0)
+    run.train_to(12)
+    run.evaluate(12, 0.3)
+    run.train_to(20)
+    unread = Evaluation(17, 0.1, "eval_loss", "", run.snapshots[17].versions)
+    best = find_model(kept_models(run.storage, [unread]), "best", "tiny")
+    assert best.evaluation == unread
+    assert all(map(torch.equal, read_kept(run.storage, settings(), best).state.public, run.snapshots[17].public))
+
+
+def test_a_backlog_of_evaluations_does_not_displace_the_lowest(tmp_path: Path) -> None:
+    run = StoredRun(tmp_path, 0)
+    run.train_to(5)
+    writer = CheckpointWriter(run.checkpoints)
+    with writer._changed:  # holds up the writer, as a slow checkpoint does
+        for step, loss in [(3, 0.1), *[(4, 0.3)] * 200]:
+            evaluation = Evaluation(step, loss, "eval_loss", "", run.snapshots[step].versions)
+            writer.record_evaluation(RecordEvaluation(evaluation, run.checkpoints.log.position))
+    assert writer.close(60)
+    assert run.check("best").step == 3
