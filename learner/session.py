@@ -402,7 +402,7 @@ class Session:
             metrics: Values by name, for names that are not identifiers, such as "val/loss".
             **values: Numbers or one-element tensors; reading a tensor synchronizes its device. NaN and infinity are
                 recorded as missing. A name has up to 64 characters; any other than letters, digits and `_./@-` are
-                replaced by `_`. A run can have 64 names.
+                replaced by `_`. A learner can have 64 names.
 
         Examples:
             ```python

@@ -36,7 +36,7 @@ PROBE_BYTES = 2**18
 METRIC_CHARACTERS = "A-Za-z0-9_./@-"
 METRIC_NAME = re.compile(f"[{METRIC_CHARACTERS}]{{1,64}}")
 MAX_METRIC_NAMES = 64
-"""Maximum number of names that the learners of one run can pass to session.log()."""
+"""Maximum number of names that one learner can pass to session.log(), and that a view of the whole run shows."""
 MAX_METRIC_VALUE = 1e38
 """Larger values count as infinite, as they would in f32."""
 METRICS_SECONDS = 1.0

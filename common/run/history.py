@@ -142,8 +142,11 @@ class HistoryRecorder:
         return sample
 
     def _new_logged_values(self, learners: Sequence[LearnerMetrics]) -> dict[str, list[float | None]]:
-        new = {}
-        for name, logged in newest_logged(learners).items():
+        new, shown = {}, newest_logged(learners)
+        for name in self._logged.keys() - shown.keys():  # invented names must not exhaust the memory
+            del self._logged[name]
+            self._evaluators.pop(name, None)
+        for name, logged in shown.items():
             if is_evaluation_loss(name):
                 logged = self._of_one_learner(name, learners)  # noqa: PLW2901
             if logged != self._logged.get(name):  # the final model's evaluation may repeat the previous step

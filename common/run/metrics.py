@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import math
 import sys
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
+from itertools import chain, zip_longest
 from typing import Any, Literal, NamedTuple, Self
+
+from ..net.messages import MAX_METRIC_NAMES
+from .evaluation import is_evaluation_loss
 
 WHILE_UP = {"while_up": True}
 """Marks a metric that matters only while the run is up: Redis has it, summary.json does not."""
@@ -299,13 +304,40 @@ class Status(NamedTuple):
 
 
 def newest_logged(learners: Iterable[LearnerMetrics]) -> dict[str, LoggedValue]:
-    """Return each logged metric's value at the highest step, from whichever learner has logged it."""
+    """Return the run's logged metrics, as `merge_logged` selects them."""
+    return merge_logged({learner.name: learner.logged for learner in learners})
+
+
+def merge_logged(by_learner: Mapping[str, Mapping[str, LoggedValue]]) -> dict[str, LoggedValue]:
+    """Return up to MAX_METRIC_NAMES metrics, each with its value at the highest step. The first learner wins a tie."""
     newest: dict[str, LoggedValue] = {}
-    for learner in learners:
-        for name, logged in learner.logged.items():
+    for values in by_learner.values():
+        for name, logged in values.items():
             if name not in newest or logged.step > newest[name].step:
                 newest[name] = logged
-    return newest
+    if len(newest) <= MAX_METRIC_NAMES:
+        return newest
+    wanted = {
+        tuple(learner.split("-")): sorted(values, key=lambda name: (not is_evaluation_loss(name), name))
+        for learner, values in by_learner.items()
+    }
+    return {name: newest[name] for name in _take_turns(wanted)}
+
+
+def _take_turns(wanted: Mapping[tuple[str, ...], list[str]]) -> list[str]:
+    """Select metric names in turn from each group of learners, whose names are given as their dash-separated parts.
+
+    The syncer does not see keys, but the key NAME permits only the learner names NAME and NAME-*. So learners are
+    grouped by the first part of their names, within each group by the second part, and so on. For example, `lab-1`
+    to `lab-999` together get as many turns as `home`.
+    """
+    groups = defaultdict[str, dict[tuple[str, ...], list[str]]](dict)
+    for parts, names in wanted.items():
+        if parts:
+            groups[parts[0]][parts[1:]] = names
+    queues = [wanted.get((), []), *(_take_turns(groups[part]) for part in sorted(groups))]
+    turns = filter(None, chain.from_iterable(zip_longest(*queues)))
+    return list(dict.fromkeys(turns))[:MAX_METRIC_NAMES]
 
 
 TEXTS = {f.name for kind in (RunMetrics, LearnerMetrics) for f in fields(kind) if str(f.type).startswith("str")}

@@ -49,7 +49,7 @@ class PendingMetrics:
             elif number is None:
                 self.warn(name, f"its value must be a number or a one-element tensor, not a {type(value).__name__}")
             elif not self._store((name, step, number if abs(number) <= MAX_METRIC_VALUE else None), versions):
-                self.warn(name, f"a run can have {MAX_METRIC_NAMES} metric names; log fewer")
+                self.warn(name, f"a learner can have {MAX_METRIC_NAMES} metric names; log fewer")
 
     @property
     def has_values(self) -> bool:

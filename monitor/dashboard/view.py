@@ -6,7 +6,7 @@ import json
 import shlex
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -59,7 +59,7 @@ class RunView:
             self._records = self._history.records()
             self._charts = {
                 "revision": revision,
-                **history_view(self._records),
+                **history_view(self._records, status.logged),
                 "validation": _validation(status.evaluations),
                 "baselines": _baselines(self.source.folder.path) if self.source.folder else {},
             }
@@ -112,7 +112,7 @@ def _past_alerts(status: RunStatus, records: Sequence[Record]) -> list[Alert]:
     return list(exit_alerts(str(last.get("error", "")), is_saved=bool(last.get("saved", True))))
 
 
-def history_view(records: Sequence[Record]) -> dict[str, Any]:
+def history_view(records: Sequence[Record], current_metrics: Collection[str] = ()) -> dict[str, Any]:
     """Return the curves, each learner's state changes, and the latest events."""
     samples = [record for record in records if record["kind"] == "sample"]
     groups = _by_time(samples)
@@ -123,7 +123,7 @@ def history_view(records: Sequence[Record]) -> dict[str, Any]:
         "loss": [_mean([sample.get("loss") for sample in group]) for group in groups],
         "losses": {name: [finite(sample["losses"].get(name)) for sample in ends] for name in sorted(names)},
         "delta_norm": [max(finite(sample.get("delta_norm")) or 0 for sample in group) or None for group in groups],
-        "logged": _logged(samples),
+        "logged": _logged(samples, current_metrics),
         **_timeline(records),
     }
 
@@ -145,8 +145,8 @@ def _mean(values: Sequence[Any]) -> float | None:
     return float(f"{sum(known) / len(known):.5g}") if known else None
 
 
-def _logged(samples: Sequence[Record]) -> dict[str, list[list[float | None]]]:
-    """Return each logged metric's curve, with the last value that was logged at each step."""
+def _logged(samples: Sequence[Record], current: Collection[str]) -> dict[str, list[list[float | None]]]:
+    """Return each logged metric's curve, with the last value at each step. The `current` metrics have priority."""
     curves: defaultdict[str, dict[float, float | None]] = defaultdict(dict)
     for sample in samples:
         for name, point in sample["logged"].items():
@@ -154,7 +154,7 @@ def _logged(samples: Sequence[Record]) -> dict[str, list[list[float | None]]]:
                 curves[name][point[0]] = finite(point[1])
     return {
         name: _thinned([[step, curves[name][step]] for step in sorted(curves[name])])
-        for name in sorted(curves)[:MAX_METRICS]
+        for name in sorted(curves, key=lambda name: (name not in current, name))[:MAX_METRICS]
     }
 
 

@@ -402,7 +402,7 @@ class SyncerCore:
             self.actions.send(Receipt(**to, epoch=self.epoch, for_metrics=True, upload=message.upload))
         stored = self.status.logged.of(message.name)
         if dropped := [name for name, *_ in message.values if name not in stored]:
-            raise Malformed("names", f"the run already has {MAX_METRIC_NAMES} metric names, so {dropped[0]} is ignored")
+            raise Malformed("names", f"it already has {MAX_METRIC_NAMES} metric names, so {dropped[0]} is ignored")
 
     def evaluated(self, evaluation: Evaluation) -> None:
         """Handle an evaluation of the global model, from a learner or from the evaluator's file."""

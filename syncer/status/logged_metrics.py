@@ -7,18 +7,18 @@ from typing import Any
 
 from ...common.errors import Malformed
 from ...common.net.messages import MAX_METRIC_NAMES, METRICS_SECONDS, Metrics
-from ...common.run.metrics import LoggedValue, read_logged
+from ...common.run.metrics import LoggedValue, merge_logged, read_logged
 
 INTERVAL_SECONDS, BURST_SECONDS = METRICS_SECONDS / 2, 15.0
 """A learner may send one message per interval on average. After a stall, several arrive in a burst."""
 
 
 class LoggedMetrics:
-    """Memory is O(members * MAX_METRIC_NAMES)."""
+    """Limits apply to each learner, so that none can use up another's. Memory is O(members * MAX_METRIC_NAMES)."""
 
     def __init__(self) -> None:
-        self._names: set[str] = set()
-        self._of_run: dict[str, LoggedValue] = {}
+        self._earlier: dict[str, LoggedValue] = {}
+        """Values from before this syncer's start, and of learners that are no longer listed."""
         self._newest: dict[str, dict[str, LoggedValue]] = {}
         self._allowed_at: dict[str, float] = {}
 
@@ -32,27 +32,23 @@ class LoggedMetrics:
         if allowed_at > now:
             raise Malformed("rate", f"more than {1 / INTERVAL_SECONDS:g} messages per second")
         self._allowed_at[message.name] = allowed_at + INTERVAL_SECONDS
-        accepted = {}
+        newest, accepted = self._newest.get(message.name, {}), {}
         for name, step, value in message.values:
-            if name in self._names or len(self._names) < MAX_METRIC_NAMES:
-                self._names.add(name)
-                accepted[name] = LoggedValue(min(step, last_step), value)
-        newest = self._newest.setdefault(message.name, {})
-        accepted = {name: logged for name, logged in accepted.items() if logged != newest.get(name)}
-        newest.update(accepted)
-        for name, logged in accepted.items():
-            if logged.step >= self._of_run.get(name, logged).step:
-                self._of_run[name] = logged
+            logged, has_room = LoggedValue(min(step, last_step), value), len(newest) < MAX_METRIC_NAMES
+            if (name in newest or has_room) and logged != newest.get(name):
+                newest[name] = accepted[name] = logged
+        if accepted:  # the latest sender wins ties, because the final evaluation may repeat the previous one's step
+            self._newest = {message.name: newest} | self._newest
         return accepted
 
     def to_json(self) -> dict[str, Any]:
-        """Return each metric's value at the highest step, from whichever learner has logged it."""
-        return {name: logged._asdict() for name, logged in sorted(self._of_run.items())}
+        """Return the run's metrics, each with its value at the highest step."""
+        of_run = merge_logged(self._newest | {"": self._earlier})
+        return {name: logged._asdict() for name, logged in sorted(of_run.items())}
 
     def restore(self, rows: Mapping[str, Any]) -> None:
-        self._of_run = read_logged(rows)
-        self._names = set(self._of_run)
+        self._earlier = read_logged(rows)
 
     def forget(self, learner: str) -> None:
-        self._newest.pop(learner, None)
+        self._earlier = merge_logged({learner: self._newest.pop(learner, {}), "": self._earlier})
         self._allowed_at.pop(learner, None)

@@ -9,11 +9,12 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from statistics import fmean
 
-from ...common.run.metrics import LoggedValue, Status
+from ...common.run.metrics import LoggedValue, Status, newest_logged
 from ...common.run.tensorboard import EventWriter
 
 MAX_LEARNERS = 64
 """Only this many learners get a subfolder. The values that the others log are written to `learners/_others`."""
+_OTHERS = "learners/_others"
 MIN_SAMPLE_SECONDS, RESOLUTION = 0.9, 1000
 """Samples are the run time divided by RESOLUTION apart, so a week takes about 7,500."""
 _RUN = ("learners_live", "merges", "tokens_reported", "tokens_merged", "tokens_lost", "bytes_up", "bytes_down")
@@ -35,6 +36,7 @@ class TensorBoardExport:
         now, run, learners = status
         step, is_over = run.step or 0, run.state in ("finished", "stopped")
         self._interval = 0.0 if is_over else (run.seconds or 0) / RESOLUTION
+        self._drop_unlisted(status)
         self._flush_logged(list(self._logged))
         if self._is_complete or not (is_over or (step > self._step and now >= self._due_at)):
             return
@@ -52,9 +54,18 @@ class TensorBoardExport:
                 self._writer.write(f"learners/{learner.name}", step, known)
 
     def write_logged(self, learner: str, values: Mapping[str, LoggedValue]) -> None:
-        subfolder = f"learners/{learner if self._has_subfolder(learner) else '_others'}"
+        subfolder = f"learners/{learner}" if self._has_subfolder(learner) else _OTHERS
         self._logged |= {(subfolder, name): each for name, each in values.items()}
-        self._flush_logged((subfolder, name) for name in values)
+        if subfolder != _OTHERS:  # the next status decides which of those are written
+            self._flush_logged((subfolder, name) for name in values)
+
+    def _drop_unlisted(self, status: Status) -> None:
+        """Limit `_others` to the run's metrics. Otherwise, each invented learner could add names without a bound."""
+        listed, now = newest_logged(status.learners), time.monotonic()
+        for subfolder, name in list(self._logged):
+            if subfolder == _OTHERS and name not in listed:
+                del self._logged[subfolder, name]
+        self._logged_at = {key: at for key, at in self._logged_at.items() if now - at < self._interval}
 
     def _flush_logged(self, keys: Iterable[tuple[str, str]]) -> None:
         """Write each metric at most once per interval, so that logging cannot fill the write-ahead log's disk."""
