@@ -36,6 +36,8 @@ from transformers.trainer_utils import get_last_checkpoint, has_length
 
 _TIMINGS = ("_runtime", "_per_second", "_model_preparation_time")
 """Suffixes of evaluation metrics that describe the machine instead of the model."""
+_SUPERVISED_TRAINERS = ("Trainer", "SFTTrainer", "DPOTrainer", "RewardTrainer")
+"""The trainers of transformers and TRL that minimize a fixed loss on fixed data."""
 
 
 class DilocoCallback(TrainerCallback):  # type: ignore[misc]
@@ -100,6 +102,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         options: dict[str, Any] = {
             "steps": state.max_steps,
             "epochs": None if args.max_steps > 0 else args.num_train_epochs,
+            "loss_should_fall": _has_supervised_loss(trainer),
             "leave_on_sigterm": threading.current_thread() is threading.main_thread(),
         }
         if has_length(train_dataloader):
@@ -156,8 +159,12 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._loss = logs.get("loss", self._loss)
         if hasattr(self, "_training"):  # evaluate() may be called before train()
             names = [name for name in logs if name.startswith("eval_") and not name.endswith(_TIMINGS)]
-            if names:
-                self._training.log({name: logs[name] for name in names})
+            values = {name: logs[name] for name in names}
+            # Trainers such as GRPO evaluate their policy objective, which must not rank or judge the model.
+            if hasattr(self._trainer, "reward_funcs") and "eval_loss" in values:
+                values["eval_objective"] = values.pop("eval_loss")
+            if values:
+                self._training.log(values)
 
     def _log(self, log: Callable[..., None], logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         log(logs | self.session.run_metrics if "loss" in logs else logs, *args, **kwargs)
@@ -260,6 +267,18 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
 
         for name, wrapper in (("on_train_begin", draw), ("on_step_end", draw), ("on_train_end", complete)):
             self._training.wrap(callback, name, wrapper)
+
+
+def _has_supervised_loss(trainer: Any) -> bool:
+    """Whether library code that is known to be supervised computes the loss. Any other code may compute anything."""
+    owners = [cls for cls in type(trainer).__mro__ if vars(cls).keys() & {"compute_loss", "training_step"}]
+    is_known_trainer = all(cls.__name__ in _SUPERVISED_TRAINERS and _is_library_class(cls) for cls in owners)
+    model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
+    return is_known_trainer and trainer.compute_loss_func is None and _is_library_class(type(model))
+
+
+def _is_library_class(cls: type) -> bool:
+    return cls.__module__.partition(".")[0] in ("transformers", "trl", "peft")
 
 
 def _calling_trainer() -> Any:

@@ -357,7 +357,7 @@ class RunSettings(Settings):
 
 
 class ScriptLength(NamedTuple):
-    """The length of a training script when it runs alone, and the data that it trains on. 0 means unknown."""
+    """The length of a training script when it runs alone, and what it trains on. 0 means unknown."""
 
     steps: int = 0
     epochs_per_step: float = 0.0
@@ -365,6 +365,7 @@ class ScriptLength(NamedTuple):
     """Whether the script specifies its length in epochs."""
     shared_data: bool = True
     dataset_size: int = 0
+    loss_should_fall: bool = False
 
     @property
     def is_divided(self) -> bool:

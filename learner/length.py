@@ -29,6 +29,7 @@ def script_length(
     *,
     shared_data: bool,
     dataset_size: int | None = None,
+    loss_should_fall: bool = False,
 ) -> ScriptLength:
     """Validate and combine the arguments of join(). Raises SettingError."""
     given: dict[str, object] = {"steps": steps, "epochs": epochs, "steps_per_epoch": steps_per_epoch}
@@ -52,7 +53,14 @@ def script_length(
         epochs_per_step = 1 / steps_per_epoch
     else:
         epochs_per_step = 0.0
-    return ScriptLength(total, float(epochs_per_step), epochs is not None, bool(shared_data), round(dataset_size or 0))
+    return ScriptLength(
+        total,
+        float(epochs_per_step),
+        epochs is not None,
+        bool(shared_data),
+        round(dataset_size or 0),
+        bool(loss_should_fall),
+    )
 
 
 def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbeat) -> None:

@@ -110,6 +110,7 @@ def join(
     shared_data: bool = True,
     dataset_size: int | None = None,
     data_hash: str = "",
+    loss_should_fall: bool = False,
     key: KeySource | str | None = None,
     join_timeout_seconds: float = 60.0,
     orphan_timeout_seconds: float = 600.0,
@@ -161,6 +162,9 @@ def join(
             with private data that give no size have equal weights.
         data_hash: SHA-256 of the dataset, if the run checks it. With `dataset_size`, learners of different hashes are
             weighted like private sites.
+        loss_should_fall: Whether a lower training loss means a better model, as with cross-entropy, but not with policy
+            gradients or GANs. If True, the run warns when the loss passed to step() rises, stays flat, or is far higher
+            on one learner. The run's first learner decides. An evaluation loss is always judged.
         key: A key file's path or text, if the broker requires a key (see `diloco keys new`). Defaults to DILOCO_KEY.
         join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
         orphan_timeout_seconds: Seconds to train without a syncer heartbeat before step() raises Orphaned.
@@ -204,7 +208,14 @@ def join(
             target = target._replace(name=name_in_job(target.name, process_group))
         if leave_on_sigterm and threading.current_thread() is not threading.main_thread():
             raise SettingError("only the main thread can handle signals; call join() there or omit leave_on_sigterm")
-        length = script_length(steps, epochs, steps_per_epoch, shared_data=shared_data, dataset_size=dataset_size)
+        length = script_length(
+            steps,
+            epochs,
+            steps_per_epoch,
+            shared_data=shared_data,
+            dataset_size=dataset_size,
+            loss_should_fall=loss_should_fall,
+        )
         entries = with_base(model, inventory(model, optimizer, masters, merge), send_frozen=send_frozen)
         split = data_split(model, group)
     except DilocoError as error:

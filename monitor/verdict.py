@@ -41,7 +41,7 @@ class Verdict(NamedTuple):
 
 
 def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
-    """Judge the evaluations if they are current, and otherwise the training loss.
+    """Judge the evaluations if they are current, and otherwise the training loss if it is known that it should fall.
 
     Args:
         status: The run's status, with all of its evaluations.
@@ -60,7 +60,12 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
         return Verdict("critical", None, "", "No loss is finite", Alert("model", "critical", _DIVERGED, message))
     # A run that starts from a checkpoint may have converged already.
     is_late = not start and (status.metrics.state == "finished" or step >= WARM_UP_SHARE * steps)
-    of_training = _judge_training(training, run, is_late=is_late and len(training) > RECENT_POINTS)
+    # A run that has crashed has no summary, so only its history knows.
+    loss_should_fall = status.metrics.loss_should_fall or (samples and samples[-1].get("loss_should_fall"))
+    if training and not loss_should_fall:  # the loss of a policy gradient or a GAN can rise while the model improves
+        of_training = Verdict("neutral", training[-1][1], "training loss", f"Started at {_text(training[0][1])}")
+    else:
+        of_training = _judge_training(training, run, is_late=is_late and len(training) > RECENT_POINTS)
     if of_training.tone == "ok" and step - training[-1][0] > (steps - start) / 4:
         of_training = of_training._replace(tone="neutral", note=f"Last reported at step {training[-1][0]:,}")
     if not curve:

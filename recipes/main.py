@@ -83,6 +83,7 @@ def main(
             # The default text differs slightly between versions of Python. Without a size, it still counts as shared.
             dataset_size=work.data.tokens if data is not None and work.data.tokens else None,
             data_hash=work.data.sha256,
+            loss_should_fall=True,
             key=config.key,
             join_timeout_seconds=config.join_timeout_seconds,
             orphan_timeout_seconds=config.orphan_timeout_seconds,

@@ -33,6 +33,7 @@ def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, tel
         "model_hash": model.model_hash(),
         "versions": model.versions,
         "missing_work": core.end_of_run.missing_work,
+        "loss_should_fall": core.loss_should_fall,
         "learners": core.status.final_rows(rounds),
         "logged": core.status.logged.to_json(),
         "rejected": telemetry.rejection_counts(),

@@ -359,7 +359,8 @@ class Hello(Identified, kind="hello"):
     in_epochs: bool = _f(_flag, default=False)
     shared_data: bool = _f(_flag, default=True)
     dataset_size: int = _f(_whole(0, MAX_DATASET_SIZE), default=0)
-    """These five are the script's ScriptLength."""
+    loss_should_fall: bool = _f(_flag, default=False)
+    """These six are the script's ScriptLength."""
     bulk_proven: bool = _f(_flag)
     """The sender has read the broker's subscription on its bulk socket, so that deltas will not be lost silently."""
     payload: bytes | memoryview = b""

@@ -134,6 +134,7 @@ class HistoryRecorder:
             **{name: getattr(run, name) or 0 for name in SAMPLED},
             "delta_norm": _short(self._peak_norm),
             "loss": _short(sum(losses.values()) / len(losses)) if losses else None,
+            "loss_should_fall": bool(run.loss_should_fall),
             "losses": {name: _short(loss) for name, loss in list(losses.items())[:MAX_LOSSES]},
             "logged": logged,
         }

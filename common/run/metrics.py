@@ -89,6 +89,8 @@ class RunMetrics(_StoredMetrics):
     """Global steps of the whole run, T."""
     passes_total: float | None = None
     """Passes over the data in T steps, if the first learner's script has declared the size of an epoch."""
+    loss_should_fall: bool | None = None
+    """Whether a lower training loss is known to mean a better model, as declared by the run's first learner."""
     ended_early: str | None = None
     """Why the run ended before step T; otherwise empty."""
     missing_work: str | None = None

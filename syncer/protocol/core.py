@@ -119,6 +119,8 @@ class SyncerCore:
         self.config, self.settings, self.epoch = config, config.settings, epoch
         self.steps = 0 if config.open_length else config.settings.steps
         """The run's length; 0 until the first learner has determined it."""
+        self.loss_should_fall = False
+        """Whether a lower training loss is known to mean a better model. The first learner declares it."""
         self.actions = Actions()
         self.admission = Admission(config, epoch, self.actions)
         self.coordinator: Coordinator | None = None
@@ -185,6 +187,7 @@ class SyncerCore:
     def resume(self, bookkeeping: dict[str, Any], real: float) -> None:
         """After `serve`: continue from the bookkeeping that `wal.replay` returned."""
         assert self.coordinator is not None  # noqa: S101 `serve` comes first
+        self.loss_should_fall = bookkeeping.get("loss_should_fall", False)
         self.store.weigher.load_json(bookkeeping["weigher"])
         self.status.outliers.load_json(bookkeeping["outliers"])
         self.status.logged.restore(bookkeeping.get("logged", {}))
@@ -327,6 +330,7 @@ class SyncerCore:
     def _start(self, starters: list[Hello], now: float, real: float) -> None:
         """Determine the run's length, and welcome its first learners together."""
         length, count = run_length(starters), len(starters)
+        self.loss_should_fall = starters[0].loss_should_fall
         is_news = length.steps > 0 or self.steps == 0
         self._fix_length(length.global_steps(count))
         if length.steps:
@@ -671,6 +675,7 @@ class SyncerCore:
         return {
             "phase": (Phase.FINISHED if self.coordinator.rounds.ending.state == "drained" else self.phase).value,
             "epoch": self.epoch,
+            "loss_should_fall": self.loss_should_fall,
             "weigher": self.store.weigher.to_json(),
             "outliers": self.status.outliers.to_json(),
             "missing_work": self.end_of_run.missing_work,
@@ -754,6 +759,7 @@ class SyncerCore:
             missing_work=self.end_of_run.missing_work,
             model_hash=self.end_of_run.model_hash,
             sync_choice=self.wal.durable.sync_choice,
+            loss_should_fall=self.loss_should_fall,
             seeder=seeding.who[0] if seeding else "",
             seed_progress_at=seeding.progress_at if seeding else 0.0,
             broker_problem=self.health.broker_problem,

@@ -86,14 +86,15 @@ class OutlierMonitor:
             self.shares[answer.who[0]] = self.shares.get(answer.who[0], 0.0) + share * newest
             self._record(*answer.who).clips.append(clip)
 
-    def update(self, live: Sequence[Member]) -> None:
-        """Judge the live learners, once per heartbeat."""
+    def update(self, live: Sequence[Member], *, loss_should_fall: bool) -> None:
+        """Judge the live learners, once per heartbeat. A high loss is a fault only if the loss should fall."""
         training = [member for member in live if member.state == "live" and not member.is_idle]
         sites = defaultdict[str, list[Member]](list)
         for member in training:
             sites[member.site].append(member)
-        for members in sites.values():
-            self._compare_losses(members)
+        if loss_should_fall:
+            for members in sites.values():
+                self._compare_losses(members)
         for member in training:
             record = self._record(*member.who)
             if warning := record.warning(member.name, self._clip_ratio):

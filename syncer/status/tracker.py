@@ -34,6 +34,7 @@ class SyncerState(NamedTuple):
     missing_work: str = ""
     model_hash: str = ""
     sync_choice: str = ""
+    loss_should_fall: bool = False
     seeder: str = ""
     """The learner that is sending version 0."""
     seed_progress_at: float = 0.0
@@ -102,6 +103,7 @@ class StatusTracker:
         else:
             progress = sum(rounds.accounts.versions)
             if syncer.phase in ("running", "draining"):
+                self.outliers.update(rounds.members.live(), loss_should_fall=syncer.loss_should_fall)
                 self._measure(rounds, sums, now, is_outage=waiting_for in ("broker", "storage"))
             run = run_metrics(rounds, sums, syncer.phase, now)
             awaited = {member.name for member in rounds.members.awaited()}
@@ -134,6 +136,7 @@ class StatusTracker:
             "missing_work": syncer.missing_work,
             "model_hash": syncer.model_hash,
             "sync_choice": syncer.sync_choice,
+            "loss_should_fall": syncer.loss_should_fall,
             "seeder": syncer.seeder,
             "leader_broker": self._config.broker,
             "broker_error": broker_error,
@@ -143,7 +146,6 @@ class StatusTracker:
     def _measure(self, rounds: Rounds, sums: MetricsTracker, now: float, *, is_outage: bool) -> None:
         members = rounds.members.by_name.values()
         self.rejections.expire({member.who for member in members if member.state != "left"}, now)
-        self.outliers.update(rounds.members.live())
         sums.lost_by_cause = self.lost_causes.update(rounds, sums.lost_by_cause, now, is_outage=is_outage)
         if is_outage:
             self._shares.skip_outage(_cycle(rounds))

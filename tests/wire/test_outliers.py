@@ -106,3 +106,22 @@ def test_a_learner_that_diverges_stays_named_after_it_has_left(tmp_path: Path) -
 def test_an_absurd_dataset_size_is_refused_before_joining(size: Any) -> None:
     with pytest.raises(decoupled_diloco.SettingError, match="dataset_size"):
         decoupled_diloco.join("tcp://127.0.0.1:1", nn.Linear(2, 2), None, shared_data=False, dataset_size=size)
+
+
+@pytest.mark.parametrize("should_fall", [True, False])
+def test_the_first_learner_declares_whether_the_loss_should_fall(tmp_path: Path, should_fall: bool) -> None:
+    with syncer_run(tmp_path, steps=10**6) as run, ExitStack() as stack:
+        options = {"a" if should_fall else "b": {"loss_should_fall": True}}
+        learners = Learners(stack, run.address, {"a": 1, "b": 1}, **options)
+
+        def has_merged() -> bool:
+            learners.step()
+            return all(run.versions)
+
+        wait_for(has_merged, "every fragment is merged")
+        run.crash()
+        run.start()
+        status = wait_for(lambda: run.core.status.latest, "it has recovered")
+        assert status is not None
+        assert status.run.loss_should_fall is should_fall
+    assert json.loads((tmp_path / "summary.json").read_text())["loss_should_fall"] is should_fall

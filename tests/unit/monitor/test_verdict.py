@@ -16,7 +16,9 @@ from decoupled_diloco.monitor.verdict import Verdict, judge
 SOURCES = ("evaluator", "script", "training")
 
 
-def verdict(source: str, losses: Sequence[float], *, steps_total: int = 400, start: int = 0) -> Verdict:
+def verdict(
+    source: str, losses: Sequence[float], *, steps_total: int = 400, start: int = 0, should_fall: bool = True
+) -> Verdict:
     """Judge a run at step 400 whose losses are evenly spaced from step `start`."""
     points = [(start + round((400 - start) * i / (len(losses) - 1)), loss) for i, loss in enumerate(losses)]
     metrics = RunMetrics(
@@ -28,6 +30,7 @@ def verdict(source: str, losses: Sequence[float], *, steps_total: int = 400, sta
             "kind": "sample",
             "step": t,
             "loss": loss if source == "training" else None,
+            "loss_should_fall": should_fall,
             "logged": {"eval_loss": [t, loss]} if source == "script" else {},
         }
         for t, loss in points
@@ -84,3 +87,13 @@ def test_a_good_last_evaluation_does_not_vouch_for_a_model_on_which_all_learners
     rows = [{"t": t, "part": "B", "size": "small", "val_loss": loss} for t, loss in ((0, 5.5), (320, 2.0))]
     metrics = RunMetrics(run="r", state="stopped", step=356, steps_total=600)
     assert judge(RunStatus(metrics=metrics, learners=learners, evaluations=rows), [], "r").tone == tone
+
+
+@pytest.mark.parametrize("losses", [line(0.0, -0.4, -0.01), line(1.386, 1.385), line(1.4, 0.2)])
+def test_a_training_loss_that_need_not_fall_is_shown_without_a_verdict(losses: list[float]) -> None:
+    shown = verdict("training", losses, should_fall=False)
+    assert (shown.tone, shown.loss, shown.alert) == ("neutral", losses[-1], None)
+
+
+def test_an_evaluation_loss_is_judged_whatever_the_training_loss_means() -> None:
+    assert verdict("script", line(5.5, 2.0, 4.0), should_fall=False).has_risen

@@ -36,6 +36,7 @@ class Run:
 
     def __init__(self, learners: int, **settings: Any) -> None:
         self.members = {name: Member(name, 1, 0.0, 0.0) for name in "abcdefgh"[:learners]}
+        self.loss_should_fall = True
         self.weigher, self.monitor = Weigher(PLAN, RunSettings(**settings)), OutlierMonitor(PLAN.P, CLIP_RATIO)
         self.named: list[str] = []
 
@@ -76,7 +77,7 @@ class Run:
 
     def _judge(self) -> None:
         before = set(self.monitor.warnings)
-        self.monitor.update(list(self.members.values()))
+        self.monitor.update(list(self.members.values()), loss_should_fall=self.loss_should_fall)
         self.named += sorted(self.monitor.warnings.keys() - before)
 
 
@@ -307,4 +308,12 @@ def test_an_old_loss_that_heartbeats_repeat_names_nobody() -> None:
     run = Run(2)
     for second in range(100):
         run.report(5 / (1 + second), 5)
+    assert run.named == []
+
+
+def test_a_loss_that_need_not_fall_names_nobody() -> None:
+    run = Run(2)
+    run.loss_should_fall = False
+    for second in range(40):
+        run.report(1.2**second, 1.2**second)
     assert run.named == []

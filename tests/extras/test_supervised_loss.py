@@ -1,0 +1,39 @@
+"""What DilocoCallback tells the run about the meaning of its Trainer's losses."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import transformers
+from decoupled_diloco.adapters.huggingface import DilocoCallback
+from decoupled_diloco.common.run.folder import RunFolder
+from syncer_run import syncer_run
+
+pytestmark = [pytest.mark.extras, pytest.mark.filterwarnings("default")]
+
+
+class PolicyTrainer(transformers.Trainer):  # type: ignore[misc]
+    reward_funcs = (len,)
+
+    def compute_loss(self, *args: Any, **kwargs: Any) -> Any:
+        return super().compute_loss(*args, **kwargs)
+
+
+@pytest.mark.parametrize(
+    ("trainer", "should_fall", "metric"),
+    [(transformers.Trainer, True, "eval_loss"), (PolicyTrainer, False, "eval_objective")],
+)
+def test_only_a_known_loss_is_judged(tmp_path: Path, trainer: Any, should_fall: bool, metric: str) -> None:
+    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=8, n_embd=8, n_layer=1, n_head=1))
+    rows = [{"input_ids": [1, 2, 3], "labels": [1, 2, 3]}] * 8
+    arguments = transformers.TrainingArguments(
+        str(tmp_path / "out"), max_steps=6, eval_strategy="steps", eval_steps=2, report_to="none", use_cpu=True
+    )
+    with syncer_run(tmp_path, steps=6) as run:
+        trainer(
+            model, arguments, train_dataset=rows, eval_dataset=rows, callbacks=[DilocoCallback(run.address)]
+        ).train()
+    summary = RunFolder(tmp_path).summary()
+    assert (summary["loss_should_fall"], list(summary["logged"])) == (should_fall, [metric])
