@@ -20,6 +20,7 @@ from ..common.registry.keys import RedisKeys
 from ..common.run.folder import display_path
 from ..common.run.metrics import RunMetrics
 from ..monitor.console_without_markup import PlainConsole
+from ..monitor.dashboard.report import write_report
 from ..monitor.read_status import RunSource, RunStatus, read_summary
 from ..monitor.watch import Display, open_display
 from ..recipes.options import is_hub_dataset
@@ -166,6 +167,7 @@ def _supervise(supervisor: Supervisor, dashboard: Dashboard, stop_request: StopR
     source = RunSource(supervisor.prepared.setup.settings.run, supervisor.redis, supervisor.folder, is_url_given=True)
     now, shown_at, sync_choice = RunStatus(metrics=RunMetrics(run=source.run, state="starting")), 0.0, ""
     failures = Repeats(60.0)
+    reported: dict[str, Any] = {}
     while not (supervisor.is_done or stop_request.requested):
         for message in (*supervisor.check_processes(merged=bool(now.metrics.merges)), *dashboard.check()):
             display.note(message)
@@ -176,6 +178,11 @@ def _supervise(supervisor: Supervisor, dashboard: Dashboard, stop_request: StopR
                 # The final values come from the summary, as in the results. Those in Redis change as learners leave.
                 if supervisor.finished or now.metrics.state != "finished":
                     display.show(now)
+                summary = supervisor.folder.summary()
+                if summary.get("state") == "finished" and summary != reported and not supervisor.is_done:
+                    reported = summary  # a script may never exit, so the report does not wait for that
+                    with suppress(SettingError):  # the last attempt, after the scripts, prints its error
+                        write_report(RunSource.of_summary(supervisor.folder))
             except Exception:  # a bug in the display must not end the run
                 if failures.due(shown_at):
                     log.exception("display_failed")
@@ -206,6 +213,7 @@ def _show(supervisor: Supervisor, stop_request: StopRequest, console: PlainConso
         show_results(folder, console, config.data)
         final = read_summary(folder)
     elif supervisor.finished:
+        save_report(folder, console)
         console.print(f"finished; show its results with: diloco report {shlex.quote(folder.name)}", soft_wrap=True)
     elif config.host is None and _remove_if_never_started(supervisor):  # a key may have been handed out already
         console.print("stopped before training began; the run's folder was removed")

@@ -3,34 +3,88 @@
 from __future__ import annotations
 
 import json
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
 
+from ..common.config import SyncerConfig
+from ..common.errors import SettingError
 from ..common.files import write_text
+from .model.global_model import GlobalModel
 from .protocol.coordinator import Coordinator
 from .protocol.core import Phase, SyncerCore
 from .status.run_metrics import run_metrics
 from .status.telemetry import Telemetry
 from .storage.backend import patiently
+from .storage.catalog import FolderName
 from .storage.checkpoint import Checkpoints
 from .storage.model_file import save_model
 from .transport import Transport
 
 
-def upload(core: SyncerCore, checkpoints: Checkpoints) -> None:
-    """Copy the exported files of a finished run to its --storage, if it has one. Raises OSError."""
-    if core.config.storage and core.phase is Phase.FINISHED:
-        folder = core.config.directory.parent
-        patiently(lambda: checkpoints.write_results([folder / "model.safetensors", folder / "summary.json"]))
+class ResultWriter:
+    """Writes model.safetensors and summary.json to the run's folder, and those of a finished run to its --storage.
+
+    It uses a thread, because learners are downloading the final model at the same time. The model no longer changes,
+    so it is written once. The summary is rewritten as learners log their last values and leave.
+    """
+
+    def __init__(self, config: SyncerConfig, checkpoints: Checkpoints) -> None:
+        self._config, self._checkpoints = config, checkpoints
+        self._thread = ThreadPoolExecutor(1, "results")
+        self._job: Future[None] | None = None
+        self._has_model = False
+        self._uploaded: FolderName | None = None
+
+    @property
+    def is_busy(self) -> bool:
+        return self._job is not None and not self._job.done()
+
+    def start(self, model: GlobalModel, summary: dict[str, Any], *, has_storage: bool = True) -> None:
+        """Write the results after any earlier write, and retry whatever that has failed to do."""
+        self._job = self._thread.submit(self._write, model, summary, has_storage=has_storage)
+
+    def take_error(self) -> str:
+        """Wait for the latest write, and return why it failed, or ''. Raises Superseded."""
+        job, self._job = self._job, None
+        try:
+            if job is not None:
+                job.result()
+        except (SettingError, OSError) as error:
+            return str(error)
+        return ""
+
+    def close(self) -> None:
+        self._thread.shutdown()
+
+    def _write(self, model: GlobalModel, summary: dict[str, Any], *, has_storage: bool) -> None:
+        folder, checkpoints = self._config.directory.parent, self._checkpoints
+        model_file, summary_file = folder / "model.safetensors", folder / "summary.json"
+        if has_storage:
+            with suppress(OSError):
+                checkpoints.log.check()  # a successor may share this folder; do not overwrite its results
+        if not self._has_model:
+            save_model(model, model_file)
+            self._has_model = True
+        text = json.dumps(summary, indent=1) + "\n"
+        write_text(summary_file, text)
+        if has_storage and self._config.storage and summary["state"] == "finished":
+            if self._uploaded is None:
+                self._uploaded = patiently(lambda: checkpoints.write_results([model_file, summary_file]))
+            else:
+                patiently(lambda: checkpoints.storage.put(f"{self._uploaded}/{summary_file.name}", text.encode()))
 
 
-def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, telemetry: Telemetry, now: float) -> None:
-    """Write model.safetensors and summary.json to the run's folder. Raises SettingError or OSError."""
-    folder, model, rounds = core.config.directory.parent, core.store.model, coordinator.rounds
-    save_model(model, folder / "model.safetensors")
+def summarize(
+    core: SyncerCore, coordinator: Coordinator, transport: Transport, telemetry: Telemetry, now: float
+) -> dict[str, Any]:
+    """Return the content of summary.json."""
+    model, rounds = core.store.model, coordinator.rounds
     state = "finished" if core.phase is Phase.FINISHED else "stopped"
-    summary = run_metrics(rounds, coordinator.metrics, state, now).lasting() | {
+    return run_metrics(rounds, coordinator.metrics, state, now).lasting() | {
         "steps": core.settings.steps,
         "t": rounds.clock.t,
-        "model_hash": model.model_hash(),
+        "model_hash": core.end_of_run.model_hash or model.model_hash(),
         "versions": model.versions,
         "missing_work": core.end_of_run.missing_work,
         "loss_should_fall": core.loss_should_fall,
@@ -40,7 +94,6 @@ def export(core: SyncerCore, coordinator: Coordinator, transport: Transport, tel
         "messages_dropped": transport.dropped,
         **transport.traffic(),
     }
-    write_text(folder / "summary.json", json.dumps(summary, indent=1) + "\n")
 
 
 def warn_outliers(core: SyncerCore, telemetry: Telemetry) -> None:

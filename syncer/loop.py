@@ -34,7 +34,7 @@ from ..common.registry.client import redis_advice
 from ..common.run.evaluation import from_evaluator
 from ..common.run.folder import RunFolder, parse_evaluations
 from ..common.tensors.kernels import load_kernels
-from .final_results import export, upload, warn_outliers
+from .final_results import ResultWriter, summarize, warn_outliers
 from .model import spill
 from .model.global_model import GlobalModel, MergeResult
 from .outdated_storage import StoredRun
@@ -90,6 +90,9 @@ class Syncer:
         self.config, self.transport, self.telemetry = config, transport, telemetry
         self.checkpoints = Checkpoints(open_storage(config.storage_location), config.keep_gb * 1e9)
         self.writer = CheckpointWriter(self.checkpoints)
+        self._results = ResultWriter(config, self.checkpoints)
+        self._summarized: object = None
+        """The awaited learners and the logged values in the latest summary."""
         self.workers = MergeWorkers(config.threads, transport.wake)
         spill.configure(config.directory, config.memory_gb, lambda: self._stop_requested or self.workers.is_closed)
         self.clock = SteadyClock()
@@ -131,7 +134,7 @@ class Syncer:
         self.telemetry.registry.write_epoch(log.epoch)
         self.transport.on_malformed = lambda topic, error: core.undecodable(topic, error, self.clock.now())
         self._log_reader = LogReader(log, self.transport.wake)
-        with closing(LogWriter(log, self.transport.wake)) as self._log_writer:
+        with closing(LogWriter(log, self.transport.wake)) as self._log_writer, closing(self._results):
             with closing(self.workers):
                 while not core.ended:
                     self._turn(core)
@@ -327,8 +330,24 @@ class Syncer:
                     telemetry.registry.forget_learner(name)
                 self._publish_status(core)
                 self._take_evaluations(core)
+                with suppress(Superseded):  # the lease raises it in a later turn
+                    self._update_results(core)
             case unknown:
                 unhandled(unknown)
+
+    def _update_results(self, core: SyncerCore) -> None:
+        """Write a finished run's results without waiting for its learners, whose scripts may hang."""
+        if not self.finished or core.coordinator is None or core.end_of_run.serves_until_stopped:
+            return
+        if self._results.is_busy:
+            return
+        if error := self._results.take_error():  # it is retried at the next change, and before the exit
+            self.telemetry.warn("export_failed", error=error)
+        current = core.end_of_run.awaited, core.status.logged.to_json()
+        if current != self._summarized:
+            self._summarized = current
+            summary = summarize(core, core.coordinator, self.transport, self.telemetry, self.clock.now())
+            self._results.start(core.store.model, summary)
 
     def _publish_status(self, core: SyncerCore) -> None:
         """Publish the core's latest status, with what only this loop knows."""
@@ -431,18 +450,13 @@ class Syncer:
             core.coordinator.close()
             self._carry_out(core)
         saved = not outage and (self._close_writer() or core.coordinator is None)
-        if not outage:
-            with suppress(OSError):
-                self.checkpoints.log.check()  # a successor may share this folder; do not overwrite its results
         self._take_written(core)
         self._carry_out(core)
         if core.coordinator is not None:
-            try:
-                export(core, core.coordinator, self.transport, telemetry, self.clock.now())
-                if not outage:
-                    upload(core, self.checkpoints)
-            except (SettingError, OSError) as error:
-                telemetry.warn("export_failed", error=str(error))
+            summary = summarize(core, core.coordinator, self.transport, telemetry, self.clock.now())
+            self._results.start(core.store.model, summary, has_storage=not outage)
+            if error := self._results.take_error():
+                telemetry.warn("export_failed", error=error)
                 saved = False
         if self.finished:  # the broker replays the last heartbeat to newcomers, who must not wait for this run
             self.transport.send(replace(core.heartbeat(self.clock.now()), state="stopping"), Plane.CONTROL)

@@ -72,6 +72,10 @@ class Processes:
                 raise DilocoError(f"the benchmark's processes produced no result for {seconds:g} s; try again")
             time.sleep(POLL_SECONDS)
 
+    def has_exited(self, name: str) -> bool:
+        process = self._children.children[name].process
+        return process is None or process.poll() is not None
+
     def check(self) -> None:
         """Raise DilocoError if a child has exited unexpectedly."""
         for name, child in self._children.children.items():

@@ -67,7 +67,7 @@ def bench_wan(plan: WanBench, report: Callable[[str], None]) -> Result:
         for quarter in (1, 2, 3):
             run.wait(partial(_any_exists, summary, run.folder / f"quarter-{quarter}"))
             report(f"step {plan.steps * quarter // 4} of {plan.steps}")
-        run.wait(summary.exists)
+        run.wait(lambda: run.has_exited("syncer"))  # only then does the summary have every learner's last report
         metrics = json.loads(summary.read_text("utf-8"))
     rows = {row["name"]: row for row in metrics["learners"]}
     if metrics["sync_choice"]:

@@ -621,6 +621,8 @@ class SyncerCore:
         if self.phase is Phase.FINISHED:
             if self.end_of_run.may_exit(real):
                 self._end()
+            elif notice := self.end_of_run.due_notice(real):
+                self.actions.event("awaiting_learners", message=notice)
         elif stop_requested_at is not None:
             self._continue_stop(is_overdue=real - stop_requested_at >= self.config.stop_seconds)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ...common.config import SyncerConfig
+from ...common.log import Silence
 from ...common.net.messages import Who
 from ...common.printable import first_names
 from ..rounds.rounds import Rounds
@@ -18,6 +19,8 @@ LINGER_SECONDS = 2.0
 """The quiet period once all learners have left. Observers send no Goodbye, and may still be fetching."""
 RETURN_LINGER_SECONDS = 10.0
 """Replaces LINGER_SECONDS for a syncer that was restarted on a finished run, whose learners start seconds apart."""
+NOTICE_SECONDS = 5.0
+"""Learners that stay this long after the finish are named, and then again at growing intervals."""
 MAX_AWAITED = 1_000
 """Maximum number of names to wait for. It exceeds any real run, and keeps invented names from exhausting memory."""
 NOTABLE_SHARE = 0.01
@@ -41,6 +44,7 @@ class EndOfRun:
         self._config = config
         self._awaited: dict[str, int] = {}
         """Name -> incarnation of the learners that have not left the finished run."""
+        self._notices = Silence(NOTICE_SECONDS)
         self._is_resumed = False
         self._finished_at = 0.0
         self._heard_at: float | None = None
@@ -61,6 +65,22 @@ class EndOfRun:
             return False
         self._awaited[name] = incarnation
         return True
+
+    @property
+    def awaited(self) -> list[str]:
+        """The learners that have not left the finished run."""
+        return sorted(self._awaited)
+
+    def due_notice(self, real: float) -> str:
+        """Say who delays the exit, if that is due; otherwise return ''."""
+        seconds = real - self._finished_at
+        if self.serves_until_stopped or not self._awaited or not self._notices.report_due(seconds):
+            return ""
+        return (
+            f"the run has finished; the syncer waits up to {self._config.drain_most_seconds - seconds:.0f} s for "
+            f"{first_names(self.awaited)} to fetch the final model, log any last values and close the session. "
+            "Stopping it now keeps the results"
+        )
 
     def note_goodbye(self, who: Who) -> None:
         name, incarnation = who

@@ -6,11 +6,12 @@ The metrics of a run and of its learners are derived here from these sums and fr
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from ...common.net.capacity import mbit
 from ...common.run.metrics import LOST_CAUSES, LearnerMetrics, RunMetrics
+from ..rounds.ledger import TokenAccount
 from ..rounds.membership import Member
 from ..rounds.rounds import Rounds
 
@@ -135,7 +136,7 @@ def learner_rows(rounds: Rounds) -> list[LearnerMetrics]:
 
 def learner_metrics(rounds: Rounds, member: Member, **more: Any) -> LearnerMetrics:
     """Tokens and counters are sums over all incarnations of the member's name. `more` are further metrics."""
-    account = rounds.accounts.ledger.account(member.name)
+    account = _settled(rounds.accounts.ledger.account(member.name), rounds)
     settled = account.merged + account.lost
     return LearnerMetrics(
         name=member.name,
@@ -159,7 +160,7 @@ def learner_metrics(rounds: Rounds, member: Member, **more: Any) -> LearnerMetri
 
 def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str, now: float) -> RunMetrics:
     """Return the run's metrics for summary.json. `StatusTracker` adds those of the syncer and its hub."""
-    total, able = rounds.accounts.ledger.total(), rounds.may_answer()
+    total, able = _settled(rounds.accounts.ledger.total(), rounds), rounds.may_answer()
     settings, members = rounds.settings, rounds.members
     counters = members.counters.total()
     return RunMetrics(
@@ -187,6 +188,12 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str, now: float)
         **_lost_metrics(metrics.lost_by_cause, total.lost, is_finished=state == "finished"),
         **metrics.to_summary(),
     )
+
+
+def _settled(account: TokenAccount, rounds: Rounds) -> TokenAccount:
+    """Count pending work as lost after the last rounds. The ledger itself stays open for the learners' last reports."""
+    is_over = rounds.ending.state == "drained"
+    return replace(account, pending=0, lost=account.lost + account.pending) if is_over else account
 
 
 def _lost_metrics(known: dict[str, int], total: int, *, is_finished: bool) -> dict[str, Any]:

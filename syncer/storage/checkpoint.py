@@ -305,8 +305,8 @@ class Checkpoints:
         model = GlobalModel(plan, settings, newest.snapshot, static)
         return Restored(state=model, bookkeeping=newest.bookkeeping, warnings=newest.warnings)
 
-    def write_results(self, paths: Iterable[Path]) -> None:
-        """Upload the files of a finished run in order, and delete earlier results. Raises OSError."""
+    def write_results(self, paths: Iterable[Path]) -> FolderName:
+        """Upload the files of a finished run in order, delete earlier results, and return the folder."""
         _, older = list_folders(self.storage, RESULTS)  # they have no manifest
         self._remove_leftovers()
         name = self._next_name(RESULTS, older, self.log.position)
@@ -316,6 +316,7 @@ class Checkpoints:
                 self.storage.upload(f"{name}/{path.name}", chunks, path.stat().st_size)
         with _pruning():
             self._delete(older)
+        return name
 
     # --- helpers -----------------------------------------------------------------------------------------------------
     def _next_name(self, kind: str, existing: Iterable[FolderName], position: int) -> FolderName:

@@ -22,6 +22,7 @@ from decoupled_diloco.monitor.read_status import RunSource
 from decoupled_diloco.syncer.protocol.end_of_run import LINGER_SECONDS
 from decoupled_diloco.syncer.status.telemetry import LOGGED_FILE_BYTES
 from logged import logged
+from safetensors.torch import load_file
 from syncer_run import syncer_run
 from torch import nn
 from waiting import wait_for
@@ -93,7 +94,28 @@ def test_a_script_that_has_logged_before_may_evaluate_for_longer_than_the_quiet_
     assert RunFolder(tmp_path).summary()["logged"]["eval_loss"] == {"step": 6, "value": 1.5}
 
 
-def test_a_script_that_has_logged_and_then_hangs_cannot_keep_the_results_from_being_saved(tmp_path: Path) -> None:
+def test_the_results_do_not_wait_for_a_script_that_hangs(tmp_path: Path) -> None:
+    model, folder, storage = nn.Linear(4, 4), RunFolder(tmp_path), tmp_path / "storage"
+    storage.mkdir()
+    with logged(tmp_path) as events, syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
+        run.stop()
+        run.start(drain_seconds=600.0, storage=str(storage))
+        with join(run.address, model, None, run="run", name="sleeper", steps=6) as session:
+            while session.step(1):
+                model.weight.data += 1
+            summary = wait_for(folder.summary, "the summary is written")
+            assert (summary["state"], summary["tokens_pending"]) == ("finished", 0)
+            assert torch.equal(load_file(folder.model)["weight"], model.weight)
+            session.log(eval_loss=1.5)
+            wait_for(
+                lambda: any("eval_loss" in path.read_text() for path in storage.glob("results-*/summary.json")),
+                "the storage has the updated summary",
+            )
+            assert "sleeper" in wait_for(lambda: events("awaiting_learners"), "it is named")[0]["message"]
+            assert not run.core.ended
+
+
+def test_a_script_that_has_logged_and_then_hangs_cannot_keep_the_syncer_from_exiting(tmp_path: Path) -> None:
     model = nn.Linear(4, 4)
     with syncer_run(tmp_path, steps=6, fragments=2, overlap=1) as run:
         run.stop()
@@ -102,7 +124,7 @@ def test_a_script_that_has_logged_and_then_hangs_cannot_keep_the_results_from_be
             session.log(lr=0.1)
             while session.step(1):
                 model.weight.data += 1
-            wait_for(RunFolder(tmp_path).summary, "the results are saved while the session is open")
+            wait_for(lambda: run.has_exited, "the syncer exits while the session is open")
     assert RunFolder(tmp_path).summary()["state"] == "finished"
 
 
