@@ -666,7 +666,6 @@ class SyncerCore:
             "log_position": self.wal.position,
             "log_index": self.store.retransmissions.log_index,
             "log_bytes": self.wal.total_bytes,
-            "logged": self.status.logged.to_json(),
         }
         with self.optional("metrics"):
             bookkeeping["training_loss"] = _training_loss(self.coordinator, now)
@@ -680,6 +679,7 @@ class SyncerCore:
             "loss_should_fall": self.loss_should_fall,
             "weigher": self.store.weigher.to_json(),
             "outliers": self.status.outliers.to_json(),
+            "logged": self.status.logged.to_json(),  # a learner that has left cannot repeat its values
             "missing_work": self.end_of_run.missing_work,
             **self.coordinator.bookkeeping([(merge.closed, merge.computed_at, merge.seconds) for merge in merges]),
         }

@@ -20,6 +20,8 @@ class LoggedMetrics:
         self._earlier: dict[str, LoggedValue] = {}
         """Values from before this syncer's start, and of learners that are no longer listed."""
         self._newest: dict[str, dict[str, LoggedValue]] = {}
+        self._of_run: dict[str, LoggedValue] | None = None
+        """Cached until the next change, since every log entry has it."""
         self._allowed_at: dict[str, float] = {}
 
     def of(self, learner: str) -> Mapping[str, LoggedValue]:
@@ -39,15 +41,17 @@ class LoggedMetrics:
                 newest[name] = accepted[name] = logged
         if accepted:  # the latest sender wins ties, because the final evaluation may repeat the previous one's step
             self._newest = {message.name: newest} | self._newest
+            self._of_run = None
         return accepted
 
     def to_json(self) -> dict[str, Any]:
         """Return the run's metrics, each with its value at the highest step."""
-        of_run = merge_logged(self._newest | {"": self._earlier})
-        return {name: logged._asdict() for name, logged in sorted(of_run.items())}
+        if self._of_run is None:
+            self._of_run = merge_logged(self._newest | {"": self._earlier})
+        return {name: logged._asdict() for name, logged in sorted(self._of_run.items())}
 
     def restore(self, rows: Mapping[str, Any]) -> None:
-        self._earlier = read_logged(rows)
+        self._earlier, self._of_run = read_logged(rows), None
 
     def forget(self, learner: str) -> None:
         self._earlier = merge_logged({learner: self._newest.pop(learner, {}), "": self._earlier})

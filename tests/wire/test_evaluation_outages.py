@@ -122,3 +122,16 @@ def test_the_export_warns_if_a_better_model_was_not_kept(run: SyncerRun, capfd: 
     append_lines(RunFolder(run.directory).logged_file, [json.dumps(row)])
     check_best(run, best)
     assert "step 7 had a lower loss (0.05)" in capfd.readouterr().err
+
+
+def test_the_values_of_a_learner_that_has_left_survive_a_crash(run: SyncerRun) -> None:
+    model = nn.Linear(4, 4)
+    with join(run.address, model, None, run="run") as session:
+        evaluate(session, model, 0.1)
+        wait_until_recorded(run, 0.1)
+        train(session, model)
+    run.crash()
+    run.start()
+    wait_for(lambda: run.syncer.core, "the syncer is back")
+    run.stop()
+    assert RunFolder(run.directory).summary()["logged"]["eval_loss"]["value"] == 0.1
