@@ -1,4 +1,4 @@
-# `make run` and `make test` need only Python >= 3.11, git and make.
+# `make run` and `make test` need only Python >= 3.10, git and make.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -27,7 +27,7 @@ help:            ## list these targets
 setup: $(DONE)   ## create .venv and install the package and the lab; reinstalls only when dependencies change
 
 $(DONE): pyproject.toml lab/pyproject.toml constraints.txt
-	@test -x $(BIN)/python || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version)'
+	@test -x $(BIN)/python || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and "Python 3.10 or newer is needed, this is " + sys.version)'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/$(INSTALL) --editable '.[dashboard,dev]' --editable lab
 	@touch $(DONE)
@@ -59,7 +59,7 @@ $(DOCS): $(DONE)
 
 .PHONY: docs docs-serve
 docs: $(DOCS)    ## build the documentation site in build/docs; any warning is an error
-	$(BIN)/python -P docs/generate.py
+	$(BIN)/python docs/generate.py
 	$(BIN)/zensical build --clean --strict
 
 docs-serve: docs ## serve the documentation, with search, at http://127.0.0.1:8000
@@ -192,7 +192,7 @@ pins:            ## upgrade the versions in constraints.txt (UPGRADE= changes on
 	$(PYTHON) -m venv "$$scratch"; \
 	"$$scratch/bin/pip" install --quiet --disable-pip-version-check 'uv>=0.10'; \
 	echo torch > "$$scratch/excludes.txt"; \
-	"$$scratch/bin/uv" pip compile pyproject.toml --quiet $(UPGRADE) --all-extras --universal --python-version 3.11 \
+	"$$scratch/bin/uv" pip compile pyproject.toml --quiet $(UPGRADE) --all-extras --universal --python-version 3.10 \
 		--excludes "$$scratch/excludes.txt" --no-annotate --custom-compile-command 'make pins' -o constraints.txt
 
 tapes: setup     ## re-record the reference tapes after an intended change to the round logic

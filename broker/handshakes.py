@@ -29,7 +29,7 @@ def handshake_result(sent: bytes) -> Literal["accepted", "rejected", "pending"]:
             return "accepted"
         if sent.startswith(b"\x05ERROR", body):
             return "rejected"
-        at = body + int.from_bytes(sent[at + 1 : body])
+        at = body + int.from_bytes(sent[at + 1 : body], "big")
     return "pending"
 
 

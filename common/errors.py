@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NoReturn, Self
+from typing import NoReturn
+
+from typing_extensions import Self
 
 from .printable import printable
 from .redaction import redact

@@ -22,7 +22,7 @@ import sys
 import threading
 import time
 from collections.abc import Mapping, MutableMapping
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any, cast
 
@@ -170,7 +170,7 @@ def _complete(_: Any, method: str, event: MutableMapping[str, Any]) -> MutableMa
     """Add the standard fields, in front; a caller's field of the same name gets a trailing underscore."""
     part = event.pop("part", "")
     process = encodable(_outputs.process or part)
-    now = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    now = datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     level, name = method if method in LEVELS else "error", encodable(str(event.pop("event", "")))
     complete: dict[str, Any] = {"ts": now, "level": level, "process": process, "event": name}
     if part and part != process:

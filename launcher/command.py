@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from contextlib import chdir, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Self
+
+from typing_extensions import Self
 
 from ..common.errors import SettingError
 from ..common.files import write_text

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import time
 from importlib.util import find_spec
 
 from ..common.config import DASHBOARD_PORT, variable
 from ..common.errors import DilocoError
 from ..common.log import get_logger
+from ..common.process.run_module import module_command
 from ..common.run.folder import RunFolder, display_path
 from .child_processes import ChildProcesses, last_line, spawn
 from .ports import LOOPBACK, choose_port
@@ -35,7 +35,7 @@ class Dashboard:
         token = os.environ.get(_TOKEN, "")
 
         def launch() -> subprocess.Popen[bytes]:
-            program = [sys.executable, "-P", "-m", "decoupled_diloco.cli", "--parent", str(os.getpid())]
+            program = [*module_command("decoupled_diloco.cli"), "--parent", str(os.getpid())]
             command = [*program, "dashboard", str(self._folder.path), "--port", str(port)]
             return spawn(command, self._folder.stderr("dashboard"), 1, {variable("redis"): redis, _TOKEN: token})
 

@@ -14,9 +14,9 @@ import time
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Self
 
 import redis
+from typing_extensions import Self
 
 from ..common.errors import DilocoError, SettingError
 from ..common.process import signals

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -15,6 +14,7 @@ from ..common.config import COPY_VARIABLE, flag, variable
 from ..common.net.sockets import Address
 from ..common.process import outcome
 from ..common.process.limits import usable_cores
+from ..common.process.run_module import module_command
 from ..common.run.folder import RunFolder
 from ..common.run.journal import FOLDER
 from . import reaper
@@ -142,7 +142,7 @@ def _diloco(
 ) -> Launch:
     """Return a function that starts `diloco ARGUMENTS` as the process `name`."""
     own = ["--parent", str(os.getpid()), "--log-file", str(prepared.folder.log(name))]
-    command = [sys.executable, "-P", "-m", "decoupled_diloco.cli", *own, *arguments]
+    command = [*module_command("decoupled_diloco.cli"), *own, *arguments]
     return partial(spawn, command, prepared.folder.stderr(name), threads, (environment or {}) | _access(prepared, name))
 
 

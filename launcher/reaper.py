@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from ..common.process.run_module import module_command
 from ..common.process.signals import die_with, execute
 
 _MARKER = "DECOUPLED_DILOCO_PROCESS_TREE"
@@ -23,7 +24,7 @@ _POLL_SECONDS = 0.1
 
 def wrap(command: Sequence[str]) -> list[str]:
     """Return a command that runs `command` under the reaper, as a child of this process."""
-    return [sys.executable, "-P", "-m", __name__, str(os.getpid()), *command]
+    return [*module_command(__name__), str(os.getpid()), *command]
 
 
 def main(parent: int, command: list[str]) -> None:

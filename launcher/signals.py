@@ -8,7 +8,9 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
-from typing import Any, Self
+from typing import Any
+
+from typing_extensions import Self
 
 from ..common.process.signals import handle_stop_signals, stop_exit_code
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import Self
 
 from torch import nn
+from typing_extensions import Self
 
 from ..common.config import RunSettings, TaskSettings
 from ..common.errors import DilocoError

@@ -26,10 +26,11 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import fmean
 from traceback import walk_tb
-from typing import Any, Self
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import Self
 
 from ..common.config import RunSettings, TaskSettings
 from ..common.errors import DilocoError, Diverged, LimitReached, SettingError

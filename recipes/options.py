@@ -10,7 +10,8 @@ import os
 import re
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Self
+
+from typing_extensions import Self
 
 from ..common.config import Settings
 from ..common.run.folder import Setup

@@ -66,7 +66,7 @@ class Row:
     @property
     def rank(self) -> float:
         """A hash from 0 to 1 that decides the split, so that no learner trains on a copy of a held-out row."""
-        return int.from_bytes(hashlib.sha256(self.content).digest()[:6]) / 2**48
+        return int.from_bytes(hashlib.sha256(self.content).digest()[:6], "big") / 2**48
 
 
 class Rows:

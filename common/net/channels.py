@@ -27,7 +27,7 @@ class Channel(IntEnum):
     @property
     def signature(self) -> bytes:
         """The first bytes that a client of this channel sends."""
-        return b"\xff" + (self + 1).to_bytes(8) + b"\x7f"
+        return b"\xff" + (self + 1).to_bytes(8, "big") + b"\x7f"
 
 
 @dataclass(frozen=True)

@@ -15,10 +15,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Self
+from typing import Any
 from urllib.parse import urlsplit
 
 import zmq
+from typing_extensions import Self
 
 from ..config import DEFAULT_PORT, HEARTBEAT_SECONDS, MESSAGE_BYTES, SILENT_HEARTBEATS
 from ..errors import Malformed, ProtocolMismatch, SettingError

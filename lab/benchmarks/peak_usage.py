@@ -8,7 +8,8 @@ import threading
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from typing import Self
+
+from typing_extensions import Self
 
 SAMPLE_SECONDS = 0.02
 DISK_EVERY = 25

@@ -7,18 +7,19 @@ import math
 import os
 import shutil
 import signal
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 from decoupled_diloco.common.errors import DilocoError
 from decoupled_diloco.common.files import write_json
+from decoupled_diloco.common.process.run_module import module_command
 from decoupled_diloco.common.process.signals import handle_stop_signals
 from decoupled_diloco.launcher.child_processes import ChildProcesses, last_line, spawn
 from decoupled_diloco.launcher.ports import broker_port
+from typing_extensions import Self
 
 POLL_SECONDS = 0.005
 
@@ -54,7 +55,7 @@ class Processes:
 
     def start(self, name: str, module: str, *arguments: object) -> int:
         """Run `python -m MODULE`; returns its process id."""
-        command = [sys.executable, "-P", "-m", module, *map(str, arguments)]
+        command = [*module_command(module), *map(str, arguments)]
         child = self._children.add(name, lambda: spawn(command, self._output(name), threads=1))
         return 0 if child.process is None else child.process.pid
 

@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from typing import Any, Self
+from typing import Any
 
 import torch
 import zmq
@@ -25,6 +25,7 @@ from decoupled_diloco.common.net.messages import (
 from decoupled_diloco.common.net.sockets import CONTROL_MESSAGES, Address, Context, PublishSocket, SubscribeSocket
 from decoupled_diloco.common.tensors.codec import CODECS
 from decoupled_diloco.common.tensors.fragments import Plan
+from typing_extensions import Self
 
 BULK_MESSAGES = 16
 REPORT_SECONDS = 0.5

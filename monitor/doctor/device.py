@@ -9,7 +9,6 @@ import os
 import platform
 import shlex
 import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -23,6 +22,7 @@ from ...common.config import AdoptName, RunSettings
 from ...common.errors import Malformed, SettingError
 from ...common.net.frames import split
 from ...common.net.messages import Call, Update
+from ...common.process.run_module import module_command
 from ...common.tensors.codec import CODECS, BlockQuantized
 from ...common.tensors.device import CPU, describe_backend, device_name, is_asynchronous, own_stream, select_device
 from ...common.tensors.digests import digest, version_digest
@@ -73,7 +73,7 @@ def describe_system() -> Check:
 
 def check_session(device: torch.device) -> Check:
     """Train a small model on `device` from join() to the final weights, in a process of its own."""
-    command = [sys.executable, "-m", f"{__package__}.trial_run", str(device)]
+    command = [*module_command(f"{__package__}.trial_run"), str(device)]
     # The trial has its own broker, so it must not use this machine's key, name or run.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("DILOCO_")}
     try:

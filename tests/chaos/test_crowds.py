@@ -65,7 +65,10 @@ class SpotLearner:
 def longest_gap(run: KeyedRun, since: float) -> float:
     """The longest time since then in which one of the honest learners had no merge."""
     run.wait_for_merges(4, "the run goes on")
-    rows = [(datetime.fromisoformat(row["ts"]).timestamp(), row["learners"].split(",")) for row in run.events("merged")]
+    rows = [
+        (datetime.strptime(row["ts"], "%Y-%m-%dT%H:%M:%S.%f%z").timestamp(), row["learners"].split(","))
+        for row in run.events("merged")
+    ]
     times = ([since, *(at for at, names in rows if at > since and name in names)] for name in HONEST)
     return max(after - before for each in times for before, after in pairwise(each))
 

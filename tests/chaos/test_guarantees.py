@@ -65,7 +65,7 @@ def start_spare(cluster: Cluster, name: str, prepare: Task | None = None) -> Non
 def cold_start(cluster: Cluster, site: int) -> Task:
     """Replace the forked process with a new interpreter, which has to import torch."""
     arguments = ["--log-file", cluster.log_file(f"syncer-{site}"), *cluster.syncer_arguments(site)]
-    return partial(execute, [sys.executable, "-P", "-m", "decoupled_diloco.cli", *map(str, arguments)])
+    return partial(execute, [sys.executable, "-m", "decoupled_diloco.cli", *map(str, arguments)])
 
 
 def finish_and_verify(cluster: Cluster, site: int = 1) -> dict[str, Any]:

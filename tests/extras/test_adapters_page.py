@@ -32,7 +32,7 @@ def test_two_trainers_end_with_the_same_model(tmp_path: Path, monkeypatch: pytes
             return process
 
         settings = ("--own-model", "--steps", "30", "--quorum", "2")
-        started("-P", "-m", "decoupled_diloco.cli", "syncer", "--broker", address, *settings)
+        started("-m", "decoupled_diloco.cli", "syncer", "--broker", address, *settings)
         said = [learner.communicate()[0] for learner in [started(str(script)) for _ in range(2)]]
     losses = [re.findall(r"^loss (\d+\.\d{4})$", each, re.MULTILINE) for each in said]
     assert losses[0] == losses[1] != [], "\n".join(said)

@@ -45,7 +45,7 @@ def stack(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ExitStack
 
 
 def start(stack: ExitStack, *command: str) -> subprocess.Popen[bytes]:
-    program = [sys.executable, "-P", "-m", "decoupled_diloco.cli", *command]
+    program = [sys.executable, "-m", "decoupled_diloco.cli", *command]
     process = stack.enter_context(subprocess.Popen(program, stdout=subprocess.PIPE))
     stack.callback(process.kill)
     return process
@@ -82,7 +82,7 @@ def test_two_learners_fine_tune_an_adapter_that_reloads(
     assert (up.wait(), learner.wait()) == (0, 0)
     results = json.loads(up.communicate()[0])
     idle = "import decoupled_diloco.syncer.loop; print(open('/proc/self/status').read())"
-    growth = max(peaks) - peak_bytes(subprocess.check_output([sys.executable, "-P", "-c", idle], text=True))
+    growth = max(peaks) - peak_bytes(subprocess.check_output([sys.executable, "-c", idle], text=True))
     assert growth < BASE_BYTES / 3
     assert [row["tokens_merged"] > 0 for row in results["learners"]] == [True, True]
     assert results["bytes_up"] + results["bytes_down"] < 30e6

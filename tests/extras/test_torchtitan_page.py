@@ -20,7 +20,7 @@ def test_a_model_of_torchtitan_is_trained_by_a_mesh(tmp_path: Path) -> None:
     for library in ("torchtitan", "triton"):
         pytest.importorskip(library, reason="torchtitan is not installed: pip install torchtitan==0.3.0 triton")
     with running_broker() as address:
-        syncer = ("-P", "-m", "decoupled_diloco.cli", "syncer", "--broker", address, "--own-model", "--steps", "30")
+        syncer = ("-m", "decoupled_diloco.cli", "syncer", "--broker", address, "--own-model", "--steps", "30")
         torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", str(SCRIPT))
         with subprocess.Popen([sys.executable, *syncer], cwd=tmp_path) as running:
             try:

@@ -25,7 +25,7 @@ MACHINE = {"cores", "torch", "numba", "version", "load"}
 
 @contextmanager
 def start(*arguments: str) -> Iterator[subprocess.Popen[str]]:
-    command = [sys.executable, "-P", "-m", "diloco_lab.cli", "bench", *arguments]
+    command = [sys.executable, "-m", "diloco_lab.cli", "bench", *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
             yield process

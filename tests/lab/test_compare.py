@@ -58,7 +58,7 @@ def test_a_suite_tunes_each_cell_before_it_reports_it(tmp_path: Path) -> None:
 
 def test_ctrl_c_keeps_what_is_being_trained(tmp_path: Path) -> None:
     # two jobs: when one has just ended, another one is running
-    command = [sys.executable, "-P", "-c", SHORT_SUITE, "compare", "--jobs", "2", "--out", str(tmp_path)]
+    command = [sys.executable, "-c", SHORT_SUITE, "compare", "--jobs", "2", "--out", str(tmp_path)]
     child = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     assert child.stderr is not None
     assert "(11 left)" in child.stderr.readline()
@@ -92,7 +92,7 @@ def test_an_interrupt_while_a_cell_is_queued_keeps_that_cell(tmp_path: Path, mon
 
 
 def test_no_process_is_left_of_a_comparison_that_was_killed(tmp_path: Path) -> None:
-    command = [sys.executable, "-P", "-c", SHORT_SUITE, "compare", "--jobs", "2", "--out", str(tmp_path)]
+    command = [sys.executable, "-c", SHORT_SUITE, "compare", "--jobs", "2", "--out", str(tmp_path)]
     child = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     assert child.stderr is not None
     assert child.stderr.readline()
@@ -122,7 +122,7 @@ try:
 except DilocoError as wrong:
     print(wrong, said)
 """
-    done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=False)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert "pair.jsonl cannot be written: " in done.stdout, done.stderr
     assert done.stdout.endswith("[]\n"), "nothing is said to be kept"
     assert [r["seed"] for r in ResultsFile(tmp_path, PAIR, "text").rows] == [0]

@@ -14,7 +14,7 @@ def child(*lines: str, around: Sequence[str] = (), **environment: str) -> subpro
     root = Path(__file__).parent
     program = "\n".join(["import os, sys", f"sys.path.insert(0, {str(root)!r})", *lines])
     return subprocess.Popen(
-        [*around, sys.executable, "-P", "-c", program],
+        [*around, sys.executable, "-c", program],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

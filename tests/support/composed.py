@@ -8,9 +8,10 @@ import secrets
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 from transport import free_port
+from typing_extensions import Self
 from waiting import wait_for
 
 ROOT = Path(__file__).parents[2]

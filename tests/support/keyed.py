@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import zmq
 from by_hand import events, learner, syncer
@@ -21,6 +21,7 @@ from decoupled_diloco.learner.state.identity import identify, layout_to_send
 from decoupled_diloco.recipes.transformer import Transformer
 from run import FOR_EVER, Process, resident_mib
 from transport import free_port
+from typing_extensions import Self
 from waiting import wait_for
 
 TASK = TaskSettings(layers=1, width=32, sequence_length=32, batch_sequences=4)

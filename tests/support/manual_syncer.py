@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, TypeVar
 
 from decoupled_diloco.common.config import RunSettings, SyncerConfig
 from decoupled_diloco.common.net.messages import (
@@ -47,6 +47,7 @@ from decoupled_diloco.syncer.protocol.write_ahead import Records, decode_entry
 from decoupled_diloco.syncer.rounds.types import Contribution
 from decoupled_diloco.syncer.transport import Transport
 from torch import Tensor, nn
+from typing_extensions import Self
 from waiting import wait_for
 
 M = TypeVar("M", bound=Message)

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import msgpack
 import zmq
@@ -20,6 +20,7 @@ from decoupled_diloco.common.net.channels import Channel, Endpoint
 from decoupled_diloco.common.net.frames import encode, split
 from decoupled_diloco.common.net.messages import Delta
 from decoupled_diloco.common.net.sockets import SUBSCRIBE, Address, SubscribeSocket
+from typing_extensions import Self
 from waiting import wait_for
 
 Frames = list[bytes]

@@ -6,7 +6,8 @@ import select
 import socket
 import threading
 from contextlib import suppress
-from typing import Self
+
+from typing_extensions import Self
 
 
 class Router:

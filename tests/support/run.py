@@ -16,14 +16,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import redis
 from decoupled_diloco.common.run.folder import RunFolder
 from transport import free_port
+from typing_extensions import Self
 from waiting import wait_for
 
-DILOCO = [sys.executable, "-P", "-m", "decoupled_diloco.cli"]
+DILOCO = [sys.executable, "-m", "decoupled_diloco.cli"]
 MODEL = ["--layers", "1", "--width", "32", "--sequence-length", "32", "--batch-sequences", "4"]
 TOKENS_A_STEP = 4 * 32
 FRAGMENTS = 6

@@ -144,6 +144,5 @@ def running_cluster() -> Iterator[Cluster]:
         try:
             eventually(lambda: cluster.call("sinfo", "-h", "-o", "%t") == "idle", "all nodes are idle")
         except AssertionError as error:
-            error.add_note("\n".join(path.read_text() for path in root.glob("*.log")))
-            raise
+            raise AssertionError("\n".join(path.read_text() for path in root.glob("*.log"))) from error
         yield cluster

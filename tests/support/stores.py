@@ -8,7 +8,8 @@ import socket
 import ssl
 import threading
 from pathlib import Path
-from typing import Self
+
+from typing_extensions import Self
 
 # For localhost and 127.0.0.1, self-signed, valid until 2120. It protects nothing: the key is public by being here.
 _CERTIFICATE = """\

@@ -13,7 +13,7 @@ import threading
 from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import zmq
 from decoupled_diloco.broker.broker import Broker
@@ -22,6 +22,7 @@ from decoupled_diloco.common.net.channels import Endpoint
 from decoupled_diloco.common.net.frames import split
 from decoupled_diloco.common.net.messages import Delta, Message, Update
 from decoupled_diloco.common.net.sockets import Address, Context, PublishSocket, SubscribeSocket, Waker, is_ipv6
+from typing_extensions import Self
 from waiting import wait_for
 
 HWM = 256
@@ -88,7 +89,7 @@ class BrokerChild:
         self.start()
 
     def start(self) -> None:
-        arguments = [sys.executable, "-P", "-c", CHILD, str(self.address.port), str(self.queue_mib)]
+        arguments = [sys.executable, "-c", CHILD, str(self.address.port), str(self.queue_mib)]
         self.process = subprocess.Popen(arguments, stderr=subprocess.PIPE, text=True)
 
     def kill(self) -> None:

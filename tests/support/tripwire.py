@@ -8,8 +8,15 @@ import sys
 import traceback
 from dataclasses import dataclass
 from pathlib import Path
+from types import FrameType
 
 OPERATIONS = frozenset({"open", "os.link", "os.rename", "os.remove", "os.mkdir", "os.rmdir", "os.scandir"})
+
+
+def method_name(frame: FrameType) -> str:
+    """Return `Class.method`, or a plain function's name. `co_qualname` needs Python 3.11."""
+    owner = f"{type(frame.f_locals['self']).__name__}." if "self" in frame.f_locals else ""
+    return owner + frame.f_code.co_name
 
 
 @dataclass(frozen=True)
@@ -35,7 +42,7 @@ class Tripwire:
 
         def audit(operation: str, _arguments: object) -> None:
             if operation in OPERATIONS and self.path.exists():
-                stack = [(frame.f_code.co_qualname, line) for frame, line in traceback.walk_stack(sys._getframe(1))]
+                stack = [(method_name(frame), line) for frame, line in traceback.walk_stack(sys._getframe(1))]
                 names = [name for name, _ in stack]
                 if self.function in names and next(count) == self.skip:
                     self.path.write_text(f"{operation} {stack[: names.index(self.function) + 1]}")

@@ -8,7 +8,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, Self
+from typing import Any
 
 import pytest
 import zmq
@@ -29,6 +29,7 @@ from decoupled_diloco.common.net.messages import (
 from decoupled_diloco.common.net.sockets import SubscribeSocket
 from keyed import RUN, START_SECONDS, Insider, KeyedRun
 from run import resident_mib
+from typing_extensions import Self
 from waiting import wait_for
 
 pytestmark = pytest.mark.slow

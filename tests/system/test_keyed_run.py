@@ -146,7 +146,7 @@ def test_a_syncer_that_keeps_serving_completes_late_learners_and_exports_to_a_pi
     syncer.wait_for_output("already_finished", SECONDS)
     assert site.learner("site-2", "--key", key).wait(SECONDS) == 0
     folder = RunFolder(site.place / "runs" / "it")
-    export = [sys.executable, "-P", "-m", "decoupled_diloco.cli", "export", str(folder.path), "--to", "-"]
+    export = [sys.executable, "-m", "decoupled_diloco.cli", "export", str(folder.path), "--to", "-"]
     assert subprocess.run(export, capture_output=True, check=True).stdout == folder.model.read_bytes()
     syncer.signal(signal.SIGTERM)
     assert syncer.wait(SECONDS) == 0

@@ -71,7 +71,7 @@ def config(run: ManualSyncer) -> LearnerConfig:
 
 
 def started(command: str, address: str, *arguments: str) -> subprocess.Popen[str]:
-    line = [sys.executable, "-P", "-m", "decoupled_diloco.cli", command, "--broker", address, *arguments]
+    line = [sys.executable, "-m", "decoupled_diloco.cli", command, "--broker", address, *arguments]
     return subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 

@@ -58,7 +58,7 @@ def test_meshes_train_together_and_one_that_loses_a_process_joins_again(tmp_path
             return process
 
         settings = ("--own-model", "--steps", "60", "--quorum", "2")
-        started("-P", "-m", "decoupled_diloco.cli", "syncer", "--broker", address, *settings)
+        started("-m", "decoupled_diloco.cli", "syncer", "--broker", address, *settings)
         torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "--max-restarts=1")
         learners = [started(*torchrun, name) for name in ("fsdp.py", "ddp.py")]
         said = [learner.communicate()[0] for learner in learners]

@@ -90,7 +90,7 @@ def test_a_free_port_that_another_process_takes_first_is_exchanged(
 @pytest.mark.parametrize("frozen", [False, True])
 def test_it_dies_with_a_parent_that_is_killed_even_while_frozen(tmp_path: Path, frozen: bool) -> None:
     holder = subprocess.Popen(
-        [sys.executable, "-P", "-c", HOLDER, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        [sys.executable, "-c", HOLDER, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     )
     assert holder.stdin is not None
     assert holder.stdout is not None

@@ -5,10 +5,10 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
+import tomli
 
 ROOT = Path(__file__).parents[2]
 NAME = "decoupled_diloco"
@@ -30,7 +30,7 @@ def ids(path: Path) -> str:
 
 
 def test_every_folder_with_code_is_listed_as_a_package_and_no_other() -> None:
-    settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
+    settings = tomli.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
     folders = {path.parent.relative_to(ROOT) for path in sources()}
     expected = {NAME} | {".".join((NAME, *folder.parts)) for folder in folders}
     assert set(settings["packages"]) == expected
@@ -57,7 +57,7 @@ def test_type_checkers_see_every_part() -> None:
 def test_what_needs_no_torch_does_not_load_it(module: str) -> None:
     heavy = ("torch", "numpy", "matplotlib", "redis", "safetensors")
     program = f"import sys, {NAME}.{module}; print(sorted(set(sys.modules) & set({heavy!r})))"
-    done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, check=True)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
 
 
@@ -85,7 +85,7 @@ def test_only_commands_handle_signals_and_what_a_program_of_the_user_s_imports_d
         "print(before == [signal.getsignal(n) for n in signal.valid_signals()] and sys.excepthook is hooks)\n"
         f"print('{NAME}.recipes.process_startup' in sys.modules)"
     )
-    done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, check=True)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["True", "False"]
 
 

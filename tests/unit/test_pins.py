@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import tomllib
 from itertools import chain
 from pathlib import Path
 
 import pytest
+import tomli
 from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[2]
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-LAB = tomllib.loads((ROOT / "lab" / "pyproject.toml").read_text("utf-8"))["project"]
+PROJECT = tomli.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+LAB = tomli.loads((ROOT / "lab" / "pyproject.toml").read_text("utf-8"))["project"]
 PINS = [Requirement(line) for line in (ROOT / "constraints.txt").read_text("utf-8").splitlines() if line[0] != "#"]
 
 

@@ -106,7 +106,7 @@ def printed_checks(stdout: str) -> dict[str, tuple[str, str]]:
 def command(setup: str, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
     """Run `diloco doctor` in a process that executes `setup` first."""
     program = f"{setup}\nfrom decoupled_diloco.cli.commands import main\nmain()"
-    line = [sys.executable, "-P", "-c", program, "doctor", *arguments]
+    line = [sys.executable, "-c", program, "doctor", *arguments]
     return subprocess.run(line, env=environment, capture_output=True, text=True, check=False)
 
 
@@ -270,7 +270,7 @@ def test_both_directions_of_an_asymmetric_link_are_measured(rtt_ms: int, up: int
         port, machine = free_port(), f"wan.Machine(rtt_ms={rtt_ms}, up_mbit={up}, down_mbit={down})"
         program = "import asyncio; from diloco_lab.benchmarks import wan; "
         program += f"asyncio.run(wan.shaped_link({port}, {Address.parse(address).port}, {machine}))"
-        with subprocess.Popen([sys.executable, "-P", "-c", program]) as proxy:
+        with subprocess.Popen([sys.executable, "-c", program]) as proxy:
             try:
                 assert not exit_code(diagnose(f"tcp://127.0.0.1:{port}", quick=True, timeout_seconds=120))
                 for _ in range(4):  # on a busy machine, the proxy itself may fall short of its rates

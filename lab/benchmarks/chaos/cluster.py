@@ -16,7 +16,7 @@ from functools import partial
 from importlib import import_module
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import redis
 import zmq
@@ -34,6 +34,7 @@ from decoupled_diloco.launcher.child_processes import last_line
 from decoupled_diloco.launcher.embedded_redis import EmbeddedRedis
 from decoupled_diloco.launcher.ports import LOOPBACK, broker_port
 from decoupled_diloco.monitor.stop_run import stop_run
+from typing_extensions import Self
 
 from ..processes import Processes
 from ..settings import ChaosBench

@@ -1,6 +1,6 @@
 """Cost of the callbacks of `adapters/`, relative to the same trainers with bare calls of session.step().
 
-    .venv/bin/python -P lab/benchmarks/scripts/adapter_overhead.py [--steps 300]
+    .venv/bin/python lab/benchmarks/scripts/adapter_overhead.py [--steps 300]
 
 A GPT-2 of 10 M parameters trains in a run, 64 tokens per step, on one thread. Blocks of two steps with the callback
 alternate with blocks in which the same trainer only calls session.step(). Prints medians of CPU time: for each kind of

@@ -39,7 +39,6 @@ def real_run(place: Path, learners: int, steps: int, mean_life_seconds: float, s
     """Run `diloco up` with random kills, and return its metrics."""
     command = [
         sys.executable,
-        "-P",
         *("-m", "decoupled_diloco.cli"),
         "up",
         *("--run", "it"),

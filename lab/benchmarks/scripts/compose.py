@@ -70,7 +70,7 @@ def first_merge(clock: float) -> float:
         log = compose("exec", "-T", "syncer", "cat", "/results/run/logs/syncer.jsonl")
         for row in map(json.loads, log.splitlines()):
             if row["event"] == "merged":
-                return datetime.fromisoformat(row["ts"]).timestamp()
+                return datetime.strptime(row["ts"], "%Y-%m-%dT%H:%M:%S.%f%z").timestamp()
         time.sleep(0.5)
     raise RuntimeError(f"nothing was merged within {LONGEST_SECONDS:g} s")
 

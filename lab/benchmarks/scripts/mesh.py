@@ -1,6 +1,6 @@
 """Time in session.step(), and memory, of learners that are one process each, and of one that is a mesh of as many.
 
-    .venv/bin/python -P lab/benchmarks/scripts/mesh.py [--million 50] [--processes 2] [--end 100]
+    .venv/bin/python lab/benchmarks/scripts/mesh.py [--million 50] [--processes 2] [--end 100]
 
 For each way to train (alone, ddp, fsdp) it starts a broker, a syncer and that many training processes on this machine,
 and prints for each of them:

@@ -343,5 +343,5 @@ def test_a_full_store_is_reported(pair: RegistryAndRedis) -> None:
 
 def test_importing_the_registry_loads_no_torch() -> None:
     code = "import sys, decoupled_diloco.common.registry.registry; print('torch' in sys.modules)"
-    done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, check=True, timeout=60)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, timeout=60)
     assert done.stdout.strip() == b"False"

@@ -8,7 +8,7 @@ GREETING = bytes(64)
 
 
 def command(body: bytes) -> bytes:
-    return (b"\x04" + bytes([len(body)]) if len(body) < 256 else b"\x06" + len(body).to_bytes(8)) + body
+    return (b"\x04" + bytes([len(body)]) if len(body) < 256 else b"\x06" + len(body).to_bytes(8, "big")) + body
 
 
 def test_a_handshake_is_accepted_exactly_when_the_ready_command_begins() -> None:

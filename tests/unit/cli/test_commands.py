@@ -82,7 +82,7 @@ def test_help_loads_nothing_heavy() -> None:
         "heavy = {'torch', 'zmq', 'redis', 'matplotlib', 'rich', 'numpy'} & set(sys.modules);"
         "print(*heavy, file=sys.stderr)"
     )
-    done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert "up" in done.stdout
     assert done.stderr.split() == []
 
@@ -217,7 +217,7 @@ def test_a_taken_port_is_named_and_by_default_avoided(refuse: Refuse, monkeypatc
 def test_two_runs_that_start_in_the_same_moment_do_not_choose_the_same_ports() -> None:
     ask = "from decoupled_diloco.launcher.ports import broker_port; print(broker_port(0), flush=True); input()"
     children = [
-        subprocess.Popen([sys.executable, "-P", "-c", ask], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        subprocess.Popen([sys.executable, "-c", ask], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         for _ in range(3)
     ]
     try:

@@ -345,7 +345,7 @@ def test_a_key_on_standard_output_is_a_key_file_and_nothing_else(
 
 
 def test_a_key_that_standard_output_does_not_take_is_not_granted_either(tmp_path: Path) -> None:
-    diloco = [sys.executable, "-P", "-m", "decoupled_diloco.cli", "keys", "new", *ABOUT, "--dir", str(tmp_path)]
+    diloco = [sys.executable, "-m", "decoupled_diloco.cli", "keys", "new", *ABOUT, "--dir", str(tmp_path)]
     with Path("/dev/full").open("w") as full:
         done = subprocess.run([*diloco, "--out", "-"], stdout=full, stderr=subprocess.PIPE, text=True, check=False)
     assert done.returncode != 0
@@ -377,7 +377,7 @@ def test_a_key_that_cannot_be_written_is_not_granted_either(tmp_path: Path, caps
 def test_names_outside_ascii_are_refused_and_folders_outside_ascii_are_not(tmp_path: Path) -> None:
     folder = tmp_path / "Schlüssel 🗝"
     environment = {**os.environ, "LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
-    diloco = [sys.executable, "-P", "-m", "decoupled_diloco.cli", "keys", "new", "--role", "learner", "--run", "run"]
+    diloco = [sys.executable, "-m", "decoupled_diloco.cli", "keys", "new", "--role", "learner", "--run", "run"]
     for name, code in (("bob", 0), ("böb", 2)):
         done = subprocess.run(
             [*diloco, "--name", name, "--dir", str(folder)],

@@ -227,7 +227,7 @@ def test_encoding_and_decoding_start_no_threads_beside_those_that_train(tmp_path
         "    each.apply_step(vector, each.encode_step(vector, vector)[0])\n"
         "print(count() - before)\n"
     )
-    done = subprocess.run([sys.executable, "-P", script], capture_output=True, text=True, check=False)
+    done = subprocess.run([sys.executable, script], capture_output=True, text=True, check=False)
     assert (done.stdout.strip(), done.stderr) == ("0", "")
 
 

@@ -32,7 +32,7 @@ def events(path: Path) -> list[dict[str, Any]]:
 
 def in_a_fresh_process(code: str, **environment: str) -> subprocess.CompletedProcess[bytes]:
     return subprocess.run(
-        [sys.executable, "-P", "-c", code],
+        [sys.executable, "-c", code],
         env={"PATH": os.environ["PATH"], **environment},
         capture_output=True,
         check=True,

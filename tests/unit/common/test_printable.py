@@ -174,7 +174,7 @@ fail()
 
 @pytest.mark.parametrize("more", [[], ["without a hook"]])
 def test_whatever_prints_cannot_control_the_terminal(more: list[str]) -> None:
-    command = [sys.executable, "-P", "-W", "default", "-c", PRINTS, *more]
+    command = [sys.executable, "-W", "default", "-c", PRINTS, *more]
     environment = {**os.environ, "PYTHONPATH": str(ROOT / "tests" / "support"), "PYTHONIOENCODING": "utf-8"}
     done = subprocess.run(command, capture_output=True, encoding="utf-8", env=environment, check=False)
     assert done.returncode == 1
@@ -193,7 +193,7 @@ def test_a_picture_is_drawn_past_the_escapes_in_order_with_what_is_printed() -> 
     )
     environment = {**os.environ, "TERM": "xterm", "COLUMNS": "80"}
     environment.pop("NO_COLOR", None)
-    command = [sys.executable, "-P", "-c", program]
+    command = [sys.executable, "-c", program]
     done = subprocess.run(command, capture_output=True, encoding="utf-8", env=environment, check=True)
     assert done.stdout == "one\\x1b[2J\n\x1b[1mtwo\\x1b[2J\x1b[0m\nthree\n"
 

@@ -69,7 +69,7 @@ def run(
     place: Path, arguments: list[str], out: int | None = None, err: int | None = None, around: str = ""
 ) -> subprocess.CompletedProcess[bytes]:
     """A Python program with these descriptors; `around`: redirections by a shell."""
-    command = [sys.executable, "-P", *arguments]
+    command = [sys.executable, *arguments]
     if around:
         command = ["sh", "-c", f'exec "$@" {around}', "sh", *command]
     return subprocess.run(
@@ -120,7 +120,7 @@ def test_a_full_pipe_that_does_not_block_loses_nothing_that_is_read_in_time(tmp_
         "import decoupled_diloco.common.process.stdio as output; output.protect()\n"
         "for number in range(30_000): print('line', number)\n"
     )
-    with subprocess.Popen([sys.executable, "-P", "-c", code], cwd=tmp_path, stdout=write) as child:
+    with subprocess.Popen([sys.executable, "-c", code], cwd=tmp_path, stdout=write) as child:
         os.close(write)
         with open(read) as pipe:  # noqa: PTH123 a descriptor
             assert [line.split() for line in pipe] == [["line", str(number)] for number in range(30_000)]

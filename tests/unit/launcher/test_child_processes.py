@@ -130,7 +130,7 @@ def test_the_first_signal_requests_a_stop_and_the_second_ends_the_process(tmp_pa
         "    time.sleep(600)\n"
     )
     output = tmp_path / "out"
-    with output.open("w") as file, subprocess.Popen([sys.executable, "-P", "-c", code], stdout=file) as process:
+    with output.open("w") as file, subprocess.Popen([sys.executable, "-c", code], stdout=file) as process:
         wait_for(lambda: "up" in output.read_text(), "it is up")
         process.send_signal(signal.SIGINT)
         wait_for(lambda: "requested" in output.read_text(), "the signal was handled")

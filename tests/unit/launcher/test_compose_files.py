@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from pathlib import Path
 
+import tomli
 from decoupled_diloco.common.config import DERIVED, LAB_ONLY, LearnerConfig, RunSettings, TaskSettings, variable
 
 ROOT = Path(__file__).parents[3]
@@ -25,7 +25,7 @@ def requirements(name: str) -> set[str]:
 
 
 def declared() -> set[str]:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    project = tomli.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     extras = project["optional-dependencies"]
     return {*project["dependencies"], *extras["dashboard"], *extras["fast"], *extras["storage"]}
 
@@ -79,7 +79,7 @@ def test_nothing_has_a_name_or_a_place_that_a_second_project_would_want_too() ->
 
 def test_an_image_is_made_of_the_package_alone() -> None:
     allowed = {line[1:] for line in (ROOT / ".dockerignore").read_text("utf-8").splitlines() if line.startswith("!")}
-    packages = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["packages"]
+    packages = tomli.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["packages"]
     parts = {package.split(".")[1] for package in packages if "." in package}
     assert allowed >= parts | {"LICENSE", "README.md", "pyproject.toml", "constraints.txt", "py.typed", "__init__.py"}
     assert allowed & {"tests", "docs", "keys", "runs", ".git", ".venv"} == set()

@@ -39,7 +39,7 @@ def test_only_a_finished_run_is_a_success(
 
 def test_the_error_of_join_survives_a_launcher_that_hides_it(tmp_path: Path) -> None:
     script = "import decoupled_diloco, torch; decoupled_diloco.join(torch.nn.Linear(2, 2), None)"
-    launcher = ["sh", "-c", '"$@" || exit 1', "-", sys.executable, "-P", "-c", script]
+    launcher = ["sh", "-c", '"$@" || exit 1', "-", sys.executable, "-c", script]
     file = tmp_path / "termination-log"
     assert run_command(["--error-file", str(file), "learner", "--key", "absent.key", "--", *launcher]) == 2
     assert_mentions(file.read_text(), "absent.key", "No such file")
@@ -47,7 +47,7 @@ def test_the_error_of_join_survives_a_launcher_that_hides_it(tmp_path: Path) -> 
 
 def test_a_script_that_exits_with_0_on_sigterm_counts_as_interrupted() -> None:
     script = "trap 'exit 0' TERM; echo ready; sleep 60 & wait"
-    command = [sys.executable, "-P", "-m", "decoupled_diloco.cli", "learner", "--", "sh", "-c", script]
+    command = [sys.executable, "-m", "decoupled_diloco.cli", "learner", "--", "sh", "-c", script]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as learner:
         assert learner.stdout is not None
         assert learner.stdout.readline() == b"ready\n"

@@ -23,7 +23,7 @@ def test_joining_needs_no_redis_and_no_pictures() -> None:
         "import sys, decoupled_diloco; decoupled_diloco.join; "
         "print([m for m in ('redis', 'matplotlib', 'decoupled_diloco.syncer') if m in sys.modules])"
     )
-    done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, check=True)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
 
 

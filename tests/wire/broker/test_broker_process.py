@@ -102,7 +102,7 @@ print(json.dumps({"first": first, "last": message.sequence, "received": count, "
 def test_a_stopped_receiver_costs_a_bounded_queue_and_the_others_keep_pace_and_it_sees_what_it_missed() -> None:
     queue_mib, messages, chunk = 8, 1_500, bytes(64 * 1024)
     with BrokerChild(queue_mib=queue_mib) as broker, context() as made:
-        arguments = [sys.executable, "-P", "-c", STOPPED_RECEIVER, str(broker.address)]
+        arguments = [sys.executable, "-c", STOPPED_RECEIVER, str(broker.address)]
         sleeper = subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True)
         assert sleeper.stdout is not None
         try:

@@ -67,9 +67,9 @@ def test_requests_to_relay_elsewhere_are_dropped_without_an_answer(tmp_path: Pat
     with keyed_broker(tmp_path) as (broker, peers), network.create_server(("127.0.0.1", 0)) as target:
         port = target.getsockname()[1]
         requests = (
-            b"\x05\x01\x00\x05\x01\x00\x01\x7f\x00\x00\x01" + port.to_bytes(2),  # SOCKS5
+            b"\x05\x01\x00\x05\x01\x00\x01\x7f\x00\x00\x01" + port.to_bytes(2, "big"),  # SOCKS5
             f"CONNECT 127.0.0.1:{port} HTTP/1.1\r\n\r\n".encode(),
-            b"\xff" + (len(Channel) + 2).to_bytes(8) + b"\x7f",
+            b"\xff" + (len(Channel) + 2).to_bytes(8, "big") + b"\x7f",
             Channel.BULK_IN.signature + bytes(relay.HANDSHAKE_BYTES),
         )
         for request in requests:

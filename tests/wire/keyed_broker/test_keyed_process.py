@@ -82,7 +82,7 @@ def test_a_folder_without_keys_is_refused_and_no_port_is_taken(tmp_path: Path) -
 
 
 def child(port: int, *arguments: str) -> subprocess.Popen[str]:
-    diloco = [sys.executable, "-P", "-m", "decoupled_diloco.cli", "broker", "--port", str(port), *arguments]
+    diloco = [sys.executable, "-m", "decoupled_diloco.cli", "broker", "--port", str(port), *arguments]
     return subprocess.Popen(diloco, stderr=subprocess.PIPE, text=True)
 
 

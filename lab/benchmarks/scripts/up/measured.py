@@ -16,7 +16,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-DILOCO = [sys.executable, "-P", "-m", "decoupled_diloco.cli"]
+DILOCO = [sys.executable, "-m", "decoupled_diloco.cli"]
 TICK = os.sysconf("SC_CLK_TCK")
 PAGE = os.sysconf("SC_PAGE_SIZE")
 SAMPLE_SECONDS = 0.5
@@ -98,7 +98,7 @@ def _first_merge(folder: Path, began: float) -> float | None:
         for line in lines:
             row = json.loads(line)
             if row["event"] == "merged":
-                return datetime.fromisoformat(row["ts"]).timestamp() - began
+                return datetime.strptime(row["ts"], "%Y-%m-%dT%H:%M:%S.%f%z").timestamp() - began
     return None
 
 
