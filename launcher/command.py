@@ -7,7 +7,7 @@ import os
 import re
 import shutil
 from collections.abc import Sequence
-from contextlib import chdir, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -30,8 +30,11 @@ class Command:
     def __post_init__(self) -> None:
         """Raise SettingError if the program is not executable."""
         program = self.for_learner("learner-1")[0]
-        with suppress(OSError), chdir(self.directory):
-            if shutil.which(program):
+        # Relative paths, also those on PATH, start at the command's directory.
+        folders = [""] if os.sep in program else os.get_exec_path()
+        with suppress(OSError):
+            directory = self.directory.resolve(strict=True)
+            if any(shutil.which(directory / folder / program) for folder in folders):
                 return
         script = program if program.endswith(".py") else "train.py"
         raise SettingError(

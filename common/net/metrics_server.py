@@ -19,7 +19,6 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 from wsgiref.simple_server import WSGIRequestHandler
-from wsgiref.types import StartResponse, WSGIEnvironment
 
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector, make_wsgi_app
 from prometheus_client.core import InfoMetricFamily
@@ -101,7 +100,7 @@ class MetricsServer:
         self._server.shutdown()
         self._server.server_close()
 
-    def _respond(self, request: WSGIEnvironment, start_response: StartResponse) -> Iterator[bytes]:
+    def _respond(self, request: dict[str, Any], start_response: Callable[..., object]) -> Iterator[bytes]:
         if not _is_known_host(request.get("HTTP_HOST", ""), self._host):
             start_response("400 Bad Request", [("Content-Type", "text/plain")])
             yield b"Unknown host name: use an IP address, or the HOST of --metrics-address\n"

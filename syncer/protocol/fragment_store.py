@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Collection
 from concurrent.futures import Executor
 from functools import cached_property
-from statistics import fmean
+from math import fsum
 
 from ...common.errors import Malformed
 from ...common.net.frames import split
@@ -70,7 +70,8 @@ class FragmentStore:
 
         """
         deltas = [a.outer_gradient for a in closed.answers]
-        steps = fmean([a.steps for a in closed.answers], weighting.shares)
+        shares = weighting.shares
+        steps = fsum(a.steps * share for a, share in zip(closed.answers, shares, strict=True)) / fsum(shares)
         with spill.merging():
             return self.model.merge(
                 closed.call.fragment,

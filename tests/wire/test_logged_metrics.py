@@ -43,7 +43,7 @@ def test_values_reach_the_folder_and_redis_and_invalid_ones_are_only_warnings(tm
                 began = time.monotonic()
                 for count in range(1000):
                     session.log(count=count, **invalid)
-                session.log({"<b>val loss": np.float32(0.5)}, nan=math.nan, huge=10**400)  # type: ignore[dict-item]
+                session.log({"<b>val loss": np.float32(0.5)}, nan=math.nan, huge=10**400)
                 session.log(0.5)  # type: ignore[arg-type]
                 wait_for(lambda: "run" in list_runs(redis.url), "Redis has the run")
                 source = RunSource("run", redis.url)
