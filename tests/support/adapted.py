@@ -7,7 +7,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from itertools import cycle
-from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import decoupled_diloco
@@ -62,22 +62,23 @@ def rows(seed: int, number: int = 8000) -> Any:
 def with_huggingface(
     address: str, model: nn.Module, *, optimizer: Any = None, data: Any = None, compiles: bool = False, **options: Any
 ) -> None:
-    arguments = transformers.TrainingArguments(
-        output_dir=str(Path.cwd()),
-        max_steps=MOST_STEPS,
-        learning_rate=RATE,
-        per_device_train_batch_size=BATCH,
-        save_strategy="no",
-        report_to="none",
-        use_cpu=True,
-        disable_tqdm=True,
-        torch_compile=compiles,
-        torch_compile_backend="eager" if compiles else None,
-    )
-    callbacks: Any = [huggingface.DilocoCallback(address, **options)]
-    transformers.Trainer(
-        model, arguments, train_dataset=data or rows(0), callbacks=callbacks, optimizers=(optimizer, None)
-    ).train()
+    with TemporaryDirectory() as folder:
+        arguments = transformers.TrainingArguments(
+            output_dir=folder,
+            max_steps=MOST_STEPS,
+            learning_rate=RATE,
+            per_device_train_batch_size=BATCH,
+            save_strategy="no",
+            report_to="none",
+            use_cpu=True,
+            disable_tqdm=True,
+            torch_compile=compiles,
+            torch_compile_backend="eager" if compiles else None,
+        )
+        callbacks: Any = [huggingface.DilocoCallback(address, **options)]
+        transformers.Trainer(
+            model, arguments, train_dataset=data or rows(0), callbacks=callbacks, optimizers=(optimizer, None)
+        ).train()
 
 
 class Module(LightningModule):  # type: ignore[misc]
