@@ -400,8 +400,9 @@ def load_model(folder: Path, name: str, dtype: str, *, pretrained: bool) -> Any:
 
         if not pretrained:
             return AutoModelForCausalLM.from_config(**options)
+        # With use_kernels, which recent releases enable by default, train() and eval() download code on a GPU.
         model, report = AutoModelForCausalLM.from_pretrained(
-            folder, local_files_only=True, use_safetensors=True, output_loading_info=True, **options
+            folder, local_files_only=True, use_safetensors=True, use_kernels=False, output_loading_info=True, **options
         )
     if missing := report["missing_keys"]:
         raise SettingError(f"model {name} has no weights for {min(missing)}; set --model to a complete language model")

@@ -457,6 +457,11 @@ def test_a_kernel_that_the_model_names_is_not_loaded(folder: Path, tmp_path: Pat
     assert model.config._attn_implementation == "sdpa"
 
 
+def test_switching_between_training_and_evaluation_fetches_no_hub_kernels(folder: Path, tmp_path: Path) -> None:
+    model: Any = task(folder, variant(folder, tmp_path)).model(0)
+    assert not model.use_kernels
+
+
 def test_only_the_users_own_model_gets_the_token_and_the_cache(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
