@@ -12,14 +12,15 @@ PROMETHEUS := $(VENV)/.prometheus-installed
 WITH_HELM := PATH="$$PATH:$(abspath $(VENV))/helm/bin"
 CONDA_TOOL ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 INSTALL := pip install --quiet --disable-pip-version-check --constraint constraints.txt
-TRANSFORMERS ?= <6
+TESTED_TORCH := torch<2.14
+RESOLUTION ?= highest
 UPGRADE ?= --upgrade
 # Tests spend much of their time waiting, so use three workers even on two cores: one file each, slowest first.
 SHARED := -n 3 --dist loadfile --no-loadscope-reorder
 # Without bytecode caches, each of the hundreds of test processes would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-fast test-slow test-slow-part check setup test-storage test-tools test-extras test-transformers test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
+.PHONY: help run test test-fast test-slow test-slow-part check setup test-storage test-tools test-extras test-versions test-extras-smoke test-compose test-compose-smoke test-alerts test-browser screenshots test-helm test-kubernetes test-slurm test-gpu test-gpu-smoke test-search test-network test-fuzz test-bench chaos test-wheel pins tapes clean
 
 help:            ## list these targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/ -/'
@@ -85,11 +86,18 @@ $(EXTRAS): $(DONE)
 test-extras: $(EXTRAS) ## install the supported training libraries and test the adapters
 	$(BIN)/pytest -m extras tests/extras
 
-# The installed kernels and huggingface-hub may be too new for that release. It brings its own, which lack the pytest plugin.
-test-transformers: $(EXTRAS) ## test DilocoCallback with another release: make test-transformers TRANSFORMERS='==5.6.0'
-	rm -rf $(VENV)/other-transformers
-	$(BIN)/pip install --quiet --disable-pip-version-check --target $(VENV)/other-transformers 'transformers[kernels]$(TRANSFORMERS)'
-	PYTHONPATH=$(abspath $(VENV))/other-transformers PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 $(BIN)/pytest -p timeout -m extras tests/extras/test_huggingface.py tests/extras/test_length.py
+# Ignores constraints.txt. The dev and test-extras extras are left out, because they would raise the lowest versions.
+OTHER := $(VENV)/other-versions
+test-versions:   ## test with unpinned dependencies; set PYTHON=python3.10, RESOLUTION=lowest-direct or WITH=torch==2.14.1
+	$(PYTHON) -m venv --clear $(OTHER)
+	$(OTHER)/bin/pip install --quiet --disable-pip-version-check 'uv>=0.10'
+	echo '$(WITH)' | $(OTHER)/bin/uv pip compile pyproject.toml - --quiet --python $(OTHER)/bin/python --resolution $(RESOLUTION) \
+		--extra dashboard,fast,huggingface,lightning,storage,tensorboard -o $(OTHER)/requirements.txt
+	$(OTHER)/bin/uv pip install --python $(OTHER)/bin/python -r $(OTHER)/requirements.txt --editable . --editable lab \
+		hypothesis pytest pytest-timeout pytest-xdist tomli
+	$(OTHER)/bin/pytest $(SHARED) tests/unit tests/wire
+	$(OTHER)/bin/pytest $(SHARED) -m extras $(patsubst %,tests/extras/test_%.py,huggingface huggingface_task length lightning tensorboard)
+	cd $(OTHER) && bin/diloco up --learners 2 --steps 48
 
 test-extras-smoke: $(EXTRAS) ## like test-extras, but one smoke test per library
 	$(BIN)/pytest -m 'extras and smoke' tests/extras
@@ -185,15 +193,16 @@ test-wheel: setup ## build the sdist and a wheel, install the wheel into an empt
 	"$$scratch"/venv/bin/$(INSTALL) "$$scratch"/dist/*.whl; \
 	cd "$$scratch"; venv/bin/diloco plan --params 1B --step-seconds 2; venv/bin/diloco up --steps 48
 
-# torch and the packages that only torch needs stay unpinned: the right build depends on the machine.
+# torch is only capped, and the packages whose versions it dictates stay unpinned: the right build depends on the machine.
 # This target does not depend on `setup`, which fails while the pins conflict with pyproject.toml.
 pins:            ## upgrade the versions in constraints.txt (UPGRADE= changes only those that must)
 	set -e; scratch=$$(mktemp -d); trap 'rm -rf "$$scratch"' EXIT; \
 	$(PYTHON) -m venv "$$scratch"; \
 	"$$scratch/bin/pip" install --quiet --disable-pip-version-check 'uv>=0.10'; \
-	echo torch > "$$scratch/excludes.txt"; \
+	printf '%s\n' torch setuptools > "$$scratch/excludes.txt"; \
 	"$$scratch/bin/uv" pip compile pyproject.toml --quiet $(UPGRADE) --all-extras --universal --python-version 3.10 \
 		--excludes "$$scratch/excludes.txt" --no-annotate --custom-compile-command 'make pins' -o constraints.txt
+	echo '$(TESTED_TORCH)' >> constraints.txt
 
 tapes: setup     ## re-record the reference tapes after an intended change to the round logic
 	$(BIN)/python tests/support/record_tapes.py

@@ -28,7 +28,7 @@ from .batches import count_rows, count_tokens, is_stream, reseed_loader, reseed_
 from .training import Training, copy_number
 
 if find_spec("transformers") is None:
-    raise MissingLibrary.of(__name__, "transformers[torch]>=5.6,<6", extra="huggingface")
+    raise MissingLibrary.of(__name__, "transformers[torch]>=5.6", extra="huggingface")
 
 import transformers
 from transformers import DefaultFlowCallback, Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments

@@ -9,24 +9,31 @@ permissions:
   contents: read
 
 jobs:
-  # DilocoCallback wraps three private methods of the Trainer, which any release may change.
-  transformers:
-    name: transformers ${{ matrix.versions }}
+  # CI tests the versions in constraints.txt, but users have others. The callbacks also wrap private methods of the
+  # Trainers, which any release may change.
+  versions:
+    name: Python ${{ matrix.python }}, ${{ matrix.resolution }} ${{ matrix.with }}
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
-        # The oldest and the newest release that pyproject.toml allows.
-        versions: ["==5.6.0", "<6"]
+        include:
+          # The lower bounds in pyproject.toml.
+          - {python: "3.10", resolution: lowest-direct}
+          - {python: "3.10", resolution: highest}
+          # The PyTorch that axolotl and Unsloth install.
+          - {python: "3.12", resolution: highest, with: torch==2.14.1}
+          # The newest PyTorch, Lightning and transformers.
+          - {python: "3.13", resolution: highest}
     env:
       # The default build of PyTorch includes several GB of CUDA libraries.
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      UV_TORCH_BACKEND: cpu
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
-      - run: make test-transformers TRANSFORMERS='${{ matrix.versions }}'
+          python-version: ${{ matrix.python }}
+      - run: make test-versions RESOLUTION=${{ matrix.resolution }} WITH='${{ matrix.with }}'

@@ -27,7 +27,7 @@ def is_installed() -> bool:
 def check_installed() -> None:
     """Raise MissingLibrary unless TensorBoard is installed."""
     if not is_installed():
-        raise MissingLibrary.of("--tensorboard", "tensorboard>=2.16", extra="tensorboard")
+        raise MissingLibrary.of("--tensorboard", "tensorboard>=2.16.2", extra="tensorboard")
 
 
 class EventWriter:

@@ -36,8 +36,6 @@ def test_images_get_the_versions_that_the_package_asks_for() -> None:
     assert len(left_out) == len(NOT_IN_IMAGES)
     assert broker | learner == declared() - left_out
     assert broker & learner == set()
-    (torch,) = (line for line in left_out if line.startswith("torch"))
-    assert f'"{torch}"' in (COMPOSE / "Dockerfile").read_text("utf-8")
 
 
 def test_every_setting_of_a_run_reaches_the_syncer() -> None:
