@@ -50,6 +50,7 @@ nav:
       - tutorials/second-machine.md
       - fine-tuning.md
   - How-to guides:
+      - install.md
       - Train your model:
           - running.md
           - training-loops.md

@@ -601,6 +601,8 @@ def run_command(arguments: list[str] | None = None, program: click.Group = group
         message, code = str(error), error.exit_code
     except (KeyboardInterrupt, click.Abort):
         return stop_exit_code()
+    except ModuleNotFoundError as error:  # a broker's installation has only some of the dependencies
+        message, code = f"this command needs a library that is not installed ({error}); see docs/install.md", 2
     except Exception as error:
         reason = limit_of(error)
         if not reason:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import NoReturn
 
 from typing_extensions import Self
@@ -39,11 +40,11 @@ class MissingLibrary(SettingError, ImportError):
     """An optional dependency is not installed."""
 
     @classmethod
-    def of(cls, user: str, requirement: str, *, extra: str) -> Self:
-        """Create the error for the feature `user`, which needs the pip requirement `requirement`."""
+    def of(cls, user: str, *requirements: str, extra: str) -> Self:
+        """Create the error for the feature `user`, which needs these pip requirements."""
         return cls(
             f"{user} needs a library that is not installed; install this package with the {extra} extra, or run: pip "
-            f"install '{requirement}'"
+            f"install {shlex.join(requirements)}"
         )
 
 

@@ -30,7 +30,7 @@ class Dashboard:
     def start(self, port: int, redis: str) -> str:
         """Start the dashboard on `port`, or on a free one if that is 0. Return its URL, or why there is none."""
         if not (find_spec("starlette") and find_spec("uvicorn")):
-            return "not installed; to add it, run: pip install 'decoupled-diloco[dashboard]'"
+            return "not installed; to add it, run: pip install starlette uvicorn"
 
         token = os.environ.get(_TOKEN, "")
 

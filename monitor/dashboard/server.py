@@ -30,7 +30,7 @@ try:
     from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
     from starlette.routing import Route
 except ImportError as error:
-    raise MissingLibrary.of("`diloco dashboard`", "decoupled-diloco[dashboard]", extra="dashboard") from error
+    raise MissingLibrary.of("`diloco dashboard`", "starlette", "uvicorn", extra="dashboard") from error
 
 CACHE_SECONDS = 1.0
 """All open pages share one reading of the run per interval."""

@@ -53,6 +53,7 @@ OTHERS_OPTIONS = {
     "--build-arg",  # docker build
     "--reuse-values",  # helm
     "--config",  # prometheus
+    "--prefer-binary",  # pip
     "--logdir",  # tensorboard
     "--help",
     "--strict",
@@ -235,3 +236,8 @@ def test_the_map_of_the_learner_has_each_of_its_modules() -> None:
     listed = re.findall(r"\b(\w+(?:\.py|/))", prose(folder / "__init__.py"))
     modules = [path.name for path in folder.glob("*.py") if path.name != "__init__.py"]
     assert sorted(listed) == sorted([*modules, *(f"{path.parent.name}/" for path in folder.glob("*/__init__.py"))])
+
+
+def test_nothing_installs_the_package_by_a_name_that_anyone_could_register_on_pypi() -> None:
+    by_name = re.compile(r"decoupled[-_]diloco\[|pip install .*(decoupled[-_]diloco|diloco-lab)")
+    assert [path for path in [*PAGES, *CODE] if by_name.search(path.read_text("utf-8"))] == []
