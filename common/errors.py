@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-from typing import NoReturn
 
 from typing_extensions import Self
 
@@ -147,11 +146,6 @@ class ProtocolMismatch(Malformed):
         self.package = package[:64] if isinstance(package, str) else ""
         theirs = self.protocol or "unknown"
         super().__init__("protocol", f"{theirs} there, {own} here; install the same version on both sides")
-
-
-def unhandled(value: NoReturn) -> NoReturn:  # noqa: PYI050, RUF100 Python 3.10 has no Never
-    """End a `match` that must cover every case. A missing case is an error in mypy, and at run time."""
-    raise TypeError(f"no case handles this {type(value).__name__}; this is a bug, please report it")
 
 
 PERMANENT_EXIT_CODES = frozenset(

@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 import torch
+from typing_extensions import assert_never
 
 from ..common.config import SyncerConfig
 from ..common.errors import (
@@ -24,7 +25,6 @@ from ..common.errors import (
     SaveFailed,
     SettingError,
     Superseded,
-    unhandled,
 )
 from ..common.files import LineTail
 from ..common.log import Repeats
@@ -313,7 +313,7 @@ class Syncer:
                     with telemetry.optional("metrics"):
                         self._report(core, report)
                 case unknown:
-                    unhandled(unknown)
+                    assert_never(unknown)
 
     def _report(self, core: SyncerCore, action: actions.Report) -> None:
         """Execute an action that merging does not depend on."""
@@ -333,7 +333,7 @@ class Syncer:
                 with suppress(Superseded):  # the lease raises it in a later turn
                     self._update_results(core)
             case unknown:
-                unhandled(unknown)
+                assert_never(unknown)
 
     def _update_results(self, core: SyncerCore) -> None:
         """Write a finished run's results without waiting for its learners, whose scripts may hang."""

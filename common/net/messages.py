@@ -13,7 +13,7 @@ from ..config import CODEC_NAMES, MAX_DATASET_SIZE, MAX_FRAGMENTS, MAX_STEPS, MA
 from ..errors import Malformed
 from ..tensors.fragments import Provenance
 
-PROTOCOL = 15
+PROTOCOL = 16
 """Version of the wire format, in every header as `protocol`; both sides must use the same."""
 MAX_COUNT = 2**53
 """Largest value of a counter: exact as a double, which some readers of Redis use for numbers."""

@@ -17,7 +17,7 @@ from itertools import count
 from typing import Any
 
 from decoupled_diloco.common.config import HEARTBEAT_SECONDS, LearnerConfig, SyncerConfig
-from decoupled_diloco.common.errors import DilocoError, MergeFailed, unhandled
+from decoupled_diloco.common.errors import DilocoError, MergeFailed
 from decoupled_diloco.common.net.messages import EVERYONE, Message, Plane, SyncerHeartbeat, Who
 from decoupled_diloco.common.run.journal import JournalWriter
 from decoupled_diloco.learner.protocol.core import LearnerCore
@@ -50,6 +50,7 @@ from decoupled_diloco.syncer.protocol.weighting import Weighting
 from decoupled_diloco.syncer.protocol.write_ahead import Records, decode_entry
 from decoupled_diloco.syncer.rounds.types import ClosedRound
 from torch import Tensor
+from typing_extensions import assert_never
 
 EPOCH = 1
 LEAST_MERGE_SECONDS = 0.001
@@ -273,7 +274,7 @@ class VirtualNetwork:
                 case ReadModel() | StoreVersionZero():
                     raise DilocoError("a virtual run must start with version 0 of its model")
                 case unknown:
-                    unhandled(unknown)
+                    assert_never(unknown)
         if self.syncer.awaits_save:
             self.syncer.finish(self.now)
             self.at_finish()

@@ -18,8 +18,10 @@ from operator import le
 from statistics import fmean
 from typing import Any
 
+from typing_extensions import assert_never
+
 from ...common.config import HEARTBEAT_SECONDS, SyncerConfig
-from ...common.errors import DilocoError, Diverged, Malformed, MergeFailed, Superseded, unhandled
+from ...common.errors import DilocoError, Diverged, Malformed, MergeFailed, Superseded
 from ...common.net.messages import (
     MAX_METRIC_NAMES,
     WARNING_NOTICES,
@@ -595,7 +597,7 @@ class SyncerCore:
                 case Drained():
                     self._save_final_model(now)
                 case unknown:
-                    unhandled(unknown)
+                    assert_never(unknown)
         if self.wal.needs_checkpoint(sum(rounds.sizes), self.settings.checkpoint_every, now):
             self.save(now)
 

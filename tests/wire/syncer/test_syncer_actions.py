@@ -14,7 +14,7 @@ class NewAction:
 
 
 def test_an_unknown_action_stops_the_syncer(tmp_path: Path) -> None:
-    with raises_with(TypeError, "NewAction"), syncer_run(tmp_path) as run:
+    with raises_with(AssertionError, "NewAction"), syncer_run(tmp_path) as run:
         run.learner("a", merges=0).merge()
         run.core.actions.append(NewAction())  # type: ignore[arg-type]
         wait_for(lambda: run.has_exited, "the syncer exits")
