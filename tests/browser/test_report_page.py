@@ -79,7 +79,8 @@ def write_history(folder: RunFolder, losses: list[float], **event: Any) -> None:
         if event and step == len(losses):
             recorder.event("syncer_stopped", event)
         row = LearnerMetrics(name="a", state="live", step_seconds=1, loss=loss)
-        records += recorder.update(step, RunMetrics(run="it", state="running", step=step, seconds=step), [row])
+        run = RunMetrics(run="it", state="running", step=step, seconds=step, loss_should_fall=True)
+        records += recorder.update(step, run, [row])
     append_lines(folder.history_file, map(json.dumps, records))
 
 
