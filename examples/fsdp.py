@@ -21,7 +21,7 @@ def batches():
         yield x, x.square().sum(dim=1, keepdim=True)
 
 
-with decoupled_diloco.join(model, optimizer, leave_on_sigterm=True) as session:
+with decoupled_diloco.join(model, optimizer, leave_on_sigterm=True, loss_should_fall=True) as session:
     for x, y in batches():
         loss = nn.functional.mse_loss(model(x), y)
         optimizer.zero_grad()

@@ -26,7 +26,7 @@ trainer = Trainer(
     devices=1,
     logger=False,
     enable_checkpointing=False,
-    callbacks=[DilocoCallback()],
+    callbacks=[DilocoCallback(loss_should_fall=True)],
 )
 trainer.fit(module, batches(torch.seed()))
 

@@ -30,7 +30,7 @@ def loss_of_batch():
     return nn.functional.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
 
 
-with decoupled_diloco.join(model, optimizer) as session:
+with decoupled_diloco.join(model, optimizer, loss_should_fall=True) as session:
     while True:
         loss = loss_of_batch()
         optimizer.zero_grad()
