@@ -232,7 +232,8 @@ def revoke(directory: Path, *, role: Role, run: str, name: str) -> Grant:
 # --- files -----------------------------------------------------------------------------------------------------------
 def _text(fields: Mapping[str, object]) -> str:
     fields = {name: value for name, value in fields.items() if value is not False}  # only granted rights are listed
-    return json.dumps({"diloco_key": FORMAT, **fields}, indent=1) + "\n"
+    # Env files end a value at a line break, and shells split it at spaces.
+    return json.dumps({"diloco_key": FORMAT, **fields}, separators=(",", ":")) + "\n"
 
 
 def _warn(message: str) -> None:
@@ -248,7 +249,8 @@ def _is_transient(read: Grant | SettingError) -> bool:
 
 def _content(source: KeySource) -> bytes:
     if isinstance(source, KeyText):
-        return source.content
+        # `docker run --env-file` and secret forms keep a value's quotes and escapes. No key contains a backslash.
+        return source.content.replace(rb"\n", b"").replace(rb"\"", b'"').strip().strip(b"'\"")
     try:
         with source.open("rb") as file:
             return file.read(FILE_BYTES + 1)

@@ -27,10 +27,18 @@ SECRET = "hunter2"  # noqa: S105
 KEY = Key(run="r", role="learner", name="a", public="0" * 40, broker="1" * 40, secret=f"00//0{SECRET * 5}")
 """As a path, its text would lose a slash."""
 NOWHERE = "tcp://127.0.0.1:1"
+KEY_TEXTS = {
+    "as in the file": KEY.text(),
+    "up to the first line break or space": KEY.text().split()[0],
+    "indented": json.dumps(json.loads(KEY.text()), indent=1),
+    "in single quotes": f"'{KEY.text()}'",
+    "in double quotes": f'"{KEY.text()}"\r\n',
+    "as a JSON string": json.dumps(KEY.text()),
+}
 MALFORMED_KEYS = {
     "truncated": KEY.text()[:-20],
     "without quotes": KEY.text().replace('"', ""),
-    "quoted twice": json.dumps(KEY.text()),
+    "quoted twice and truncated": json.dumps(KEY.text())[:-20],
     "base64": base64.b64encode(KEY.text().encode()).decode(),
     "only the secret": KEY.secret,
     "only the secret, with a leading slash": f"/{SECRET * 5}",
@@ -67,7 +75,7 @@ def test_every_command_reads_the_text_of_a_key(
     assert "run r" in error_of(capsys, *command.split())
 
 
-@pytest.mark.parametrize("text", [KEY.text(), KEY.text().replace("\n", "")], ids=["as in the file", "one line"])
+@pytest.mark.parametrize("text", KEY_TEXTS.values(), ids=KEY_TEXTS)
 def test_the_api_reads_the_text_of_a_key(text: str) -> None:
     with raises_with(SettingError, "for the run r"):
         join(NOWHERE, nn.Linear(2, 2), None, run="x", key=text)

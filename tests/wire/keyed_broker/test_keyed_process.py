@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import signal
 import socket as network
 import subprocess
@@ -135,5 +136,5 @@ def test_no_secret_appears_in_what_a_broker_tells_of_itself(tmp_path: Path) -> N
     told = process.communicate(timeout=60)[1]
     assert process.returncode == 143
     assert "key_revoked" in told
-    for secret in (bob.secret, bob.public, *[line.split('"')[3] for line in pair.splitlines() if "secret" in line]):
+    for secret in (bob.secret, bob.public, json.loads(pair)["secret"]):
         assert secret not in told
