@@ -307,6 +307,20 @@ class Status(NamedTuple):
     learners: Sequence[LearnerMetrics] = ()
 
 
+def make_room(values: dict[str, Any], name: str) -> bool:
+    """Return whether one learner's `values` may hold the metric `name`.
+
+    An evaluation loss decides the best model, but is usually logged after the other metrics. So at the limit, the first
+    one replaces the most recently added name.
+    """
+    if name in values or len(values) < MAX_METRIC_NAMES:
+        return True
+    is_first_evaluation_loss = is_evaluation_loss(name) and not any(map(is_evaluation_loss, values))
+    if is_first_evaluation_loss:
+        values.popitem()
+    return is_first_evaluation_loss
+
+
 def newest_logged(learners: Iterable[LearnerMetrics]) -> dict[str, LoggedValue]:
     """Return the run's logged metrics, as `merge_logged` selects them."""
     return merge_logged({learner.name: learner.logged for learner in learners})

@@ -20,6 +20,7 @@ from ...common.net.messages import (
     MetricRow,
 )
 from ...common.run.evaluation import is_evaluation_loss
+from ...common.run.metrics import make_room
 
 log = get_logger("learner")
 
@@ -93,7 +94,7 @@ class PendingMetrics:
     def _store(self, row: MetricRow, versions: tuple[int, ...]) -> bool:
         name, step, value = row
         with self._lock:
-            if name not in self._rows and len(self._rows) >= MAX_METRIC_NAMES:
+            if not make_room(self._rows, name):
                 return False
             self._count += 1
             self._rows[name] = self._count, row

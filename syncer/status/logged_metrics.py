@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from ...common.errors import Malformed
-from ...common.net.messages import MAX_METRIC_NAMES, METRICS_SECONDS, Metrics
-from ...common.run.metrics import LoggedValue, merge_logged, read_logged
+from ...common.net.messages import METRICS_SECONDS, Metrics
+from ...common.run.metrics import LoggedValue, make_room, merge_logged, read_logged
 
 INTERVAL_SECONDS, BURST_SECONDS = METRICS_SECONDS / 2, 15.0
 """A learner may send one message per interval on average. After a stall, several arrive in a burst."""
@@ -36,8 +36,8 @@ class LoggedMetrics:
         self._allowed_at[message.name] = allowed_at + INTERVAL_SECONDS
         newest, accepted = self._newest.get(message.name, {}), {}
         for name, step, value in message.values:
-            logged, has_room = LoggedValue(min(step, last_step), value), len(newest) < MAX_METRIC_NAMES
-            if (name in newest or has_room) and logged != newest.get(name):
+            logged = LoggedValue(min(step, last_step), value)
+            if make_room(newest, name) and logged != newest.get(name):
                 newest[name] = accepted[name] = logged
         if accepted:  # the latest sender wins ties, because the final evaluation may repeat the previous one's step
             self._newest = {message.name: newest} | self._newest

@@ -163,6 +163,16 @@ def test_the_syncer_limits_senders_names_steps_and_rate_and_survives_a_full_disk
         learner.merge()
 
 
+def test_a_learner_with_too_many_names_can_still_log_its_evaluation_loss(tmp_path: Path) -> None:
+    with syncer_run(tmp_path, fragments=2, overlap=1) as run:
+        with join(run.address, nn.Linear(4, 4), None, run="run") as session:
+            session.log({f"grad_norm/{layer}": 1.0 for layer in range(100)})
+            wait_for(lambda: len(newest(tmp_path)) == MAX_METRIC_NAMES, "the names are used up")
+            session.log(eval_loss=0.1)
+        run.stop()
+    assert RunFolder(tmp_path).summary()["logged"]["eval_loss"]["value"] == 0.1
+
+
 WITHOUT_CLOSE = """
 import sys, torch, decoupled_diloco
 model = torch.nn.Linear(4, 4)
