@@ -123,6 +123,8 @@ class SyncerCore:
         """The run's length; 0 until the first learner has determined it."""
         self.loss_should_fall = False
         """Whether a lower training loss is known to mean a better model. The first learner declares it."""
+        self._lowest_evaluation: Evaluation | None = None
+        """It is in every log entry, because marking the best model may have to wait for a slow checkpoint."""
         self.actions = Actions()
         self.admission = Admission(config, epoch, self.actions)
         self.coordinator: Coordinator | None = None
@@ -193,6 +195,8 @@ class SyncerCore:
         self.store.weigher.load_json(bookkeeping["weigher"])
         self.status.outliers.load_json(bookkeeping["outliers"])
         self.status.logged.restore(bookkeeping.get("logged", {}))
+        if lowest := bookkeeping.get("lowest_evaluation"):
+            self.evaluated(Evaluation.from_json(lowest))
         if not self.coordinator.rounds.is_running:
             self.end_of_run.missing_work = bookkeeping.get("missing_work", "")
         metrics, was_stopped = self.coordinator.metrics, bookkeeping["phase"] == Phase.STOPPING.value
@@ -405,7 +409,11 @@ class SyncerCore:
             self.evaluated(Evaluation(min(step, latest), loss, metric, source, versions))
         if message.values:
             to: dict[str, Any] = {"run": message.run, "name": message.name, "incarnation": message.incarnation}
-            self.actions.send(Receipt(**to, epoch=self.epoch, for_metrics=True, upload=message.upload))
+            receipt = Receipt(**to, epoch=self.epoch, for_metrics=True, upload=message.upload)
+            if message.evaluations:  # the learner may exit on this receipt, so they must be durable first
+                self.wal.hold(receipt)
+            else:
+                self.actions.send(receipt)
         stored = self.status.logged.of(message.name)
         if dropped := [name for name, *_ in message.values if name not in stored]:
             raise Malformed("names", f"it already has {MAX_METRIC_NAMES} metric names, so {dropped[0]} is ignored")
@@ -418,6 +426,9 @@ class SyncerCore:
         # Versions that do not exist yet are forged, or from before a loss of storage.
         if all(map(le, evaluation.versions, versions)):
             self.actions.append(RecordEvaluation(evaluation, self.wal.position))
+            lowest = self._lowest_evaluation
+            if lowest is None or (evaluation.is_comparable(lowest) and evaluation.loss < lowest.loss):
+                self._lowest_evaluation = evaluation
 
     def _goodbye(self, goodbye: Goodbye) -> None:
         self.end_of_run.note_goodbye(goodbye.who)
@@ -515,6 +526,8 @@ class SyncerCore:
             self.actions.event("sync_every_chosen", sync_every=self.wal.durable.sync_every, message=message)
         for merge in merges:
             self._commit(self.coordinator, merge, now)
+        for receipt in self.wal.receipts:
+            self.actions.send(receipt)
         self._log_if_due(now)
         return merges
 
@@ -682,6 +695,7 @@ class SyncerCore:
             "weigher": self.store.weigher.to_json(),
             "outliers": self.status.outliers.to_json(),
             "logged": self.status.logged.to_json(),  # a learner that has left cannot repeat its values
+            "lowest_evaluation": self._lowest_evaluation,
             "missing_work": self.end_of_run.missing_work,
             **self.coordinator.bookkeeping([(merge.closed, merge.computed_at, merge.seconds) for merge in merges]),
         }

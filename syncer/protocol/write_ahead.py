@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from ...common.errors import LOST_STORAGE_ADVICE, Malformed, SettingError
 from ...common.net.frames import split
-from ...common.net.messages import Update
+from ...common.net.messages import Receipt, Update
 from ...common.run.journal import Row
 from ..model.global_model import MergeResult
 from ..rounds.rounds import Rounds
@@ -107,6 +107,9 @@ class WriteAhead:
         self.durable = Milestone()
         self.waiting: list[PendingMerge] = []
         self.writing: list[PendingMerge] = []
+        self._waiting_receipts: dict[str, Receipt] = {}
+        self.receipts: list[Receipt] = []
+        """To be sent once the newest entry is durable."""
         self.is_requested = False
         """An entry is due even if no merge is waiting."""
         self.began_at = float("-inf")
@@ -122,6 +125,11 @@ class WriteAhead:
     def is_writing(self) -> bool:
         return self._in_flight is not None
 
+    def hold(self, receipt: Receipt) -> None:
+        """Request an entry, and hold `receipt` for it in place of any earlier one to the same learner."""
+        self._waiting_receipts[receipt.name] = receipt
+        self.is_requested = True
+
     def is_due(self, rounds: Rounds, now: float) -> bool:
         # Heartbeats announce these only once they are durable, so they do not wait for the next merge.
         announced = (rounds.ending.state, rounds.clock.pacing.starters, rounds.clock.sync_choice)
@@ -133,6 +141,7 @@ class WriteAhead:
         sizes = accumulate(len(merge.result.payload) for merge in self.waiting)
         count = max(1, sum(size <= MAX_ENTRY_BYTES for size in sizes))
         self.writing, self.waiting, self.is_requested = self.waiting[:count], self.waiting[count:], False
+        self.receipts, self._waiting_receipts = list(self._waiting_receipts.values()), {}
         self._in_flight, self.began_at = Milestone.of(rounds), now
 
     def complete(self, number: int) -> list[PendingMerge]:

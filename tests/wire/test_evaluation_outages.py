@@ -135,3 +135,18 @@ def test_the_values_of_a_learner_that_has_left_survive_a_crash(run: SyncerRun) -
     wait_for(lambda: run.syncer.core, "the syncer is back")
     run.stop()
     assert RunFolder(run.directory).summary()["logged"]["eval_loss"]["value"] == 0.1
+
+
+def test_a_confirmed_evaluation_survives_a_crash_after_its_learner_has_left(run: SyncerRun) -> None:
+    model = nn.Linear(4, 4)
+    with join(run.address, model, None, run="run") as session:
+        train(session, model)
+        best = evaluate(session, model, 0.1)
+        wait_for(lambda: not session._link.mailbox.metrics.has_values, "the syncer confirms the evaluation")
+        run.crash()
+        session.abort()
+    (run.directory / "global" / "best.json").unlink()  # as if its write had been queued behind a checkpoint
+    run.start()
+    wait_for(lambda: run.syncer.core, "the syncer is back")
+    check_best(run, best)
+    assert RunFolder(run.directory).summary()["logged"]["eval_loss"]["value"] == 0.1
