@@ -239,7 +239,7 @@ class LearnerMetrics(_StoredMetrics):
     can_answer: bool | None = field(default=None, metadata=WHILE_UP)
     """Whether it counts toward the quorum."""
     has_answered: bool | None = field(default=None, metadata=WHILE_UP)
-    """Whether the oldest open round has its delta."""
+    """Whether the oldest open round has its delta, or it has no work left to send."""
     duplicate_of: str | None = field(default=None, metadata=WHILE_UP)
     """The learner whose batches it repeats, which is itself if it did so after a restart; otherwise empty."""
     zero_deltas: bool | None = field(default=None, metadata=WHILE_UP)

@@ -131,7 +131,11 @@ def _why_blocked(run: RunMetrics, learners: Sequence[LearnerMetrics]) -> str:
         case "deltas":
             able = [learner for learner in present if learner.can_answer]
             patience = PATIENCE_SECONDS + PATIENCE_ROUNDS * _usual_round_seconds(run, able)
-            message = _missing_deltas(run, able)
+            if all(learner.has_answered for learner in able):  # but none had work to send, or the round would close
+                absent = (_why_absent(learner) for learner in present if not learner.can_answer)
+                message = _listed("the oldest round waits for unmerged work", absent)
+            else:
+                message = _missing_deltas(run, able)
         case _:
             return ""
     return message if (run.waiting_seconds or 0) >= patience else ""

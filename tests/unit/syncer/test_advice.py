@@ -192,3 +192,9 @@ def test_plain_lines_say_at_once_that_the_run_is_blocked_and_that_it_moves_again
     for now in (shown(), shown(), shown("x"), shown("y"), shown()):
         display.show(now)
     assert console.file.getvalue().count("run running") == 3  # type: ignore[attr-defined]
+
+
+def test_a_hung_learner_is_named_if_only_it_has_work_for_the_last_round() -> None:
+    done = [learner(name, has_answered=True) for name in ("done-1", "done-2")]
+    message = blocked("deltas", 200, *done, learner("hung", state="stalled", can_answer=False))
+    assert [word in message for word in ("hung", "done", "quorum")] == [True, False, False]
