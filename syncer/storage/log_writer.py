@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue, SimpleQueue
 
 from ..protocol.write_ahead import Records
 from .log import Log
@@ -20,7 +20,8 @@ class LogWriter:
         """Why the latest attempt failed; '' if it succeeded."""
         self._log, self._wake = log, wake
         self._entries: SimpleQueue[Records | None] = SimpleQueue()
-        self._results: SimpleQueue[int | Exception] = SimpleQueue()
+        # Before Python 3.13, SimpleQueue.get() can block forever if its timeout expires before it starts to wait.
+        self._results: Queue[int | Exception] = Queue()
         self._closed, self._waking = threading.Event(), threading.Lock()
         # A daemon, because a write to a hung file system must not prevent the exit.
         threading.Thread(target=self._run, name="log", daemon=True).start()
