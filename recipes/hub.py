@@ -13,9 +13,10 @@ import os
 import re
 import socket
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from http import HTTPStatus
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from textwrap import shorten
@@ -140,12 +141,11 @@ def fetch(name: str, revision: str, *, trusted: bool, weights: bool) -> Path:
 def _download(name: str, revision: str | None, *, trusted: bool, weights: bool) -> Path:
     require("huggingface_hub")
     import huggingface_hub as hub  # noqa: PLC0415
-    from huggingface_hub.utils import disable_progress_bars  # noqa: PLC0415
 
     try:
         if not trusted:  # the cache also serves private models without a token, so ask the hub first
             hub.get_hf_file_metadata(hub.hf_hub_url(name, "config.json", revision=revision), token=False)
-        with nullcontext() if weights else disable_progress_bars():
+        with nullcontext() if weights else _without_progress_bars():
             path = hub.snapshot_download(
                 name,
                 revision=revision,
@@ -156,6 +156,17 @@ def _download(name: str, revision: str | None, *, trusted: bool, weights: bool) 
     except Exception as error:
         raise _error_type(error)(f"cannot download model {name}: {_diagnosis(error, name, trusted=trusted)}") from error
     return Path(path)
+
+
+@contextmanager
+def _without_progress_bars() -> Iterator[None]:
+    """Hide the hub's progress bars. Its own switch is a context manager only in recent releases."""
+    utils = import_module("huggingface_hub.utils")
+    with ExitStack() as stack:
+        if not utils.are_progress_bars_disabled():
+            utils.disable_progress_bars()
+            stack.callback(utils.enable_progress_bars)
+        yield
 
 
 def _diagnosis(error: BaseException, name: str, *, trusted: bool) -> str:
