@@ -88,7 +88,8 @@ class Address:
         has_login = "@" in parts.netloc
         if text != f"tcp://{parts.netloc}" or has_login:
             raise invalid
-        if port is None or not (HOST_PATTERN.fullmatch(host) or is_ipv6(host)):
+        is_valid_host = is_ipv6(host) if "[" in parts.netloc else HOST_PATTERN.fullmatch(host)
+        if port is None or not is_valid_host:
             raise invalid
         if port == 0:
             raise SettingError("the broker's port must be between 1 and 65535, not 0")

@@ -1,6 +1,6 @@
 """Runs a module like `python -m`, but without the working directory on `sys.path`.
 
-A user's `random.py` or `datasets/` would otherwise shadow a library in our child processes. `python -P` does the same,
+A user's own modules and folders would otherwise shadow libraries in our child processes. `python -P` does the same,
 but needs Python 3.11. `python -I` would also ignore PYTHONPATH and packages installed with `pip install --user`.
 """
 

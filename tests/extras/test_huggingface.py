@@ -108,7 +108,7 @@ def test_a_trainer_ends_with_the_same_model_as_a_loop_of_one_s_own(
     broker: str, syncer: ManualSyncer, tmp_path: Path, *, bf16: bool
 ) -> None:
     joined = DilocoCallback(broker, name="me")
-    adapted = trainer(tmp_path, joined, BeforeSteps(joined, Lockstep(syncer)), bf16=bf16)
+    adapted = trainer(tmp_path, joined, BeforeSteps(joined, Lockstep(syncer)), bf16=bf16, optim="adamw_torch_fused")
     result = adapted.train()
     assert result.global_step == STEPS + 1, "the run's end ends training"
     assert joined.session.finished
@@ -271,7 +271,7 @@ def test_a_step_that_a_gradient_scaler_skips_is_no_step(broker: str, syncer: Man
 
     joined = DilocoCallback(broker)
     adapted = trainer(tmp_path, joined, Skips(), StopAfter(6), max_grad_norm=0, optim="adamw_torch")
-    adapted.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127)
+    adapted.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127, backoff_factor=2.0**-32)
     adapted.train()
     made = skipped.count(False)
     assert 0 < made < 6

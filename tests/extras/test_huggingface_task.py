@@ -50,6 +50,7 @@ from diloco_lab.simulator.replay import replay
 from diloco_lab.simulator.settings import ClusterPlan, FailureModel
 from diloco_lab.simulator.virtual_run import run
 from facts import assert_mentions, raises_with
+from old_torch import needs_muon
 from syncer_run import syncer_run
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
@@ -145,12 +146,13 @@ def variant(folder: Path, place: Path, **changes: Any) -> Path:
     ("name", "data", "options"),
     [
         ("gpt2", "text", {"from_scratch": True}),
-        ("gpt2", "text", {"from_scratch": True, "inner_optimizer": "muon"}),
+        pytest.param("gpt2", "text", {"from_scratch": True, "inner_optimizer": "muon"}, marks=needs_muon),
         ("llama", "chats.jsonl", {"lora": 4, "lora_targets": "all-linear"}),
-        (
+        pytest.param(
             "llama",
             "chats.jsonl",
             {"lora": 4, "lora_targets": "all-linear", "inner_optimizer": "muon", "inner_lr": 3e-2},
+            marks=needs_muon,
         ),
     ],
 )
@@ -173,6 +175,7 @@ def test_a_run_trains_a_model_and_its_tape_is_replayed(
         ("llama", {"lora": 2, "lora_targets": "q_proj,lm_head"}, r"q_proj\.lora_"),
     ],
 )
+@needs_muon
 def test_muon_gets_the_hidden_matrices(folder: Path, name: str, options: dict[str, Any], expected: str) -> None:
     it = task(folder, name, inner_optimizer="muon", **options)
     model = it.skeleton()

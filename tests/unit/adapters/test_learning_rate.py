@@ -15,6 +15,9 @@ from logged import logged
 from torch import nn
 from torch.optim import lr_scheduler as schedules
 
+# In PyTorch 2.6, SequentialLR triggers this warning itself.
+pytestmark = pytest.mark.filterwarnings("ignore:The epoch parameter in:UserWarning")
+
 STEPS = 40
 FOLLOWED: dict[str, Callable[[Any], Any]] = {
     "lambda": lambda optimizer: schedules.LambdaLR(optimizer, lambda step: 1 / (step + 1)),

@@ -40,10 +40,8 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> Resolver:
 
 
 def look_and_wait(place: HostWatch, now: float) -> None:
-    before = set(threading.enumerate())
     place.look(connected=False, now=now)
-    for lookup in set(threading.enumerate()) - before:
-        lookup.join(60)
+    place._thread.join(60)  # an exiting thread leaves threading.enumerate() while it is still alive
 
 
 def test_the_real_resolver_knows_localhost_and_no_invalid_name(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -98,7 +98,7 @@ def test_a_child_dies_with_its_parent(tmp_path: Path) -> None:
     )
     parent_code = (
         "import sys, os, subprocess, time;"
-        "command = [sys.executable, '-P', '-c', sys.argv[1], str(os.getpid()), sys.argv[2]];"
+        "command = [sys.executable, '-c', sys.argv[1], str(os.getpid()), sys.argv[2]];"
         "subprocess.Popen(command, start_new_session=True);"
         "time.sleep(600)"
     )

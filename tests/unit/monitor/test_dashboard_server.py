@@ -88,7 +88,7 @@ def test_up_continues_without_the_extra_and_with_a_busy_port(tmp_path: Path, mon
     with socket.create_server(("127.0.0.1", 0)) as taken:
         assert re.match("not started: .* --dashboard-port", dashboard.start(taken.getsockname()[1], ""))
     monkeypatch.setitem(sys.modules, "uvicorn", None)
-    assert "[dashboard]" in dashboard.start(0, "")
+    assert "pip install starlette uvicorn" in dashboard.start(0, "")
     assert dashboard.check() == []
 
 

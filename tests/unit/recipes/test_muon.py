@@ -17,11 +17,13 @@ from diloco_lab.cli.commands import group as lab
 from diloco_lab.experiments.methods import train
 from diloco_lab.experiments.suite_types import Suite
 from facts import assert_mentions, raises_with
+from old_torch import needs_muon
 
 SETTINGS = TaskSettings(layers=1, width=32, sequence_length=8, batch_sequences=2, inner_optimizer="muon", inner_lr=0.01)
 TASK = TextTask(SETTINGS, Path(__file__))
 
 
+@needs_muon
 def test_muon_steps_the_hidden_matrices_and_adamw_the_rest_on_one_schedule() -> None:
     model = TASK.model(0)
     muon, adamw = optimizers = TASK.optimizers(model)
@@ -34,6 +36,7 @@ def test_muon_steps_the_hidden_matrices_and_adamw_the_rest_on_one_schedule() -> 
     assert groups == [(0.005, 0.1), (0.025, 0.0)]
 
 
+@needs_muon
 def test_every_method_of_a_comparison_trains_with_muon() -> None:
     cells = (OURS, THEIRS, replace(THEIRS, name="lone", method="lone"), replace(OURS, name="all", method="synchronous"))
     adamw = Suite(name="methods", asks="", cells=tuple(replace(cell, steps=8) for cell in cells))
@@ -44,6 +47,7 @@ def test_every_method_of_a_comparison_trains_with_muon() -> None:
         assert train(before, 0, TASK.path).val_b != train(after, 0, TASK.path).val_b < 5.5
 
 
+@needs_muon
 def test_a_task_without_hidden_matrices_refuses_muon() -> None:
     class Plain(TextTask):
         hidden_matrices = Task.hidden_matrices
@@ -56,7 +60,7 @@ def test_a_task_without_hidden_matrices_refuses_muon() -> None:
 def test_pytorch_without_muon_is_one_error_before_anything_is_written(
     command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.delattr(torch.optim, "Muon")
+    monkeypatch.delattr(torch.optim, "Muon", raising=False)
     monkeypatch.chdir(tmp_path)
     program = group if command.startswith("up") else lab
     assert run_command([*command.split(), "--inner-optimizer", "muon", "--data", __file__], program) == 2

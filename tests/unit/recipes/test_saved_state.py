@@ -25,6 +25,7 @@ from decoupled_diloco.recipes.task import Batch, Task
 from decoupled_diloco.recipes.text_task import TextTask
 from logged import logged
 from lone_session import Lone
+from old_torch import needs_muon
 from simulated_gpu.controls import MODE
 from torch import nn
 from torch.distributed.checkpoint.state_dict_loader import load
@@ -62,7 +63,7 @@ def live(place: Path, steps: int, task: Task = TEXT, model: nn.Module | None = N
     return lone
 
 
-@pytest.mark.parametrize("task", [TEXT, MUON, PlainGenerator(TASK, TEXT.path)])
+@pytest.mark.parametrize("task", [TEXT, pytest.param(MUON, marks=needs_muon), PlainGenerator(TASK, TEXT.path)])
 def test_restarts_do_not_change_a_bit_of_the_training(tmp_path: Path, task: Task) -> None:
     undisturbed, restarted = task.model(0), task.model(0)
     live(tmp_path / "a", 6, task, undisturbed)

@@ -12,7 +12,10 @@ import pytest
 import torch
 from facts import assert_mentions
 from mesh_models import Model
+from old_torch import needs_fsdp_on_cpus
 from ranks import SIZE, results, run_ranks
+
+pytestmark = needs_fsdp_on_cpus  # all scenarios share one pair of processes
 
 Found = Callable[[str], list[Any]]
 ODD = ("odd-ddp", "odd-fsdp")
