@@ -2,7 +2,6 @@ from __future__ import annotations
 
 from contextlib import closing
 from pathlib import Path
-from threading import Semaphore
 
 import pytest
 from decoupled_diloco.syncer.storage.backend import open_storage
@@ -12,11 +11,9 @@ from decoupled_diloco.syncer.storage.log_writer import LogWriter
 
 @pytest.mark.parametrize("wait_seconds", [0.0, 1e-9])
 def test_polling_returns_even_if_the_timeout_has_already_expired(tmp_path: Path, wait_seconds: float) -> None:
-    log, written = Log(open_storage(tmp_path)), Semaphore(0)
-    log.take_over()
-    with closing(LogWriter(log, written.release)) as writer:
-        for _ in range(100):
-            writer.submit([b"record"])
-            assert written.acquire(timeout=60)
-            assert writer.result() == log.position
+    """The hang needs a delay of a microsecond within the first poll after a result, so this takes many attempts."""
+    with closing(LogWriter(Log(open_storage(tmp_path)), lambda: None)) as writer:
+        for number in range(100_000):
+            writer._results.put(number)
+            assert writer.result() == number
             assert writer.result(wait_seconds) is None
