@@ -20,6 +20,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from textwrap import shorten
+from traceback import extract_tb
 from typing import Any
 
 from ..common.config import TaskSettings
@@ -154,8 +155,18 @@ def _download(name: str, revision: str | None, *, trusted: bool, weights: bool) 
                 ignore_patterns=["*/*"],
             )
     except Exception as error:
+        # huggingface-hub 1.33 does not fall back to the cache if it cannot list the files of a commit.
+        if trusted and _failed_to_list_files(error):
+            config = hub.try_to_load_from_cache(name, "config.json", revision=revision)
+            if isinstance(config, str) and (not weights or any(Path(config).parent.glob(_WEIGHTS))):
+                return Path(config).parent
         raise _error_type(error)(f"cannot download model {name}: {_diagnosis(error, name, trusted=trusted)}") from error
     return Path(path)
+
+
+def _failed_to_list_files(error: Exception) -> bool:
+    """Tell this apart from an interrupted download, which leaves an incomplete snapshot in the cache."""
+    return any(frame.name == "list_repo_tree" for frame in extract_tb(error.__traceback__))
 
 
 @contextmanager
