@@ -84,7 +84,11 @@ def cut_off_at_the_end(run: SyncerRun, router: Router, until: Callable[[], objec
 
 
 def test_the_last_rounds_wait_for_a_learner_whose_link_pauses(tmp_path: Path) -> None:
-    with syncer_run(tmp_path, open_length=True, sync_every=48, fragments=12) as run, Router(run.port) as router:
+    # Overwriting would also lose the steps during each merge, of which a busy machine takes several.
+    with (
+        syncer_run(tmp_path, open_length=True, sync_every=48, fragments=12, adopt="rebase") as run,
+        Router(run.port) as router,
+    ):
         cut_off_at_the_end(run, router, until=lambda: is_lost(run, "a"))
     assert min(float(tensor.min()) for tensor in load_file(tmp_path / "model.safetensors").values()) > 0.8 * STEPS
     assert json.loads((tmp_path / "summary.json").read_text())["missing_work"] == ""

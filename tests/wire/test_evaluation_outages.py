@@ -77,16 +77,16 @@ def test_an_evaluation_survives_a_restart_of_the_syncer(run: SyncerRun, outage: 
     check_best(run, best)
 
 
-@pytest.mark.parametrize("is_finished", [False, True])
+@pytest.mark.parametrize(("outage", "is_finished"), [("crash", False), ("crash", True), ("stop", False)])
 def test_close_delivers_the_last_evaluation_to_the_next_syncer(
-    run: SyncerRun, monkeypatch: pytest.MonkeyPatch, is_finished: bool
+    run: SyncerRun, monkeypatch: pytest.MonkeyPatch, outage: str, is_finished: bool
 ) -> None:
     monkeypatch.setenv("DILOCO_MAY_STOP", "1")
     model = nn.Linear(4, 4)
 
     def restart() -> None:
         wait_for(lambda: session._link.mailbox.leaving, "the script closes its session")
-        run.start()
+        run.start(listen_seconds=1.0)
 
     with ThreadPoolExecutor() as pool, join(run.address, model, None, run="run", notice_seconds=120) as session:
         evaluate(session, model, 0.3)
@@ -95,7 +95,7 @@ def test_close_delivers_the_last_evaluation_to_the_next_syncer(
         if is_finished:
             session.stop_run()
             session.finish()
-        run.crash()
+        getattr(run, outage)()
         best = evaluate(session, model, 0.1)
         pool.submit(restart)
     wait_for(lambda: run.syncer.core, "the syncer is back")
