@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils.data import BatchSampler, DistributedSampler, RandomSampler
 
 SEEDS = 2**32
 
@@ -43,6 +44,26 @@ def reseed_loader(loader: Any, seed: int) -> bool:
             generator.manual_seed((generator.initial_seed() + seed) % SEEDS)
             shuffles = True
     return shuffles
+
+
+def plain_batch_sampler(loader: Any, world_size: int) -> BatchSampler | None:
+    """Return the loader's BatchSampler if the learner's `world_size` ranks visit each row once, in a random order.
+
+    Any other sampler, including a subclass, has an order that the script may depend on.
+    """
+    batches = next((each for each in _samplers(loader) if type(each) is BatchSampler), None)
+    if batches is None:
+        return None
+    sampler: Any = batches.sampler
+    if type(sampler) is DistributedSampler:
+        shuffles, rows = sampler.shuffle and not sampler.drop_last, len(sampler.dataset)  # type: ignore[arg-type]
+        is_split = sampler.num_replicas == world_size
+    elif type(sampler) is RandomSampler or type(sampler).__name__ == "SeedableRandomSampler":
+        shuffles, rows = not sampler.replacement, len(sampler)
+        is_split = world_size == 1 or type(loader).__module__.startswith("accelerate.")
+    else:
+        return None
+    return batches if shuffles and is_split and rows == count_rows([loader]) else None
 
 
 def is_stream(loader: Any) -> bool:

@@ -73,6 +73,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         self._loss: float | None = None
         """The loss logged since the last step, if any."""
         self._epoch_began_at = self._resumed_step = 0
+        self._shares_rows = False
         if copy_number() > 1:  # train() looks for the checkpoint before it calls any hook
             vars(sys.modules[Trainer.__module__])["get_last_checkpoint"] = _last_own_checkpoint
 
@@ -118,6 +119,7 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
 
         seed = self.session.data_seed
         reseed_loader(train_dataloader, seed)
+        self._shares_rows = training.share_rows(train_dataloader)
         if is_stream(train_dataloader):
             training.wrap(train_dataloader, "set_epoch", lambda set_epoch, epoch: set_epoch(epoch + seed))
         # Claim the directory even if checkpoints are disabled, because save_model() writes there.
@@ -182,6 +184,8 @@ class DilocoCallback(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         if not has_length(arguments["train_dataloader"]):  # or a stream would start over after max_steps
             arguments["num_update_steps_per_epoch"] = sys.maxsize
+        if self._shares_rows:  # or a resumed Trainer would skip rows that nobody has trained on
+            arguments["steps_trained_in_current_epoch"] = 0
         try:
             while self._training.active:
                 run_epoch(epoch=epoch, **arguments)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from copy import deepcopy
+from functools import cache
 from typing import Any
 
 import torch
@@ -20,16 +21,20 @@ from torch.optim.lr_scheduler import (
 )
 
 from ..common.log import get_logger
+from ..learner.lr_scaling import find_peak, schedule_fraction
 from ..learner.session import Session
 
 log = get_logger("learner")
 
+SAMPLES = 1000
+"""Resolution of a delayed decay. It moves backward when learners join, which a scheduler cannot, so it uses a table."""
 
-def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) -> Callable[..., None]:
+
+def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) -> Callable[..., None] | None:
     """Set the learning rate to what the script would use at the run's progress.
 
-    The rate also warms up after a mid-run join (see Session.ramp). A schedule that depends on more than its step is
-    left as it is, with a warning.
+    As with Session.learning_rate(), the rate also warms up after a mid-run join, and is scaled if learners share the
+    epochs. A schedule that depends on more than its step is left as it is, with a warning.
 
     Args:
         scheduler: The script's scheduler.
@@ -39,28 +44,42 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
 
     Returns:
         The function that sets the rate. Call it after each step of the scheduler. With `advance=False`, it restores the
-        rate that it set last.
+        rate that it set last. None if the schedule is left as it is.
     """
-    options_after = _options(scheduler) if math.isfinite(period) else None
-    if options_after is None:
+    options_after, preview = _options(scheduler), _options(scheduler)
+    if options_after is None or preview is None or math.isinf(period):
         log.warning("schedule_is_local", learner=session.name, schedule=type(scheduler).__name__, message=_LOCAL)
-        return lambda **_: None
-    step = 0
+        return None
+    step, factor = 0, 1.0
+    scheduled: Sequence[dict[str, Any]] = ()
+
+    def scheduler_step(fraction: float) -> int:
+        # Halfway through the run, a script of 1,000 steps is at its step 500. If it steps the scheduler once per epoch
+        # of 100 steps, that is the scheduler's step 5.
+        result = int(min(round(fraction * steps), steps - 1) // period)
+        return min(result, scheduler.total_steps - 1) if isinstance(scheduler, OneCycleLR) else result
+
+    @cache  # not computed for a lone learner, because it may step through the whole schedule
+    def table_and_peak() -> tuple[list[Sequence[dict[str, Any]]], float]:
+        table = [deepcopy(preview(scheduler_step(sample / SAMPLES))) for sample in range(SAMPLES + 1)]
+        return table, find_peak(lambda fraction: sum(float(each["lr"]) for each in table[round(fraction * SAMPLES)]))
 
     def set_rates(*, advance: bool = True) -> None:
-        nonlocal step
-        groups, ramp = scheduler.optimizer.param_groups, session.ramp
+        nonlocal step, factor, scheduled
+        groups = scheduler.optimizer.param_groups
         if advance:
-            # Halfway through the run, a script of 1,000 steps is at its step 500. If it steps the scheduler once per
-            # epoch of 100 steps, that is the scheduler's step 5.
-            script_step = min(round(session.progress.fraction * steps), steps - 1)
-            step = int(script_step // period)
-        if isinstance(scheduler, OneCycleLR):
-            step = min(step, scheduler.total_steps - 1)
+            progress = session.progress
+            step = scheduler_step(progress.fraction)
+            scheduled = options_after(step)
+            if progress.learners > 1:
+                table, peak = table_and_peak()
+                if progress.fraction > peak:
+                    scheduled = table[round(schedule_fraction(progress, peak) * SAMPLES)]
+            factor = session.ramp * session.lr_scale
         if isinstance(scheduler, OneCycleLR | LambdaLR):  # it may raise if a fast learner steps it past its end
             scheduler.last_epoch = step
-        for group, options in zip(groups, options_after(step), strict=True):
-            rate = ramp * options["lr"]
+        for group, options in zip(groups, scheduled, strict=True):
+            rate = factor * options["lr"]
             if isinstance(group["lr"], Tensor):
                 rate = group["lr"].fill_(rate)  # a compiled optimizer reads this tensor
             group.update(options, lr=rate)
@@ -68,6 +87,19 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
 
     set_rates()
     return set_rates
+
+
+def scale_rates(optimizer: Optimizer, scale: float) -> None:
+    """Replace the factor on the rates of an optimizer whose schedule, if it has one, does not follow the run.
+
+    The factor is stored beside each rate, so that it is not applied twice after a checkpoint is loaded.
+    """
+    # Adafactor may have no rate. Groups may share one tensor, so read all rates before writing any.
+    groups = [each for each in optimizer.param_groups if each.get(_SCALE, 1.0) != scale and each.get("lr") is not None]
+    rates = [group["lr"] * scale / group.get(_SCALE, 1.0) for group in groups]
+    for group, rate in zip(groups, rates, strict=True):
+        group["lr"] = group["lr"].copy_(rate) if isinstance(rate, Tensor) else rate
+        group[_SCALE] = scale
 
 
 def _options(scheduler: Any) -> Callable[[int], Sequence[dict[str, Any]]] | None:
@@ -119,6 +151,7 @@ def _without_weights(optimizer: Optimizer) -> Optimizer:
     return copy
 
 
+_SCALE = "diloco_lr_scale"
 _SCHEDULED = ("lr", "betas", "momentum")
 """The optimizer options that torch's schedulers change."""
 _LOCAL = (

@@ -223,6 +223,8 @@ class DilocoCallback(*(import_module(name).Callback for name in IMPORTED or LIBR
         if known is self._loaders:
             return False
         changes = [reseed_loader(each, seed) for each in self._loaders.flattened]
+        if len(self._loaders.flattened) == 1 and _reads_whole_loader(trainer, self._loaders.flattened[0]):
+            self._training.share_rows(self._loaders.flattened[0])
         return any(changes)
 
     def _claim_directories(self, trainer: Trainer) -> None:
@@ -299,6 +301,11 @@ def _has_fresh_workers(loader: Any, trainer: Trainer) -> bool:
     """Whether the loader has workers that can restart without losing a position restored from a checkpoint."""
     has_restored_position = trainer.ckpt_path and hasattr(loader, "state_dict")
     return bool(getattr(loader, "num_workers", 0)) and not has_restored_position
+
+
+def _reads_whole_loader(trainer: Trainer, loader: Any) -> bool:
+    """Whether an epoch has all batches of the loader, which limit_train_batches may prevent."""
+    return count_rows([loader]) is not None and trainer.num_training_batches == len(loader)
 
 
 def _length(trainer: Trainer, epoch_steps: float) -> dict[str, Any]:

@@ -14,17 +14,18 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import DistributedSampler
 
 from ..common.config import COPY_VARIABLE, variable
 from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..learner.arguments import address_text
 from ..learner.checks.training_checks import sample_of
-from ..learner.model.optimizer_groups import Optimizers
+from ..learner.model.optimizer_groups import Optimizers, as_list
 from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
-from .batches import main_input, reseed_process
-from .learning_rate import follow_run
+from .batches import main_input, plain_batch_sampler, reseed_process
+from .learning_rate import follow_run, scale_rates
 
 log = get_logger("learner")
 
@@ -57,8 +58,14 @@ class Training:
         self.session = session = join(model, optimizer, **options)
         self.cleanup = ExitStack()
         """Undoes the changes to the trainer."""
+        self._sampler_cleanup = self.cleanup.enter_context(ExitStack())
+        for each in as_list(optimizer):
+            self.cleanup.callback(scale_rates, each, 1.0)
         self._script_steps: int = options["steps"] or session.progress.steps
         self._schedules: list[Callable[..., None]] = []
+        self._unscheduled = as_list(optimizer)
+        """The optimizers whose rates do not follow the run."""
+        self._dataset_size: int | None = options["dataset_size"]
         self._left = False
         reseed_process(session.data_seed)
         if session.finished:
@@ -82,11 +89,29 @@ class Training:
 
     def follow(self, scheduler: Any, period: float = 1) -> None:
         """Make `scheduler`, which the script steps every `period` optimizer steps, follow the run's progress."""
-        self._schedules.append(follow_run(scheduler, self.session, self._script_steps, period))
+        if (set_rates := follow_run(scheduler, self.session, self._script_steps, period)) is not None:
+            self._schedules.append(set_rates)
+            groups = scheduler.optimizer.param_groups  # the same list in an optimizer and its wrappers
+            self._unscheduled = [each for each in self._unscheduled if each.param_groups is not groups]
 
     def set_rates(self, *, advance: bool = True) -> None:
         for set_rates in self._schedules:
             set_rates(advance=advance)
+        if advance:
+            for optimizer in self._unscheduled:
+                scale_rates(optimizer, self.session.lr_scale)
+
+    def share_rows(self, loader: Any) -> bool:
+        """Until close(), let the run choose the rows of a loader that simply shuffles. Returns whether it does."""
+        self._sampler_cleanup.close()  # a loader that has been reloaded must not stay in memory
+        batches = plain_batch_sampler(loader, self.session.data_world_size) if self.session.shares_epochs else None
+        if batches is None or len(loader.dataset) != self._dataset_size:
+            return False
+        sampler = self.session.sampler(loader.dataset, split_ranks=isinstance(batches.sampler, DistributedSampler))
+        if sampler.is_shared:
+            self._sampler_cleanup.callback(setattr, batches, "sampler", batches.sampler)
+            batches.sampler = sampler
+        return sampler.is_shared
 
     def step(self, tokens: int, loss: float | Tensor | None, batch: Any) -> None:
         self.set_rates(advance=False)  # the session checks this step's rates, which the scheduler has overwritten

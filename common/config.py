@@ -55,8 +55,8 @@ MAX_LAG = 2
 wastes work."""
 SILENT_HEARTBEATS = 3
 """A peer is considered lost after this many heartbeat intervals of silence."""
-DERIVED = ("model_commit", "model_signature", "start_step")
-"""Settings without an option: they are derived from --model or --init when a run is created."""
+DERIVED = ("model_commit", "model_signature", "start_step", "shares_epochs")
+"""Settings without an option: they are derived from --model, from --init, or from the first learner's script."""
 LAB_ONLY = ("gamma", "weighting")
 """Settings that are options only in `diloco-lab`. `--preset paper` selects the paper's weighting."""
 MODEL_SETTINGS = (
@@ -103,10 +103,17 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
         "max_lead": 0.0,
         "weighting": "paper",
         "flatten_gain": 0.0,
+        "scale_lr": False,
         "outer_lr": 0.7,
         "outer_momentum": 0.9,
     },
-    "streaming": {"sync_every": USUAL_SYNC_EVERY, "quorum": ALL_LEARNERS, "grace_seconds": 0.0, "codec_down": "bf16"},
+    "streaming": {
+        "sync_every": USUAL_SYNC_EVERY,
+        "quorum": ALL_LEARNERS,
+        "grace_seconds": 0.0,
+        "codec_down": "bf16",
+        "scale_lr": False,
+    },
     "diloco": {
         "sync_every": USUAL_SYNC_EVERY,
         "quorum": ALL_LEARNERS,
@@ -115,6 +122,7 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
         "overlap": 1,
         "codec_up": "f32",
         "codec_down": "f32",
+        "scale_lr": False,
     },
 }
 """Overrides of the defaults. "paper" is the published schedule (arXiv 2604.21428) with Nesterov momentum; that paper
@@ -300,11 +308,16 @@ class RunSettings(Settings):
     """How a learner adopts a merged fragment. overwrite: replace its parameters. rebase: replace them, but a
     contributor keeps its steps since the merged delta. hybrid: rebase if those are at most 4 steps, otherwise
     overwrite."""
+    scale_lr: bool = True
+    """When learners share a script's epochs, each takes fewer steps. Make up for that: hold the script's peak learning
+    rate for longer, and raise it gradually, to 1.23 times for two learners and 1.52 times for four."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
     """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,
     and adds one whenever its log grows long. 0 = only those, and the final one."""
     start_step: int = setting(0, at_least=0, at_most=MAX_STEPS)
     """The global step at which the run begins: 0, or the step of --init RUN@STEP or of an orphan's file."""
+    shares_epochs: bool = False
+    """Whether `steps` stands for the epochs of the first learner's script, which all learners share."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -370,12 +383,12 @@ class ScriptLength(NamedTuple):
     loss_should_fall: bool = False
 
     @property
-    def is_divided(self) -> bool:
-        """Whether the learners split the epochs, so that more learners need fewer global steps."""
-        return self.in_epochs and self.shared_data
+    def is_shared(self) -> bool:
+        """Whether the length is a known amount of work that the learners can share (common/run/epochs.py)."""
+        return self.in_epochs and self.shared_data and self.steps * self.epochs_per_step > 0
 
     def global_steps(self, learners: int) -> int:
-        return -(-self.steps // learners) if self.is_divided else self.steps
+        return -(-self.steps // learners) if self.is_shared else self.steps
 
     def passes_per_step(self, learners: int) -> float:
         return self.epochs_per_step * (learners if self.shared_data else 1)
@@ -394,17 +407,6 @@ class ScriptLength(NamedTuple):
             if unseen >= 0.01:
                 text += f"; learners that shuffle independently leave about {unseen:.0%} of the rows unseen"
         return text
-
-    def trade_off(self, steps: int, learners: int) -> str:
-        """Explain the cost of dividing the epochs, if that is why the run has `steps` global steps; else ''."""
-        is_shortened_by_division = steps == self.global_steps(learners) and steps < self.steps
-        if not is_shortened_by_division:
-            return ""
-        return (
-            f"{learners} learners divide the script's epochs, so the run has {steps} steps instead of {self.steps}, "
-            "with a shorter schedule. It ends sooner, but fewer steps can give a worse model than one machine's, "
-            f"especially in a short run. To keep the script's step count, start the run with --steps {self.steps}"
-        )
 
 
 def check_schedule(sync_every: int, fragments: int, overlap: int) -> None:
@@ -569,8 +571,7 @@ class SyncerConfig(Settings):
     open_length: bool = False
     """Whether `settings.steps` is only a default, which the first learner may override."""
     learners: int = setting(0, at_least=0, at_most=10_000)
-    """Number of learners to wait for (up to 60 s) before scripts that declare a length start training. Epochs over
-    shared data are divided among the learners that have joined by then. 0 = unknown."""
+    """Number of learners to wait for (up to 60 s) before scripts that declare a length start training. 0 = unknown."""
     lease_seconds: float = setting(5.0, at_least=0.5, at_most=3600)
     """Seconds after which a spare syncer on the same storage takes over if this one stops responding."""
     listen_seconds: float = 3.0

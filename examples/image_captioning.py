@@ -24,7 +24,7 @@ model = LlavaForConditionalGeneration(
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
 with decoupled_diloco.join(model, optimizer, steps=400, loss_should_fall=True) as session:
     torch.manual_seed(session.data_seed)
-    schedule = LambdaLR(optimizer, lambda _: session.ramp * (1 - session.progress.fraction))
+    schedule = LambdaLR(optimizer, lambda _: session.learning_rate(lambda done: 1 - done))
     while True:
         rows = training[torch.randint(len(training), (32,))]
         loss = model(input_ids=tokens[rows], pixel_values=images[rows], labels=labels[rows]).loss

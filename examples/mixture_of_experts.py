@@ -46,7 +46,7 @@ if __name__ == "__main__":
     optimizer = torch.optim.AdamW(model.parameters(), lr=5e-3)
     with decoupled_diloco.join(model, optimizer, steps=300, loss_should_fall=True) as session:
         torch.manual_seed(session.data_seed)
-        schedule = LambdaLR(optimizer, lambda _: session.ramp * (1 - session.progress.fraction))
+        schedule = LambdaLR(optimizer, lambda _: session.learning_rate(lambda done: 1 - done))
         while True:
             loss, output = forward(model, training, 8)
             optimizer.zero_grad()

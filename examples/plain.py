@@ -9,7 +9,7 @@ from torch.optim.lr_scheduler import LambdaLR
 model = new_model()
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 with decoupled_diloco.join(model, optimizer, loss_should_fall=True) as session:
-    schedule = LambdaLR(optimizer, lambda _: session.ramp * (1 - session.progress.fraction))
+    schedule = LambdaLR(optimizer, lambda _: session.learning_rate(lambda done: 1 - done))
     for x, y in batches(session.data_seed):
         loss = mse_loss(model(x), y)
         optimizer.zero_grad()

@@ -37,7 +37,7 @@ print(f"pretrained loss {forward(held_out)[0].item():.3f}")
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
 with decoupled_diloco.join(model, optimizer, steps=100, loss_should_fall=True) as session:
     torch.manual_seed(session.data_seed)
-    schedule = LambdaLR(optimizer, lambda _: session.ramp * (1 - session.progress.fraction))
+    schedule = LambdaLR(optimizer, lambda _: session.learning_rate(lambda done: 1 - done))
     while True:
         batch = training[torch.randint(len(training), (8,))]
         loss, balancing = forward(batch)

@@ -314,6 +314,7 @@ def _setup_from(origin: Origin, options: Mapping[str, Any], local: Mapping[str, 
     if run == old.settings.run and origin.checkpoint is not None:
         raise SettingError(f"--init starts a new run, so it needs a name other than {run}; choose a different --run")
     inherited = vars(old.settings) | {"run": run, "start_step": origin.step}
+    inherited["shares_epochs"] &= "steps" not in options  # as in any new run, --steps takes precedence
     settings, task, data_hash = RunSettings.of({**inherited, **options}), old.task, old.data_hash
     if task is None:
         if own := _task_options(options):

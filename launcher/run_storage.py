@@ -96,7 +96,7 @@ def current_setup(folder: RunFolder, given: str, *, waits: bool = False) -> Setu
             remedy = f"omit --storage, or stop the run and copy everything from {folder.storage_location} there"
         raise SettingError(f"{storage} does not hold the run in {folder.name}; {remedy}")
     setup = replace(stored, local=local.local, storage=location)
-    expected = replace(local.with_length(stored.settings.steps), open_length=stored.open_length, storage=location)
+    expected = replace(local.with_length(stored.settings), open_length=stored.open_length, storage=location)
     if setup != expected:  # they differ in more than their length
         raise SettingError(
             f"{storage} holds a different run ({stored.settings.run}) than {folder.name}; "

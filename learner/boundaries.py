@@ -94,9 +94,9 @@ class BoundaryHandler:
         """Answer calls without training, until the run finishes or the learner is preempted.
 
         A learner that `has_data` also returns if the run needs more steps after all. That happens if it assumed during
-        an outage that the run was over (see `RunClock.is_probably_over`).
+        an outage that the run was over (see `RunClock.is_probably_over`), or if it takes over another learner's rows.
         """
-        began = self._link.now()
+        began, self._recorder.has_data = self._link.now(), has_data
         try:
             while not (self.finished or self.preempted):
                 pending = self._lockstep.boundary()
@@ -175,9 +175,11 @@ class BoundaryHandler:
         """Request a reset to the global model. Raises Diverged if the previous reset was recent."""
         name, step = self._link.me.name, self._counters.now.steps
         if self._last_reset_step is not None and step - self._last_reset_step <= FORGIVEN_AFTER_STEPS:
+            is_scaled = self._recorder.scales_lr and self._lockstep.progress(self._link.now()).learners > 1
             raise Diverged(
                 f"{name} has diverged: loss or parameters are not finite at its step {step}, "
                 f"{step - self._last_reset_step} steps after a reset to the global model; lower the inner learning rate"
+                + (", or start the run with --no-scale-lr" if is_scaled else "")
             )
         log.warning("not_finite", learner=name, local_steps=step, loss=self._recorder.losses.value)
         self._is_resetting = True

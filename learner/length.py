@@ -15,6 +15,7 @@ from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..common.net.auth_keys import Key
 from ..common.net.messages import SyncerHeartbeat
+from ..common.run.epochs import Job
 
 log = get_logger("learner")
 
@@ -66,7 +67,9 @@ def script_length(
 def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbeat) -> None:
     """Log the run's length, with a warning if the script implies a different one."""
     learners = max(1, heartbeat.starters)
-    if length.steps:
+    if heartbeat.job is not None:
+        _announce_job(learner, length, heartbeat.job, heartbeat)
+    elif length.steps:
         log.info(
             "run_length", learner=learner, steps=heartbeat.steps, message=length.describe(heartbeat.steps, learners)
         )
@@ -84,8 +87,6 @@ def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbe
                 "applies, and a schedule that follows the run's progress is scaled to it"
             )
             log.warning("length_differs", learner=learner, message=message)
-        elif message := length.trade_off(heartbeat.steps, learners):
-            log.warning("epochs_divided", learner=learner, message=message)
     elif length.in_epochs:
         message = (
             f"the number of steps in an epoch is unknown, so the run ends after {heartbeat.steps} global steps, or "
@@ -93,6 +94,38 @@ def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbe
             "in steps"
         )
         log.warning("length_unknown", learner=learner, message=message)
+
+
+def _announce_job(learner: str, length: ScriptLength, job: Job, heartbeat: SyncerHeartbeat) -> None:
+    log.info("run_length", learner=learner, steps=heartbeat.steps, message=job.describe(max(1, heartbeat.starters)))
+    epochs = length.steps * (length.epochs_per_step or job.epochs / job.steps)
+    if length.shared_data and job.rows and length.dataset_size not in (0, job.rows):
+        message = (
+            f"this learner's dataset has {length.dataset_size} rows, but the run's has {job.rows}, so this learner's "
+            "steps are merged but do not shorten the run; give all learners the same data, or pass shared_data=False "
+            "on all of them"
+        )
+        log.warning("dataset_differs", learner=learner, message=message)
+    elif epochs and not math.isclose(epochs, job.epochs, rel_tol=0.01):
+        message = (
+            f"this script implies {epochs:.4g} epochs, but the run has {job.epochs:.4g}; the run's length applies, and "
+            "a schedule that follows the run's progress is scaled to it"
+        )
+        log.warning("length_differs", learner=learner, message=message)
+
+
+def shares_rows(rows: int, length: ScriptLength, job: Job | None) -> bool:
+    """Return whether the run can assign the rows of a learner's dataset. Raises SettingError for a script's mistake."""
+    if not rows:
+        raise SettingError("the dataset is empty, so sampler() has no rows to yield")
+    if job is None or not length.shared_data:
+        return False
+    if rows != length.dataset_size or not length.epochs_per_step:
+        raise SettingError(
+            f"the learners share the run's epochs, so sampler() needs to know their size; pass dataset_size={rows} and "
+            "steps_per_epoch to join()"
+        )
+    return rows == job.rows
 
 
 def may_stop(key: Key | None) -> bool:

@@ -42,7 +42,9 @@ def save_global_model(
     heartbeat = link.mailbox.heartbeat
     step = _global_step(public, setup.settings.start_step)
     if heartbeat is not None:  # only the first rank has one
-        setup = replace(setup.with_length(heartbeat.steps), data_hash=heartbeat.data_hash)
+        setup = replace(
+            setup.with_length(replace(setup.settings, steps=heartbeat.steps)), data_hash=heartbeat.data_hash
+        )
     path = ((link.config.directory or Path()) / f"{link.me.run}-{link.me.name}-orphan.safetensors").absolute()
 
     local_weights = local_model.keep_parameters(masters=True)

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import fmean
@@ -32,7 +32,7 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import Self
 
-from ..common.config import RunSettings, TaskSettings
+from ..common.config import RunSettings, ScriptLength, TaskSettings
 from ..common.errors import DilocoError, Diverged, LimitReached, SettingError
 from ..common.log import get_logger
 from ..common.process import outcome
@@ -44,12 +44,14 @@ from .arguments import resolve_target, with_leading_address
 from .boundaries import BoundaryHandler
 from .checks.call_guard import CallGuard
 from .checks.loaded_weights import LoadedWeights
+from .checks.shared_epochs import SharingNotice
 from .checks.step_checks import StepChecks
 from .checks.training_checks import AdoptionCheck, moments_of
 from .exchange import ModelExchange
 from .journal import LearnerJournal
-from .length import announce_length, script_length
+from .length import announce_length, script_length, shares_rows
 from .local_state import LocalState
+from .lr_scaling import find_peak, lr_scale, schedule_fraction
 from .mesh.join import Mesh
 from .mesh.topology import data_split, learner_group, name_in_job
 from .mesh.uneven_inputs import leave_join_blocks, on_inputs_exhausted
@@ -61,6 +63,7 @@ from .net.connect import connect
 from .net.link import SessionLink
 from .open_sessions import open_sessions
 from .protocol.heartbeat import HURRY_SECONDS
+from .sampler import RunSampler
 from .sigterm import SigtermHandler
 from .state.counters import Counters
 from .state.lockstep import Lockstep
@@ -154,13 +157,13 @@ def join(
         steps: The number of optimizer steps that the script would take alone. A run without --steps takes its length
             from its first learner; `session.progress.steps` is the length that applies. See docs/run-length.md.
         epochs: The number of epochs in `steps`. Pass it only if the script's length is given in epochs.
-        steps_per_epoch: Optimizer steps in one epoch. Used to report passes over the data, and with `epochs` in place
+        steps_per_epoch: Optimizer steps in one epoch. Used to count passes over the data, and with `epochs` in place
             of `steps`.
         shared_data: Whether all learners draw from one dataset. If True, `epochs` counts their passes together, and
             deltas are weighted by their tokens. If False, they are weighted by `dataset_size`, and the starting learner
             with the largest dataset sets the run's length.
         dataset_size: The size of this learner's training set, in any unit that all learners use, such as rows. Learners
-            with private data that give no size have equal weights.
+            with private data that give no size have equal weights. Session.sampler() needs the number of rows.
         data_hash: SHA-256 of the dataset, if the run checks it. With `dataset_size`, learners of different hashes are
             weighted like private sites.
         loss_should_fall: Whether a lower training loss means a better model, as with cross-entropy, but not with policy
@@ -194,7 +197,7 @@ def join(
         ```python
         with decoupled_diloco.join(model, optimizer) as session:
             for inputs, targets in batches:
-                lr = peak * decay(session.progress.fraction) * session.ramp
+                lr = session.learning_rate(lambda fraction: 3e-4 * (1 - fraction))
                 loss = train_one_step(model, optimizer, inputs, targets, lr)
                 if not session.step(tokens=targets.numel(), loss=loss):
                     break
@@ -318,6 +321,7 @@ class Session:
             rank=0 if group is None else group.rank(),
             ramps=in_mid_run and not any(moments_of(each) for each in as_list(optimizer)),
         )
+        self._sharing = SharingNotice(self.name, self.settings, is_first_rank=group is None or group.rank() == 0)
         self._recorder = StepRecorder(link, self._exchange.counters, self._checks)
         self._boundaries = BoundaryHandler(
             link,
@@ -328,6 +332,7 @@ class Session:
             journal=self._journal,
             setup=Setup(settings=self.settings, task=self.task),
         )
+        link.mailbox.rows.epochs_per_step = link.me.length.epochs_per_step if link.me.length else 0.0
         self._boundaries.start()
         adoption.adopted()
         self._recorder.start()
@@ -388,6 +393,8 @@ class Session:
             self.abort(error)  # a fragment may be half written, so this learner must not upload anything more
             megabytes = 4e-6 * max(fragment.length for fragment in self.plan.fragments)
             raise LimitReached(_OUT_OF_MEMORY.format(self.name, megabytes)) from error
+        if self.local_steps > 1:  # a loop may first set its learning rate after its first step
+            self._sharing.check(self._link.mailbox.rows.assignment, scales_lr=self._recorder.scales_lr)
         self._recorder.end_call()
 
         # 3. After the run's last step, wait for the final model.
@@ -479,6 +486,62 @@ class Session:
                 self._link.mailbox.request_stop()
         return self._finish()
 
+    def sampler(self, dataset: Sized, *, split_ranks: bool = True) -> RunSampler:
+        """Return a sampler with which all learners together visit each row once per epoch.
+
+        Use it in place of `shuffle=True` or a DistributedSampler, in the one loader that the learner trains on. All
+        learners must hold the same rows in the same order. If the run's length is in steps or the data is private, the
+        sampler shuffles with `data_seed` instead. It never waits for the network.
+
+        Args:
+            dataset: The training set. Its length must be the `dataset_size` that was passed to join().
+            split_ranks: Whether each data-parallel rank gets its own part of the learner's rows. Pass False if
+                something else splits the batches, as Accelerate's prepare() does.
+
+        Raises:
+            SettingError: The dataset is empty, or the run shares epochs and join() was not given the dataset's length.
+
+        Examples:
+            ```python
+            length = {"epochs": 3, "steps_per_epoch": math.ceil(len(dataset) / 32), "dataset_size": len(dataset)}
+            with decoupled_diloco.join(model, optimizer, **length) as session:
+                loader = DataLoader(dataset, batch_size=32, sampler=session.sampler(dataset))
+            ```
+        """
+        self._guard.check("sampler()")
+        queue, length = self._link.mailbox.rows, self._link.me.length or ScriptLength()
+        is_shared = shares_rows(len(dataset), length, queue.assignment.job if queue.assignment else None)
+        self._sharing.uses_sampler = is_shared
+        return RunSampler(
+            len(dataset),
+            queue if is_shared else None,
+            run_seed=self.settings.seed,
+            own_seed=self.data_seed,
+            rank=self.data_rank if split_ranks else 0,
+            world_size=self.data_world_size if split_ranks else 1,
+        )
+
+    def learning_rate(self, schedule: Callable[[float], float]) -> float:
+        """Return the learning rate for the next step.
+
+        The result is `schedule(progress.fraction) * ramp`, unless several learners share the run's epochs. Each of
+        them then takes fewer steps than the script would, so the rate is raised and decays later (see
+        docs/run-length.md). The run's `--no-scale-lr` option turns that off.
+
+        Args:
+            schedule: Maps the completed fraction of training, from 0 to 1, to the rate that the script uses when it
+                runs alone. It is also called with other fractions, to find its peak, so it must have no side effects.
+
+        Examples:
+            ```python
+            for group in optimizer.param_groups:
+                group["lr"] = session.learning_rate(lambda fraction: 3e-4 * (1 - fraction))
+            ```
+        """
+        progress = self.progress
+        peak = find_peak(schedule) if progress.learners > 1 else 0.0
+        return schedule(schedule_fraction(progress, peak)) * self.lr_scale * self.ramp
+
     @property
     def finished(self) -> bool:
         """Whether the run has finished and the model holds the final global weights."""
@@ -488,6 +551,11 @@ class Session:
     def preempted(self) -> bool:
         """Whether step() returned False because of SIGTERM (see `leave_on_sigterm`)."""
         return self._boundaries.preempted
+
+    @property
+    def shares_epochs(self) -> bool:
+        """Whether the run's length is in epochs over shared data, so that every learner brings its end closer."""
+        return self._link.mailbox.rows.assignment is not None
 
     @property
     def may_stop(self) -> bool:
@@ -520,8 +588,8 @@ class Session:
     def progress(self) -> Progress:
         """The run's progress: `.step` of `.steps` global steps, and `.fraction` from 0 to 1.
 
-        The value is extrapolated between the syncer's heartbeats. Compute the learning rate from it, so that all
-        learners follow the same schedule.
+        The value is extrapolated between the syncer's heartbeats. learning_rate() uses it, so that all learners
+        follow the same schedule.
         """
         self._guard.check("progress")
         self._checks.progress_read()
@@ -534,6 +602,13 @@ class Session:
         It is below 1 only during the first 20 steps of a learner that joined mid-run without optimizer state.
         """
         return self._local_state.ramp
+
+    @property
+    def lr_scale(self) -> float:
+        """The factor by which learning_rate() currently scales the script's rate; 1 unless learners share epochs."""
+        self._guard.check("lr_scale")
+        self._recorder.scales_lr = self.shares_epochs and self.settings.scale_lr
+        return lr_scale(self._progress_now())
 
     @property
     def local_steps(self) -> int:

@@ -32,6 +32,10 @@ class StepRecorder:
         self._link, self._counters, self._checks = link, counters, checks
         self.timer = StepTimer(link.now())
         self.losses = LossWatch()
+        self.has_data = True
+        """False once the script has called finish()."""
+        self.scales_lr = False
+        """Whether the script has asked for the learning rate of a run that scales it."""
         self._batches: tuple[int, ...] = ()
         """Checksums of the first batches."""
 
@@ -63,8 +67,18 @@ class StepRecorder:
         """Post the status for the next heartbeat. An idle learner adds the fragments that still have unmerged work."""
         counters = self._counters
         remaining = counters.unmerged() if is_idle else None
+        rows = self._link.mailbox.rows
+        awaits_rows = is_idle and self.has_data and rows.assignment is not None
         self._link.mailbox.post_status(
             TrainingStatus(
-                counters.now, self.timer.times, self.losses.value, counters.versions, remaining, self._batches
+                counters.now,
+                self.timer.times,
+                self.losses.value,
+                counters.versions,
+                remaining,
+                self._batches,
+                rows.trained,
+                awaits_rows,
+                self.scales_lr,
             )
         )

@@ -173,6 +173,7 @@ class RunStatus:
         allocated = len(self.requested) * (metrics.seconds or 0) or _sum(learners, "since_first_step_seconds")
         return {name: getattr(metrics, name) for name in SYNCER_METRICS} | {
             "steps": metrics.step,
+            **({} if metrics.passes is None else {"passes": metrics.passes}),
             "learners": [row.work() | row.contribution() | {"stall_share": _stall_share([row])} for row in learners],
             "val_loss_first": first,
             "val_loss_last": last,
@@ -363,7 +364,7 @@ class RunSource:
         if not has_advanced:
             if metrics.typical_step_seconds and metrics.state == "running":
                 speed = sum(tokens_per_second(row) or 0 for row in learners if row.state == "live")
-                seconds_left = steps_left * metrics.typical_step_seconds
+                seconds_left = steps_left / (metrics.steps_per_second or 1 / metrics.typical_step_seconds)
                 return speed, None if metrics.blocked else seconds_left
             t_then, tokens_then, seconds = 0, 0, metrics.seconds or 0.0
         if t <= t_then or not seconds:

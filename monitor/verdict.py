@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import pairwise
 from statistics import fmean, median
 from typing import Literal, NamedTuple
@@ -48,6 +49,14 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
         records: The run's history.
         run: How commands refer to the run: its folder or its name.
     """
+    verdict = _judge_losses(status, records, run)
+    if verdict.alert is None or not status.metrics.lr_scaled:
+        return verdict
+    advice = "the run scales the script's learning rate for its learners, and --no-scale-lr turns that off"
+    return verdict._replace(alert=replace(verdict.alert, message=f"{verdict.alert.message}; {advice}"))
+
+
+def _judge_losses(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     samples = [record for record in records if record["kind"] == "sample"]
     training = [(row["step"], loss) for row in samples if (loss := finite(row.get("loss"))) is not None]
     name, curve, shown = _evaluations(status, samples)

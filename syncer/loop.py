@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 from typing_extensions import assert_never
 
-from ..common.config import SyncerConfig
+from ..common.config import RunSettings, SyncerConfig
 from ..common.errors import (
     LOST_STORAGE_ADVICE,
     DilocoError,
@@ -301,8 +301,8 @@ class Syncer:
                     RunFolder(self.config.directory.parent).initial_model.unlink(missing_ok=True)
                     self._serve(core, FragmentStore(model, core.epoch))
                     telemetry.event("seeded", source=source, fragments=model.plan.P, parameters=model.plan.parameters)
-                case actions.StoreLength(steps):
-                    self._store_length(steps)
+                case actions.StoreLength(settings):
+                    self._store_length(settings)
                 case actions.Save(snapshot, bookkeeping, t):
                     self.writer.submit(snapshot, bookkeeping, t=t)
                 case actions.RecordEvaluation() as action:
@@ -369,9 +369,9 @@ class Syncer:
         needs_copy = config.storage and config.task is not None  # for an evaluator that starts after the first merge
         self.checkpoints.write_version_zero(model, open_storage(config.directory) if needs_copy else None)
 
-    def _store_length(self, steps: int) -> None:
+    def _store_length(self, settings: RunSettings) -> None:
         folder = RunFolder(self.config.directory.parent)
-        setup = folder.setup().with_length(steps)
+        setup = folder.setup().with_length(settings)
 
         def write() -> None:
             self.checkpoints.log.check()

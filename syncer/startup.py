@@ -164,9 +164,12 @@ class Startup:
         """A learner or another syncer may have set the run's length while this syncer was waiting."""
         config, stored = self.config, read_setup(self._log.storage)
         if stored and not stored.open_length and (config.open_length or stored.settings.steps > config.settings.steps):
-            folder, steps = RunFolder(config.directory.parent), stored.settings.steps
-            folder.write_setup(folder.setup().with_length(steps))
-            self.config = replace(config, settings=replace(config.settings, steps=steps), open_length=False)
+            folder = RunFolder(config.directory.parent)
+            folder.write_setup(folder.setup().with_length(stored.settings))
+            settings = replace(
+                config.settings, steps=stored.settings.steps, shares_epochs=stored.settings.shares_epochs
+            )
+            self.config = replace(config, settings=settings, open_length=False)
 
     def _is_extended(self) -> bool:
         """Whether --steps was raised beyond the length with which the leader has finished."""

@@ -164,11 +164,13 @@ HEADER_BYTES = 8192
 """Upper bound of a header without the fields that grow with the run: fragments, learners, calls."""
 CALL_BYTES, NAMED_IN_CALL_BYTES, NAMED_IN_UPDATE_BYTES = 256, 96, 72
 """Upper bounds in bytes: a Call without learners, one learner in a Call (listed twice), one learner in an Update."""
+LEASE_BYTES = 224
+"""Upper bound of one learner's lease in a syncer's heartbeat."""
 
 
 def most_calls(fragments: int, learners: int) -> int:
     """Return how many open calls fit into a syncer's heartbeat, if each call names `learners` learners."""
-    room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments
+    room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments - LEASE_BYTES * learners
     return max(0, min(MAX_CALLS, room // (CALL_BYTES + NAMED_IN_CALL_BYTES * learners)))
 
 
@@ -176,7 +178,7 @@ def most_learners(fragments: int, calls: int) -> int:
     """Return how many learners fit into a syncer's heartbeat with `calls` open calls, and into an Update's chunk."""
     room = MESSAGE_BYTES - HEADER_BYTES - 9 * fragments
     in_update = (MESSAGE_BYTES - CHUNK_BYTES - HEADER_BYTES) // NAMED_IN_UPDATE_BYTES
-    return max(1, min(in_update, (room // calls - CALL_BYTES) // NAMED_IN_CALL_BYTES))
+    return max(1, min(in_update, (room - calls * CALL_BYTES) // (calls * NAMED_IN_CALL_BYTES + LEASE_BYTES)))
 
 
 def chunk_count(size: int) -> int:

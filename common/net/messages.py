@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 
 from ..config import CODEC_NAMES, MAX_DATASET_SIZE, MAX_FRAGMENTS, MAX_STEPS, MAX_SYNC_EVERY, MAX_TENSORS, NAME_PATTERN
 from ..errors import Malformed
+from ..run.epochs import LEASED_RANGES, REPORTED_RANGES, Job, JobState, Lease, Range
 from ..tensors.fragments import Provenance
 
 PROTOCOL = 16
@@ -143,6 +144,19 @@ def _tuple(*inner: Check) -> Check:
         return tuple(c(v) for c, v in zip(inner, value, strict=True))
 
     return check
+
+
+def _record(cls: Callable[..., Any], *inner: Check) -> Check:
+    """A named tuple, which is sent as the list of its fields."""
+    as_tuple = _tuple(*inner)
+    return lambda value: cls(*as_tuple(value))
+
+
+def _range(value: Any) -> Range:
+    start, stop = _tuple(_count, _count)(value)
+    if start >= stop:
+        raise ValueError("must be ranges that are not empty")
+    return start, stop
 
 
 def _scalars(limit: int) -> Check:
@@ -296,6 +310,15 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     """Number of learners at the start of a run that counts the steps of a pacer; 0 = global steps are timed."""
     pacer: Who | None = _f(_or_none(_tuple(_name, _incarnation)), default=None)
     """The learner whose optimizer steps are the global steps."""
+    job: Job | None = _f(
+        _or_none(_record(Job, _count, _real(math.ulp(0), math.inf), _whole(1), _whole(1))), default=None
+    )
+    job_state: JobState | None = _f(_or_none(_record(JobState, _count, _count, _real(1))), default=None)
+    leases: tuple[Lease, ...] = _f(
+        _list(_record(Lease, _name, _incarnation, _real(1, MAX_COUNT), _list(_range, LEASED_RANGES)), 10_000),
+        default=(),
+    )
+    """If the learners share epochs: the size of that work, its progress, and the next rows of each learner."""
     ended_early: str = _f(_text(200), default="")
     """Why the run ends before step T."""
     chosen_sync_every: int = _f(_whole(0, MAX_SYNC_EVERY), default=0)
@@ -450,6 +473,12 @@ class LearnerHeartbeat(Identified, kind="learner_heartbeat"):
     """None while it trains. While it waits for the final model: the fragments on which it has unmerged work."""
     batches: tuple[int, ...] = _f(_list(_whole(0, 2**32 - 1), FINGERPRINTED_BATCHES), default=())
     """Fingerprints of its first batches."""
+    trained: tuple[Range, ...] = _f(_list(_range, REPORTED_RANGES), default=())
+    """The most recent ranges of leased rows that it has trained on."""
+    awaits_rows: bool = _f(_flag, default=False)
+    """Whether it is idle only because it has finished its lease."""
+    scales_lr: bool = _f(_flag, default=False)
+    """Whether its script uses the learning rate that is scaled for shared epochs."""
 
 
 @dataclass(frozen=True, kw_only=True)

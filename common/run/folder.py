@@ -92,8 +92,10 @@ class Setup:
             "storage": self.storage,
         }
 
-    def with_length(self, steps: int) -> Setup:
-        return replace(self, settings=replace(self.settings, steps=steps), open_length=False)
+    def with_length(self, source: RunSettings) -> Setup:
+        """Return this setup with the length of `source`, which no learner can change anymore."""
+        settings = replace(self.settings, steps=source.steps, shares_epochs=source.shares_epochs)
+        return replace(self, settings=settings, open_length=False)
 
 
 @dataclass(frozen=True)

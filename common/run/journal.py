@@ -22,7 +22,7 @@ from ..errors import SettingError, TapeError
 from ..log import get_logger
 from ..net.messages import Who
 
-VERSION = 5
+VERSION = 6
 """Increase it when the events, the settings or the arithmetic of merges change. Other versions are refused."""
 FOLDER = "tape"
 """The tape's folder inside a run's folder, with `diloco up --tape`."""

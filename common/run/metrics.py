@@ -89,10 +89,16 @@ class RunMetrics(_StoredMetrics):
     """Global step t."""
     steps_total: int | None = None
     """Global steps of the whole run, T."""
+    passes: float | None = None
+    """Passes over the data that all learners together have made so far, if they share epochs."""
     passes_total: float | None = None
     """Passes over the data in T steps, if the first learner's script has declared the size of an epoch."""
     loss_should_fall: bool | None = None
     """Whether a lower training loss is known to mean a better model, as declared by the run's first learner."""
+    steps_per_second: float | None = None
+    """Global steps per second, if the learners share epochs. It rises with each learner that joins."""
+    lr_scaled: bool | None = None
+    """Whether several learners have shared the epochs with --scale-lr, which raises the script's learning rate."""
     ended_early: str | None = None
     """Why the run ended before step T; otherwise empty."""
     missing_work: str | None = None

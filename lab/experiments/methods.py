@@ -67,6 +67,8 @@ _HASHED_IF_SET = (
     "max_lead",
     "weighting",
     "flatten_gain",
+    "scale_lr",
+    "shares_epochs",
     "start_step",
     "machines",
     "storage_seconds",

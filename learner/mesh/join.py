@@ -93,7 +93,9 @@ class Mesh:
             if self.rank == 0:
                 shards_by_rank = [_shards(report["shards"]) for report in reports]
                 return self._lead(entries, address, shards_by_rank, initial_model, options)
-            return self._follow(identify("run", "name", entries, layout), shards, initial_model, config)
+            return self._follow(
+                identify("run", "name", entries, layout, length=config.length), shards, initial_model, config
+            )
         except BaseException:
             self._close()
             raise

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import astuple
 from typing import Any
 
 from torch import distributed
@@ -22,6 +23,7 @@ from ..protocol.heartbeat import LEAVE_SECONDS
 from ..state.counters import Counts
 from ..state.lockstep import Lockstep
 from ..state.mailbox import Arrival, Boundary, Mailbox, PublicFragment
+from ..state.row_queue import Assignment
 from ..state.timing import Progress
 from .mailboxes import OtherRankMailbox, RankZeroMailbox
 from .shared_errors import common_error, packed, unpacked
@@ -210,7 +212,9 @@ class RankZeroLockstep(MeshLockstep):
         return Boundary(tokens=tokens, exhausted=exhausted)
 
     def _encode(self, boundary: Boundary) -> Decision:
-        decision: Decision = {"progress": [self._progress.exact, self._progress.steps]}
+        decision: Decision = {"progress": astuple(self._progress)}
+        if (assignment := self._mailbox.rows.assignment) is not None:
+            decision["assignment"] = assignment
         for name in ("tokens", "nonfinite", "preempted", "exhausted", "is_over"):
             decision[name] = getattr(boundary, name)
         if boundary.arrivals:
@@ -249,6 +253,11 @@ class OtherRankLockstep(MeshLockstep):
         if "error" in decision:
             raise unpacked(decision["error"])
         self._progress = Progress(*decision["progress"])
+        # Repeat what rank 0's mailbox has done, so that all ranks draw the same rows.
+        if "assignment" in decision:
+            self._mailbox.rows.assign(Assignment.from_lists(decision["assignment"]))
+        if decision["tokens"] is not None:
+            self._mailbox.rows.count_step()
         if "calls" in decision:
             self._open_calls = tuple(Call(**fields) for fields in decision["calls"])
         return self._decode(decision)

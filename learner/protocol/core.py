@@ -35,6 +35,7 @@ from ...common.run.versions import is_outdated
 from ...common.tensors.fragments import Fragment, Plan
 from ..state.identity import Identity
 from ..state.mailbox import Arrival, Capture, Joined, Mailbox, PublicFragment
+from ..state.row_queue import Assignment
 from .heartbeat import ByteCounts, Departure, Heartbeats
 from .join import Admitted, InitialModelOf, JoinRequest
 from .outbox import Outbox, encode_answer
@@ -215,6 +216,7 @@ class LearnerCore:
     def _on_control_heartbeat(self, heartbeat: SyncerHeartbeat, now: float) -> None:
         self._contact.receive(heartbeat, now)
         self.mailbox.post_heartbeat(heartbeat, now, is_pacer=heartbeat.pacer == self.me.who)
+        self.mailbox.post_assignment(Assignment.of(heartbeat, self.me.who))
         if heartbeat.epoch > self.epoch:
             self.mailbox.metrics.resend()
         if self.phase is Phase.FINISHED:

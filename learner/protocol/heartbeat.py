@@ -131,7 +131,8 @@ class Heartbeats:
 
     def _heartbeat(self, model: PublicModel, traffic: ByteCounts, now: float) -> LearnerHeartbeat:
         before_join = TrainingStatus(Counts(), StepTimes(now, now), None, (0,) * model.plan.P)
-        counts, times, loss, versions, remaining, batches = self._mailbox.status or before_join
+        status = self._mailbox.status or before_join
+        counts, times = status.counts, status.times
         fragments = model.fragments()
         held = fragments if len(fragments) == model.plan.P else []
         rate, needed = self.downlink
@@ -145,8 +146,8 @@ class Heartbeats:
             inner_seconds=_seconds(times.inner_seconds),
             session_seconds=_seconds(times.session_seconds),
             since_first_step_seconds=_seconds(now - times.started_at),
-            loss=_loss(loss),
-            versions=versions,
+            loss=_loss(status.loss),
+            versions=status.versions,
             digests=tuple(public.digest[:16] for public in held),
             digest_versions=tuple(public.version for public in held),
             bytes_up=_count(traffic.bytes_up),
@@ -157,8 +158,11 @@ class Heartbeats:
             download_seconds=_seconds(self.download_seconds),
             leaving=self._mailbox.unmerged is not None,
             t=_count(self._mailbox.counted_step(now)),
-            remaining=remaining,
-            batches=batches,
+            remaining=status.remaining,
+            batches=status.batches,
+            trained=status.trained,
+            awaits_rows=status.awaits_rows,
+            scales_lr=status.scales_lr,
         )
 
 

@@ -23,11 +23,13 @@ from torch import Tensor
 from ...common.config import RunSettings, TaskSettings
 from ...common.errors import DilocoError
 from ...common.net.messages import Call, SyncerHeartbeat, Who
+from ...common.run.epochs import Range
 from ...common.tensors.device import Events
 from ...common.tensors.fragments import Plan
 from .connection_report import ConnectionReport
 from .counters import Counts
 from .logged_metrics import PendingMetrics
+from .row_queue import Assignment, RowQueue
 from .timing import Progress, RunClock, StepTimes
 
 
@@ -120,7 +122,10 @@ class TrainingStatus(NamedTuple):
     """The adopted version of each fragment."""
     remaining: tuple[int, ...] | None = None
     batches: tuple[int, ...] = ()
-    """See `LearnerHeartbeat` for both."""
+    trained: tuple[Range, ...] = ()
+    awaits_rows: bool = False
+    scales_lr: bool = False
+    """The last five are sent as the fields of `LearnerHeartbeat` with the same names."""
 
 
 class Boundary(NamedTuple):
@@ -142,7 +147,7 @@ class Boundary(NamedTuple):
     exhausted: tuple[int, ...] = ()
     """Ranks that have run out of data under DDP's model.join(). Their weights are stale, so nothing is exchanged."""
     is_over: bool = False
-    """Whether the run has taken its last step, so that the learner waits for the final model."""
+    """Whether the run needs no more steps from this learner, so that the learner waits for the final model."""
 
 
 class Mailbox:
@@ -160,6 +165,8 @@ class Mailbox:
         self._joined: Joined | None = None
         self._clock = RunClock()
         self._captures: list[Capture] = []
+        self._assignment: Assignment | None = None
+        self.rows = RowQueue()
         self.metrics = PendingMetrics()
         # written by the network thread
         self.public: tuple[PublicFragment, ...] = ()
@@ -200,7 +207,7 @@ class Mailbox:
             failure=self.failure,
             tokens=tokens,
             preempted=self.preempted_at is not None,
-            is_over=self._clock.is_over or self._clock.is_probably_over,
+            is_over=self._clock.is_over or self._clock.is_probably_over or self.rows.is_exhausted,
         )
 
     # --- for the network thread --------------------------------------------------------------------------------------
@@ -218,6 +225,11 @@ class Mailbox:
     def post_heartbeat(self, heartbeat: SyncerHeartbeat, now: float, *, is_pacer: bool = False) -> None:
         with self._changed:
             self._clock.receive(heartbeat, now, is_pacer=is_pacer)
+
+    def post_assignment(self, assignment: Assignment | None) -> None:
+        """Post this learner's lease, which takes effect at the next step boundary."""
+        with self._changed:
+            self._assignment = assignment
 
     def note_merge(self, t: int, now: float) -> None:
         with self._changed:
@@ -290,6 +302,7 @@ class Mailbox:
             finite: Whether its losses are finite.
         """
         with self._changed:
+            self.rows.assign(self._assignment)
             if tokens is not None:
                 self.count_step()
             if not finite:
@@ -302,6 +315,7 @@ class Mailbox:
     def count_step(self) -> None:
         """Advance the estimate of the global step by one step of this learner."""
         with self._changed:
+            self.rows.count_step()
             if self.status is not None and self.heartbeat is not None:
                 self._clock.count_step(self.status.times.step_seconds)
 
@@ -315,7 +329,8 @@ class Mailbox:
 
     def progress(self, now: float) -> Progress:
         with self._changed:
-            return self._clock.progress(now)
+            progress = self._clock.progress(now)
+            return progress if self._clock.is_over else self.rows.refine(progress)
 
     def post_status(self, status: TrainingStatus) -> None:
         self.status = status

@@ -25,6 +25,8 @@ class Progress:
     exact: float
     steps: int
     """The run's length in global steps (T)."""
+    learners: float = 1.0
+    """The effective number of learners that share the run's epochs, if the learning rate is scaled for them."""
 
     @property
     def step(self) -> int:

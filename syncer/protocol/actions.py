@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ...common.config import RunSettings
 from ...common.errors import DilocoError
 from ...common.net.messages import Message, Plane, Who
 from ...common.run.evaluation import Evaluation
@@ -69,7 +70,7 @@ class StoreVersionZero:
 class StoreLength:
     """Write the length that the first learner has determined to the run's settings."""
 
-    steps: int
+    settings: RunSettings
 
 
 @dataclass(frozen=True)

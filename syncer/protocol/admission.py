@@ -289,7 +289,14 @@ class Admission:
 
     def _join(self, hello: Hello, coordinator: Coordinator, now: float) -> None:
         is_new = (known := coordinator.members.get(hello.who)) is None or known.is_restored
-        member = coordinator.rounds.join(hello.name, hello.incarnation, now, _site_of(hello), hello.dataset_size)
+        member = coordinator.rounds.join(
+            hello.name,
+            hello.incarnation,
+            now,
+            _site_of(hello),
+            hello.dataset_size,
+            epochs_per_step=hello.epochs_per_step,
+        )
         member.process = Process(hello.host, hello.device, hello.pid)
         if is_new:
             self._actions.event(

@@ -43,6 +43,7 @@ from ...common.net.messages import (
 )
 from ...common.net.transfer import receipt_for
 from ...common.printable import printable
+from ...common.run.epochs import Job
 from ...common.run.evaluation import Evaluation
 from ..model.global_model import MergeResult
 from ..rounds.interval import IntervalController
@@ -338,25 +339,27 @@ class SyncerCore:
         length, count = run_length(starters), len(starters)
         self.loss_should_fall = starters[0].loss_should_fall
         is_news = length.steps > 0 or self.steps == 0
-        self._fix_length(length.global_steps(count))
-        if length.steps:
-            has_keys = self.config.key is not None  # without keys, anyone may end the run anyway
+        has_keys = self.config.key is not None  # without keys, anyone may end the run anyway
+        self._fix_length(length.global_steps(count), shares_epochs=length.is_shared)
+        shares_epochs = self.settings.shares_epochs and length.is_shared
+        if shares_epochs:
+            self._rounds.share_epochs(self.steps, count, Job.of(length), limits_pace=has_keys)
+        elif length.steps:
             self._rounds.set_length(self.steps, count, length.passes_per_step(count), limits_pace=has_keys)
         if is_news:
-            self.actions.event("run_length", steps=self.steps, message=length.describe(self.steps, count))
-        if trade_off := length.trade_off(self.steps, count):
-            self.actions.event("epochs_divided", message=trade_off)
+            message = Job.of(length).describe(count) if shares_epochs else length.describe(self.steps, count)
+            self.actions.event("run_length", steps=self.steps, message=message)
         for hello in starters:
             self._hello(hello, now, real)
 
-    def _fix_length(self, declared: int = 0) -> None:
+    def _fix_length(self, declared: int = 0, *, shares_epochs: bool = False) -> None:
         """Set the run's length, unless it has one: to `declared` global steps, or to the default if that is 0."""
         if self.steps:
             return
         self.steps = declared or self.settings.steps
-        self.settings = replace(self.settings, steps=self.steps)
+        self.settings = replace(self.settings, steps=self.steps, shares_epochs=shares_epochs)
         self._heartbeats.set_settings(self.settings)
-        self.actions.append(StoreLength(self.steps))
+        self.actions.append(StoreLength(self.settings))
 
     def _choose_interval(self, now: float) -> None:
         """Adapt H to the measured links, unless the user has fixed it."""
@@ -718,6 +721,9 @@ class SyncerCore:
                 "ended_early": durable.ended_early,
                 "chosen_sync_every": durable.sync_every if durable.sync_choice else 0,
             }
+            if (shared := rounds.shared) is not None:
+                state = shared.state(scales_lr=self.settings.scale_lr)
+                model |= {"job": shared.job, "job_state": state, "leases": shared.leases()}
         return self._heartbeats.build(
             state=self.phase.value,
             steps=self.steps,
@@ -737,6 +743,7 @@ class SyncerCore:
             sync_choice=durable.sync_choice,
             pacer=clock.pacing.pacer.who if clock.pacing.pacer else None,
             counted_state=durable.state if clock.pacing.is_counted else "",
+            refills=self._rounds.shared.refills if self._rounds.shared else 0,
         )
 
     def _publish_heartbeat(self, now: float, real: float) -> None:

@@ -19,6 +19,8 @@ class News(NamedTuple):
     pacer: Who | None = None
     counted_state: str = ""
     """The state of the rounds, in a run that counts its global steps."""
+    refills: int = 0
+    """Changes when a learner gets more rows of shared epochs. It may be waiting for them."""
 
 
 class Heartbeats:

@@ -52,7 +52,7 @@ class StartGate:
             self._first_at = now
         self._waiting[hello.name] = hello, now
         first, count = length_of(next(iter(self._waiting.values()))[0]), len(self._waiting)
-        depends_on_peers = first.is_divided or (first.steps > 0 and not first.shared_data)
+        depends_on_peers = first.is_shared or (first.steps > 0 and not first.shared_data)
         patience = 0.0
         if (first.steps or first.in_epochs) and count < max(self._expected, self._quorum):
             patience = EXPECTED_SECONDS

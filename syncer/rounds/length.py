@@ -1,7 +1,8 @@
 """The length of a run whose scripts declare one, and the decision that all learners are out of data.
 
 In such a run, a global step is one optimizer step of the *pacer*, a learner of typical speed. Counting is exact for any
-step time and any pause, which a clock is not. Rounds are still scheduled by time.
+step time and any pause, which a clock is not. Rounds are still scheduled by time. A run of epochs over shared data
+has no pacer, because it counts the rows of all learners instead (shared_epochs.py).
 """
 
 from __future__ import annotations
@@ -174,10 +175,10 @@ def _choose_pacer(members: Membership, current: Member | None, quorum: int, now:
 def is_out_of_data(members: Membership, quorum: int, now: float, *, is_restarted: bool) -> bool:
     """Whether a quorum of learners has no data left, and no other learner is training or likely to return."""
     joined = [member for member in members.by_name.values() if not member.is_restored]
-    idle = [member for member in joined if member.is_idle]
+    idle = [member for member in joined if member.is_out_of_data]
     if sum(member.is_awaited for member in idle) < quorum:
         return False
     if is_restarted and now - min(member.joined_at for member in joined) < REJOIN_SECONDS:
         return False  # learners that still have data may not have reconnected yet
-    with_data = [member for member in joined if not member.is_idle]
+    with_data = [member for member in joined if not member.is_out_of_data]
     return all(now - member.heard_at >= RETURN_SECONDS for member in with_data)

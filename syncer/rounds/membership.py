@@ -137,7 +137,8 @@ class Member:
     site: str = SHARED_SITE
     """Identifies its dataset. Learners of the same site draw from the same data."""
     dataset_size: int = 0
-    """As passed to join(); 0 if unknown."""
+    epochs_per_step: float = 0.0
+    """Both follow from the arguments of join(); 0 if unknown."""
     heartbeat: LearnerHeartbeat | None = None
     """Its last heartbeat."""
     heard_step: int | None = None
@@ -192,6 +193,10 @@ class Member:
         return self.heartbeat.download_seconds if self.heartbeat else 0.0
 
     @property
+    def scales_lr(self) -> bool:
+        return self.heartbeat.scales_lr if self.heartbeat else False
+
+    @property
     def remaining(self) -> tuple[int, ...] | None:
         """Once it is idle, the fragments on which it has unmerged work. None while it trains."""
         return self.heartbeat.remaining if self.heartbeat else None
@@ -212,6 +217,16 @@ class Member:
         """Whether further steps are expected of it. It may be stalled, or not have timed a step yet."""
         has_stopped = self.is_idle or self.leaving
         return self.is_present and not has_stopped
+
+    @property
+    def is_out_of_data(self) -> bool:
+        """Whether it is idle, and would stay idle even if the run leased more rows to it."""
+        return self.is_idle and not (self.heartbeat and self.heartbeat.awaits_rows)
+
+    @property
+    def wants_rows(self) -> bool:
+        """Whether it would train on the rows of a lease (shared_epochs.py)."""
+        return self.is_present and not (self.is_out_of_data or self.leaving)
 
     @property
     def has_begun(self) -> bool:
@@ -279,7 +294,7 @@ def compute_weights(members: Sequence[Member]) -> list[float]:
     return [min(rate, MAX_WEIGHT * median) for rate in rates]
 
 
-def _prefer(members: list[Member], is_preferred: Callable[[Member], bool]) -> list[Member]:
+def prefer(members: list[Member], is_preferred: Callable[[Member], bool]) -> list[Member]:
     """Return the preferred members, or all of them if none is preferred."""
     return [member for member in members if is_preferred(member)] or members
 
@@ -430,10 +445,10 @@ class Membership:
         members = [member for member in self.awaited() if not member.is_too_fast]
         if not members:
             return 0.0
-        members = _prefer(members, lambda member: not member.is_idle)
+        members = prefer(members, lambda member: not member.is_idle)
         # A step time that no step counter has confirmed may be forged, so it counts only if there is no other. Even
         # then it has a lower bound, so that one tiny value cannot race the clock to the end of the run.
-        members = _prefer(members, lambda member: member.step_rate.is_measured)
+        members = prefer(members, lambda member: member.step_rate.is_measured)
         median = median_high(member.credible_step_seconds for member in members)
         floor = min(median / MAX_WEIGHT, UNCONFIRMED_STEP_SECONDS)
         steps = (max(m.credible_step_seconds, 0.0 if m.step_rate.is_measured else floor) for m in members)

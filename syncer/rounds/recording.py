@@ -37,6 +37,9 @@ HEARTBEAT_FIELDS = (
     "leaving",
     "t",
     "remaining",
+    "trained",
+    "awaits_rows",
+    "scales_lr",
 )
 """The fields of a LearnerHeartbeat that the rounds read."""
 

@@ -6,6 +6,7 @@ reproduces every decision.
 
     members    who takes part, and how fast each one is                membership.py
     clock      the global step, and when the next round opens          clock.py
+    shared     who trains on which rows, if the run shares epochs      shared_epochs.py
     open       the rounds that collect deltas, and when they close     open_rounds.py
     accounts   what has been merged                                    accounts.py
     ending     the last rounds of a run, or of a stopping syncer       ending.py
@@ -19,10 +20,12 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Iterator, Sequence
+from fractions import Fraction
 from typing import Any
 
 from ...common.config import RunSettings
 from ...common.net.messages import Call, LearnerHeartbeat, Who
+from ...common.run.epochs import Job
 from .accounts import Accounts
 from .clock import Clock
 from .ending import Ending
@@ -33,6 +36,7 @@ from .membership import SHARED_SITE, Member, Membership
 from .open_rounds import OpenRounds
 from .outage import Outage
 from .recording import Recorder, recorded
+from .shared_epochs import SharedEpochs
 from .types import Abandoned, Called, ClosedRound, Contribution, Decision, Drained, Lost, OpenCall
 
 MANY_MEMBERS, SURVEY_SECONDS = 64, 0.2
@@ -55,6 +59,7 @@ class Rounds:
         self.epoch, self.sizes, self.recorder = epoch, list(parameters), recorder
         self.members = Membership()
         self.clock = Clock(settings, len(parameters))
+        self.shared: SharedEpochs | None = None
         self.accounts = Accounts(parameters, rebases=settings.rebases(0))
         self.ending = Ending()
         self.outage = Outage(len(parameters), settings.grace_seconds)
@@ -92,7 +97,16 @@ class Rounds:
 
     # --- learners ----------------------------------------------------------------------------------------------------
     @recorded
-    def join(self, name: str, incarnation: int, now: float, site: str = SHARED_SITE, dataset_size: int = 0) -> Member:
+    def join(
+        self,
+        name: str,
+        incarnation: int,
+        now: float,
+        site: str = SHARED_SITE,
+        dataset_size: int = 0,
+        *,
+        epochs_per_step: float = 0.0,
+    ) -> Member:
         """Add a learner or return the existing member. Other incarnations of its name are retired."""
         known = self.members.get((name, incarnation))
         if known is None:  # a new process has no work from before a restart
@@ -100,10 +114,10 @@ class Rounds:
         elif known.is_restored:
             self.outage.reconnected(name, now)
         member = self.members.join(name, incarnation, now)
-        member.site, member.dataset_size = site, dataset_size
+        member.site, member.dataset_size, member.epochs_per_step = site, dataset_size, epochs_per_step
         self.accounts.admit(member.who)
         if self._is_survey_due(now):
-            self._choose_pacer(now)
+            self._update_pacing(now)
         return member
 
     @recorded
@@ -120,10 +134,10 @@ class Rounds:
             limit.check(self.members, member, self.clock.t, self.outage.returning)
         if self.is_running:
             self.clock.count(member, heartbeat.local_steps)
-        member.heard_step = self.clock.t
         if self._is_survey_due(now):
             self.clock.measure(self.members, now)
-            self._choose_pacer(now)
+            self._update_pacing(now)
+        member.heard_step = self.clock.t
         return member
 
     @recorded
@@ -146,8 +160,14 @@ class Rounds:
         """Whether to update the clock and the pacer now. Doing so for every message would take quadratic time."""
         return len(self.members.by_name) <= MANY_MEMBERS or now - self.clock.measured_at >= SURVEY_SECONDS
 
-    def _choose_pacer(self, now: float) -> None:
-        self.clock.pacing.choose(self.members, self.settings.quorum, now, is_recovering=bool(self.outage.returning))
+    def _update_pacing(self, now: float) -> None:
+        """Update whatever advances a counted run: the pacer, or the leases of shared epochs."""
+        if self.shared is None:
+            self.clock.pacing.choose(self.members, self.settings.quorum, now, is_recovering=bool(self.outage.returning))
+            return
+        self.shared.update(self.members, self.settings.quorum, self.outage.returning, now)
+        if self.is_running:
+            self.clock.t = max(self.clock.t, self.shared.global_step(self.settings.steps))
 
     # --- deltas and merges -------------------------------------------------------------------------------------------
     @recorded
@@ -201,6 +221,14 @@ class Rounds:
         self.clock.set_length(steps)
 
     @recorded
+    def share_epochs(self, steps: int, starters: int, job: Sequence[Any], *, limits_pace: bool = False) -> None:
+        """Like `set_length`, but count the rows of all learners. `job` holds the fields of a `Job`."""
+        self.shared = SharedEpochs(Job(*job), starters, limits_pace=limits_pace)
+        self.shared.skip(Fraction(self.clock.t, steps))
+        self.clock.pacing.start_counting(starters, self.shared.job.epochs / steps, limits_pace=False)
+        self.clock.set_length(steps)
+
+    @recorded
     def set_interval(self, sync_every: int, sync_choice: str) -> None:
         """Change H at the next cycle boundary. `sync_choice` describes the change to the user."""
         self.clock.set_interval(sync_every, sync_choice)
@@ -240,7 +268,7 @@ class Rounds:
         decisions: list[Decision] = [Lost(member) for member in self.members.silent(now)]
         decisions += [Lost(self.members.by_name[name]) for name in self.outage.give_up(now)]
         if self.clock.pacing.has_lost_pacer:
-            self._choose_pacer(now)
+            self._update_pacing(now)
 
         # A counted run ends here. A timed run ends in `_open_next_slot`, with the first slot beyond its length.
         if self.clock.pacing.is_counted and self.clock.t >= self.settings.steps:
@@ -401,6 +429,7 @@ class Rounds:
             **accounts.to_json(),
             "members": self.members.to_json(),
             "counters": self.members.counters.to_json(),
+            "shared": None if self.shared is None else self.shared.to_json(),
             "live": sorted(live | self.outage.returning),
             "ending": None if self.is_running else ending,
         }
@@ -413,6 +442,10 @@ class Rounds:
         self.clock.load_json(state, self.members)
         self.accounts.load_json(state)
         self.outage.expect(state["live"], now)
+        if state["shared"] is not None:
+            self.shared = SharedEpochs.from_json(state["shared"], now)
+            if self.settings.steps != state["steps"]:
+                self.shared.resize(Fraction(self.settings.steps, state["steps"]))
         if (ending := state["ending"]) is None:
             return
         if self.settings.steps > state["steps"]:  # a higher --steps continues a finished run

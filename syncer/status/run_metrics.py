@@ -162,13 +162,16 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str, now: float)
     """Return the run's metrics for summary.json. `StatusTracker` adds those of the syncer and its hub."""
     total, able = _settled(rounds.accounts.ledger.total(), rounds), rounds.may_answer()
     settings, members = rounds.settings, rounds.members
-    counters = members.counters.total()
+    counters, everyone = members.counters.total(), members.by_name.values()
     return RunMetrics(
         run=settings.run,
         state=state,
         epoch=rounds.epoch,
         step=rounds.step(now),
         steps_total=settings.steps,
+        passes=None if rounds.shared is None else round(rounds.shared.passes, 4),
+        lr_scaled=None if rounds.shared is None else len(everyone) > 1 and any(m.scales_lr for m in everyone),
+        steps_per_second=None if rounds.shared is None else round(rounds.shared.steps_per_second, 6),
         passes_total=round(settings.steps * rounds.clock.pacing.passes_per_step, 4) or None,
         ended_early=rounds.ending.ended_early,
         sync_every=rounds.clock.schedule.H,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -95,3 +96,72 @@ def test_both_callbacks_supply_the_size_of_their_private_data(tmp_path: Path) ->
     summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
     assert summary["steps"] == 2 * 320 // 8
     assert [row["weight_share"] for row in summary["learners"]] == pytest.approx([0.2, 0.8], abs=0.1)
+
+
+EVERY_ROW = """
+import os, sys, time, torch
+from torch.utils.data import DataLoader
+
+def loss_of(layer, optimizer, x, row):
+    with open(f"rows-{os.getpid()}.txt", "a") as log:
+        print(optimizer.param_groups[0]["lr"], *row.tolist(), file=log)
+    time.sleep(0.05)
+    return {"loss": layer(x).square().mean()}
+
+rows = [{"x": x, "row": row} for row, x in enumerate(torch.randn(1203, 4))]
+if os.environ["DILOCO_COPY"] == "1":
+    import lightning as L
+    from decoupled_diloco.adapters.lightning import DilocoCallback
+
+    class Model(L.LightningModule):
+        def training_step(self, batch, _):
+            return loss_of(self.layer, self.optimizers(), **batch)
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters(), 1e-3)
+
+    model = Model()
+    model.layer = torch.nn.Linear(4, 1)
+    trainer = L.Trainer(
+        max_epochs=2, callbacks=[DilocoCallback(join_timeout_seconds=300)], logger=False, enable_checkpointing=False,
+        accelerator="cpu", devices=int(os.environ.get("WORLD_SIZE", 1)),
+    )
+    trainer.fit(model, DataLoader(rows, batch_size=3, shuffle=True, num_workers=1))
+else:
+    from transformers import Trainer, TrainingArguments
+    from decoupled_diloco.adapters.huggingface import DilocoCallback
+
+    class Model(torch.nn.Module):
+        def forward(self, x, row):
+            return loss_of(self.layer, trainer.optimizer, x, row)
+
+    model = Model()
+    model.layer = torch.nn.Linear(4, 1)
+    args = TrainingArguments(
+        "out", num_train_epochs=2, learning_rate=1e-3, per_device_train_batch_size=2, gradient_accumulation_steps=2,
+        save_strategy="no", use_cpu=True,
+    )
+    trainer = Trainer(model, args, train_dataset=rows, callbacks=[DilocoCallback(join_timeout_seconds=300)])
+    trainer.train()
+"""
+
+
+@pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.smoke), 2])
+def test_both_callbacks_share_the_rows_and_scale_the_rate(tmp_path: Path, ranks: int) -> None:
+    (tmp_path / "rows.py").write_text(EVERY_ROW)
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+    with start(tmp_path, "--", sys.executable, *(torchrun if ranks > 1 else []), "rows.py") as up:
+        assert up.wait(5 * START_SECONDS) == 0, up.output
+    logs = [[line.split() for line in file.read_text().splitlines()] for file in tmp_path.glob("rows-*.txt")]
+    visits = Counter(row for log in logs for _, *rows in log for row in rows)
+    assert (len(logs), len(visits), min(visits.values())) == (2 * ranks, 1203, 2), up.output
+    summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
+    assert summary["passes"] == pytest.approx(visits.total() / 1203, abs=0.05)
+    assert summary["passes"] < 2.4
+    assert all(1.05e-3 < max(float(rate) for rate, *_ in log) < 1.24e-3 for log in logs)
+
+
+def test_the_example_of_shared_epochs(tmp_path: Path) -> None:
+    with start(tmp_path, "--", sys.executable, str(Path(__file__).parents[2] / "examples" / "epochs.py")) as up:
+        assert up.wait(3 * START_SECONDS) == 0, up.output
+    summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
+    assert summary["passes_total"] == 3 <= summary["passes"] < 5, "unshared epochs would make 6 passes"

@@ -46,7 +46,7 @@ def test_the_length_and_an_early_end_survive_restarts(
         restart(run, folder)
         with join(run.address, model, None, run="run", steps=60, epochs=3) as session:
             assert session.progress.steps == session.settings.steps == 60
-            assert numbers_in(events("run_length")[-1]["message"]) == [60, 1, 3], "steps, learners and passes"
+            assert numbers_in(events("run_length")[-1]["message"]) == [3, 60], "epochs and steps"
             train(session, model, 20)
             assert not session.stop_run()
         wait_for(lambda: run.coordinator.rounds.clock.t == 20, "the last report has arrived")
@@ -54,7 +54,7 @@ def test_the_length_and_an_early_end_survive_restarts(
 
         restart(run, folder)
         with join(run.address, model, None, run="run", steps=999) as session:
-            assert numbers_in(events("length_differs")[0]["message"]) == [999, 60]
+            assert numbers_in(events("length_differs")[0]["message"]) == [999 / 20, 3], "in epochs"
             train(session, model, 10)
         wait_for(lambda: run.coordinator.rounds.clock.t == 30, "the last report has arrived")
         assert run_command(["stop", str(folder), "--broker", run.address]) == 0
@@ -63,7 +63,7 @@ def test_the_length_and_an_early_end_survive_restarts(
         restart(run, folder)
         status = read_summary(RunFolder(folder))
         assert_mentions(status.metrics.ended_early or "", "operator")
-        assert_mentions(line(status), "finished", "30/60", "3 passes", status.metrics.ended_early)
+        assert_mentions(line(status), "finished", "30/60", "1.50 of 3", status.metrics.ended_early)
         assert RunFolder(folder).has_finished(60)
         with join(run.address, model, None, run="run", steps=60) as session:
             assert (session.finished, session.progress.step) == (True, 30)

@@ -101,8 +101,8 @@ secret:
 {{- range $name, $value := . }}
 {{- if not (kindIs "bool" $value) }}
 - {{ printf "--%s=%s" (kebabcase $name) (include "diloco.word" $value) | quote }}
-{{- else if eq $name "holdOut" }}
-- --{{ ternary "" "no-" $value }}hold-out
+{{- else if has $name (list "holdOut" "scaleLr") }}
+- --{{ ternary "" "no-" $value }}{{ kebabcase $name }}
 {{- else if $value }}
 - --{{ kebabcase $name }}
 {{- end }}

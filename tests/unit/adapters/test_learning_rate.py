@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.adapters.learning_rate import follow_run
+from decoupled_diloco.adapters.learning_rate import follow_run, scale_rates
+from decoupled_diloco.learner.state.timing import Progress
 from logged import logged
 from torch import nn
 from torch.optim import lr_scheduler as schedules
@@ -30,6 +31,10 @@ FOLLOWED: dict[str, Callable[[Any], Any]] = {
 }
 
 
+def session_at(fraction: float) -> Any:
+    return SimpleNamespace(name="me", ramp=1.0, lr_scale=1.0, progress=Progress(fraction, 1))
+
+
 def optimizer() -> torch.optim.Optimizer:
     first, second = (nn.Parameter(torch.zeros(2)) for _ in range(2))
     groups: list[dict[str, Any]] = [{"params": [first]}, {"params": [second], "lr": 0.5}]
@@ -43,10 +48,11 @@ def options(of: torch.optim.Optimizer) -> list[float]:
 @pytest.mark.parametrize("schedule", FOLLOWED.values(), ids=FOLLOWED)
 def test_a_schedule_follows_the_run(schedule: Callable[[Any], Any]) -> None:
     here, alone = optimizer(), optimizer()
-    session: Any = SimpleNamespace(name="me", ramp=1.0, progress=SimpleNamespace(fraction=0.0))
+    session = session_at(0.0)
     set_rates, expected = follow_run(schedule(here), session, STEPS), schedule(alone)
+    assert set_rates is not None
     for step in range(STEPS):
-        session.progress.fraction = step / STEPS
+        session.progress = Progress(step / STEPS, 1)
         set_rates()
         assert options(here) == pytest.approx(options(alone)), step
         alone.step()
@@ -62,9 +68,9 @@ def test_any_other_schedule_stays_as_it_is_with_one_warning(
     tmp_path: Path, schedule: Callable[[Any], Any], period: float
 ) -> None:
     here: Any = optimizer()
-    session: Any = SimpleNamespace(name="me", ramp=0.0, progress=SimpleNamespace(fraction=1.0))
+    session = session_at(1.0)
     with logged(tmp_path) as events:
-        follow_run(schedule(here), session, STEPS, period)()
+        assert follow_run(schedule(here), session, STEPS, period) is None
         (warning,) = events("schedule_is_local")
     assert warning["level"] == "warning"
     assert options(here) == options(optimizer())
@@ -72,13 +78,14 @@ def test_any_other_schedule_stays_as_it_is_with_one_warning(
 
 def test_a_fast_learner_may_take_more_steps_than_one_cycle_has() -> None:
     here = optimizer()
-    session: Any = SimpleNamespace(name="me", ramp=1.0, progress=SimpleNamespace(fraction=0.0))
+    session = session_at(0.0)
     schedule = schedules.OneCycleLR(here, 0.5, total_steps=STEPS)
     set_rates = follow_run(schedule, session, STEPS)
+    assert set_rates is not None
     for step in range(3 * STEPS):
         here.step()
         schedule.step()
-        session.progress.fraction = min(1, step / (2 * STEPS))
+        session.progress = Progress(min(1, step / (2 * STEPS)), 1)
         set_rates()
     assert here.param_groups[0]["lr"] == pytest.approx(here.param_groups[0]["min_lr"])
 
@@ -90,7 +97,37 @@ def test_a_restored_schedule_is_read_at_the_global_step(schedule: Callable[[Any]
     here.step()
     for _ in range(30):
         restored.step()
-    session: Any = SimpleNamespace(name="me", ramp=1.0, progress=SimpleNamespace(fraction=0.5))
+    session = session_at(0.5)
     follow_run(restored, session, STEPS)
     follow_run(schedule(fresh), session, STEPS)
     assert options(here) == pytest.approx(options(fresh))
+
+
+@pytest.mark.parametrize("schedule", FOLLOWED.values(), ids=FOLLOWED)
+def test_shared_epochs_hold_the_peak_and_then_run_the_whole_decay(schedule: Callable[[Any], Any]) -> None:
+    here, alone, session = optimizer(), optimizer(), session_at(0.0)
+    set_rates, expected, rates = follow_run(schedule(here), session, STEPS), schedule(alone), []
+    assert set_rates is not None
+    for _ in range(STEPS):
+        rates.append(alone.param_groups[0]["lr"])
+        alone.step()
+        expected.step()
+    for step, learners, rate in [(20, 4, max(rates)), (35, 2, rates[30]), (36, 4, rates[24]), (39, 4, rates[36])]:
+        session.progress, session.lr_scale = Progress(step, STEPS, learners), 1.5
+        set_rates()
+        assert here.param_groups[0]["lr"] == pytest.approx(rate * 1.5)
+
+
+def test_a_rate_without_a_schedule_is_scaled_once_across_a_checkpoint() -> None:
+    saved, resumed = optimizer(), optimizer()
+    scale_rates(saved, 1.2)
+    saved.param_groups[0]["lr"] /= 2  # as ReduceLROnPlateau does
+    resumed.load_state_dict(saved.state_dict())
+    scale_rates(resumed, 1.5)
+    assert [group["lr"] for group in resumed.param_groups] == pytest.approx([0.075, 0.75])
+
+
+def test_a_tensor_rate_that_groups_share_is_scaled_once_and_in_place() -> None:
+    rate = torch.tensor(1.0)
+    scale_rates(torch.optim.AdamW([{"params": [nn.Parameter(torch.zeros(2))]} for _ in range(3)], lr=rate), 1.5)
+    assert rate == 1.5

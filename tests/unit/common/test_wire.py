@@ -44,6 +44,7 @@ from decoupled_diloco.common.net.messages import (
     prefix,
 )
 from decoupled_diloco.common.net.transfer import Assembly
+from decoupled_diloco.common.run.epochs import Job, JobState, Lease
 from decoupled_diloco.common.tensors.memory_pool import POOLED_BYTES
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -67,6 +68,7 @@ def tuples(inner: st.SearchStrategy[Any], limit: int = 5) -> st.SearchStrategy[t
     return st.lists(inner, max_size=limit).map(tuple)
 
 
+RANGES = tuples(st.sets(COUNTS, min_size=2, max_size=2).map(sorted).map(tuple))
 SCALARS = st.dictionaries(
     text(20), st.one_of(st.booleans(), st.integers(-(2**63), 2**63), st.floats(allow_nan=False), text(30)), max_size=5
 )
@@ -103,6 +105,12 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "echo": st.none() | SECONDS,
     "leaving": st.booleans(),
     "starters": COUNTS,
+    "job": st.none() | st.builds(Job, COUNTS, st.floats(1e-9, 1e12), INCARNATIONS, INCARNATIONS),
+    "job_state": st.none() | st.builds(JobState, COUNTS, COUNTS, st.floats(1, 1e4)),
+    "leases": tuples(st.builds(Lease, NAMES, INCARNATIONS, st.floats(1, 1e4), RANGES)),
+    "scales_lr": st.booleans(),
+    "trained": RANGES,
+    "awaits_rows": st.booleans(),
     "chosen_sync_every": st.integers(0, 10**6),
     "download_seconds": SECONDS,
     "pacer": st.none() | st.tuples(NAMES, INCARNATIONS),

@@ -260,7 +260,7 @@ def test_settings_that_somebody_spoilt_are_an_error_that_names_the_file(folder: 
 
 
 def test_a_run_that_is_over_is_read_from_its_folder(folder: RunFolder) -> None:
-    folder.write_setup(folder.setup().with_length(10))
+    folder.write_setup(folder.setup().with_length(RunSettings(steps=10)))
     (folder.path / "summary.json").write_text(
         json.dumps({"state": "finished", "step": 10, "steps_total": 10, "learners": [learner("a").lasting()]})
     )

@@ -97,3 +97,12 @@ def test_a_training_loss_that_need_not_fall_is_shown_without_a_verdict(losses: l
 
 def test_an_evaluation_loss_is_judged_whatever_the_training_loss_means() -> None:
     assert verdict("script", line(5.5, 2.0, 4.0), should_fall=False).has_risen
+
+
+@pytest.mark.parametrize("lr_scaled", [False, True])
+def test_the_advice_names_the_option_that_has_raised_the_rate(lr_scaled: bool) -> None:
+    metrics = RunMetrics(run="r", state="finished", step=400, steps_total=400, lr_scaled=lr_scaled)
+    rows = [{"t": t, "part": "B", "size": "small", "val_loss": loss} for t, loss in [(0, 3.0), (400, 5.0)]]
+    alert = judge(RunStatus(metrics=metrics, evaluations=rows), [], "r").alert
+    assert alert is not None
+    assert ("--no-scale-lr" in alert.message) == lr_scaled

@@ -2,137 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from concurrent.futures import Future
-from contextlib import nullcontext
+from collections.abc import Iterable
 from functools import partial
-from itertools import count
 from pathlib import Path
 from random import Random
-from threading import Semaphore, Thread
 from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.common.config import LearnerConfig, RunSettings, ScriptLength, SyncerConfig
+from decoupled_diloco.common.config import ScriptLength
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.net.messages import Message, Stop
 from decoupled_diloco.common.run.journal import read_journal
 from decoupled_diloco.learner.length import fingerprint, script_length
-from decoupled_diloco.learner.model.layout import layout_of
-from decoupled_diloco.learner.model.local_model import LocalModel
-from decoupled_diloco.learner.session import Session
-from decoupled_diloco.learner.state.identity import Identity
-from decoupled_diloco.learner.state.mailbox import Joined
 from decoupled_diloco.monitor.plan.request import Machine
-from decoupled_diloco.syncer.model.global_model import GlobalModel
-from decoupled_diloco.syncer.protocol.admission import plan_for
-from decoupled_diloco.syncer.protocol.coordinator import Coordinator
-from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
-from decoupled_diloco.syncer.rounds.recording import open_tape
-from diloco_lab.simulator.network import EPOCH, NetworkPath, VirtualLink, VirtualNetwork, VirtualStorage
+from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
-from torch import nn
-
-
-def new_model() -> nn.Module:
-    return nn.ParameterList(torch.zeros(128) for _ in range(4))
-
-
-class Learner:
-    """Runs a script in a thread that takes turns with the event loop, so that the session can block."""
-
-    def __init__(self, network: VirtualNetwork, me: Identity, script: Callable[[Learner], object]) -> None:
-        self.network, self.model, self._script = network, new_model(), script
-        self.link = VirtualLink(network, LearnerConfig(name=me.name), me)
-        self.link.on_joined = self._start
-        self.link.mailbox.idle = lambda seconds: self.spend(5 * seconds)  # type: ignore[method-assign]
-        self.session: Session
-        self.progress: list[int] = []
-        self.outcome: Future[object] = Future()
-        self._own_turn, self._loop_turn = Semaphore(0), Semaphore(0)
-
-    def _start(self, link: VirtualLink, joined: Joined) -> None:
-        def main() -> None:
-            self._own_turn.acquire()
-            try:
-                with Session(link, joined, LocalModel(self.model, joined.plan), None) as self.session:
-                    self.outcome.set_result(self._script(self))
-            except Exception as error:  # noqa: BLE001
-                self.outcome.set_exception(error)
-            self._loop_turn.release()
-
-        Thread(target=main, daemon=True).start()
-        self.network.at(link.now(), self._resume)
-
-    def _resume(self) -> None:
-        self._own_turn.release()
-        self._loop_turn.acquire()
-        if self.outcome.done():
-            self.outcome.result()
-
-    def spend(self, seconds: float) -> None:
-        self.network.at(self.network.now + seconds, self._resume)
-        self._loop_turn.release()
-        self._own_turn.acquire()
-
-    def train(
-        self, seconds: float = 0.1, data: Iterable[int] | None = None, pause: float = 0.0, swaps: bool = False
-    ) -> Session:
-        """Each step adds 1 to every weight, so the final model shows how many steps it contains."""
-        jitter = Random(self.link.name)
-        for sample in count() if data is None else data:
-            self.progress.append(self.session.progress.step)
-            self.spend(seconds * jitter.uniform(0.9, 1.1))
-            for parameter in self.model.parameters():
-                parameter.data += 1
-            if not self.session.step(1, batch=torch.tensor(sample)):
-                break
-            if pause and self.session.local_steps % 10 == 0:
-                with self.session.global_weights() if swaps else nullcontext():
-                    self.spend(pause)
-        return self.session
-
-
-class Run:
-    def __init__(
-        self,
-        learners: int = 0,
-        path: NetworkPath | None = None,
-        tape: Path | None = None,
-        storage: VirtualStorage | None = None,
-        **given: Any,
-    ) -> None:
-        given.setdefault("adopt", "rebase")
-        settings = RunSettings(codec_up="f32", codec_down="f32", **given)
-        plan = plan_for(layout_of(new_model()), settings)
-        self.model = GlobalModel.from_version_zero(plan, settings, [torch.zeros(128) for _ in range(4)], b"")
-        config = SyncerConfig(
-            settings=settings, task=None, directory=Path(), learners=learners, open_length="steps" not in given
-        )
-        coordinator = Coordinator(settings, [128] * 4, EPOCH, open_tape(tape, settings, [128] * 4, epoch=EPOCH))
-        self.network = VirtualNetwork(
-            config, coordinator, FragmentStore(self.model, EPOCH), path or NetworkPath(), storage=storage
-        )
-        self.network.at(200, partial(pytest.fail, "the run does not end"))
-        self.rounds = coordinator.rounds
-        self.learners: list[Learner] = []
-
-    def add(self, name: str, length: ScriptLength, script: Callable[[Learner], object], at: float = 0.0) -> Learner:
-        layout = self.model.plan.layout
-        me = Identity(run="run", name=name, incarnation=len(self.learners) + 1, layout=layout, length=length)
-        self.learners.append(Learner(self.network, me, script))
-        self.network.at(at, self.learners[-1].link.start)
-        return self.learners[-1]
-
-    def finish(self, *present: Learner) -> list[float]:
-        """Run to the end, check that these learners hold the final model, and return the steps in each fragment."""
-        self.network.run()
-        final = sorted(float(vector[0]) for vector in self.network.store.model.public)
-        for learner in present:
-            assert learner.session.finished
-            assert sorted(float(parameter.data[0]) for parameter in learner.model.parameters()) == final
-        return final
+from scripted_run import Learner, LossyPath, Run
 
 
 @pytest.mark.parametrize(
@@ -216,12 +102,6 @@ class BlockedUplink(NetworkPath):
 def test_a_run_does_not_finish_while_its_work_cannot_be_delivered() -> None:
     run = Run(path=BlockedUplink())
     assert run.finish(run.add("a", ScriptLength(20), Learner.train)) == pytest.approx([20] * 4)
-
-
-class LossyPath(NetworkPath):
-    def delays(self, message: Message, learner: str, now: float) -> Iterable[float]:
-        chance = Random(f"{message.KIND}{learner}{now}")
-        return [chance.uniform(0, 0.1) for _ in range(chance.choice([0, 1, 1, 1, 1, 2]))]
 
 
 @pytest.mark.parametrize("length", [ScriptLength(), ScriptLength(400)])

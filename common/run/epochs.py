@@ -1,0 +1,118 @@
+"""Epochs over shared data, as one sequence of rows that the learners work through together (docs/run-length.md).
+
+The rows of all epochs are numbered consecutively. With 1,000 rows, *position* 2,005 is the sixth row in the shuffled
+order of the third epoch. The syncer leases ranges of positions to the learners (syncer/rounds/shared_epochs.py), which
+report the ranges that they have trained on (learner/state/row_queue.py).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from ..config import MAX_DATASET_SIZE, ScriptLength
+
+Range = tuple[int, int]
+"""The positions [start, stop)."""
+LEASED_RANGES, REPORTED_RANGES = 8, 32
+"""Maximum number of ranges in an announced lease, and in a learner's report."""
+NOMINAL_BATCH = 1024
+"""Positions per step of a script that does not declare its number of rows."""
+
+
+class Job(NamedTuple):
+    """The size of the shared work."""
+
+    rows: int
+    """Rows in the dataset, or 0 if positions only measure progress and do not refer to rows."""
+    epochs: float
+    total: int
+    """Positions in all epochs."""
+    steps: int
+    """Optimizer steps of all learners together, at the first learner's batch size."""
+
+    @classmethod
+    def of(cls, length: ScriptLength) -> Job:
+        """Return the job of a script whose length is given in epochs."""
+        epochs = length.steps * length.epochs_per_step
+        total = round_up(epochs * length.dataset_size)
+        if length.steps <= total <= MAX_DATASET_SIZE:
+            return cls(length.dataset_size, epochs, total, length.steps)
+        # The size is unknown, or is in a unit such as gigabytes.
+        return cls(0, epochs, NOMINAL_BATCH * length.steps, length.steps)
+
+    def batch(self, epochs_per_step: float) -> float:
+        """Return the mean positions per step of a learner. Without an epoch length, it counts as the first learner."""
+        batch = self.total * epochs_per_step / self.epochs if epochs_per_step else self.total / self.steps
+        return min(max(batch, 1.0), self.total)
+
+    def steps_in(self, positions: int) -> int:
+        """Return how many of `steps` are complete after this many positions."""
+        return positions * self.steps // self.total
+
+    def describe(self, starters: int) -> str:
+        """Describe a run of this job that starts with `starters` learners."""
+        work = f"{self.epochs:.4g} {'epoch' if math.isclose(self.epochs, 1) else 'epochs'} ({self.steps} steps)"
+        if starters == 1:
+            return f"the run has {work}; learners that join will share that work"
+        return f"{starters} learners share {work}, about {math.ceil(self.steps / starters)} steps each"
+
+
+class JobState(NamedTuple):
+    """How far the learners have come."""
+
+    done: int
+    """Positions that have been trained on."""
+    unleased: int
+    learners: float
+    """The effective number of learners for which the learning rate is scaled; 1 with --no-scale-lr."""
+
+
+class Lease(NamedTuple):
+    """The rows that one learner trains on next."""
+
+    name: str
+    incarnation: int
+    speedup: float
+    """The rows per second of all learners, divided by its own."""
+    ranges: tuple[Range, ...]
+
+
+def round_up(value: float) -> int:
+    """Like math.ceil, but a product that exceeds a whole number only by a rounding error is not rounded up."""
+    return round(value) if math.isclose(value, round(value), rel_tol=1e-12) else math.ceil(value)
+
+
+def size_of(ranges: Iterable[Range]) -> int:
+    return sum(stop - start for start, stop in ranges)
+
+
+def joined(ranges: Iterable[Range]) -> list[Range]:
+    """Join each range to the previous one if it continues that one, and drop empty ranges. The order is kept."""
+    result: list[Range] = []
+    for start, stop in ranges:
+        if result and result[-1][0] <= start <= result[-1][1]:
+            result[-1] = result[-1][0], max(result[-1][1], stop)
+        elif start < stop:
+            result.append((start, stop))
+    return result
+
+
+def split(ranges: Iterable[Range], count: int) -> tuple[list[Range], list[Range]]:
+    """Return the first `count` positions, and the others."""
+    first, rest = [], []
+    for start, stop in ranges:
+        middle = min(stop, start + max(0, count))
+        first.append((start, middle))
+        rest.append((middle, stop))
+        count -= middle - start
+    return joined(first), joined(rest)
+
+
+def without(ranges: Sequence[Range], removed: Iterable[Range]) -> list[Range]:
+    """Return the positions of `ranges` that are not in `removed`, in their original order."""
+    for low, high in removed:
+        parts = (part for start, stop in ranges for part in ((start, min(stop, low)), (max(start, high), stop)))
+        ranges = [(start, stop) for start, stop in parts if start < stop]
+    return list(ranges)

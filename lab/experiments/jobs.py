@@ -1,0 +1,194 @@
+"""Ordinary training jobs for the same-job suite: one epoch, at a learning rate that a script's author might choose."""
+
+from __future__ import annotations
+
+import math
+import subprocess
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import cache, partial
+from pathlib import Path
+from random import Random
+from typing import Any, NamedTuple, cast
+
+import torch
+from decoupled_diloco.common.config import TaskSettings
+from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.recipes.task import Batch
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+
+from .workloads import ImageClassification
+
+MINILM, ROBERTA, DISTILGPT2 = (
+    "sentence-transformers/all-MiniLM-L6-v2",
+    "FacebookAI/roberta-base",
+    "distilbert/distilgpt2",
+)
+SECTIONS, SUMMARY_TOKENS = 32, 14
+
+
+class Problem(NamedTuple):
+    """A model with its data. The last tensor of a batch holds the targets, and the others are the model's inputs."""
+
+    model: nn.Module
+    train: Batch
+    held_out: Batch
+
+
+def loss_of(model: nn.Module, batch: Batch) -> Tensor:
+    output = model(*batch[:-1])
+    return cross_entropy(getattr(output, "logits", output).flatten(0, -2), batch[-1].flatten())
+
+
+def linear(fraction: float) -> float:
+    """The default of the Hugging Face Trainer, which has no warm-up."""
+    return 1 - fraction
+
+
+def linear_with_warm_up(fraction: float) -> float:
+    return min(fraction / 0.05, (1 - fraction) / 0.95)
+
+
+def cosine_with_warm_up(fraction: float) -> float:
+    """The schedule of nanoGPT's CPU example, which decays to a tenth."""
+    return fraction / 0.05 if fraction < 0.05 else 0.55 + 0.45 * math.cos(math.pi * (fraction - 0.05) / 0.95)
+
+
+@dataclass(frozen=True)
+class TrainingJob:
+    """A script, as it runs on one machine."""
+
+    problem: Callable[[int, Path | None], Problem]
+    """Builds the problem with this many training rows, from the global random generator and the suite's text file."""
+    steps: int
+    batch_size: int
+    lr: float
+    schedule: Callable[[float], float] = linear
+    optimizer: Callable[..., torch.optim.Optimizer] = partial(torch.optim.AdamW, weight_decay=0.0, fused=True)
+
+    def rate(self, fraction: float) -> float:
+        return self.lr * self.schedule(fraction)
+
+
+@cache
+def _packages() -> list[tuple[str, str]]:
+    """Return the summary and the section of the Debian packages in the most common sections, in a fixed order."""
+    listing = subprocess.getoutput("apt-cache dumpavail")  # noqa: S605 a constant command
+    sections = {}
+    for paragraph in listing.split("\n\n"):
+        fields = dict(line.split(": ", 1) for line in paragraph.splitlines() if ": " in line)
+        if {"Description", "Section"} <= fields.keys():
+            sections[fields["Description"]] = fields["Section"]
+    if len(sections) < 20_000:
+        raise SettingError("this job trains on Debian's package index; run `apt-get update` on Debian or Ubuntu first")
+    rows, common = sorted(sections.items()), dict(Counter(sections.values()).most_common(SECTIONS))
+    Random(0).shuffle(rows)
+    return [row for row in rows if row[1] in common]
+
+
+def _split(model: nn.Module, batch: Batch, held_out: int) -> Problem:
+    return Problem(model, tuple(each[held_out:] for each in batch), tuple(each[:held_out] for each in batch))
+
+
+def _classification(name: str, model: nn.Module, rows: int, held_out: int) -> Problem:
+    """Predict a package's section from its summary."""
+    from transformers import AutoTokenizer
+
+    summaries, sections = zip(*_packages()[: held_out + rows], strict=True)
+    options = {"max_length": SUMMARY_TOKENS, "truncation": True, "padding": "max_length", "return_tensors": "pt"}
+    inputs, names = AutoTokenizer.from_pretrained(name)(list(summaries), **options), sorted(set(sections))
+    labels = torch.tensor([names.index(section) for section in sections], device="cpu")
+    return _split(model, (inputs.input_ids, inputs.attention_mask, labels), held_out)
+
+
+class _MeanPooled(nn.Module):
+    def __init__(self, encoder: Any) -> None:
+        super().__init__()
+        self.encoder, self.head = encoder, nn.Linear(encoder.config.hidden_size, SECTIONS)
+
+    def forward(self, tokens: Tensor, mask: Tensor) -> Tensor:
+        states = self.encoder(tokens, mask).last_hidden_state
+        return cast("Tensor", self.head((states * mask[..., None]).sum(1) / mask.sum(1, keepdim=True)))
+
+
+def _minilm(rows: int, _text: Path | None, *, lora: bool = False) -> Problem:
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModel
+
+    no_dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
+    encoder = AutoModel.from_pretrained(MINILM, num_hidden_layers=3, add_pooling_layer=False, **no_dropout)
+    encoder.embeddings.requires_grad_(False)
+    if lora:
+        encoder = get_peft_model(encoder, LoraConfig(r=8, lora_alpha=16, target_modules=["query", "value", "dense"]))
+    return _classification(MINILM, _MeanPooled(encoder), rows, 3000)
+
+
+def _roberta(rows: int, _text: Path | None) -> Problem:
+    from transformers import AutoModelForSequenceClassification
+
+    model = AutoModelForSequenceClassification.from_pretrained(ROBERTA, num_labels=SECTIONS)
+    model.roberta.embeddings.requires_grad_(False)
+    return _classification(ROBERTA, model, rows, 500)
+
+
+def _distilgpt2(rows: int, _text: Path | None) -> Problem:
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    adapter, held_out = LoraConfig(r=8, lora_alpha=16, fan_in_fan_out=True, task_type="CAUSAL_LM"), 128
+    model = get_peft_model(AutoModelForCausalLM.from_pretrained(DISTILGPT2), adapter)
+    text = "".join(f"{summary} [{section}]\n" for summary, section in _packages()[:2000])
+    tokens = AutoTokenizer.from_pretrained(DISTILGPT2)(text, return_tensors="pt").input_ids[0]
+    windows = tokens.unfold(0, 16, 16)[: held_out + rows]
+    return _split(model, (windows[:, :-1], windows[:, 1:]), held_out)
+
+
+def _gpt(rows: int, text: Path | None) -> Problem:
+    """A character-level model of the size of nanoGPT's CPU example. The last tenth of the text is held out."""
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    context, content = 64, bytearray(text.read_bytes() if text else b"")
+    if len(content) < 100_000:
+        raise SettingError("the GPT jobs need a text file of at least 100 kB, such as Tiny Shakespeare; pass --data")
+    alphabet, tokens = torch.unique(torch.frombuffer(content, dtype=torch.uint8), return_inverse=True)
+    sizes = {"vocab_size": len(alphabet), "n_positions": context, "n_embd": 128, "n_layer": 4, "n_head": 4}
+    config = GPT2Config(**sizes, activation_function="gelu", resid_pdrop=0, embd_pdrop=0, attn_pdrop=0, use_cache=False)
+    train, rest = tokens.tensor_split([len(tokens) * 9 // 10])
+    held_out = rest.unfold(0, context + 1, context)[:2000]
+    windows = torch.cat([held_out, train.unfold(0, context + 1, 1)[torch.randint(len(train) - context, (rows,))]])
+    return _split(GPT2LMHeadModel(config), (windows[:, :-1], windows[:, 1:]), len(held_out))
+
+
+def _resnet(rows: int, _text: Path | None) -> Problem:
+    task, seed = ImageClassification(TaskSettings(batch_sequences=rows)), torch.initial_seed()
+    return Problem(task.model(seed), next(task.batches(seed, "all", 1)), task.held_out("B", 4000, 0))
+
+
+def _gpt_optimizer(parameters: list[Tensor]) -> torch.optim.Optimizer:
+    groups = [
+        {"params": [each for each in parameters if each.ndim >= 2], "weight_decay": 0.1},
+        {"params": [each for each in parameters if each.ndim < 2], "weight_decay": 0.0},
+    ]
+    return torch.optim.AdamW(groups, betas=(0.9, 0.99), fused=True)
+
+
+_MINILM = TrainingJob(_minilm, steps=768, batch_size=8, lr=5e-5)
+_LORA = replace(_MINILM, problem=partial(_minilm, lora=True), lr=3e-4)
+_GPT = TrainingJob(_gpt, steps=2000, batch_size=12, lr=1e-3, schedule=cosine_with_warm_up, optimizer=_gpt_optimizer)
+_ROBERTA = TrainingJob(_roberta, steps=288, batch_size=8, lr=5e-5)
+_SGD = partial(torch.optim.SGD, momentum=0.9, weight_decay=5e-4)
+JOBS = {
+    "minilm": _MINILM,
+    "minilm-high": replace(_MINILM, lr=4e-4),
+    "minilm-constant": replace(_MINILM, lr=2e-4, schedule=lambda _: 1.0),
+    "lora": _LORA,
+    "lora-high": replace(_LORA, lr=2e-3),
+    "gpt": _GPT,
+    "gpt-high": replace(_GPT, lr=6e-3),
+    "distilgpt2-lora": TrainingJob(_distilgpt2, steps=384, batch_size=2, lr=2e-4),
+    "resnet": TrainingJob(_resnet, steps=1200, batch_size=16, lr=0.1, schedule=linear_with_warm_up, optimizer=_SGD),
+    "roberta": _ROBERTA,
+    "roberta-warm-up": replace(_ROBERTA, schedule=linear_with_warm_up),
+}

@@ -1,0 +1,146 @@
+"""Do learners that share a job end with the model that one machine would have produced?
+
+Unlike the suites of catalogue.py, this one tunes nothing: each job keeps its script's learning rate and its length in
+epochs. The learners and the syncer are the production code with default settings, on the virtual network.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+from collections import defaultdict
+from collections.abc import Iterable
+from functools import partial
+from pathlib import Path
+from random import Random
+from statistics import fmean
+from typing import Literal, NamedTuple
+
+import torch
+from decoupled_diloco.common.config import RunSettings, SyncerConfig
+from decoupled_diloco.learner.length import script_length
+from decoupled_diloco.learner.model.layout import layout_of
+from decoupled_diloco.learner.model.local_model import LocalModel
+from decoupled_diloco.learner.state.identity import Identity
+from decoupled_diloco.syncer.model.global_model import GlobalModel
+from decoupled_diloco.syncer.protocol.admission import plan_for
+from decoupled_diloco.syncer.protocol.coordinator import Coordinator
+from decoupled_diloco.syncer.protocol.fragment_store import FragmentStore
+from torch import nn
+from torch.utils.data import BatchSampler, RandomSampler
+
+from ..simulator.learners import incarnation_of
+from ..simulator.network import EPOCH, NetworkPath, VirtualNetwork
+from ..simulator.scripts import ScriptedLearner
+from .jobs import Problem, TrainingJob, loss_of
+
+Method = Literal["alone", "default", "unscaled"]
+"""alone: the script without a run. unscaled: --no-scale-lr, and each learner shuffles all rows by itself."""
+STEP_SECONDS, STEP_JITTER = 0.5, 0.05
+EVALUATION_BATCH = 125
+
+
+class Trial(NamedTuple):
+    """One training run of the suite."""
+
+    job: str
+    method: Method
+    learners: int
+    seed: int
+
+
+class Result(NamedTuple):
+    loss: float
+    """Held-out loss of the final model."""
+    steps: int
+    """Optimizer steps of the busiest learner."""
+
+
+def train(job: TrainingJob, trial: Trial, text: Path | None = None) -> Result:
+    """Run one trial. Raises SettingError if the job's data is unavailable."""
+    torch.manual_seed(trial.seed)
+    problem = job.problem(job.steps * job.batch_size, text)
+    problem.model.train()
+    steps = _train_alone(job, problem) if trial.method == "alone" else _train_together(job, problem, trial)
+    problem.model.eval()
+    with torch.no_grad():
+        batches = zip(*(torch.split(each, EVALUATION_BATCH) for each in problem.held_out), strict=True)
+        total = sum(float(loss_of(problem.model, batch)) * len(batch[0]) for batch in batches)
+    return Result(round(total / len(problem.held_out[0]), 4), steps)
+
+
+def _optimizer_for(job: TrainingJob, model: nn.Module) -> torch.optim.Optimizer:
+    return job.optimizer([parameter for parameter in model.parameters() if parameter.requires_grad])
+
+
+def _step(problem: Problem, optimizer: torch.optim.Optimizer, rows: list[int], lr: float) -> float:
+    loss = loss_of(problem.model, tuple(each[rows] for each in problem.train))
+    torch.autograd.backward(loss)
+    nn.utils.clip_grad_norm_(problem.model.parameters(), 1.0, foreach=True)
+    for group in optimizer.param_groups:
+        group["lr"] = lr
+    optimizer.step()
+    optimizer.zero_grad()
+    return loss.item()
+
+
+def _train_alone(job: TrainingJob, problem: Problem) -> int:
+    optimizer = _optimizer_for(job, problem.model)
+    for step, rows in enumerate(BatchSampler(RandomSampler(problem.train[0]), job.batch_size, drop_last=False)):
+        _step(problem, optimizer, rows, job.rate(step / job.steps))
+    return job.steps
+
+
+def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> int:
+    """Train `problem.model` as the first learner of a run, which leaves the final weights in it."""
+    dataset = problem.train[0]
+
+    def script(optimizer: torch.optim.Optimizer, me: ScriptedLearner) -> None:
+        session, jitter = me.session, Random(me.session.data_seed)
+        sampler = session.sampler(dataset) if trial.method == "default" else RandomSampler(dataset)
+        for rows in BatchSampler(sampler, job.batch_size, drop_last=False):
+            loss = _step(problem._replace(model=me.model), optimizer, rows, session.learning_rate(job.rate))
+            me.spend(STEP_SECONDS * (1 + jitter.uniform(-STEP_JITTER, STEP_JITTER)))
+            if not session.step(tokens=len(rows), loss=loss):
+                break
+        session.finish()
+
+    settings, layout = RunSettings(seed=trial.seed, scale_lr=trial.method == "default"), layout_of(problem.model)
+    plan = plan_for(layout, settings)
+    local = LocalModel(problem.model, plan)
+    initial = GlobalModel.from_version_zero(
+        plan, settings, list(map(local.vector, plan.fragments)), local.static_bytes()
+    )
+    config = SyncerConfig(settings=settings, task=None, directory=Path(), learners=trial.learners, open_length=True)
+    coordinator = Coordinator(settings, [fragment.parameters for fragment in plan.fragments], EPOCH)
+    network = VirtualNetwork(config, coordinator, FragmentStore(initial, EPOCH), NetworkPath())
+    length, learners = script_length(None, 1, job.steps, shared_data=True, dataset_size=len(dataset)), []
+    for number in range(trial.learners):
+        name, model = f"learner-{number + 1}", copy.deepcopy(problem.model) if number else problem.model
+        incarnation, optimizer = incarnation_of(trial.seed, name, 1), _optimizer_for(job, model)
+        me = Identity(run=settings.run, name=name, incarnation=incarnation, layout=layout, length=length)
+        learners.append(ScriptedLearner(network, me, partial(script, optimizer), model, optimizer))
+        network.at(0.0, learners[-1].link.start)
+    network.run()
+    return max(learner.session.local_steps for learner in learners)
+
+
+def read_results(file: Path) -> dict[Trial, Result]:
+    """Read a JSON Lines file in which each row has the fields of a trial and of its result."""
+    rows = map(json.loads, file.read_text().splitlines())
+    return {Trial(*(row[name] for name in Trial._fields)): Result(row["loss"], row["steps"]) for row in rows}
+
+
+def table(results: Iterable[tuple[Trial, Result]]) -> str:
+    """Return a Markdown table of mean losses. Each is compared with the script alone on the same seeds."""
+    losses: defaultdict[tuple[str, int, str], dict[int, float]] = defaultdict(dict)
+    for trial, result in results:
+        losses[trial.job, trial.learners, trial.method][trial.seed] = result.loss
+    lines = ["| Job | Learners | Seeds | Alone | Default | Unscaled |", "|---|---|---|---|---|---|"]
+    for job, learners in sorted({(job, learners) for job, learners, method in losses if method != "alone"}):
+        columns = [losses[job, 1, "alone"], losses[job, learners, "default"], losses[job, learners, "unscaled"]]
+        if seeds := set(columns[0]).intersection(*columns):
+            alone, *others = (fmean(column[seed] for seed in seeds) for column in columns)
+            cells = " | ".join(f"{loss:.3f} ({loss / alone - 1:+.1%})" for loss in others)
+            lines.append(f"| {job} | {learners} | {len(seeds)} | {alone:.3f} | {cells} |")
+    return "\n".join(lines)

@@ -1,0 +1,76 @@
+"""The sampler with which the learners of a run visit each row once per epoch (docs/run-length.md)."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterator
+from functools import lru_cache, partial
+from itertools import count
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch.utils.data import Sampler
+
+from .state.row_queue import Drawn, RowQueue
+
+
+class RunSampler(Sampler[int]):
+    """Yields the row indices that the run has assigned to this learner. Created by Session.sampler().
+
+    One iteration is as long as an epoch of the script when it runs alone, so that a loader keeps its length. The run
+    usually ends in the middle of one.
+
+    Args:
+        rows: The length of the dataset.
+        queue: The learner's leased positions, or None to shuffle independently of the other learners.
+        run_seed: Seeds the order that all learners share.
+        own_seed: Seeds the order that this learner uses while it has no leased rows.
+        rank: This process gets every `world_size`-th of the learner's rows, from this one on.
+        world_size: The number of processes that split the learner's rows.
+
+    Attributes:
+        is_shared: Whether the run assigns the rows.
+    """
+
+    def __init__(
+        self, rows: int, queue: RowQueue | None, *, run_seed: int, own_seed: int, rank: int, world_size: int
+    ) -> None:
+        self.is_shared = queue is not None
+        self._rows, self._queue, self._rank, self._world_size = rows, queue, rank, world_size
+        # Around the end of an epoch, a lease has rows of two.
+        self._order = lru_cache(maxsize=2)(partial(_permutation, rows, run_seed))
+        self._own_rows = (int(row) for epoch in count() for row in _permutation(rows, own_seed, epoch))
+        self._is_exhausted = False
+        self._seeds: dict[str, Any] = {"run_seed": run_seed, "own_seed": own_seed}
+
+    def __len__(self) -> int:
+        return math.ceil(self._rows / self._world_size)
+
+    def __iter__(self) -> Iterator[int]:
+        drawn = deque() if self._queue is None else self._queue.new_iteration(follows_epoch=self._is_exhausted)
+        self._is_exhausted = False
+        for first in range(0, self._rows, self._world_size):
+            group = [self._draw(drawn) for _ in range(min(self._world_size, self._rows - first))]
+            yield group[self._rank % len(group)]  # like DistributedSampler, repeat rows to fill the last group
+        self._is_exhausted = True
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy cannot share the session's rows, so it shuffles independently."""
+        return partial(RunSampler, **self._seeds, rank=self._rank, world_size=self._world_size), (self._rows, None)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Do nothing, because each iteration has a new order. For scripts that were written for DistributedSampler."""
+
+    def _draw(self, drawn: Drawn) -> int:
+        position = None if self._queue is None else self._queue.draw(drawn)
+        if position is None:
+            return next(self._own_rows)
+        epoch, index = divmod(position, self._rows)
+        return int(self._order(epoch)[index])
+
+
+def _permutation(rows: int, seed: int, epoch: int) -> NDArray[np.integer]:
+    # Unlike NumPy's newer generators, RandomState is guaranteed to give the same result in every release.
+    return np.random.RandomState([*divmod(seed, 2**32), *divmod(epoch, 2**32)]).permutation(rows)

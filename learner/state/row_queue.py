@@ -1,0 +1,157 @@
+"""A learner's part of shared epochs: which leased rows its loader has drawn, and which it has trained on. No I/O.
+
+A loader draws rows ahead of the steps that train on them, so drawn rows wait in a queue, and each optimizer step
+completes the oldest ones. A loop that draws no rows completes positions straight from its lease, so that it counts
+toward the run's progress in the same way.
+
+The lease changes only at step boundaries. All ranks of a mesh therefore draw the same positions.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from ...common.net.messages import SyncerHeartbeat, Who
+from ...common.run.epochs import (
+    REPORTED_RANGES,
+    Job,
+    JobState,
+    Range,
+    joined,
+    round_up,
+    size_of,
+    split,
+    without,
+)
+from .timing import Progress
+
+SMOOTHING_STEPS = 20
+"""Time constant, in this learner's steps, with which its learning rate adapts to a new number of learners."""
+Drawn = deque[int | None]
+"""Positions that wait for their step. None stands for a row that was drawn while the lease was empty."""
+
+
+class Assignment(NamedTuple):
+    """What the syncer's heartbeat tells one learner about the shared epochs."""
+
+    job: Job
+    state: JobState
+    speedup: float
+    """See `Lease.speedup`; 0 if this learner has no lease."""
+    ranges: tuple[Range, ...]
+
+    @classmethod
+    def of(cls, heartbeat: SyncerHeartbeat, who: Who) -> Assignment | None:
+        """Return the assignment of learner `who`, or None if the run does not share epochs."""
+        if heartbeat.job is None or heartbeat.job_state is None:
+            return None
+        own = ((each.speedup, each.ranges) for each in heartbeat.leases if (each.name, each.incarnation) == who)
+        return cls(heartbeat.job, heartbeat.job_state, *next(own, (0.0, ())))
+
+    @classmethod
+    def from_lists(cls, values: Any) -> Assignment:
+        """Restore an assignment that has passed through msgpack."""
+        job, state, speedup, ranges = values
+        return cls(Job(*job), JobState(*state), speedup, tuple(joined(ranges)))
+
+
+class RowQueue:
+    """The rows of one learner. Thread-safe, because a loader may draw them in a background thread.
+
+    Attributes:
+        epochs_per_step: The share of an epoch in each of this learner's steps; 0 if its script has not declared it.
+        assignment: As of the last step boundary. None if the run does not share epochs.
+        trained: The most recent ranges that this learner has trained on, for its heartbeats.
+    """
+
+    def __init__(self) -> None:
+        self.epochs_per_step = 0.0
+        self.assignment: Assignment | None = None
+        self.trained: tuple[Range, ...] = ()
+        self._lock = threading.RLock()
+        self._drawn: Drawn = deque()
+        self._undrawn: list[Range] = []
+        self._steps = 0
+        self._estimate = 0.0
+        """The highest global step that has been estimated."""
+        self._learners = 1.0
+        """Follows the announced number of learners gradually, so that the learning rate never jumps."""
+
+    def assign(self, assignment: Assignment | None) -> None:
+        """Draw from this lease from now on."""
+        with self._lock:
+            if assignment != self.assignment:
+                self.assignment = assignment
+                self._undrawn = without(self._untrained(), _ranges_of(self._drawn))
+
+    def new_iteration(self, *, follows_epoch: bool) -> Drawn:
+        """Return the queue for a new iterator over the data. `follows_epoch`: the previous one was read to its end."""
+        with self._lock:
+            # A loop that fetches one batch ahead begins the next epoch before it trains on the last batch.
+            return self._drawn if follows_epoch and len(self._drawn) <= 2 * self._batch else deque()
+
+    def draw(self, drawn: Drawn) -> int | None:
+        """Add the next leased position to an iterator's queue, and return it. None: the caller must choose a row.
+
+        The steps are assumed to train on the iterator that drew last. The rows of any other one are put back, since
+        the script only used it to look at a batch, or to evaluate.
+        """
+        with self._lock:
+            if drawn is not self._drawn:
+                while drawn and self._is_trained(drawn[0]):  # a step ended while the other iterator was current
+                    drawn.popleft()
+                self._drawn, self._undrawn = drawn, without(self._untrained(), _ranges_of(drawn))
+            position = None
+            if self._undrawn:
+                position, stop = self._undrawn[0]
+                self._undrawn[:1] = [(position + 1, stop)] if position + 1 < stop else []
+            drawn.append(position)
+            return position
+
+    def count_step(self) -> None:
+        """Mark the rows of one optimizer step as trained."""
+        with self._lock:
+            self._steps += 1
+            if self.assignment is None:
+                return
+            self._learners += (self.assignment.state.learners - self._learners) / SMOOTHING_STEPS
+            count = round_up(self._steps * self._batch) - round_up((self._steps - 1) * self._batch)
+            drawn = [self._drawn.popleft() for _ in range(min(count, len(self._drawn)))]
+            undrawn, self._undrawn = split(self._undrawn, count - len(drawn))
+            self.trained = tuple(joined([*self.trained, *_ranges_of(drawn), *undrawn])[-REPORTED_RANGES:])
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether this learner has finished its lease, and all remaining rows are leased to others."""
+        with self._lock:
+            if self.assignment is None or not self.assignment.speedup:
+                return False
+            return not (self.assignment.state.unleased or self._untrained())
+
+    def refine(self, announced: Progress) -> Progress:
+        """Add the rows that the syncer has not counted yet, assuming that the other learners have kept pace."""
+        with self._lock:
+            if self.assignment is None or not announced.steps:
+                return announced
+            job, state, speedup, ranges = self.assignment
+            uncounted = size_of(ranges) - size_of(self._untrained())
+            steps = min(job.steps_in(state.done + int(speedup * uncounted)), job.steps - 1)
+            self._estimate = max(self._estimate, announced.exact, steps * announced.steps / job.steps)
+            return Progress(self._estimate, announced.steps, self._learners)
+
+    @property
+    def _batch(self) -> float:
+        return self.assignment.job.batch(self.epochs_per_step) if self.assignment else 0.0
+
+    def _is_trained(self, position: int | None) -> bool:
+        return position is not None and any(start <= position < stop for start, stop in self.trained)
+
+    def _untrained(self) -> list[Range]:
+        return without(self.assignment.ranges, self.trained) if self.assignment else []
+
+
+def _ranges_of(positions: Iterable[int | None]) -> list[Range]:
+    return joined((position, position + 1) for position in positions if position is not None)

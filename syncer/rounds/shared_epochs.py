@@ -1,0 +1,292 @@
+"""Leases the rows of a run's epochs to its learners, and counts those that have been trained on. No I/O.
+
+Each position (common/run/epochs.py) is unleased, in exactly one lease, or done. A lease holds about a minute of its
+learner's work, and is refilled when half of that is left. Near the end, it holds the learner's share of the remaining
+rows instead, so that all learners finish together.
+
+Example: 900 rows remain, all leased to a. Then b joins, which is twice as fast. Its share is 600 rows, and since none
+are unleased, it takes them from the end of a's lease. If b leaves, its unfinished rows are leased to a again.
+
+Both sides repeat their whole state in each heartbeat. A lost message, or a restart from a log entry that is a few
+seconds old, therefore needs no handling of its own.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from fractions import Fraction
+from typing import Any
+
+from ...common.run.epochs import LEASED_RANGES, Job, JobState, Lease, Range, joined, size_of, split
+from .length import MAX_SPEEDUP, RETURN_SECONDS, UNTIMED_STEP_SECONDS
+from .membership import PRIVATE_SITE, Member, Membership, prefer
+
+LEASE_SECONDS, LEASE_STEPS = 60.0, 128
+"""A full lease lasts for both: long enough for a restart of the syncer, and for the prefetching of many workers."""
+EXPIRY_SECONDS, EXPIRY_STEPS = 10.0, 32
+"""Other learners may take all of a lease that has not advanced for both."""
+
+
+@dataclass
+class _Holder:
+    """What is known about the rows of one learner process."""
+
+    incarnation: int
+    counted_steps: int = 0
+    ranges: list[Range] = field(default_factory=list)
+    advanced_at: float = 0.0
+    """When it last finished a step of its lease, or was ready for one but had no rows."""
+    speedup: float = 0.0
+    """See `Lease.speedup`. It is 0 while the learner does not take part in the job."""
+    batch: float = 1.0
+    """Positions in each of its steps."""
+
+
+class SharedEpochs:
+    """The leases and the progress of a run whose length is given in epochs over shared data.
+
+    Args:
+        job: The size of the work.
+        starters: The number of learners at the start. A global step is as many rows as one step of each of them.
+        limits_pace: Whether to distrust learners that report rows implausibly fast.
+
+    Attributes:
+        passes: Passes over the data by all learners, including steps on rows that were not leased.
+        refills: Increases when a learner gets more rows, which must be announced at once.
+        steps_per_second: Global steps per second, at the learners' current speeds.
+    """
+
+    def __init__(self, job: Job, starters: int, *, limits_pace: bool) -> None:
+        self.job, self._starters, self._limits_pace = job, starters, limits_pace
+        self.passes, self.refills, self.steps_per_second = 0.0, 0, 0.0
+        self._done = 0
+        self._unleased: list[Range] = [(0, job.total)]
+        self._holders: dict[str, _Holder] = {}
+        self._learners = 1.0
+        self._allowance = 0.0
+        """The number of positions that learners other than the senior may still report."""
+        self._updated_at = math.inf
+
+    def skip(self, fraction: Fraction) -> None:
+        """Start after this fraction of the job, because the run continues from a checkpoint of another run."""
+        self._done, self.passes = math.floor(fraction * self.job.total), float(fraction) * self.job.epochs
+        self._unleased = [(self._done, self.job.total)]
+
+    def global_step(self, run_steps: int) -> int:
+        """Return the global step, which reaches `run_steps` only with the last row."""
+        return self.job.steps_in(self._done) * run_steps // self.job.steps
+
+    def state(self, *, scales_lr: bool) -> JobState:
+        return JobState(self._done, size_of(self._unleased), self._learners if scales_lr else 1.0)
+
+    def leases(self) -> tuple[Lease, ...]:
+        return tuple(
+            Lease(name, holder.incarnation, holder.speedup, tuple(holder.ranges[:LEASED_RANGES]))
+            for name, holder in self._holders.items()
+            if holder.speedup
+        )
+
+    def update(self, members: Membership, quorum: int, returning: Collection[str], now: float) -> None:
+        """Count the rows in the learners' latest heartbeats, and then adjust the leases.
+
+        Args:
+            members: The run's members.
+            quorum: Below this many learners nothing is merged, so no rows are leased.
+            returning: The learners that a restarted syncer has yet to hear from. They keep their leases.
+            now: The time in seconds.
+        """
+        self._track(members, now)
+        if returning:
+            return
+        senior = next((member for member in members.by_name.values() if member.wants_rows), None)
+        self._count_reports(members, senior, now)
+
+        workers = self._workers(members, now) if len(members.staying()) >= quorum else []
+        for name in self._holders.keys() - {member.name for member in workers}:
+            self._release(self._holders[name], keep=0)
+            self._holders[name].speedup = 0.0
+        if not workers:
+            return
+        step_seconds = members.typical_step_seconds() or UNTIMED_STEP_SECONDS
+        expired_before = now - max(EXPIRY_SECONDS, EXPIRY_STEPS * step_seconds)
+        active = prefer(workers, lambda m: m.state == "live" and self._holders[m.name].advanced_at >= expired_before)
+        speeds = self._speeds(workers, step_seconds)
+        self._measure(active, speeds)
+        self._refill(self._targets(active, speeds, step_seconds))
+
+    def _workers(self, members: Membership, now: float) -> list[Member]:
+        """Return the learners that get leases, in the order of their first joins."""
+        eligible = [member for member in members.by_name.values() if self._has_same_data(member)]
+        if all(member.is_out_of_data or now - member.heard_at >= RETURN_SECONDS for member in eligible):
+            # Nobody will train on the job's rows anymore. Steps on other data count instead, so that the run ends.
+            eligible = list(members.by_name.values())
+        return [member for member in eligible if member.wants_rows]
+
+    def _speeds(self, workers: list[Member], untimed_step_seconds: float) -> dict[str, float]:
+        """Return each worker's positions per second. With keys, they are bounded relative to the first one's."""
+        speeds = {}
+        for member in workers:
+            step_seconds = member.credible_step_seconds if member.step_seconds else untimed_step_seconds
+            speeds[member.name] = self._batch(member) / step_seconds
+        limit = MAX_SPEEDUP * speeds[workers[0].name] if self._limits_pace else math.inf
+        return {name: min(speed, limit) for name, speed in speeds.items()}
+
+    def _has_same_data(self, member: Member) -> bool:
+        has_other_size = self.job.rows and member.dataset_size not in (0, self.job.rows)
+        return not (has_other_size or member.site.startswith(PRIVATE_SITE))
+
+    def _batch(self, member: Member) -> float:
+        return self.job.batch(member.epochs_per_step)
+
+    @property
+    def _global_batch(self) -> float:
+        return self._starters * self.job.total / self.job.steps
+
+    # --- counting ----------------------------------------------------------------------------------------------------
+    def _track(self, members: Membership, now: float) -> None:
+        """Keep one holder for each member, and add the members' new steps to `passes`."""
+        for name, holder in list(self._holders.items()):
+            if members.get((name, holder.incarnation)) is None:
+                self._release(self._holders.pop(name), keep=0)
+        for member in members.by_name.values():
+            holder = self._holders.setdefault(member.name, _Holder(member.incarnation, advanced_at=now))
+            new_steps = max(0, member.local_steps - holder.counted_steps)
+            holder.counted_steps += new_steps
+            holder.batch = self._batch(member)
+            if not holder.ranges and (new_steps or member.is_idle):
+                holder.advanced_at = now
+            if self._has_same_data(member):
+                self.passes += new_steps * self._batch(member) * self.job.epochs / self.job.total
+
+    def _count_reports(self, members: Membership, senior: Member | None, now: float) -> None:
+        """Mark the reported rows as done.
+
+        As in `PaceLimit`, a run with keys trusts only the *senior*, the learner that joined first. All other names
+        share one allowance, which grows with time at the senior's pace. Reports beyond it are counted later.
+        """
+        elapsed, self._updated_at = max(0.0, now - self._updated_at), now
+        if senior is None or not self._limits_pace:
+            self._complete(members.by_name.values(), self.job.total, now)
+            return
+        senior_steps = elapsed / (senior.step_seconds or UNTIMED_STEP_SECONDS)
+        self._allowance = min(self._allowance + (MAX_SPEEDUP - 1) * senior_steps * self._global_batch, self.job.total)
+        self._complete([senior], self.job.total, now)
+        self._allowance -= self._complete(members.by_name.values(), int(self._allowance), now)
+
+    def _complete(self, reporters: Iterable[Member], limit: int, now: float) -> int:
+        """Mark at most `limit` of the positions that these learners report as done, and return how many that were."""
+        trained = joined(sorted(each for member in reporters if member.heartbeat for each in member.heartbeat.trained))
+        self._unleased, total = _advance(self._unleased, trained, limit)
+        for holder in self._holders.values():
+            holder.ranges, count = _advance(holder.ranges, trained, limit - total)
+            total += count
+            if 2 * count >= holder.batch:  # a row now and then must not keep a whole lease from expiring
+                holder.advanced_at = now
+        self._done += total
+        return total
+
+    def _measure(self, active: list[Member], speeds: Mapping[str, float]) -> None:
+        """Update the values from which the learners estimate the run's progress and scale their learning rates."""
+        timed = [speeds[member.name] for member in prefer(active, lambda member: member.step_seconds > 0)]
+        total = math.fsum(timed)
+        for name, speed in speeds.items():
+            self._holders[name].speedup = min(max(1.0, total / speed), self.job.steps)
+        self._learners = max(1.0, 1 / math.fsum((speed / total) ** 2 for speed in timed))
+        self.steps_per_second = total / self._global_batch
+
+    # --- leasing -----------------------------------------------------------------------------------------------------
+    def _targets(self, active: list[Member], speeds: Mapping[str, float], step_seconds: float) -> dict[str, int]:
+        """Return the size of a full lease for each worker, and release what a lease holds far beyond that."""
+        seconds_left = (self.job.total - self._done) / math.fsum(speeds[member.name] for member in active)
+        # A lone learner holds all rows, so that it takes exactly its script's steps through an outage of any length.
+        lease_seconds = max(LEASE_SECONDS, LEASE_STEPS * step_seconds) if len(speeds) > 1 else seconds_left
+        for name, speed in speeds.items():
+            if size_of(self._holders[name].ranges) > 2 * (full := math.ceil(speed * lease_seconds)):
+                self._release(self._holders[name], keep=full)  # or others would have to skip ahead to later epochs
+
+        targets = dict.fromkeys(speeds, 0)
+        for member in active:
+            # A huge batch, true or not, must not keep all rows from the others.
+            batch = min(self._batch(member), MAX_SPEEDUP * self._global_batch)
+            steps = math.ceil(speeds[member.name] * min(seconds_left, lease_seconds) / batch - 1e-6)
+            targets[member.name] = math.ceil(max(1, steps) * batch)
+        return targets
+
+    def _refill(self, targets: Mapping[str, int]) -> None:
+        """Fill the leases that are running low: with unleased rows, and then with the surplus of other leases."""
+        is_last_lease = sum(targets.values()) >= self.job.total - self._done
+        for name, target in targets.items():
+            holder = self._holders[name]
+            missing = target - size_of(holder.ranges)
+            if 2 * missing > target:
+                self._reclaim(missing, targets)
+            elif not is_last_lease:
+                continue
+            added, self._unleased = split(self._unleased, missing)
+            holder.ranges = joined([*holder.ranges, *added])
+            self.refills += bool(added)
+
+    def _reclaim(self, wanted: int, targets: Mapping[str, int]) -> None:
+        """Shorten the leases that exceed their targets the most, until `wanted` positions are unleased."""
+        sizes = {name: size_of(self._holders[name].ranges) for name in targets}
+        for name in sorted(targets, key=lambda name: targets[name] - sizes[name]):
+            missing = wanted - size_of(self._unleased)
+            if missing <= 0 or sizes[name] <= targets[name]:
+                return
+            self._release(self._holders[name], keep=max(targets[name], sizes[name] - missing))
+
+    def _release(self, holder: _Holder, *, keep: int) -> None:
+        holder.ranges, released = split(holder.ranges, keep)
+        if released:
+            self._unleased = joined(sorted([*self._unleased, *released]))
+
+    # --- recovery ----------------------------------------------------------------------------------------------------
+    def resize(self, factor: Fraction) -> None:
+        """Lengthen or shorten the job, because the run was resumed with `factor` times as many global steps."""
+        old = self.job
+        total, steps = math.ceil(old.total * factor), math.ceil(old.steps * factor)
+        self.job = Job(old.rows, old.epochs * total / old.total, total, steps)
+        for holder in self._holders.values():
+            self._release(holder, keep=0)
+        self._done = min(self._done, total)
+        self._unleased, _ = split(joined([*self._unleased, (old.total, total)]), total - self._done)
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "job": list(self.job),
+            "starters": self._starters,
+            "limits_pace": self._limits_pace,
+            "progress": [self._done, self.passes, self._learners],
+            "unleased": list(self._unleased),
+            "holders": [
+                [name, h.incarnation, h.counted_steps, h.ranges, h.speedup] for name, h in self._holders.items()
+            ],
+        }
+
+    @classmethod
+    def from_json(cls, state: Mapping[str, Any], now: float) -> SharedEpochs:
+        epochs = cls(Job(*state["job"]), state["starters"], limits_pace=state["limits_pace"])
+        epochs._done, epochs.passes, epochs._learners = state["progress"]
+        epochs._unleased = joined(state["unleased"])
+        for name, incarnation, steps, ranges, speedup in state["holders"]:
+            epochs._holders[name] = _Holder(incarnation, steps, joined(ranges), now, speedup)
+        return epochs
+
+
+def _advance(ranges: Sequence[Range], trained: Sequence[Range], limit: int) -> tuple[list[Range], int]:
+    """Remove at most `limit` trained positions from the starts of `ranges`. Returns the rest, and the number removed.
+
+    Learners work through each range from its start. Ignoring other positions means that a false report cannot split
+    the ranges into ever more pieces. `trained` must be sorted and disjoint.
+    """
+    rest, removed = [], 0
+    for start, stop in ranges:
+        index = bisect_right(trained, start, key=lambda each: each[0])
+        trained_until = trained[index - 1][1] if index else 0
+        count = max(0, min(trained_until - start, stop - start, limit - removed))
+        rest.append((start + count, stop))
+        removed += count
+    return joined(rest), removed

@@ -1,0 +1,34 @@
+"""The same-job suite, on a problem that needs no download."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from diloco_lab.cli.commands import run_command
+from diloco_lab.experiments.jobs import JOBS, Problem, TrainingJob
+from diloco_lab.experiments.same_job import read_results, table
+from torch import nn
+
+DOCS = Path(__file__).parents[3] / "docs"
+
+
+def separable(rows: int, _text: Path | None) -> Problem:
+    inputs = torch.randn(rows + 500, 8)
+    labels = inputs.argmax(1)
+    return Problem(nn.Linear(8, 8), (inputs[:rows], labels[:rows]), (inputs[rows:], labels[rows:]))
+
+
+def test_the_scaled_rate_closes_most_of_the_gap_to_one_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(JOBS, "separable", TrainingJob(separable, steps=200, batch_size=8, lr=1e-2))
+    for _ in range(2):
+        assert run_command(["same-job", "separable", "--learners", "2", "--seed", "1", "--out", str(tmp_path)]) == 0
+    assert (tmp_path / "same-job.jsonl").read_text().count("\n") == 3, "the second command trains nothing"
+    alone, default, unscaled = read_results(tmp_path / "same-job.jsonl").values()
+    assert default.steps == pytest.approx(100, abs=2)
+    assert abs(default.loss - alone.loss) < (unscaled.loss - alone.loss) / 2
+
+
+def test_the_results_page_has_the_table_of_the_published_rows() -> None:
+    assert table(read_results(DOCS / "results" / "same-job.jsonl").items()) in (DOCS / "results.md").read_text("utf-8")

@@ -1,0 +1,280 @@
+"""Epochs over shared data: which rows the learners train on, for how long, and at which learning rate."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count, pairwise
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+from decoupled_diloco.common.config import ScriptLength, preset
+from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.run.journal import read_journal
+from decoupled_diloco.learner.length import script_length
+from diloco_lab.simulator.network import NetworkPath, VirtualStorage
+from diloco_lab.simulator.replay import replay_decisions
+from logged import logged
+from scripted_run import Learner, LossyPath, Run
+from torch.utils.data import BatchSampler
+
+
+def warm_up_and_decay(fraction: float) -> float:
+    return min(fraction / 0.1, (1 - fraction) / 0.9)
+
+
+def prefetched(batches: Iterable[list[int]], depth: int) -> Iterator[list[int]]:
+    ahead = deque[list[int]]()
+    for batch in batches:
+        ahead.append(batch)
+        if len(ahead) > depth:
+            yield ahead.popleft()
+    yield from ahead
+
+
+@dataclass
+class Script:
+    """A training loop that records its rows and rates, in as many copies as a test adds."""
+
+    run: Run
+    rows: int = 2400
+    epochs: float = 1
+    seen: list[int] = field(default_factory=list)
+    rates: dict[str, list[tuple[float, float]]] = field(default_factory=dict)
+    """The run's fraction and the learning rate of each step, by learner."""
+
+    def add(
+        self,
+        name: str,
+        *,
+        seconds: float = 0.1,
+        batch: int = 4,
+        prefetch: int = 1,
+        evaluates: bool = False,
+        at: float = 0.0,
+        at_step_50: Callable[[Learner], object] = lambda _: False,
+    ) -> Learner:
+        """The learner leaves its loop if `at_step_50` returns True."""
+
+        def train(me: Learner) -> None:
+            session, jitter = me.session, Random(name)
+            batches = BatchSampler(session.sampler(range(self.rows)), batch, drop_last=False)
+            next(iter(batches))  # scripts often look at a batch first
+            for rows in (rows for _ in count() for rows in prefetched(batches, prefetch)):
+                rate = session.learning_rate(warm_up_and_decay)
+                self.rates.setdefault(name, []).append((session.progress.fraction, rate))
+                me.spend(seconds * jitter.uniform(0.9, 1.1))
+                self.seen += rows
+                if evaluates and session.local_steps == 50:
+                    list(batches)
+                if not session.step(len(rows)) or (session.local_steps == 50 and at_step_50(me)):
+                    return
+
+        steps = math.ceil(self.rows / batch)
+        length = script_length(None, self.epochs, steps, shared_data=True, dataset_size=self.rows)
+        return self.run.add(name, length, train, at)
+
+    def finish(self, max_passes: float = 1.02) -> None:
+        """Run to the end, and check that no row is missing from any epoch."""
+        self.run.finish()
+        visits, rounds = Counter(self.seen), self.run.network.coordinator.rounds
+        assert min(visits[row] for row in range(self.rows)) >= int(self.epochs)
+        assert self.epochs <= len(self.seen) / self.rows <= max_passes * self.epochs
+        assert not rounds.ending.ended_early
+
+
+def leave(_: Learner) -> bool:
+    return True
+
+
+def die(me: Learner) -> bool:
+    me.link.abandon()
+    return True
+
+
+TEAMS: dict[str, list[dict[str, Any]]] = {
+    "two": [{}, {}],
+    "four": [{}] * 4,
+    "slow": [{"seconds": 0.3}, {}],
+    "unequal batches": [{"batch": 3}, {"batch": 16}],
+    "prefetching": [{"prefetch": 8}, {"prefetch": 16, "seconds": 0.2}],
+    "evaluates on its loader": [{"evaluates": True}, {}],
+    "leaver": [{"at_step_50": leave}, {}],
+    "killed": [{"at_step_50": die}, {}],
+    "hung": [{"at_step_50": lambda me: me.spend(1000)}, {}],
+    "never steps": [{"seconds": 1000}, {}],
+}
+
+
+@pytest.mark.parametrize("team", TEAMS.values(), ids=TEAMS)
+def test_each_row_is_visited_once(team: list[dict[str, Any]], tmp_path: Path) -> None:
+    script = Script(Run(len(team), tape=tmp_path, limit_seconds=700))
+    for number, options in enumerate(team):
+        script.add(f"learner-{number}", **options)
+    # Rows that are prefetched just before another learner takes them over are trained twice.
+    script.finish(max_passes=1.02 + sum(options.get("prefetch", 0) for options in team) / 600)
+    assert script.run.rounds.ending.ended_at < 65
+    assert script.run.rounds.shared is not None
+    assert script.run.rounds.shared.passes == pytest.approx(len(script.seen) / script.rows, abs=0.02)
+    assert replay_decisions(read_journal(tmp_path)).complete
+
+
+@pytest.mark.parametrize("path", [LossyPath(), NetworkPath(latency_seconds=0.3)], ids=["lossy", "far"])
+def test_a_bad_network_loses_no_rows(path: NetworkPath) -> None:
+    script = Script(Run(3, path))
+    for name, seconds in zip("abc", (0.1, 0.15, 0.4), strict=True):
+        script.add(name, seconds=seconds)
+    script.finish(max_passes=1.05)
+
+
+def test_a_late_joiner_shortens_the_run() -> None:
+    script = Script(Run(1))
+    first, _ = script.add("a"), script.add("b", at=12)
+    script.finish()
+    assert first.session.local_steps == pytest.approx(120 + 480 / 2, rel=0.03)
+
+
+def test_a_long_run_finishes_one_epoch_before_the_next() -> None:
+    script = Script(Run(2, limit_seconds=1000, sync_every=96), rows=1500, epochs=2)
+    for name in "ab":
+        script.add(name, seconds=0.4, batch=1)
+    script.finish()
+    assert len(set(script.seen[:1500])) > 0.9 * 1500, "independent orders would cover 75%"
+
+
+@pytest.mark.parametrize(("at", "away_seconds"), [(0.5, 3), (8, 3), (8, 60)])
+def test_a_syncer_outage_loses_no_rows(at: float, away_seconds: float) -> None:
+    script = Script(Run(2, storage=VirtualStorage(0.01)))
+    script.add("a"), script.add("b", seconds=0.2)
+    script.run.network.at(at, partial(script.run.network.kill_syncer, away_seconds))
+    script.finish()
+
+
+def test_learners_draw_their_own_rows_in_a_long_outage() -> None:
+    script = Script(Run(2, storage=VirtualStorage(0.01), limit_seconds=500))
+    first, _ = script.add("a", seconds=0.5), script.add("b", seconds=0.5)
+    script.run.network.at(5, partial(script.run.network.kill_syncer, 100))
+    steps = []
+    script.run.network.at(100, lambda: steps.append(first.session.local_steps))
+    script.finish(max_passes=1.35)
+    assert steps == [pytest.approx(200, abs=5)]
+
+
+def test_rows_below_the_quorum_are_trained_again() -> None:
+    script = Script(Run(quorum=2))
+    script.add("a", at_step_50=leave), script.add("b")
+    late = script.add("c", at=80)
+    script.finish(max_passes=2.3)
+    assert late.session.local_steps == pytest.approx(250, abs=10)
+
+
+@pytest.mark.parametrize(("rows", "epochs", "seconds"), [(10, 7, 0.1), (401, 2.5, 1e-3), (1, 1, 0.1), (801, 0.3, 0.1)])
+def test_a_lone_learner_keeps_its_steps_and_schedule(rows: int, epochs: float, seconds: float) -> None:
+    script, steps = Script(Run(1, storage=VirtualStorage(0.01)), rows, epochs), math.ceil(epochs * math.ceil(rows / 4))
+    script.add("a", seconds=seconds)
+    script.run.network.at(1, partial(script.run.network.kill_syncer, 30))
+    script.finish()
+    assert script.rates["a"] == [(step / steps, warm_up_and_decay(step / steps)) for step in range(steps)]
+
+
+@pytest.mark.parametrize(("rows", "epochs"), [(2, 1), (3, 40), (40, 1), (2400, 0.5)])
+def test_small_and_fractional_jobs_finish(rows: int, epochs: float) -> None:
+    script = Script(Run(4), rows, epochs)
+    script.run.finish(*map(script.add, "abcd"))
+    assert len(set(script.seen)) >= min(1, epochs) * rows
+    assert len(script.seen) <= 1.05 * epochs * rows + 4 * 2 * 4, "at most two spare steps of each learner"
+
+
+def test_a_learner_with_other_data_takes_no_rows_away() -> None:
+    script = Script(Run(2), rows=400)
+    script.add("a", at_step_50=leave), Script(script.run, rows=399).add("b", at=0.5)
+    script.add("a", at=30)
+    script.finish(max_passes=1)
+
+
+def test_a_learner_with_other_data_finishes_a_run_that_all_others_have_left() -> None:
+    run = Run(1, limit_seconds=400)
+    Script(run, rows=400).add("a", at_step_50=leave)
+    run.finish(other := Script(run, rows=399).add("b", at=310))
+    assert other.session.local_steps == 50
+
+
+def test_steps_count_as_rows_in_a_loop_without_any(tmp_path: Path) -> None:
+    run = Run(1)
+    first = run.add("a", script_length(None, 2, 150, shared_data=True), Learner.train)
+    late = run.add("b", ScriptLength(), Learner.train, at=10)
+    with logged(tmp_path) as events:
+        run.finish(first, late)
+    assert (first.session.local_steps, late.session.local_steps) == pytest.approx((200, 100), abs=4)
+    assert [each["level"] for each in events("lr_not_scaled")] == ["warning"] * 2
+
+
+def test_the_sampler_needs_the_size_of_the_dataset() -> None:
+    run = Run(1)
+    run.add("a", script_length(None, 1, 10, shared_data=True), lambda me: me.session.sampler(range(40)))
+    with pytest.raises(SettingError, match="dataset_size=40"):
+        run.finish()
+
+
+def test_four_learners_raise_the_rate_and_delay_its_decay() -> None:
+    script = Script(Run(4))
+    script.run.finish(*map(script.add, "abcd"))
+    for fraction, rate in script.rates["c"][60:]:
+        scale = 1 + 0.516 * min(1, 4 * fraction)
+        assert rate == pytest.approx(scale * min(fraction / 0.1, 1, 4 * (1 - fraction) / 0.9), abs=0.04)
+
+
+def test_the_rate_changes_smoothly_as_learners_come_and_go() -> None:
+    script = Script(Run(1))
+    script.add("a"), script.add("b", at=30, at_step_50=leave)
+    script.finish()
+    rates = [rate for fraction, rate in script.rates["a"] if fraction > 0.5]
+    assert max(abs(later - earlier) for earlier, later in pairwise(rates)) < 0.05
+    assert rates[0] < max(rates) <= 1.24
+    assert rates[-1] < 0.01
+
+
+@pytest.mark.parametrize("options", [{"scale_lr": False}, {"steps": 100}, preset("paper", 2)])
+def test_other_runs_keep_the_rate_of_the_script(options: dict[str, Any]) -> None:
+    script = Script(Run(2, **options), rows=800)
+    script.run.finish(*map(script.add, "ab"))
+    assert all(rate == warm_up_and_decay(fraction) for fraction, rate in script.rates["b"])
+
+
+def test_a_run_from_a_checkpoint_shares_the_rest_of_the_epochs() -> None:
+    script = Script(Run(4, steps=100, start_step=40, shares_epochs=True), rows=800)
+    script.run.finish(*map(script.add, "abcd"))
+    assert 480 <= len(set(script.seen)) <= len(script.seen) <= 500
+    assert script.rates["a"][0][0] == 0.4
+
+
+def test_a_hung_learner_does_not_raise_the_rate_of_the_other() -> None:
+    script = Script(Run(2, limit_seconds=700))
+    script.add("a"), script.add("b", at_step_50=lambda me: me.spend(1000))
+    script.finish()
+    fraction, rate = script.rates["a"][-100]
+    assert rate == pytest.approx(warm_up_and_decay(fraction), rel=0.02)
+
+
+@pytest.mark.parametrize(("uses_rate", "factor"), [(True, 1.0), (False, 1.4)])
+def test_lora_updates_are_lengthened_only_if_the_rate_is_not_scaled(uses_rate: bool, factor: float) -> None:
+    def train(me: Learner) -> None:
+        if uses_rate:
+            me.session.learning_rate(warm_up_and_decay)
+        me.train()
+
+    run = Run(4, merge="lora")
+    learners = [run.add(name, script_length(None, 1, 200, shared_data=True), train) for name in "abcd"]
+    assert run.finish(*learners) == pytest.approx([50 * factor] * 4, rel=0.05)
+
+
+def test_the_rate_recovers_after_a_learner_has_been_away() -> None:
+    script = Script(Run(2), rows=4800)
+    script.add("a"), script.add("b", at_step_50=leave), script.add("b", at=25)
+    script.finish()
+    assert next(rate for fraction, rate in script.rates["a"] if fraction > 0.5) == pytest.approx(1.23, abs=0.02)
