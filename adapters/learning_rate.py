@@ -33,8 +33,8 @@ SAMPLES = 1000
 def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) -> Callable[..., None] | None:
     """Set the learning rate to what the script would use at the run's progress.
 
-    As with Session.learning_rate(), the rate also warms up after a mid-run join, and is scaled if learners share the
-    epochs. A schedule that depends on more than its step is left as it is, with a warning.
+    As with Session.learning_rate(), the rate also warms up after a mid-run join, and decays later if learners share
+    the epochs. A schedule that depends on more than its step is left as it is, with a warning.
 
     Args:
         scheduler: The script's scheduler.
@@ -75,7 +75,7 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
                 table, peak = table_and_peak()
                 if progress.fraction > peak:
                     scheduled = table[round(schedule_fraction(progress, peak) * SAMPLES)]
-            factor = session.ramp * session.lr_scale
+            factor = session.learning_rate(lambda _: 1.0)  # the ramp; the call also reports that the rule is in use
         if isinstance(scheduler, OneCycleLR | LambdaLR):  # it may raise if a fast learner steps it past its end
             scheduler.last_epoch = step
         for group, options in zip(groups, scheduled, strict=True):
@@ -87,19 +87,6 @@ def follow_run(scheduler: Any, session: Session, steps: int, period: float = 1) 
 
     set_rates()
     return set_rates
-
-
-def scale_rates(optimizer: Optimizer, scale: float) -> None:
-    """Replace the factor on the rates of an optimizer whose schedule, if it has one, does not follow the run.
-
-    The factor is stored beside each rate, so that it is not applied twice after a checkpoint is loaded.
-    """
-    # Adafactor may have no rate. Groups may share one tensor, so read all rates before writing any.
-    groups = [each for each in optimizer.param_groups if each.get(_SCALE, 1.0) != scale and each.get("lr") is not None]
-    rates = [group["lr"] * scale / group.get(_SCALE, 1.0) for group in groups]
-    for group, rate in zip(groups, rates, strict=True):
-        group["lr"] = group["lr"].copy_(rate) if isinstance(rate, Tensor) else rate
-        group[_SCALE] = scale
 
 
 def _options(scheduler: Any) -> Callable[[int], Sequence[dict[str, Any]]] | None:
@@ -151,7 +138,6 @@ def _without_weights(optimizer: Optimizer) -> Optimizer:
     return copy
 
 
-_SCALE = "diloco_lr_scale"
 _SCHEDULED = ("lr", "betas", "momentum")
 """The optimizer options that torch's schedulers change."""
 _LOCAL = (

@@ -21,11 +21,11 @@ from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..learner.arguments import address_text
 from ..learner.checks.training_checks import sample_of
-from ..learner.model.optimizer_groups import Optimizers, as_list
+from ..learner.model.optimizer_groups import Optimizers
 from ..learner.session import join
 from ..learner.state.logged_metrics import as_number
 from .batches import main_input, plain_batch_sampler, reseed_process
-from .learning_rate import follow_run, scale_rates
+from .learning_rate import follow_run
 
 log = get_logger("learner")
 
@@ -59,12 +59,8 @@ class Training:
         self.cleanup = ExitStack()
         """Undoes the changes to the trainer."""
         self._sampler_cleanup = self.cleanup.enter_context(ExitStack())
-        for each in as_list(optimizer):
-            self.cleanup.callback(scale_rates, each, 1.0)
         self._script_steps: int = options["steps"] or session.progress.steps
         self._schedules: list[Callable[..., None]] = []
-        self._unscheduled = as_list(optimizer)
-        """The optimizers whose rates do not follow the run."""
         self._dataset_size: int | None = options["dataset_size"]
         self._left = False
         reseed_process(session.data_seed)
@@ -91,15 +87,10 @@ class Training:
         """Make `scheduler`, which the script steps every `period` optimizer steps, follow the run's progress."""
         if (set_rates := follow_run(scheduler, self.session, self._script_steps, period)) is not None:
             self._schedules.append(set_rates)
-            groups = scheduler.optimizer.param_groups  # the same list in an optimizer and its wrappers
-            self._unscheduled = [each for each in self._unscheduled if each.param_groups is not groups]
 
     def set_rates(self, *, advance: bool = True) -> None:
         for set_rates in self._schedules:
             set_rates(advance=advance)
-        if advance:
-            for optimizer in self._unscheduled:
-                scale_rates(optimizer, self.session.lr_scale)
 
     def share_rows(self, loader: Any) -> bool:
         """Until close(), let the run choose the rows of a loader that simply shuffles. Returns whether it does."""

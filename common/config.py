@@ -309,8 +309,8 @@ class RunSettings(Settings):
     contributor keeps its steps since the merged delta. hybrid: rebase if those are at most 4 steps, otherwise
     overwrite."""
     scale_lr: bool = True
-    """When learners share a script's epochs, each takes fewer steps. Make up for that: hold the script's peak learning
-    rate for longer, and raise it gradually, to 1.23 times for two learners and 1.52 times for four."""
+    """When learners share a script's epochs, each takes fewer steps. To make up for some of that, hold the script's
+    peak learning rate for longer: with M learners, the whole decay takes place in the last 1/M of the run."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
     """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,
     and adds one whenever its log grows long. 0 = only those, and the final one."""

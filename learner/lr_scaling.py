@@ -1,29 +1,20 @@
 """Adapts a script's learning-rate schedule to learners that share its epochs (docs/run-length.md).
 
 Each of M learners takes 1 / M of the script's steps, so at the script's rate the model would get only part of the way.
-Two changes make up for that. The rate stays at its peak until the last 1 / M of the run, which then holds the whole
-decay. It is also raised by a factor that is phased in slowly, because a pretrained model can collapse if its first
-steps are too long. This rule is not part of arXiv 2604.21428.
+To make up for some of that, the rate stays at its peak until the last 1 / M of the run, which then holds the whole
+decay. It never exceeds the script's peak, because 1.5 times that made a short fine-tuning of RoBERTa worse. This rule
+is not part of arXiv 2604.21428.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 
 from .state.timing import Progress
 
-EXPONENT, MAX_LEARNERS = 0.3, 8
-"""The rate is multiplied by M to this power. More learners have not been tried, so they do not raise it further."""
-PHASE_IN = 0.25
-"""The fraction of the run over which that factor rises from 1."""
+MAX_LEARNERS = 8
+"""More learners do not shorten the decay further."""
 PEAK_SAMPLES = 100
-
-
-def lr_scale(progress: Progress) -> float:
-    """Return the factor for the script's learning rate. It is exactly 1 for a lone learner."""
-    full = math.pow(min(progress.learners, MAX_LEARNERS), EXPONENT)
-    return 1 + (full - 1) * min(1.0, progress.fraction / PHASE_IN)
 
 
 def schedule_fraction(progress: Progress, peak: float) -> float:

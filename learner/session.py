@@ -51,7 +51,7 @@ from .exchange import ModelExchange
 from .journal import LearnerJournal
 from .length import announce_length, script_length, shares_rows
 from .local_state import LocalState
-from .lr_scaling import find_peak, lr_scale, schedule_fraction
+from .lr_scaling import find_peak, schedule_fraction
 from .mesh.join import Mesh
 from .mesh.topology import data_split, learner_group, name_in_job
 from .mesh.uneven_inputs import leave_join_blocks, on_inputs_exhausted
@@ -525,7 +525,7 @@ class Session:
         """Return the learning rate for the next step.
 
         The result is `schedule(progress.fraction) * ramp`, unless several learners share the run's epochs. Each of
-        them then takes fewer steps than the script would, so the rate is raised and decays later (see
+        them then takes fewer steps than the script would, so the rate stays at its peak for longer (see
         docs/run-length.md). The run's `--no-scale-lr` option turns that off.
 
         Args:
@@ -538,9 +538,9 @@ class Session:
                 group["lr"] = session.learning_rate(lambda fraction: 3e-4 * (1 - fraction))
             ```
         """
-        progress = self.progress
+        progress, self._recorder.scales_lr = self.progress, self.shares_epochs and self.settings.scale_lr
         peak = find_peak(schedule) if progress.learners > 1 else 0.0
-        return schedule(schedule_fraction(progress, peak)) * self.lr_scale * self.ramp
+        return schedule(schedule_fraction(progress, peak)) * self.ramp
 
     @property
     def finished(self) -> bool:
@@ -602,13 +602,6 @@ class Session:
         It is below 1 only during the first 20 steps of a learner that joined mid-run without optimizer state.
         """
         return self._local_state.ramp
-
-    @property
-    def lr_scale(self) -> float:
-        """The factor by which learning_rate() currently scales the script's rate; 1 unless learners share epochs."""
-        self._guard.check("lr_scale")
-        self._recorder.scales_lr = self.shares_epochs and self.settings.scale_lr
-        return lr_scale(self._progress_now())
 
     @property
     def local_steps(self) -> int:

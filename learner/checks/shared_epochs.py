@@ -8,15 +8,12 @@ from ..state.row_queue import Assignment
 
 log = get_logger("learner")
 
-_SCALED = (
-    "the learners share the epochs, so each takes fewer steps; to make up for that, the script's learning rate decays "
-    "later and is raised gradually (1.23 times for two learners, 1.52 for four); start the run with --no-scale-lr to "
-    "keep the script's rate"
+_FEWER_STEPS = (
+    "the learners share the epochs, so each takes fewer steps, and the model can be worse than one machine's; {}. To "
+    "keep the script's step count, start the run with --steps {}"
 )
-_NOT_SCALED = (
-    "the learners share the epochs, so each takes fewer steps, and at the script's learning rate the model may be "
-    "worse than one machine's; {}, or start the run with --steps {} to keep the script's step count"
-)
+_SCALED = "to make up for some of that, the learning rate stays at its peak for longer (--no-scale-lr turns this off)"
+_NOT_SCALED = "a decaying schedule would make up for some of that (in your own loop, use session.learning_rate())"
 _NOT_SHARED = (
     "this learner chooses its rows independently of the others, so an epoch repeats some rows and misses others (a "
     "quarter with two learners); to visit every row, use session.sampler() or, with a Trainer, a dataset of known "
@@ -41,14 +38,11 @@ class SharingNotice:
         if assignment.speedup <= 1:
             return  # this learner is still alone
         self._is_due = False
-        if not self._settings.scale_lr:
-            message = _NOT_SCALED.format("pass --scale-lr", assignment.job.steps)
-            log.info("lr_not_scaled", learner=self._learner, message=message)
-        elif scales_lr:
-            log.info("lr_scaled", learner=self._learner, message=_SCALED)
+        if scales_lr:
+            event, detail = "lr_scaled", _SCALED
         else:
-            message = _NOT_SCALED.format("get the rate from session.learning_rate()", assignment.job.steps)
-            log.warning("lr_not_scaled", learner=self._learner, message=message)
+            event, detail = "lr_not_scaled", _NOT_SCALED if self._settings.scale_lr else "the schedule is the script's"
+        log.warning(event, learner=self._learner, message=_FEWER_STEPS.format(detail, assignment.job.steps))
         if not self.uses_sampler:
             # A script that declares no dataset may have no rows to miss: it may draw random windows of a text.
             report = log.warning if assignment.job.rows else log.info

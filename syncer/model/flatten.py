@@ -49,9 +49,7 @@ def gain_for(weights: Sequence[float], steps: float, reference_gain: float) -> f
     return gain * math.sqrt(LONG_DELTA_STEPS / max(steps, LONG_DELTA_STEPS))
 
 
-def flatten_update(
-    fragment: Fragment, delta: Tensor, gain: float, pool: Executor | None = None, *, lengthens_lora: bool = True
-) -> None:
+def flatten_update(fragment: Fragment, delta: Tensor, gain: float, pool: Executor | None = None) -> None:
     """Flatten a merged outer gradient in place, according to each tensor's merge method.
 
     Args:
@@ -59,12 +57,11 @@ def flatten_update(
         delta: The merged outer gradient: f32 or f64, [fragment.length].
         gain: The level to which the singular values of each hidden matrix are raised, relative to their RMS.
         pool: Threads that may share the work.
-        lengthens_lora: Whether to lengthen the updates of LoRA factors.
     """
     strips: list[Tensor] = []
     for span in fragment.spans:
         update, method = delta[span.offset : span.stop].view(span.shape), span.tensor.merge
-        if method == "lora" and lengthens_lora:
+        if method == "lora":
             update.mul_(max(1.0, gain) ** LORA_EXPONENT)
         elif method in ("hidden", "experts"):
             for matrix in update.unbind() if method == "experts" else [update.flatten(1)]:

@@ -186,7 +186,6 @@ class GlobalModel:
         *,
         clips: Sequence[float] = (),
         steps: float = 1.0,
-        lengthens_lora: bool = True,
     ) -> MergeResult:
         """Aggregate outer gradients, take the outer step and encode it (arXiv 2604.21428, algorithm 2).
 
@@ -201,7 +200,6 @@ class GlobalModel:
             pool: Threads that may share the work.
             clips: One factor per delta by which it is shortened first. Empty if none is.
             steps: The inner steps that a typical delta covers, which limits the gain of flattening.
-            lengthens_lora: Whether flattening also lengthens the updates of LoRA factors.
 
         Raises:
             MergeFailed: The result is not finite in f32 or in the parameters' dtypes.
@@ -213,8 +211,7 @@ class GlobalModel:
         try:
             delta, delta_norm = merge_deltas(part, deltas, weights, scale, pool, clips=clips)
             if self.settings.flatten_gain and len(deltas) > 1:
-                gain = gain_for(weights, steps, self.settings.flatten_gain)
-                flatten_update(part, delta, gain, pool, lengthens_lora=lengthens_lora)
+                flatten_update(part, delta, gain_for(weights, steps, self.settings.flatten_gain), pool)
             step = optimizer.encoded_step(
                 part, old, self.residual[fragment], delta, self.optimizer_state[fragment], codec=codec, pool=pool
             )

@@ -81,7 +81,6 @@ class FragmentStore:
                 pool,
                 clips=weighting.clips,
                 steps=steps,
-                lengthens_lora=weighting.lengthens_lora,
             )
 
     def update_of(self, closed: ClosedRound, result: MergeResult, t: int) -> Update:

@@ -41,8 +41,6 @@ class Weighting(NamedTuple):
     """The factor by which each delta is shortened; 1 if it is not clipped."""
     scale: float = 1.0
     """Factor for the merged delta: `step_scale`, times the share of the data that took part."""
-    lengthens_lora: bool = True
-    """False if the learners have raised their learning rates instead. Doing both made LoRA overshoot."""
 
 
 class Size(NamedTuple):
@@ -141,8 +139,7 @@ class Weigher:
         if self._settings.weighting != "paper" and not is_averaged:
             scale *= step_scale([answer.steps for answer in answers], weights)
         total = math.fsum(weights)
-        has_scaled_lr = any(members[name].scales_lr for name in names if name in members)
-        return Weighting(tuple(weight / total for weight in weights), tuple(clips), scale, not has_scaled_lr)
+        return Weighting(tuple(weight / total for weight in weights), tuple(clips), scale)
 
     def _clips(self, answers: Sequence[Contribution], *, has_peers: bool, has_sites: bool) -> list[float]:
         """Return the factor for each delta, and update the fragment's usual size. A lone learner is not clipped.

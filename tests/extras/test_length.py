@@ -117,7 +117,9 @@ if os.environ["DILOCO_COPY"] == "1":
         def training_step(self, batch, _):
             return loss_of(self.layer, self.optimizers(), **batch)
         def configure_optimizers(self):
-            return torch.optim.AdamW(self.parameters(), 1e-3)
+            optimizer = torch.optim.AdamW(self.parameters(), 1e-3)
+            decay = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, self.trainer.estimated_stepping_batches)
+            return [optimizer], [{"scheduler": decay, "interval": "step"}]
 
     model = Model()
     model.layer = torch.nn.Linear(4, 1)
@@ -157,7 +159,9 @@ def test_both_callbacks_share_the_rows_and_scale_the_rate(tmp_path: Path, ranks:
     summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
     assert summary["passes"] == pytest.approx(visits.total() / 1203, abs=0.05)
     assert summary["passes"] < 2.4
-    assert all(1.05e-3 < max(float(rate) for rate, *_ in log) < 1.24e-3 for log in logs)
+    for rates in ([float(rate) for rate, *_ in log] for log in logs):
+        assert max(rates) <= 1e-3
+        assert sum(rates) / len(rates) > 0.55e-3, "the script's own decay has a mean of 0.5e-3"
 
 
 def test_the_example_of_shared_epochs(tmp_path: Path) -> None:

@@ -14,7 +14,6 @@ import pytest
 import torch
 from decoupled_diloco.common.config import RunSettings, ScriptLength, SyncerConfig
 from decoupled_diloco.common.net.messages import Message
-from decoupled_diloco.common.tensors.fragments import MergeKind
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.session import Session
 from decoupled_diloco.learner.state.identity import Identity
@@ -29,7 +28,7 @@ from torch import nn
 
 
 def new_model() -> nn.Module:
-    return nn.ParameterList(torch.zeros(128, 1) for _ in range(4))
+    return nn.ParameterList(torch.zeros(128) for _ in range(4))
 
 
 class Learner(ScriptedLearner):
@@ -64,12 +63,11 @@ class Run:
         storage: VirtualStorage | None = None,
         *,
         limit_seconds: float = 200,
-        merge: MergeKind = "rda",
         **given: Any,
     ) -> None:
         given.setdefault("adopt", "rebase")
         settings = RunSettings(codec_up="f32", codec_down="f32", **given)
-        plan = plan_for(layout_of(new_model(), merge=dict.fromkeys("0123", merge)), settings)
+        plan = plan_for(layout_of(new_model()), settings)
         self.model = GlobalModel.from_version_zero(plan, settings, [torch.zeros(128) for _ in range(4)], b"")
         config = SyncerConfig(
             settings=settings, task=None, directory=Path(), learners=learners, open_length="steps" not in given

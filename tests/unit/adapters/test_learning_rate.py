@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from decoupled_diloco.adapters.learning_rate import follow_run, scale_rates
+from decoupled_diloco.adapters.learning_rate import follow_run
 from decoupled_diloco.learner.state.timing import Progress
 from logged import logged
 from torch import nn
@@ -32,7 +32,7 @@ FOLLOWED: dict[str, Callable[[Any], Any]] = {
 
 
 def session_at(fraction: float) -> Any:
-    return SimpleNamespace(name="me", ramp=1.0, lr_scale=1.0, progress=Progress(fraction, 1))
+    return SimpleNamespace(name="me", learning_rate=lambda _: 1.0, progress=Progress(fraction, 1))
 
 
 def optimizer() -> torch.optim.Optimizer:
@@ -113,21 +113,6 @@ def test_shared_epochs_hold_the_peak_and_then_run_the_whole_decay(schedule: Call
         alone.step()
         expected.step()
     for step, learners, rate in [(20, 4, max(rates)), (35, 2, rates[30]), (36, 4, rates[24]), (39, 4, rates[36])]:
-        session.progress, session.lr_scale = Progress(step, STEPS, learners), 1.5
+        session.progress = Progress(step, STEPS, learners)
         set_rates()
-        assert here.param_groups[0]["lr"] == pytest.approx(rate * 1.5)
-
-
-def test_a_rate_without_a_schedule_is_scaled_once_across_a_checkpoint() -> None:
-    saved, resumed = optimizer(), optimizer()
-    scale_rates(saved, 1.2)
-    saved.param_groups[0]["lr"] /= 2  # as ReduceLROnPlateau does
-    resumed.load_state_dict(saved.state_dict())
-    scale_rates(resumed, 1.5)
-    assert [group["lr"] for group in resumed.param_groups] == pytest.approx([0.075, 0.75])
-
-
-def test_a_tensor_rate_that_groups_share_is_scaled_once_and_in_place() -> None:
-    rate = torch.tensor(1.0)
-    scale_rates(torch.optim.AdamW([{"params": [nn.Parameter(torch.zeros(2))]} for _ in range(3)], lr=rate), 1.5)
-    assert rate == 1.5
+        assert here.param_groups[0]["lr"] == pytest.approx(rate)

@@ -221,12 +221,11 @@ def test_the_sampler_needs_the_size_of_the_dataset() -> None:
         run.finish()
 
 
-def test_four_learners_raise_the_rate_and_delay_its_decay() -> None:
+def test_four_learners_delay_the_decay() -> None:
     script = Script(Run(4))
     script.run.finish(*map(script.add, "abcd"))
     for fraction, rate in script.rates["c"][60:]:
-        scale = 1 + 0.516 * min(1, 4 * fraction)
-        assert rate == pytest.approx(scale * min(fraction / 0.1, 1, 4 * (1 - fraction) / 0.9), abs=0.04)
+        assert rate == pytest.approx(min(fraction / 0.1, 1, 4 * (1 - fraction) / 0.9), abs=0.04)
 
 
 def test_the_rate_changes_smoothly_as_learners_come_and_go() -> None:
@@ -235,7 +234,7 @@ def test_the_rate_changes_smoothly_as_learners_come_and_go() -> None:
     script.finish()
     rates = [rate for fraction, rate in script.rates["a"] if fraction > 0.5]
     assert max(abs(later - earlier) for earlier, later in pairwise(rates)) < 0.05
-    assert rates[0] < max(rates) <= 1.24
+    assert rates[0] < max(rates) <= 1
     assert rates[-1] < 0.01
 
 
@@ -261,20 +260,8 @@ def test_a_hung_learner_does_not_raise_the_rate_of_the_other() -> None:
     assert rate == pytest.approx(warm_up_and_decay(fraction), rel=0.02)
 
 
-@pytest.mark.parametrize(("uses_rate", "factor"), [(True, 1.0), (False, 1.4)])
-def test_lora_updates_are_lengthened_only_if_the_rate_is_not_scaled(uses_rate: bool, factor: float) -> None:
-    def train(me: Learner) -> None:
-        if uses_rate:
-            me.session.learning_rate(warm_up_and_decay)
-        me.train()
-
-    run = Run(4, merge="lora")
-    learners = [run.add(name, script_length(None, 1, 200, shared_data=True), train) for name in "abcd"]
-    assert run.finish(*learners) == pytest.approx([50 * factor] * 4, rel=0.05)
-
-
 def test_the_rate_recovers_after_a_learner_has_been_away() -> None:
     script = Script(Run(2), rows=4800)
     script.add("a"), script.add("b", at_step_50=leave), script.add("b", at=25)
     script.finish()
-    assert next(rate for fraction, rate in script.rates["a"] if fraction > 0.5) == pytest.approx(1.23, abs=0.02)
+    assert next(rate for fraction, rate in script.rates["a"] if fraction > 0.5) == pytest.approx(1, abs=0.02)
