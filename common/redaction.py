@@ -73,7 +73,7 @@ def key_source(given: KeySource | str | None) -> KeySource | None:
     if given is None or isinstance(given, KeyText):
         return given
     path = Path(os.fsdecode(given))
-    has_usual_name = path.suffix == ".key" or path.name == "key"
+    looks_like_path = path.suffix == ".key" or path.name == "key" or (isinstance(given, Path) and path.is_absolute())
     # Unlike Path's methods, these do not raise an error that quotes an overlong name.
     is_in_folder = bool(path.parent.name) and os.path.isdir(path.parent)  # noqa: PTH112
-    return path if has_usual_name or is_in_folder or os.path.lexists(path) else KeyText(os.fsencode(given))
+    return path if looks_like_path or is_in_folder or os.path.lexists(path) else KeyText(os.fsencode(given))
