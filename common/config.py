@@ -384,7 +384,7 @@ class ScriptLength(NamedTuple):
 
     @property
     def is_shared(self) -> bool:
-        """Whether the length is a known amount of work that the learners can share (common/run/epochs.py)."""
+        """Whether the length is a known amount of work that the learners can share (common/epochs.py)."""
         return self.in_epochs and self.shared_data and self.steps * self.epochs_per_step > 0
 
     def global_steps(self, learners: int) -> int:

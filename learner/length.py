@@ -11,11 +11,11 @@ import torch
 from torch import Tensor
 
 from ..common.config import MAX_DATASET_SIZE, MAX_STEPS, ScriptLength, variable
+from ..common.epochs import Job
 from ..common.errors import SettingError
 from ..common.log import get_logger
 from ..common.net.auth_keys import Key
 from ..common.net.messages import SyncerHeartbeat
-from ..common.run.epochs import Job
 
 log = get_logger("learner")
 

@@ -10,8 +10,8 @@ from enum import Enum
 from typing import Any, ClassVar
 
 from ..config import CODEC_NAMES, MAX_DATASET_SIZE, MAX_FRAGMENTS, MAX_STEPS, MAX_SYNC_EVERY, MAX_TENSORS, NAME_PATTERN
+from ..epochs import LEASED_RANGES, REPORTED_RANGES, Job, JobState, Lease, Range
 from ..errors import Malformed
-from ..run.epochs import LEASED_RANGES, REPORTED_RANGES, Job, JobState, Lease, Range
 from ..tensors.fragments import Provenance
 
 PROTOCOL = 16

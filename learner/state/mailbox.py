@@ -21,9 +21,9 @@ from typing import NamedTuple
 from torch import Tensor
 
 from ...common.config import RunSettings, TaskSettings
+from ...common.epochs import Range
 from ...common.errors import DilocoError
 from ...common.net.messages import Call, SyncerHeartbeat, Who
-from ...common.run.epochs import Range
 from ...common.tensors.device import Events
 from ...common.tensors.fragments import Plan
 from .connection_report import ConnectionReport

@@ -14,8 +14,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from ...common.net.messages import SyncerHeartbeat, Who
-from ...common.run.epochs import (
+from ...common.epochs import (
     REPORTED_RANGES,
     Job,
     JobState,
@@ -26,6 +25,7 @@ from ...common.run.epochs import (
     split,
     without,
 )
+from ...common.net.messages import SyncerHeartbeat, Who
 from .timing import Progress
 
 SMOOTHING_STEPS = 20

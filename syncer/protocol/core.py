@@ -21,6 +21,7 @@ from typing import Any
 from typing_extensions import assert_never
 
 from ...common.config import HEARTBEAT_SECONDS, SyncerConfig
+from ...common.epochs import Job
 from ...common.errors import DilocoError, Diverged, Malformed, MergeFailed, Superseded
 from ...common.net.messages import (
     MAX_METRIC_NAMES,
@@ -43,7 +44,6 @@ from ...common.net.messages import (
 )
 from ...common.net.transfer import receipt_for
 from ...common.printable import printable
-from ...common.run.epochs import Job
 from ...common.run.evaluation import Evaluation
 from ..model.global_model import MergeResult
 from ..rounds.interval import IntervalController

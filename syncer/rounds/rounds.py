@@ -24,8 +24,8 @@ from fractions import Fraction
 from typing import Any
 
 from ...common.config import RunSettings
+from ...common.epochs import Job
 from ...common.net.messages import Call, LearnerHeartbeat, Who
-from ...common.run.epochs import Job
 from .accounts import Accounts
 from .clock import Clock
 from .ending import Ending

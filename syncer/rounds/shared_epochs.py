@@ -1,6 +1,6 @@
 """Leases the rows of a run's epochs to its learners, and counts those that have been trained on. No I/O.
 
-Each position (common/run/epochs.py) is unleased, in exactly one lease, or done. A lease holds about a minute of its
+Each position (common/epochs.py) is unleased, in exactly one lease, or done. A lease holds about a minute of its
 learner's work, and is refilled when half of that is left. Near the end, it holds the learner's share of the remaining
 rows instead, so that all learners finish together.
 
@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Any
 
-from ...common.run.epochs import LEASED_RANGES, Job, JobState, Lease, Range, joined, size_of, split
+from ...common.epochs import LEASED_RANGES, Job, JobState, Lease, Range, joined, size_of, split
 from .length import MAX_SPEEDUP, RETURN_SECONDS, UNTIMED_STEP_SECONDS
 from .membership import PRIVATE_SITE, Member, Membership, prefer
 

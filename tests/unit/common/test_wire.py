@@ -20,6 +20,7 @@ from decoupled_diloco.common.config import (
     RunSettings,
     TaskSettings,
 )
+from decoupled_diloco.common.epochs import Job, JobState, Lease
 from decoupled_diloco.common.errors import Malformed
 from decoupled_diloco.common.net.frames import chunk_count, decode, encode, most_calls, most_learners, split
 from decoupled_diloco.common.net.messages import (
@@ -44,7 +45,6 @@ from decoupled_diloco.common.net.messages import (
     prefix,
 )
 from decoupled_diloco.common.net.transfer import Assembly
-from decoupled_diloco.common.run.epochs import Job, JobState, Lease
 from decoupled_diloco.common.tensors.memory_pool import POOLED_BYTES
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st

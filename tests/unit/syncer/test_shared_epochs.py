@@ -6,9 +6,9 @@ import json
 from dataclasses import replace
 
 import pytest
+from decoupled_diloco.common.epochs import Job, Range, split
 from decoupled_diloco.common.net import frames
 from decoupled_diloco.common.net.messages import MAX_COUNT, SyncerHeartbeat
-from decoupled_diloco.common.run.epochs import Job, Range, split
 from decoupled_diloco.syncer.rounds.length import MAX_SPEEDUP
 from decoupled_diloco.syncer.rounds.rounds import Rounds
 from rounds_driver import SIZES, RoundsDriver, Worker, driven

@@ -11,7 +11,7 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from ..config import MAX_DATASET_SIZE, ScriptLength
+from .config import MAX_DATASET_SIZE, ScriptLength
 
 Range = tuple[int, int]
 """The positions [start, stop)."""
