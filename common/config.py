@@ -92,6 +92,7 @@ CodecName = Annotated[str, CODEC_NAMES]
 AdoptName = Literal["overwrite", "rebase", "hybrid"]
 HYBRID_STEPS = 4
 """--adopt hybrid keeps at most this many steps. Rebasing lowered the loss after one step, and raised it after 16."""
+Compensation = Literal["passes", "lr", "off"]
 InnerOptimizerName = Literal["adamw", "muon"]
 PresetName = Literal["decoupled", "paper", "streaming", "diloco"]
 ALL_LEARNERS = -1
@@ -103,7 +104,7 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
         "max_lead": 0.0,
         "weighting": "paper",
         "flatten_gain": 0.0,
-        "scale_lr": False,
+        "compensation": "off",
         "outer_lr": 0.7,
         "outer_momentum": 0.9,
     },
@@ -112,7 +113,7 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
         "quorum": ALL_LEARNERS,
         "grace_seconds": 0.0,
         "codec_down": "bf16",
-        "scale_lr": False,
+        "compensation": "off",
     },
     "diloco": {
         "sync_every": USUAL_SYNC_EVERY,
@@ -122,7 +123,7 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
         "overlap": 1,
         "codec_up": "f32",
         "codec_down": "f32",
-        "scale_lr": False,
+        "compensation": "off",
     },
 }
 """Overrides of the defaults. "paper" is the published schedule (arXiv 2604.21428) with Nesterov momentum; that paper
@@ -308,9 +309,10 @@ class RunSettings(Settings):
     """How a learner adopts a merged fragment. overwrite: replace its parameters. rebase: replace them, but a
     contributor keeps its steps since the merged delta. hybrid: rebase if those are at most 4 steps, otherwise
     overwrite."""
-    scale_lr: bool = True
-    """When learners share a script's epochs, each takes fewer steps. To make up for some of that, hold the script's
-    peak learning rate for longer: with M learners, the whole decay takes place in the last 1/M of the run."""
+    compensation: Compensation = "passes"
+    """How learners that share epochs make up for the steps that each of them no longer takes. passes: hold the peak
+    learning rate for longer, and train extra passes (32% more with two learners, 74% with four). lr: hold the peak and
+    raise it (by 23% and 52%), which is faster but can harm the model. off: keep the script's epochs and schedule."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
     """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,
     and adds one whenever its log grows long. 0 = only those, and the final one."""
@@ -386,9 +388,6 @@ class ScriptLength(NamedTuple):
     def is_shared(self) -> bool:
         """Whether the length is a known amount of work that the learners can share (common/epochs.py)."""
         return self.in_epochs and self.shared_data and self.steps * self.epochs_per_step > 0
-
-    def global_steps(self, learners: int) -> int:
-        return -(-self.steps // learners) if self.is_shared else self.steps
 
     def passes_per_step(self, learners: int) -> float:
         return self.epochs_per_step * (learners if self.shared_data else 1)

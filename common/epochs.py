@@ -11,7 +11,7 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from .config import MAX_DATASET_SIZE, ScriptLength
+from .config import MAX_DATASET_SIZE, Compensation, ScriptLength
 
 Range = tuple[int, int]
 """The positions [start, stop)."""
@@ -19,10 +19,20 @@ LEASED_RANGES, REPORTED_RANGES = 8, 32
 """Maximum number of ranges in an announced lease, and in a learner's report."""
 NOMINAL_BATCH = 1024
 """Positions per step of a script that does not declare its number of rows."""
+STRETCH_EXPONENT = 0.4
+"""M learners train on M to this power times as many rows as the script alone. Below 0.5, no learner takes more steps
+than it would alone, however unequal their speeds are."""
+MAX_LEARNERS = 8
+"""More learners get the same compensation as this many."""
+
+
+def stretch_for(learners: float, compensation: Compensation) -> float:
+    """Return the passes over the data that this effective number of learners makes for each epoch of the script."""
+    return math.pow(min(learners, MAX_LEARNERS), STRETCH_EXPONENT) if compensation == "passes" else 1.0
 
 
 class Job(NamedTuple):
-    """The size of the shared work."""
+    """The size of the shared work, as the script declares it: without extra passes."""
 
     rows: int
     """Rows in the dataset, or 0 if positions only measure progress and do not refer to rows."""
@@ -51,22 +61,31 @@ class Job(NamedTuple):
         """Return how many of `steps` are complete after this many positions."""
         return positions * self.steps // self.total
 
-    def describe(self, starters: int) -> str:
+    def global_steps(self, starters: int, compensation: Compensation) -> int:
+        """Return the steps that each of `starters` equal learners takes."""
+        return math.ceil(self.steps * stretch_for(starters, compensation) / starters)
+
+    def describe(self, starters: int, compensation: Compensation) -> str:
         """Describe a run of this job that starts with `starters` learners."""
         work = f"{self.epochs:.4g} {'epoch' if math.isclose(self.epochs, 1) else 'epochs'} ({self.steps} steps)"
         if starters == 1:
             return f"the run has {work}; learners that join will share that work"
-        return f"{starters} learners share {work}, about {math.ceil(self.steps / starters)} steps each"
+        text = f"{starters} learners share {work}, about {self.global_steps(starters, compensation)} steps each"
+        if (stretch := stretch_for(starters, compensation)) > 1:
+            text += f"; they make {stretch * self.epochs:.3g} passes to compensate for the fewer steps (--compensation)"
+        return text
 
 
 class JobState(NamedTuple):
     """How far the learners have come."""
 
     done: int
-    """Positions that have been trained on."""
+    """The completed part of `Job.total`. Each position that is trained on adds 1 / `stretch`."""
     unleased: int
     learners: float
-    """The effective number of learners for which the learning rate is scaled; 1 with --no-scale-lr."""
+    """The effective number of learners for which the learning rate is scaled; 1 with --compensation off."""
+    stretch: float
+    """The current number of passes for each epoch of the script."""
 
 
 class Lease(NamedTuple):

@@ -179,7 +179,7 @@ class BoundaryHandler:
             raise Diverged(
                 f"{name} has diverged: loss or parameters are not finite at its step {step}, "
                 f"{step - self._last_reset_step} steps after a reset to the global model; lower the inner learning rate"
-                + (", or start the run with --no-scale-lr" if is_scaled else "")
+                + (", or start the run with --compensation off" if is_scaled else "")
             )
         log.warning("not_finite", learner=name, local_steps=step, loss=self._recorder.losses.value)
         self._is_resetting = True

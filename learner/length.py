@@ -10,7 +10,7 @@ from numbers import Real
 import torch
 from torch import Tensor
 
-from ..common.config import MAX_DATASET_SIZE, MAX_STEPS, ScriptLength, variable
+from ..common.config import MAX_DATASET_SIZE, MAX_STEPS, RunSettings, ScriptLength, variable
 from ..common.epochs import Job
 from ..common.errors import SettingError
 from ..common.log import get_logger
@@ -64,16 +64,18 @@ def script_length(
     )
 
 
-def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbeat) -> None:
+def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbeat, settings: RunSettings) -> None:
     """Log the run's length, with a warning if the script implies a different one."""
     learners = max(1, heartbeat.starters)
     if heartbeat.job is not None:
-        _announce_job(learner, length, heartbeat.job, heartbeat)
+        message = heartbeat.job.describe(learners, settings.compensation)
+        log.info("run_length", learner=learner, steps=heartbeat.steps, message=message)
+        _compare_with_job(learner, length, heartbeat.job)
     elif length.steps:
         log.info(
             "run_length", learner=learner, steps=heartbeat.steps, message=length.describe(heartbeat.steps, learners)
         )
-        own = length.global_steps(learners)
+        own = length.steps
         if own < heartbeat.steps and not length.shared_data:
             message = (
                 f"this script implies {own} global steps, but the run has {heartbeat.steps}, usually because a site "
@@ -81,7 +83,7 @@ def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbe
                 "follows the run's progress is stretched"
             )
             log.info("schedule_scaled", learner=learner, message=message)
-        elif heartbeat.steps not in (own, length.steps):
+        elif heartbeat.steps != own:
             message = (
                 f"this script implies {own} global steps, but the run has {heartbeat.steps}; the run's length "
                 "applies, and a schedule that follows the run's progress is scaled to it"
@@ -96,8 +98,7 @@ def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbe
         log.warning("length_unknown", learner=learner, message=message)
 
 
-def _announce_job(learner: str, length: ScriptLength, job: Job, heartbeat: SyncerHeartbeat) -> None:
-    log.info("run_length", learner=learner, steps=heartbeat.steps, message=job.describe(max(1, heartbeat.starters)))
+def _compare_with_job(learner: str, length: ScriptLength, job: Job) -> None:
     epochs = length.steps * (length.epochs_per_step or job.epochs / job.steps)
     if length.shared_data and job.rows and length.dataset_size not in (0, job.rows):
         message = (

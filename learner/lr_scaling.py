@@ -1,20 +1,29 @@
 """Adapts a script's learning-rate schedule to learners that share its epochs (docs/run-length.md).
 
-Each of M learners takes 1 / M of the script's steps, so at the script's rate the model would get only part of the way.
-To make up for some of that, the rate stays at its peak until the last 1 / M of the run, which then holds the whole
-decay. It never exceeds the script's peak, because 1.5 times that made a short fine-tuning of RoBERTa worse. This rule
-is not part of arXiv 2604.21428.
+Each of M learners takes fewer steps than the script, so on its schedule the model would get only part of the way. The
+rate therefore stays at its peak until the last 1 / M of the run, which then holds the whole decay. By default, extra
+passes (common/epochs.py) make up for the rest. `--compensation lr` raises the rate instead, which can make a pretrained
+model collapse. These rules are not part of arXiv 2604.21428.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
+from ..common.config import Compensation
+from ..common.epochs import MAX_LEARNERS
 from .state.timing import Progress
 
-MAX_LEARNERS = 8
-"""More learners do not shorten the decay further."""
+LR_EXPONENT, PHASE_IN = 0.3, 0.25
+"""`--compensation lr` multiplies the rate by M to this power, phased in over this fraction of the run."""
 PEAK_SAMPLES = 100
+
+
+def lr_scale(progress: Progress, compensation: Compensation) -> float:
+    """Return the factor for the script's learning rate. It is exactly 1 for a lone learner."""
+    full = math.pow(min(progress.learners, MAX_LEARNERS), LR_EXPONENT) if compensation == "lr" else 1.0
+    return 1 + (full - 1) * min(1.0, progress.fraction / PHASE_IN)
 
 
 def schedule_fraction(progress: Progress, peak: float) -> float:

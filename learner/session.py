@@ -51,7 +51,7 @@ from .exchange import ModelExchange
 from .journal import LearnerJournal
 from .length import announce_length, script_length, shares_rows
 from .local_state import LocalState
-from .lr_scaling import find_peak, schedule_fraction
+from .lr_scaling import find_peak, lr_scale, schedule_fraction
 from .mesh.join import Mesh
 from .mesh.topology import data_split, learner_group, name_in_job
 from .mesh.uneven_inputs import leave_join_blocks, on_inputs_exhausted
@@ -261,7 +261,7 @@ def join(
     if is_first_rank and not is_superseded and (first := loaded.first_replaced()):
         log.warning("weights_replaced", learner=session.name, first=first, message=_DISCARDED)
     if link.mailbox.heartbeat is not None:  # in a mesh, only on rank 0
-        announce_length(session.name, length, link.mailbox.heartbeat)
+        announce_length(session.name, length, link.mailbox.heartbeat, session.settings)
     if not session.finished:  # otherwise there is no work to upload, and no step boundary would act on the signal
         sigterm.install(lambda: link.mailbox.preempt(link.now()), leave_on_sigterm=leave_on_sigterm)
     return session
@@ -526,7 +526,7 @@ class Session:
 
         The result is `schedule(progress.fraction) * ramp`, unless several learners share the run's epochs. Each of
         them then takes fewer steps than the script would, so the rate stays at its peak for longer (see
-        docs/run-length.md). The run's `--no-scale-lr` option turns that off.
+        docs/run-length.md). The run's `--compensation` option can also raise it, or leave it unchanged.
 
         Args:
             schedule: Maps the completed fraction of training, from 0 to 1, to the rate that the script uses when it
@@ -538,9 +538,10 @@ class Session:
                 group["lr"] = session.learning_rate(lambda fraction: 3e-4 * (1 - fraction))
             ```
         """
-        progress, self._recorder.scales_lr = self.progress, self.shares_epochs and self.settings.scale_lr
+        progress, compensation = self.progress, self.settings.compensation
+        self._recorder.scales_lr = self.shares_epochs and compensation != "off"
         peak = find_peak(schedule) if progress.learners > 1 else 0.0
-        return schedule(schedule_fraction(progress, peak)) * self.ramp
+        return schedule(schedule_fraction(progress, peak)) * lr_scale(progress, compensation) * self.ramp
 
     @property
     def finished(self) -> bool:

@@ -52,7 +52,7 @@ def judge(status: RunStatus, records: Sequence[Record], run: str) -> Verdict:
     verdict = _judge_losses(status, records, run)
     if verdict.alert is None or not status.metrics.lr_scaled:
         return verdict
-    advice = "the run holds the script's peak learning rate for longer, and --no-scale-lr turns that off"
+    advice = "the run has adapted the script's schedule to several learners, and --compensation off prevents that"
     return verdict._replace(alert=replace(verdict.alert, message=f"{verdict.alert.message}; {advice}"))
 
 

@@ -313,7 +313,7 @@ class SyncerHeartbeat(Message, kind="heartbeat"):
     job: Job | None = _f(
         _or_none(_record(Job, _count, _real(math.ulp(0), math.inf), _whole(1), _whole(1))), default=None
     )
-    job_state: JobState | None = _f(_or_none(_record(JobState, _count, _count, _real(1))), default=None)
+    job_state: JobState | None = _f(_or_none(_record(JobState, _count, _count, _real(1), _real(1))), default=None)
     leases: tuple[Lease, ...] = _f(
         _list(_record(Lease, _name, _incarnation, _real(1, MAX_COUNT), _list(_range, LEASED_RANGES)), 10_000),
         default=(),

@@ -98,7 +98,7 @@ class RunMetrics(_StoredMetrics):
     steps_per_second: float | None = None
     """Global steps per second, if the learners share epochs. It rises with each learner that joins."""
     lr_scaled: bool | None = None
-    """Whether several learners have shared the epochs with --scale-lr, which delays the learning rate's decay."""
+    """Whether several learners have shared the epochs with a learning rate that --compensation has changed."""
     ended_early: str | None = None
     """Why the run ended before step T; otherwise empty."""
     missing_work: str | None = None

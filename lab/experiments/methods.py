@@ -67,7 +67,7 @@ _HASHED_IF_SET = (
     "max_lead",
     "weighting",
     "flatten_gain",
-    "scale_lr",
+    "compensation",
     "shares_epochs",
     "start_step",
     "machines",

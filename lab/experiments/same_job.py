@@ -9,12 +9,12 @@ from __future__ import annotations
 import copy
 import json
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from random import Random
 from statistics import fmean
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from decoupled_diloco.common.config import RunSettings, SyncerConfig
@@ -34,8 +34,13 @@ from ..simulator.network import EPOCH, NetworkPath, VirtualNetwork
 from ..simulator.scripts import ScriptedLearner
 from .jobs import Problem, TrainingJob, loss_of
 
-Method = Literal["alone", "default", "unscaled"]
-"""alone: the script without a run. unscaled: --no-scale-lr, and each learner shuffles all rows by itself."""
+Method = Literal["alone", "default", "lr", "unscaled"]
+"""alone: the script without a run. unscaled: as in version 0.3.0, where each learner shuffled all rows by itself."""
+SETTINGS: Mapping[Method, Mapping[str, Any]] = {
+    "default": {},
+    "lr": {"compensation": "lr"},
+    "unscaled": {"compensation": "off", "adopt": "overwrite"},
+}
 STEP_SECONDS, STEP_JITTER = 0.5, 0.05
 EVALUATION_BATCH = 125
 
@@ -97,7 +102,7 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> int:
 
     def script(optimizer: torch.optim.Optimizer, me: ScriptedLearner) -> None:
         session, jitter = me.session, Random(me.session.data_seed)
-        sampler = session.sampler(dataset) if trial.method == "default" else RandomSampler(dataset)
+        sampler = RandomSampler(dataset) if trial.method == "unscaled" else session.sampler(dataset)
         for rows in BatchSampler(sampler, job.batch_size, drop_last=False):
             loss = _step(problem._replace(model=me.model), optimizer, rows, session.learning_rate(job.rate))
             me.spend(STEP_SECONDS * (1 + jitter.uniform(-STEP_JITTER, STEP_JITTER)))
@@ -105,7 +110,7 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> int:
                 break
         session.finish()
 
-    settings, layout = RunSettings(seed=trial.seed, scale_lr=trial.method == "default"), layout_of(problem.model)
+    settings, layout = RunSettings(seed=trial.seed, **SETTINGS[trial.method]), layout_of(problem.model)
     plan = plan_for(layout, settings)
     local = LocalModel(problem.model, plan)
     initial = GlobalModel.from_version_zero(

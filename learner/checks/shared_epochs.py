@@ -8,12 +8,15 @@ from ..state.row_queue import Assignment
 
 log = get_logger("learner")
 
-_FEWER_STEPS = (
+_SCALED = (
+    "the learners share the epochs, so each takes fewer steps; to make up for that, the learning rate stays at its "
+    "peak for longer, and {} (--compensation off turns both off)"
+)
+_NOT_SCALED = (
     "the learners share the epochs, so each takes fewer steps, and the model can be worse than one machine's; {}. To "
     "keep the script's step count, start the run with --steps {}"
 )
-_SCALED = "to make up for some of that, the learning rate stays at its peak for longer (--no-scale-lr turns this off)"
-_NOT_SCALED = "a decaying schedule would make up for some of that (in your own loop, use session.learning_rate())"
+_USE_SCHEDULE = "a decaying schedule would make up for some of that (in your own loop, use session.learning_rate())"
 _NOT_SHARED = (
     "this learner chooses its rows independently of the others, so an epoch repeats some rows and misses others (a "
     "quarter with two learners); to visit every row, use session.sampler() or, with a Trainer, a dataset of known "
@@ -38,11 +41,15 @@ class SharingNotice:
         if assignment.speedup <= 1:
             return  # this learner is still alone
         self._is_due = False
+        compensation = self._settings.compensation
         if scales_lr:
-            event, detail = "lr_scaled", _SCALED
+            detail = "is raised gradually" if compensation == "lr" else "the run makes extra passes over the data"
+            log.info("lr_scaled", learner=self._learner, message=_SCALED.format(detail))
         else:
-            event, detail = "lr_not_scaled", _NOT_SCALED if self._settings.scale_lr else "the schedule is the script's"
-        log.warning(event, learner=self._learner, message=_FEWER_STEPS.format(detail, assignment.job.steps))
+            detail = "--compensation is off" if compensation == "off" else _USE_SCHEDULE
+            log.warning(
+                "lr_not_scaled", learner=self._learner, message=_NOT_SCALED.format(detail, assignment.job.steps)
+            )
         if not self.uses_sampler:
             # A script that declares no dataset may have no rows to miss: it may draw random windows of a text.
             report = log.warning if assignment.job.rows else log.info

@@ -340,14 +340,18 @@ class SyncerCore:
         self.loss_should_fall = starters[0].loss_should_fall
         is_news = length.steps > 0 or self.steps == 0
         has_keys = self.config.key is not None  # without keys, anyone may end the run anyway
-        self._fix_length(length.global_steps(count), shares_epochs=length.is_shared)
+        compensation = self.settings.compensation
+        declared = Job.of(length).global_steps(count, compensation) if length.is_shared else length.steps
+        self._fix_length(declared, shares_epochs=length.is_shared)
         shares_epochs = self.settings.shares_epochs and length.is_shared
         if shares_epochs:
             self._rounds.share_epochs(self.steps, count, Job.of(length), limits_pace=has_keys)
         elif length.steps:
             self._rounds.set_length(self.steps, count, length.passes_per_step(count), limits_pace=has_keys)
         if is_news:
-            message = Job.of(length).describe(count) if shares_epochs else length.describe(self.steps, count)
+            message = (
+                Job.of(length).describe(count, compensation) if shares_epochs else length.describe(self.steps, count)
+            )
             self.actions.event("run_length", steps=self.steps, message=message)
         for hello in starters:
             self._hello(hello, now, real)
@@ -722,8 +726,7 @@ class SyncerCore:
                 "chosen_sync_every": durable.sync_every if durable.sync_choice else 0,
             }
             if (shared := rounds.shared) is not None:
-                state = shared.state(scales_lr=self.settings.scale_lr)
-                model |= {"job": shared.job, "job_state": state, "leases": shared.leases()}
+                model |= {"job": shared.job, "job_state": shared.state(), "leases": shared.leases()}
         return self._heartbeats.build(
             state=self.phase.value,
             steps=self.steps,

@@ -223,7 +223,7 @@ class Rounds:
     @recorded
     def share_epochs(self, steps: int, starters: int, job: Sequence[Any], *, limits_pace: bool = False) -> None:
         """Like `set_length`, but count the rows of all learners. `job` holds the fields of a `Job`."""
-        self.shared = SharedEpochs(Job(*job), starters, limits_pace=limits_pace)
+        self.shared = SharedEpochs(Job(*job), starters, self.settings.compensation, limits_pace=limits_pace)
         self.shared.skip(Fraction(self.clock.t, steps))
         self.clock.pacing.start_counting(starters, self.shared.job.epochs / steps, limits_pace=False)
         self.clock.set_length(steps)
@@ -443,7 +443,7 @@ class Rounds:
         self.accounts.load_json(state)
         self.outage.expect(state["live"], now)
         if state["shared"] is not None:
-            self.shared = SharedEpochs.from_json(state["shared"], now)
+            self.shared = SharedEpochs.from_json(state["shared"], self.settings.compensation, now)
             if self.settings.steps != state["steps"]:
                 self.shared.resize(Fraction(self.settings.steps, state["steps"]))
         if (ending := state["ending"]) is None:

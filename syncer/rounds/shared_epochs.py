@@ -7,6 +7,9 @@ rows instead, so that all learners finish together.
 Example: 900 rows remain, all leased to a. Then b joins, which is twice as fast. Its share is 600 rows, and since none
 are unleased, it takes them from the end of a's lease. If b leaves, its unfinished rows are leased to a again.
 
+With extra passes, the sequence of positions continues beyond the script's epochs, and its end moves as learners come
+and go. In the example, a and b count as 1.8 equal learners, so the 900 rows would first be *stretched* to 1,139.
+
 Both sides repeat their whole state in each heartbeat. A lost message, or a restart from a log entry that is a few
 seconds old, therefore needs no handling of its own.
 """
@@ -20,7 +23,20 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Any
 
-from ...common.epochs import LEASED_RANGES, Job, JobState, Lease, Range, joined, size_of, split
+from ...common.config import MAX_DATASET_SIZE, Compensation
+from ...common.epochs import (
+    LEASED_RANGES,
+    Job,
+    JobState,
+    Lease,
+    Range,
+    joined,
+    round_up,
+    size_of,
+    split,
+    stretch_for,
+    without,
+)
 from .length import MAX_SPEEDUP, RETURN_SECONDS, UNTIMED_STEP_SECONDS
 from .membership import PRIVATE_SITE, Member, Membership, prefer
 
@@ -28,6 +44,8 @@ LEASE_SECONDS, LEASE_STEPS = 60.0, 128
 """A full lease lasts for both: long enough for a restart of the syncer, and for the prefetching of many workers."""
 EXPIRY_SECONDS, EXPIRY_STEPS = 10.0, 32
 """Other learners may take all of a lease that has not advanced for both."""
+STRETCH_TOLERANCE = 0.01
+"""The end does not move for a smaller relative change, because the measured speeds change with every heartbeat."""
 
 
 @dataclass
@@ -50,7 +68,8 @@ class SharedEpochs:
 
     Args:
         job: The size of the work.
-        starters: The number of learners at the start. A global step is as many rows as one step of each of them.
+        starters: The number of learners at the start. A global step is as much work as one step of each of them.
+        compensation: See `RunSettings.compensation`.
         limits_pace: Whether to distrust learners that report rows implausibly fast.
 
     Attributes:
@@ -59,10 +78,13 @@ class SharedEpochs:
         steps_per_second: Global steps per second, at the learners' current speeds.
     """
 
-    def __init__(self, job: Job, starters: int, *, limits_pace: bool) -> None:
+    def __init__(self, job: Job, starters: int, compensation: Compensation, *, limits_pace: bool) -> None:
         self.job, self._starters, self._limits_pace = job, starters, limits_pace
         self.passes, self.refills, self.steps_per_second = 0.0, 0, 0.0
-        self._done = 0
+        self._compensation = compensation
+        self._done, self._remaining, self._end = 0, job.total, job.total
+        """The numbers of positions that are done and not done, and the position at which the sequence ends."""
+        self._stretch = 1.0
         self._unleased: list[Range] = [(0, job.total)]
         self._holders: dict[str, _Holder] = {}
         self._learners = 1.0
@@ -73,14 +95,20 @@ class SharedEpochs:
     def skip(self, fraction: Fraction) -> None:
         """Start after this fraction of the job, because the run continues from a checkpoint of another run."""
         self._done, self.passes = math.floor(fraction * self.job.total), float(fraction) * self.job.epochs
-        self._unleased = [(self._done, self.job.total)]
+        self._unleased, self._remaining = [(self._done, self.job.total)], self.job.total - self._done
+
+    @property
+    def planned_passes(self) -> float:
+        """The passes over the data that the whole run takes if its learners stay as they are."""
+        return (self._done + self._remaining) * self.job.epochs / self.job.total
 
     def global_step(self, run_steps: int) -> int:
         """Return the global step, which reaches `run_steps` only with the last row."""
-        return self.job.steps_in(self._done) * run_steps // self.job.steps
+        return self.job.steps_in(self._progress) * run_steps // self.job.steps
 
-    def state(self, *, scales_lr: bool) -> JobState:
-        return JobState(self._done, size_of(self._unleased), self._learners if scales_lr else 1.0)
+    def state(self) -> JobState:
+        learners = 1.0 if self._compensation == "off" else self._learners
+        return JobState(self._progress, size_of(self._unleased), learners, self._stretch)
 
     def leases(self) -> tuple[Lease, ...]:
         return tuple(
@@ -114,6 +142,7 @@ class SharedEpochs:
         expired_before = now - max(EXPIRY_SECONDS, EXPIRY_STEPS * step_seconds)
         active = prefer(workers, lambda m: m.state == "live" and self._holders[m.name].advanced_at >= expired_before)
         speeds = self._speeds(workers, step_seconds)
+        self._stretch_for(_effective_number([speeds[member.name] for member in active]))
         self._measure(active, speeds)
         self._refill(self._targets(active, speeds, step_seconds))
 
@@ -143,7 +172,13 @@ class SharedEpochs:
 
     @property
     def _global_batch(self) -> float:
-        return self._starters * self.job.total / self.job.steps
+        """The part of `job.total` in one global step."""
+        return self._starters * self.job.total / self.job.steps / stretch_for(self._starters, self._compensation)
+
+    @property
+    def _progress(self) -> int:
+        """See `JobState.done`."""
+        return max(0, self.job.total - round_up(self._remaining / self._stretch))
 
     # --- counting ----------------------------------------------------------------------------------------------------
     def _track(self, members: Membership, now: float) -> None:
@@ -169,11 +204,11 @@ class SharedEpochs:
         """
         elapsed, self._updated_at = max(0.0, now - self._updated_at), now
         if senior is None or not self._limits_pace:
-            self._complete(members.by_name.values(), self.job.total, now)
+            self._complete(members.by_name.values(), self._remaining, now)
             return
         senior_steps = elapsed / (senior.step_seconds or UNTIMED_STEP_SECONDS)
         self._allowance = min(self._allowance + (MAX_SPEEDUP - 1) * senior_steps * self._global_batch, self.job.total)
-        self._complete([senior], self.job.total, now)
+        self._complete([senior], self._remaining, now)
         self._allowance -= self._complete(members.by_name.values(), int(self._allowance), now)
 
     def _complete(self, reporters: Iterable[Member], limit: int, now: float) -> int:
@@ -186,6 +221,7 @@ class SharedEpochs:
             if 2 * count >= holder.batch:  # a row now and then must not keep a whole lease from expiring
                 holder.advanced_at = now
         self._done += total
+        self._remaining -= total
         return total
 
     def _measure(self, active: list[Member], speeds: Mapping[str, float]) -> None:
@@ -194,13 +230,31 @@ class SharedEpochs:
         total = math.fsum(timed)
         for name, speed in speeds.items():
             self._holders[name].speedup = min(max(1.0, total / speed), self.job.steps)
-        self._learners = max(1.0, 1 / math.fsum((speed / total) ** 2 for speed in timed))
-        self.steps_per_second = total / self._global_batch
+        self._learners = _effective_number(timed)
+        self.steps_per_second = total / self._stretch / self._global_batch
+
+    # --- extra passes ------------------------------------------------------------------------------------------------
+    def _stretch_for(self, learners: float) -> None:
+        """Give the rest of the job the extra passes of this many learners. The run's progress does not change."""
+        wanted = stretch_for(learners, self._compensation)
+        if self._remaining and not math.isclose(wanted, self._stretch, rel_tol=STRETCH_TOLERANCE):
+            work = self._remaining / self._stretch
+            self._move_end(round_up(work * wanted) - self._remaining)
+            self._stretch = max(1.0, self._remaining / work)
+
+    def _move_end(self, change: int) -> None:
+        """Add positions at the end of the sequence, or remove them. Those of the script's own epochs always stay."""
+        old, self._end = self._end, max(self.job.total, min(self._end + change, MAX_DATASET_SIZE))
+        added, removed = joined([(old, self._end)]), joined([(self._end, old)])
+        self._unleased = without(joined([*self._unleased, *added]), removed)
+        for holder in self._holders.values():
+            holder.ranges = without(holder.ranges, removed)
+        self._remaining = size_of(self._unleased) + sum(size_of(holder.ranges) for holder in self._holders.values())
 
     # --- leasing -----------------------------------------------------------------------------------------------------
     def _targets(self, active: list[Member], speeds: Mapping[str, float], step_seconds: float) -> dict[str, int]:
         """Return the size of a full lease for each worker, and release what a lease holds far beyond that."""
-        seconds_left = (self.job.total - self._done) / math.fsum(speeds[member.name] for member in active)
+        seconds_left = self._remaining / math.fsum(speeds[member.name] for member in active)
         # A lone learner holds all rows, so that it takes exactly its script's steps through an outage of any length.
         lease_seconds = max(LEASE_SECONDS, LEASE_STEPS * step_seconds) if len(speeds) > 1 else seconds_left
         for name, speed in speeds.items():
@@ -217,7 +271,7 @@ class SharedEpochs:
 
     def _refill(self, targets: Mapping[str, int]) -> None:
         """Fill the leases that are running low: with unleased rows, and then with the surplus of other leases."""
-        is_last_lease = sum(targets.values()) >= self.job.total - self._done
+        is_last_lease = sum(targets.values()) >= self._remaining
         for name, target in targets.items():
             holder = self._holders[name]
             missing = target - size_of(holder.ranges)
@@ -249,10 +303,7 @@ class SharedEpochs:
         old = self.job
         total, steps = math.ceil(old.total * factor), math.ceil(old.steps * factor)
         self.job = Job(old.rows, old.epochs * total / old.total, total, steps)
-        for holder in self._holders.values():
-            self._release(holder, keep=0)
-        self._done = min(self._done, total)
-        self._unleased, _ = split(joined([*self._unleased, (old.total, total)]), total - self._done)
+        self._move_end(round((total - old.total) * self._stretch))
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -260,6 +311,7 @@ class SharedEpochs:
             "starters": self._starters,
             "limits_pace": self._limits_pace,
             "progress": [self._done, self.passes, self._learners],
+            "rest": [self._remaining, self._end, self._stretch],
             "unleased": list(self._unleased),
             "holders": [
                 [name, h.incarnation, h.counted_steps, h.ranges, h.speedup] for name, h in self._holders.items()
@@ -267,13 +319,20 @@ class SharedEpochs:
         }
 
     @classmethod
-    def from_json(cls, state: Mapping[str, Any], now: float) -> SharedEpochs:
-        epochs = cls(Job(*state["job"]), state["starters"], limits_pace=state["limits_pace"])
+    def from_json(cls, state: Mapping[str, Any], compensation: Compensation, now: float) -> SharedEpochs:
+        epochs = cls(Job(*state["job"]), state["starters"], compensation, limits_pace=state["limits_pace"])
         epochs._done, epochs.passes, epochs._learners = state["progress"]
+        epochs._remaining, epochs._end, epochs._stretch = state["rest"]
         epochs._unleased = joined(state["unleased"])
         for name, incarnation, steps, ranges, speedup in state["holders"]:
             epochs._holders[name] = _Holder(incarnation, steps, joined(ranges), now, speedup)
         return epochs
+
+
+def _effective_number(speeds: Sequence[float]) -> float:
+    """Return (sum w)^2 / sum w^2: the number of equal learners whose average has as little noise as that of these."""
+    total = math.fsum(speeds)
+    return max(1.0, 1 / math.fsum((speed / total) ** 2 for speed in speeds))
 
 
 def _advance(ranges: Sequence[Range], trained: Sequence[Range], limit: int) -> tuple[list[Range], int]:

@@ -172,7 +172,10 @@ def run_metrics(rounds: Rounds, metrics: MetricsTracker, state: str, now: float)
         passes=None if rounds.shared is None else round(rounds.shared.passes, 4),
         lr_scaled=None if rounds.shared is None else len(everyone) > 1 and any(m.scales_lr for m in everyone),
         steps_per_second=None if rounds.shared is None else round(rounds.shared.steps_per_second, 6),
-        passes_total=round(settings.steps * rounds.clock.pacing.passes_per_step, 4) or None,
+        passes_total=round(
+            rounds.shared.planned_passes if rounds.shared else settings.steps * rounds.clock.pacing.passes_per_step, 4
+        )
+        or None,
         ended_early=rounds.ending.ended_early,
         sync_every=rounds.clock.schedule.H,
         sync_choice=rounds.clock.sync_choice,

@@ -20,13 +20,13 @@ def separable(rows: int, _text: Path | None) -> Problem:
     return Problem(nn.Linear(8, 8), (inputs[:rows], labels[:rows]), (inputs[rows:], labels[rows:]))
 
 
-def test_the_scaled_rate_closes_most_of_the_gap_to_one_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_defaults_close_most_of_the_gap_to_one_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(JOBS, "separable", TrainingJob(separable, steps=200, batch_size=8, lr=1e-2))
     for _ in range(2):
         assert run_command(["same-job", "separable", "--learners", "2", "--seed", "1", "--out", str(tmp_path)]) == 0
     assert (tmp_path / "same-job.jsonl").read_text().count("\n") == 3, "the second command trains nothing"
     alone, default, unscaled = read_results(tmp_path / "same-job.jsonl").values()
-    assert default.steps == pytest.approx(100, abs=2)
+    assert default.steps == pytest.approx(132, abs=2)
     assert abs(default.loss - alone.loss) < (unscaled.loss - alone.loss) / 2
 
 

@@ -106,7 +106,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "leaving": st.booleans(),
     "starters": COUNTS,
     "job": st.none() | st.builds(Job, COUNTS, st.floats(1e-9, 1e12), INCARNATIONS, INCARNATIONS),
-    "job_state": st.none() | st.builds(JobState, COUNTS, COUNTS, st.floats(1, 1e4)),
+    "job_state": st.none() | st.builds(JobState, COUNTS, COUNTS, st.floats(1, 1e4), st.floats(1, 3)),
     "leases": tuples(st.builds(Lease, NAMES, INCARNATIONS, st.floats(1, 1e4), RANGES)),
     "scales_lr": st.booleans(),
     "trained": RANGES,

@@ -100,9 +100,9 @@ def test_an_evaluation_loss_is_judged_whatever_the_training_loss_means() -> None
 
 
 @pytest.mark.parametrize("lr_scaled", [False, True])
-def test_the_advice_names_the_option_that_has_raised_the_rate(lr_scaled: bool) -> None:
+def test_the_advice_names_the_option_that_has_changed_the_rate(lr_scaled: bool) -> None:
     metrics = RunMetrics(run="r", state="finished", step=400, steps_total=400, lr_scaled=lr_scaled)
     rows = [{"t": t, "part": "B", "size": "small", "val_loss": loss} for t, loss in [(0, 3.0), (400, 5.0)]]
     alert = judge(RunStatus(metrics=metrics, evaluations=rows), [], "r").alert
     assert alert is not None
-    assert ("--no-scale-lr" in alert.message) == lr_scaled
+    assert ("--compensation off" in alert.message) == lr_scaled

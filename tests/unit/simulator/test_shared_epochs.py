@@ -13,6 +13,7 @@ from random import Random
 from typing import Any
 
 import pytest
+import scripted_run
 from decoupled_diloco.common.config import ScriptLength, preset
 from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.common.run.journal import read_journal
@@ -20,8 +21,11 @@ from decoupled_diloco.learner.length import script_length
 from diloco_lab.simulator.network import NetworkPath, VirtualStorage
 from diloco_lab.simulator.replay import replay_decisions
 from logged import logged
-from scripted_run import Learner, LossyPath, Run
+from scripted_run import Learner, LossyPath
 from torch.utils.data import BatchSampler
+
+Run = partial(scripted_run.Run, compensation="off")
+"""Most tests count rows, which is easier without extra passes."""
 
 
 def warm_up_and_decay(fraction: float) -> float:
@@ -41,7 +45,7 @@ def prefetched(batches: Iterable[list[int]], depth: int) -> Iterator[list[int]]:
 class Script:
     """A training loop that records its rows and rates, in as many copies as a test adds."""
 
-    run: Run
+    run: scripted_run.Run
     rows: int = 2400
     epochs: float = 1
     seen: list[int] = field(default_factory=list)
@@ -175,7 +179,10 @@ def test_rows_below_the_quorum_are_trained_again() -> None:
 
 @pytest.mark.parametrize(("rows", "epochs", "seconds"), [(10, 7, 0.1), (401, 2.5, 1e-3), (1, 1, 0.1), (801, 0.3, 0.1)])
 def test_a_lone_learner_keeps_its_steps_and_schedule(rows: int, epochs: float, seconds: float) -> None:
-    script, steps = Script(Run(1, storage=VirtualStorage(0.01)), rows, epochs), math.ceil(epochs * math.ceil(rows / 4))
+    script, steps = (
+        Script(scripted_run.Run(1, storage=VirtualStorage(0.01)), rows, epochs),
+        math.ceil(epochs * math.ceil(rows / 4)),
+    )
     script.add("a", seconds=seconds)
     script.run.network.at(1, partial(script.run.network.kill_syncer, 30))
     script.finish()
@@ -221,26 +228,27 @@ def test_the_sampler_needs_the_size_of_the_dataset() -> None:
         run.finish()
 
 
-def test_four_learners_delay_the_decay() -> None:
-    script = Script(Run(4))
+@pytest.mark.parametrize(("compensation", "peak"), [("passes", 1), ("lr", 1.516)])
+def test_four_learners_delay_the_decay(compensation: str, peak: float) -> None:
+    script = Script(Run(4, compensation=compensation))
     script.run.finish(*map(script.add, "abcd"))
     for fraction, rate in script.rates["c"][60:]:
-        assert rate == pytest.approx(min(fraction / 0.1, 1, 4 * (1 - fraction) / 0.9), abs=0.04)
+        assert rate / peak == pytest.approx(min(fraction / 0.1, 1, 4 * (1 - fraction) / 0.9), abs=0.04)
 
 
 def test_the_rate_changes_smoothly_as_learners_come_and_go() -> None:
-    script = Script(Run(1))
+    script = Script(Run(1, compensation="passes"))
     script.add("a"), script.add("b", at=30, at_step_50=leave)
-    script.finish()
+    script.finish(max_passes=1.06)
     rates = [rate for fraction, rate in script.rates["a"] if fraction > 0.5]
     assert max(abs(later - earlier) for earlier, later in pairwise(rates)) < 0.05
     assert rates[0] < max(rates) <= 1
     assert rates[-1] < 0.01
 
 
-@pytest.mark.parametrize("options", [{"scale_lr": False}, {"steps": 100}, preset("paper", 2)])
+@pytest.mark.parametrize("options", [{"compensation": "off"}, {"steps": 100}, preset("paper", 2)])
 def test_other_runs_keep_the_rate_of_the_script(options: dict[str, Any]) -> None:
-    script = Script(Run(2, **options), rows=800)
+    script = Script(scripted_run.Run(2, **options), rows=800)
     script.run.finish(*map(script.add, "ab"))
     assert all(rate == warm_up_and_decay(fraction) for fraction, rate in script.rates["b"])
 
@@ -253,7 +261,7 @@ def test_a_run_from_a_checkpoint_shares_the_rest_of_the_epochs() -> None:
 
 
 def test_a_hung_learner_does_not_raise_the_rate_of_the_other() -> None:
-    script = Script(Run(2, limit_seconds=700))
+    script = Script(Run(2, limit_seconds=700, compensation="lr"))
     script.add("a"), script.add("b", at_step_50=lambda me: me.spend(1000))
     script.finish()
     fraction, rate = script.rates["a"][-100]
@@ -261,7 +269,55 @@ def test_a_hung_learner_does_not_raise_the_rate_of_the_other() -> None:
 
 
 def test_the_rate_recovers_after_a_learner_has_been_away() -> None:
-    script = Script(Run(2), rows=4800)
+    script = Script(Run(2, compensation="passes"), rows=4800)
     script.add("a"), script.add("b", at_step_50=leave), script.add("b", at=25)
-    script.finish()
+    script.finish(max_passes=1.3)
     assert next(rate for fraction, rate in script.rates["a"] if fraction > 0.5) == pytest.approx(1, abs=0.02)
+
+
+@pytest.mark.parametrize(("learners", "steps"), [(2, 396), (4, 262)])
+def test_extra_passes_are_the_default(learners: int, steps: int) -> None:
+    script = Script(scripted_run.Run(learners))
+    team = [script.add(name) for name in "abcd"[:learners]]
+    script.finish(max_passes=1.01 * learners * steps / 600)
+    assert script.run.rounds.settings.steps == steps
+    assert [each.session.local_steps for each in team] == pytest.approx([steps] * learners, abs=5)
+    assert [fraction for fraction, _ in script.rates["a"][:250]] == pytest.approx(
+        [step / steps for step in range(250)],
+        abs=10 / steps,  # a heartbeat interval
+    )
+    assert script.run.rounds.shared is not None
+    assert script.run.rounds.shared.planned_passes == pytest.approx(len(script.seen) / script.rows, abs=0.02)
+
+
+@pytest.mark.parametrize(
+    ("other", "steps"),
+    [
+        ({"at": 12}, 120 + 480 * 2**0.4 / 2),
+        ({"seconds": 0.3}, 600 * 1.6**0.4 * 0.75),
+        ({"at_step_50": leave}, 50 + 600 - 100 / 2**0.4),
+    ],
+    ids=["late", "slow", "leaver"],
+)
+def test_extra_passes_follow_the_learners(other: dict[str, Any], steps: float, tmp_path: Path) -> None:
+    script = Script(scripted_run.Run(1, tape=tmp_path))
+    first, _ = script.add("a"), script.add("b", **other)
+    script.finish(max_passes=1.3)
+    assert first.session.local_steps == pytest.approx(steps, rel=0.02)
+    assert replay_decisions(read_journal(tmp_path)).complete
+
+
+def test_extra_passes_survive_a_restart() -> None:
+    script = Script(scripted_run.Run(2, storage=VirtualStorage(0.01)))
+    script.add("a"), script.add("b")
+    script.run.network.at(8, partial(script.run.network.kill_syncer, 3))
+    script.finish(max_passes=1.34)
+    assert len(script.seen) > 1.3 * script.rows
+
+
+@pytest.mark.parametrize("survivor", "abcd")
+def test_rows_of_an_extra_pass_do_not_replace_those_of_dead_learners(survivor: str) -> None:
+    script = Script(scripted_run.Run(4), rows=1200)
+    for name in "abcd":
+        script.add(name, **({} if name == survivor else {"at_step_50": die}))
+    script.finish(max_passes=1.75)

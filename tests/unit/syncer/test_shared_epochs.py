@@ -44,7 +44,7 @@ def test_all_names_together_shorten_a_run_32_times_at_most(names: int, epochs_pe
     shared = driver.rounds.shared
     assert shared is not None
     heartbeat = SyncerHeartbeat(run="run", epoch=1, state="running", t=0, steps=1, step_seconds=0, syncer=1)
-    heartbeat = replace(heartbeat, job=shared.job, job_state=shared.state(scales_lr=True), leases=shared.leases())
+    heartbeat = replace(heartbeat, job=shared.job, job_state=shared.state(), leases=shared.leases())
     assert frames.decode(frames.encode(heartbeat)) == heartbeat, "the liars cannot make the heartbeat invalid"
 
 
