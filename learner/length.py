@@ -64,7 +64,9 @@ def script_length(
     )
 
 
-def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbeat, settings: RunSettings) -> None:
+def announce_length(
+    learner: str, length: ScriptLength, heartbeat: SyncerHeartbeat, settings: RunSettings, *, has_hash: bool
+) -> None:
     """Log the run's length, with a warning if the script implies a different one."""
     learners = max(1, heartbeat.starters)
     if heartbeat.job is not None:
@@ -72,6 +74,8 @@ def announce_length(learner: str, length: ScriptLength, heartbeat: SyncerHeartbe
         log.info("run_length", learner=learner, steps=heartbeat.steps, message=message)
         _compare_with_job(learner, length, heartbeat.job)
     elif length.steps:
+        if has_hash and length.in_epochs:  # the run does not share the epochs, so the other hashes may differ
+            length = length._replace(shared_data=False)
         log.info(
             "run_length", learner=learner, steps=heartbeat.steps, message=length.describe(heartbeat.steps, learners)
         )
@@ -103,8 +107,8 @@ def _compare_with_job(learner: str, length: ScriptLength, job: Job) -> None:
     if length.shared_data and job.rows and length.dataset_size not in (0, job.rows):
         message = (
             f"this learner's dataset has {length.dataset_size} rows, but the run's has {job.rows}, so this learner's "
-            "steps are merged but do not shorten the run; give all learners the same data, or pass shared_data=False "
-            "on all of them"
+            "steps are merged but do not shorten the run; give all learners the same data, use --steps, or pass "
+            "shared_data=False in all scripts"
         )
         log.warning("dataset_differs", learner=learner, message=message)
     elif epochs and not math.isclose(epochs, job.epochs, rel_tol=0.01):

@@ -165,7 +165,7 @@ def join(
         dataset_size: The size of this learner's training set, in any unit that all learners use, such as rows. Learners
             with private data that give no size have equal weights. Session.sampler() needs the number of rows.
         data_hash: SHA-256 of the dataset, if the run checks it. With `dataset_size`, learners of different hashes are
-            weighted like private sites.
+            weighted like private sites, and do not share epochs.
         loss_should_fall: Whether a lower training loss means a better model, as with cross-entropy, but not with policy
             gradients or GANs. If True, the run warns when the loss passed to step() rises, stays flat, or is far higher
             on one learner. The run's first learner decides. An evaluation loss is always judged.
@@ -261,7 +261,7 @@ def join(
     if is_first_rank and not is_superseded and (first := loaded.first_replaced()):
         log.warning("weights_replaced", learner=session.name, first=first, message=_DISCARDED)
     if link.mailbox.heartbeat is not None:  # in a mesh, only on rank 0
-        announce_length(session.name, length, link.mailbox.heartbeat, session.settings)
+        announce_length(session.name, length, link.mailbox.heartbeat, session.settings, has_hash=bool(data_hash))
     if not session.finished:  # otherwise there is no work to upload, and no step boundary would act on the signal
         sigterm.install(lambda: link.mailbox.preempt(link.now()), leave_on_sigterm=leave_on_sigterm)
     return session

@@ -26,10 +26,10 @@ from ...common.tensors.fragmentation import balanced_plan, default_fragments
 from ...common.tensors.fragments import Layout, Plan, Provenance
 from ..model import spill
 from ..model.global_model import GlobalModel
-from ..rounds.membership import PRIVATE_SITE, SHARED_SITE, SILENCE_SECONDS, Membership, Process
+from ..rounds.membership import SILENCE_SECONDS, Membership, Process
 from .actions import Actions, ReadModel, StoreVersionZero
 from .coordinator import Coordinator
-from .start_gate import StartGate
+from .start_gate import StartGate, site_of
 
 STUCK_SECONDS = 60.0
 """A chosen learner that sends Hellos but no chunk of version 0 for this long is replaced permanently."""
@@ -293,7 +293,7 @@ class Admission:
             hello.name,
             hello.incarnation,
             now,
-            _site_of(hello),
+            site_of(hello),
             hello.dataset_size,
             epochs_per_step=hello.epochs_per_step,
         )
@@ -304,13 +304,13 @@ class Admission:
             )
             if self._config.data_hash and hello.data_hash not in ("", self._config.data_hash):
                 self._actions.warn("data_differs", learner=hello.name)
-
-
-def _site_of(hello: Hello) -> str:
-    """Identify a learner's dataset. A hash counts only with a size, since sites are weighted by their sizes."""
-    if not hello.shared_data:
-        return PRIVATE_SITE + hello.name
-    return f"hash/{hello.data_hash}" if hello.data_hash and hello.dataset_size else SHARED_SITE
+            shared = coordinator.rounds.shared
+            if shared is not None and hello.shared_data and not shared.has_same_data(member):
+                message = (
+                    f"{hello.name} has different data than the learners that set the run's epochs; its work is merged, "
+                    "but the run may end before it has seen all of its rows. To choose the length, use --steps"
+                )
+                self._actions.warn("dataset_differs", learner=hello.name, message=message)
 
 
 def _adapter_difference(task: TaskSettings | None, hello: Hello) -> str:

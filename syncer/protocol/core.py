@@ -71,7 +71,7 @@ from .coordinator import Coordinator
 from .end_of_run import EndOfRun, describe_missing_work
 from .fragment_store import FragmentStore
 from .heartbeats import Heartbeats, News
-from .start_gate import run_length
+from .start_gate import run_length, site_of
 from .weighting import CLIP_RATIO
 from .write_ahead import REQUEST_SECONDS, Milestone, PendingMerge, Records, WriteAhead, encode_entry
 
@@ -345,7 +345,9 @@ class SyncerCore:
         self._fix_length(declared, shares_epochs=length.is_shared)
         shares_epochs = self.settings.shares_epochs and length.is_shared
         if shares_epochs:
-            self._rounds.share_epochs(self.steps, count, Job.of(length), limits_pace=has_keys)
+            self._rounds.share_epochs(
+                self.steps, count, Job.of(length), site=site_of(starters[0]), limits_pace=has_keys
+            )
         elif length.steps:
             self._rounds.set_length(self.steps, count, length.passes_per_step(count), limits_pace=has_keys)
         if is_news:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from ...common.config import ScriptLength
 from ...common.net.messages import Hello
-from ..rounds.membership import REMEMBERED, SILENCE_SECONDS
+from ..rounds.membership import PRIVATE_SITE, REMEMBERED, SHARED_SITE, SILENCE_SECONDS
 
 EXPECTED_SECONDS = 60.0
 """Maximum wait for the number of learners given by --learners or --quorum."""
@@ -23,11 +23,21 @@ def length_of(hello: Hello) -> ScriptLength:
     return ScriptLength(**{name: getattr(hello, name) for name in ScriptLength._fields})
 
 
+def site_of(hello: Hello) -> str:
+    """Identify a learner's dataset. A hash counts only with a size, since sites are weighted by their sizes."""
+    if not hello.shared_data:
+        return PRIVATE_SITE + hello.name
+    return f"hash/{hello.data_hash}" if hello.data_hash and hello.dataset_size else SHARED_SITE
+
+
 def run_length(starters: Sequence[Hello]) -> ScriptLength:
     """Return the script length that the run adopts: the first learner's, or with private data the largest site's."""
     lengths = [length_of(hello) for hello in starters]
     if all(length.shared_data for length in lengths):
-        return lengths[0]
+        has_several_datasets = len({site_of(hello) for hello in starters} - {SHARED_SITE}) > 1
+        if not has_several_datasets:
+            return lengths[0]
+        lengths = [length._replace(shared_data=False) for length in lengths]
     declared = [length for length in lengths if length.steps] or lengths
     if all(length.dataset_size for length in declared):
         return max(declared, key=lambda length: (length.dataset_size, length.steps))

@@ -38,7 +38,7 @@ from ...common.epochs import (
     without,
 )
 from .length import MAX_SPEEDUP, RETURN_SECONDS, UNTIMED_STEP_SECONDS
-from .membership import PRIVATE_SITE, Member, Membership, prefer
+from .membership import PRIVATE_SITE, SHARED_SITE, Member, Membership, prefer
 
 LEASE_SECONDS, LEASE_STEPS = 60.0, 128
 """A full lease lasts for both: long enough for a restart of the syncer, and for the prefetching of many workers."""
@@ -70,6 +70,7 @@ class SharedEpochs:
         job: The size of the work.
         starters: The number of learners at the start. A global step is as much work as one step of each of them.
         compensation: See `RunSettings.compensation`.
+        site: The first learner's `Member.site`, which identifies the dataset if that learner gave a hash.
         limits_pace: Whether to distrust learners that report rows implausibly fast.
 
     Attributes:
@@ -78,10 +79,10 @@ class SharedEpochs:
         steps_per_second: Global steps per second, at the learners' current speeds.
     """
 
-    def __init__(self, job: Job, starters: int, compensation: Compensation, *, limits_pace: bool) -> None:
+    def __init__(self, job: Job, starters: int, compensation: Compensation, *, site: str, limits_pace: bool) -> None:
         self.job, self._starters, self._limits_pace = job, starters, limits_pace
         self.passes, self.refills, self.steps_per_second = 0.0, 0, 0.0
-        self._compensation = compensation
+        self._compensation, self._site = compensation, site
         self._done, self._remaining, self._end = 0, job.total, job.total
         """The numbers of positions that are done and not done, and the position at which the sequence ends."""
         self._stretch = 1.0
@@ -148,7 +149,7 @@ class SharedEpochs:
 
     def _workers(self, members: Membership, now: float) -> list[Member]:
         """Return the learners that get leases, in the order of their first joins."""
-        eligible = [member for member in members.by_name.values() if self._has_same_data(member)]
+        eligible = [member for member in members.by_name.values() if self.has_same_data(member)]
         if all(member.is_out_of_data or now - member.heard_at >= RETURN_SECONDS for member in eligible):
             # Nobody will train on the job's rows anymore. Steps on other data count instead, so that the run ends.
             eligible = list(members.by_name.values())
@@ -163,9 +164,10 @@ class SharedEpochs:
         limit = MAX_SPEEDUP * speeds[workers[0].name] if self._limits_pace else math.inf
         return {name: min(speed, limit) for name, speed in speeds.items()}
 
-    def _has_same_data(self, member: Member) -> bool:
+    def has_same_data(self, member: Member) -> bool:
         has_other_size = self.job.rows and member.dataset_size not in (0, self.job.rows)
-        return not (has_other_size or member.site.startswith(PRIVATE_SITE))
+        has_other_hash = self._site != SHARED_SITE and member.site not in (SHARED_SITE, self._site)
+        return not (has_other_size or has_other_hash or member.site.startswith(PRIVATE_SITE))
 
     def _batch(self, member: Member) -> float:
         return self.job.batch(member.epochs_per_step)
@@ -193,7 +195,7 @@ class SharedEpochs:
             holder.batch = self._batch(member)
             if not holder.ranges and (new_steps or member.is_idle):
                 holder.advanced_at = now
-            if self._has_same_data(member):
+            if self.has_same_data(member):
                 self.passes += new_steps * self._batch(member) * self.job.epochs / self.job.total
 
     def _count_reports(self, members: Membership, senior: Member | None, now: float) -> None:
@@ -309,6 +311,7 @@ class SharedEpochs:
         return {
             "job": list(self.job),
             "starters": self._starters,
+            "site": self._site,
             "limits_pace": self._limits_pace,
             "progress": [self._done, self.passes, self._learners],
             "rest": [self._remaining, self._end, self._stretch],
@@ -320,7 +323,9 @@ class SharedEpochs:
 
     @classmethod
     def from_json(cls, state: Mapping[str, Any], compensation: Compensation, now: float) -> SharedEpochs:
-        epochs = cls(Job(*state["job"]), state["starters"], compensation, limits_pace=state["limits_pace"])
+        epochs = cls(
+            Job(*state["job"]), state["starters"], compensation, site=state["site"], limits_pace=state["limits_pace"]
+        )
         epochs._done, epochs.passes, epochs._learners = state["progress"]
         epochs._remaining, epochs._end, epochs._stretch = state["rest"]
         epochs._unleased = joined(state["unleased"])

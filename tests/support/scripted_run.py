@@ -80,9 +80,13 @@ class Run:
         self.rounds = coordinator.rounds
         self.learners: list[Learner] = []
 
-    def add(self, name: str, length: ScriptLength, script: Callable[[Learner], object], at: float = 0.0) -> Learner:
+    def add(
+        self, name: str, length: ScriptLength, script: Callable[[Learner], object], at: float = 0.0, data_hash: str = ""
+    ) -> Learner:
         layout = self.model.plan.layout
-        me = Identity(run="run", name=name, incarnation=len(self.learners) + 1, layout=layout, length=length)
+        me = Identity(
+            run="run", name=name, incarnation=len(self.learners) + 1, layout=layout, length=length, data_hash=data_hash
+        )
         self.learners.append(Learner(self.network, me, script))
         self.network.at(at, self.learners[-1].link.start)
         return self.learners[-1]
