@@ -56,6 +56,7 @@ _REDIS_TO_READ = click.option(
     "--redis",
     help="Redis URL, such as redis://HOST:6379/0. Defaults to the Redis of the local `diloco up`.",
 )
+_LENGTH_DEFAULTS = {"epochs": "1 with --model, unless --steps is given"}
 _NEEDS_FOLDER = "applies only to a Hugging Face folder; pass --to FOLDER"
 _RUN_ARGUMENT = click.argument("run", metavar="[RUN]", default="")
 _FOLDER_ARGUMENT = click.argument("folder", metavar="[RUN]", default="", type=find_run)
@@ -105,7 +106,7 @@ def _open_log(context: click.Context, process: str, config: Any, **more: Any) ->
 
 @group.command(context_settings={"allow_interspersed_args": False})
 @click.argument("command", metavar="[-- COMMAND]", nargs=-1)
-@options_of(RunSettings, leave_out=LAB_ONLY, defaults={"run": "date and time"})
+@options_of(RunSettings, leave_out=LAB_ONLY, defaults={"run": "date and time", **_LENGTH_DEFAULTS})
 @options_of(TaskSettings)
 @options_of(LocalOptions, leave_out=("model",))
 @options_of(UpConfig, leave_out=tuple(LocalOptions.types()))
@@ -159,7 +160,7 @@ def broker(context: click.Context, /, **options: Any) -> int:
     help="Train a custom model that the learners supply through join(). Defaults to the built-in language model.",
 )
 @click.option("--check", is_flag=True, help="Validate the settings, model and data of a new run, then exit.")
-@options_of(RunSettings, leave_out=LAB_ONLY)
+@options_of(RunSettings, leave_out=LAB_ONLY, defaults=_LENGTH_DEFAULTS)
 @options_of(TaskSettings)
 @click.pass_context
 def syncer(context: click.Context, /, *, check: bool, **_options: Any) -> int:

@@ -20,8 +20,8 @@ COMMANDS = {
     "Plan a run": "plan",
 }
 COMMON_OPTIONS = {
-    "up": "--run --learners --steps --device --data --model --lora --host --resume",
-    "syncer": "--broker --run --steps --learners --own-model --key --storage --redis",
+    "up": "--run --learners --steps --epochs --device --data --model --lora --host --resume",
+    "syncer": "--broker --run --steps --epochs --learners --own-model --key --storage --redis",
     "learner": "--broker --key --device --data --name --run",
     "plan": "--model --params --step-seconds --learners --machines --megabit --steps",
 }

@@ -10,7 +10,7 @@ from __future__ import annotations
 import operator
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
@@ -31,6 +31,7 @@ MESSAGE_BYTES = CHUNK_BYTES + 2**16
 MAX_FRAGMENTS = 16_384
 """Maximum number of fragments in a plan. A learner's heartbeat takes 35 bytes for each, and must fit in a message."""
 MAX_STEPS = 2**40
+MAX_EPOCHS = 10_000
 MAX_DATASET_SIZE = 2**53
 MAX_SYNC_EVERY = 1_000_000
 ADAPTIVE, AUTO = 0, -1
@@ -266,6 +267,9 @@ class RunSettings(Settings):
     steps: int = setting(432, at_least=1, at_most=MAX_STEPS)
     """Length of the run in global steps (T). A global step takes as long as a typical learner's inner step. If omitted,
     a run of your own scripts uses the length that its first learner declares."""
+    epochs: float = setting(0.0, at_least=0, at_most=MAX_EPOCHS)
+    """Length of the run in passes over --data, such as 3 or 0.5, instead of --steps. The built-in learners share that
+    work."""
     quorum: int = setting(1, at_least=1, at_most=10_000)
     """Minimum number of learners that must contribute to a merge (K). It is never lowered automatically."""
     grace_seconds: float = setting(10.0, at_least=0, at_most=86_400)
@@ -355,6 +359,9 @@ class RunSettings(Settings):
     def rebases(self, steps: int) -> bool:
         """Return whether a contributor keeps the `steps` that it has taken since its merged delta."""
         return self.adopt == "rebase" or (self.adopt == "hybrid" and steps <= HYBRID_STEPS)
+
+    def with_length(self, source: RunSettings) -> RunSettings:
+        return replace(self, steps=source.steps, epochs=source.epochs, shares_epochs=source.shares_epochs)
 
     def advice(self) -> list[str]:
         """Return warnings about settings that are valid but rarely a good choice."""
@@ -503,9 +510,13 @@ class TaskSettings(Settings):
         return dict(re.findall(r"(\w+)=([^,]+)", self.columns))
 
     @property
+    def sequences_per_step(self) -> int:
+        return self.batch_sequences * self.gradient_accumulation
+
+    @property
     def tokens_per_step(self) -> int:
         """The number of tokens per inner step; an upper bound with --model."""
-        return self.batch_sequences * self.gradient_accumulation * self.sequence_length
+        return self.sequences_per_step * self.sequence_length
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -33,6 +33,7 @@ from ..syncer.storage.origin import Origin, find_origin, split_init
 from .command import Command
 from .config import UpConfig
 from .hub import local_host
+from .length import with_changed_length, with_new_length, with_raised_length
 from .ports import LOOPBACK, broker_port, is_taken, port_of
 from .run_storage import (
     check_run_name,
@@ -87,12 +88,14 @@ def _check_task(setup: Setup, config: UpConfig) -> None:
         used = [*([task.data] if config.learners else []), *([task.evaluation_data] if config.evaluator else [])]
         if used and config.data:
             task.check_owners_data()
+        if setup.settings.epochs and config.data:
+            task.check_countable()
         task.skeleton()
         if warning := next((data.warning for data in used if data.warning), ""):
             echo(f"diloco: {warning}", err=True)
         model_folder(setup.task, setup.task.model, weights=bool(used) and not setup.task.from_scratch)
         steps = setup.settings.steps
-        if config.learners and (passes := task.passes(steps * config.learners)):
+        if config.learners and not setup.settings.epochs and (passes := task.passes(steps * config.learners)):
             length = f"--steps {steps} with --learners {config.learners}"
             echo(f"diloco: {length} makes about {passes:.3g} passes over the data", err=True)
 
@@ -143,7 +146,7 @@ def prepare(given: Mapping[str, Any]) -> Prepared:
 
 def _task_options(given: Mapping[str, Any]) -> list[str]:
     """Return the given options that apply only to the built-in learner."""
-    return [flag(name) for name in (*TaskSettings.types(), *LocalOptions.types(), "data") if name in given]
+    return [flag(name) for name in (*TaskSettings.types(), *LocalOptions.types(), "data", "epochs") if name in given]
 
 
 def _given_command(given: Mapping[str, Any], config: UpConfig) -> Command | None:
@@ -200,9 +203,11 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
         command = _inherited_command(folder, setup, given, config)
         if folder.has_finished(setup.settings.steps):
             done = folder.summary().get("t")
+            steps, epochs = setup.settings.steps, setup.settings.epochs
+            length = f"--epochs above {epochs:g}" if epochs else f"--steps above {steps}"
             raise SettingError(
-                f"{folder.name} has finished its {done} steps; to continue it, raise --steps above "
-                f"{setup.settings.steps}, or view its results with `diloco report {folder.name}`"
+                f"{folder.name} has finished its {done} steps; to continue it, raise {length}, or view its results "
+                f"with `diloco report {folder.name}`"
             )
         if setup.task is None:
             config = replace(config, evaluator=False)
@@ -213,7 +218,7 @@ def _resume(run: Path, given: Mapping[str, Any]) -> Prepared:
             setup = replace(setup, local=setup.local or config.remembered())
         _check_exporters(config)
         config = _with_ports(config, setup.settings.run, folder.run_map())
-        save_setup(folder, setup, may_extend="steps" in given)
+        save_setup(folder, setup, may_extend="steps" in given or "epochs" in given)
         stack.pop_all()
     return Prepared(folder=folder, setup=setup, config=config, fresh=False, lock=lock, command=command)
 
@@ -266,7 +271,7 @@ def syncer_config(given: Mapping[str, Any], *, redis_is_checked: bool = False) -
     if is_new:
         create_run(folder.path, setup, storage, is_stored=before is not None)
         setup = replace(setup, storage=folder.setup().storage)
-    save_setup(folder, setup, may_extend="steps" in given, waits=True)
+    save_setup(folder, setup, may_extend="steps" in given or "epochs" in given, waits=True)
     return SyncerConfig.of({**given, **vars(setup), "directory": folder.path / "global"})
 
 
@@ -295,16 +300,17 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
     if given.get("own_model"):
         if "data" in given:
             raise SettingError("with --own-model, learners load their own data; omit --data")
-        return Setup(settings=settings, task=None, local=local, open_length="steps" not in given)
+        return with_new_length(Setup(settings=settings, task=None, local=local), given)
+    setup = with_new_length(Setup(settings=settings, task=task, local=local), given)
     if task.model:  # learners may have different data, and a syncer must not load the model
-        return Setup(settings=settings, task=task, local=local)
-    data_hash = _hash_text(given.get("data"), task)
+        return setup
+    data_hash = _hash_text(given.get("data"), task, in_epochs=settings.epochs > 0)
     if settings.fragments:
         from ..learner.model.layout import layout_of
         from ..recipes.catalogue import make_task
 
         balanced_plan(layout_of(make_task(task).model(settings.seed)), settings.fragments)
-    return Setup(settings=settings, task=task, data_hash=data_hash, local=local)
+    return replace(setup, data_hash=data_hash)
 
 
 def _setup_from(origin: Origin, options: Mapping[str, Any], local: Mapping[str, Any] | None) -> Setup:
@@ -313,8 +319,11 @@ def _setup_from(origin: Origin, options: Mapping[str, Any], local: Mapping[str, 
     # The run of an orphan's file is gone, so its name may be used again, along with its keys.
     if run == old.settings.run and origin.checkpoint is not None:
         raise SettingError(f"--init starts a new run, so it needs a name other than {run}; choose a different --run")
+    # As in any new run, --steps takes precedence over epochs.
+    old = with_new_length(old, options) if "steps" in options else with_changed_length(old.settings.run, old, options)
+    options = {name: value for name, value in options.items() if name != "epochs"}  # now rounded to whole steps
     inherited = vars(old.settings) | {"run": run, "start_step": origin.step}
-    inherited["shares_epochs"] &= "steps" not in options  # as in any new run, --steps takes precedence
+    inherited["shares_epochs"] &= "steps" not in options
     settings, task, data_hash = RunSettings.of({**inherited, **options}), old.task, old.data_hash
     if task is None:
         if own := _task_options(options):
@@ -329,11 +338,11 @@ def _setup_from(origin: Origin, options: Mapping[str, Any], local: Mapping[str, 
         task = TaskSettings.of({**vars(task), **changes})
         if "data" in options and not task.model:
             data_hash = _hash_text(options["data"], task)
-    return Setup(settings=settings, task=task, data_hash=data_hash, local=local)
+    return Setup(settings=settings, task=task, data_hash=data_hash, local=local, open_length=old.open_length)
 
 
 def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup:
-    """Return the setup for resuming the run in `where`: its saved setup, with --steps raised if `given`.
+    """Return the setup for resuming the run in `where`: its saved setup, with its length raised if `given`.
 
     Raises:
         SettingError: Any other given option would change the run.
@@ -352,7 +361,7 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup
     if "model" in given:
         given = {**given, "model": full_name(given["model"])}
     for name, current in {**vars(setup.settings), **(vars(setup.task) if setup.task else {})}.items():
-        if name != "steps" and given.get(name, current) != current:
+        if name not in ("steps", "epochs") and given.get(name, current) != current:
             option = flag(name)
             remedy = f"omit {option}"
             if name != "run" and name in vars(setup.settings):
@@ -364,13 +373,7 @@ def continued_setup(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup
                 remedy += f", or continue from a checkpoint in a new run, with --init {setup.settings.run}@STEP"
             new, old = (SYNC_EVERY_NAMES.get(v, v) if name == "sync_every" else v for v in (given[name], current))
             raise SettingError(f"{option} {new} cannot change {where}, which has {old}; {remedy}")
-    before = setup.settings.steps
-    steps = given.get("steps", before)
-    if setup.open_length:
-        setup = replace(setup, open_length="steps" not in given)
-    elif steps < before:
-        raise SettingError(f"--steps {steps} is below the {before} of {where}; it can only be raised")
-    return replace(setup, settings=replace(setup.settings, steps=steps))
+    return with_raised_length(where, setup, given)
 
 
 def check_text(folder: RunFolder, setup: Setup, data: Path | None) -> None:
@@ -382,11 +385,14 @@ def check_text(folder: RunFolder, setup: Setup, data: Path | None) -> None:
         )
 
 
-def _hash_text(data: Path | None, task: TaskSettings) -> str:
-    """Return the SHA-256 of the task's data. Raises SettingError if the data is missing or too small."""
+def _hash_text(data: Path | None, task: TaskSettings, *, in_epochs: bool = False) -> str:
+    """Return the SHA-256 of the task's data. Raises SettingError if the data is missing, too small or has no epochs."""
     from ..recipes.catalogue import make_task
 
-    return make_task(task, data).data.sha256
+    made = make_task(task, data)
+    if in_epochs:
+        made.examples(Path())
+    return made.data.sha256
 
 
 def new_name(now: datetime | None = None) -> str:

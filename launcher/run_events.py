@@ -47,7 +47,7 @@ class RunEvents:
                     self._add(name)
                 case "left" | "lost":
                     self.outsiders.discard(name)
-                case "pace_limited" | "awaiting_learners":
+                case "pace_limited" | "awaiting_learners" | "run_length" | "dataset_differs":
                     notes.append(f"note: {event.get('message')}")
         return notes
 

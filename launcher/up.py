@@ -108,6 +108,8 @@ def _serve(supervisor: Supervisor, dashboard: Dashboard, stop_request: StopReque
 def _print_start(supervisor: Supervisor, dashboard: Dashboard, console: PlainConsole) -> None:
     settings, folder = supervisor.prepared.setup.settings, supervisor.folder
     lines = [f"run {settings.run} in {folder.name}, broker {supervisor.broker}"]
+    if settings.epochs:
+        lines += [f"  length:       {settings.epochs:.4g} {'epoch' if settings.epochs == 1 else 'epochs'}"]
     if settings.start_step and supervisor.prepared.fresh:
         origin = display_path(init) if (init := supervisor.prepared.config.init) else "a checkpoint"
         lines += [f"  starts at:    step {settings.start_step} of {settings.steps}, from {origin}"]
@@ -118,7 +120,10 @@ def _print_start(supervisor: Supervisor, dashboard: Dashboard, console: PlainCon
         lines += [f"  inspect:      redis-cli -p {port_of(supervisor.redis)} HGETALL {RedisKeys(settings.run).run}"]
     if folder.name.startswith("runs/"):
         lines += [f"  status:       diloco status {shlex.quote(folder.path.name)}"]
-    notes = (*supervisor.notes, *settings.advice(), *redis_advice(supervisor.redis))
+    advice = (
+        [] if settings.epochs and supervisor.prepared.setup.open_length else settings.advice()
+    )  # it needs the steps
+    notes = (*supervisor.notes, *advice, *redis_advice(supervisor.redis))
     lines += [f"  note:         {message}" for message in notes]
     for line in lines:
         console.print(line, soft_wrap=True)

@@ -419,7 +419,7 @@ def _at_last_checkpoint(folder: RunFolder, state: str) -> RunMetrics:
         run=setup.settings.run,
         state=state,
         step=(folder.saved_step() or 0) if not setup.storage or storage.is_dir() else None,
-        steps_total=setup.settings.steps,
+        steps_total=setup.known_steps,
         saved_at=saved_at(storage),
     )
 

@@ -16,8 +16,9 @@ from ..common.run.folder import REPORTED_PART, Part
 from ..common.tensors.device import trains_in_bfloat16
 from .hub import explained, model_folder, require
 from .rows import Row, Rows
+from .sequence_file import SequenceFile
 from .sequences import IGNORED, Labeled, conversation, render, sequences
-from .task import Batch, DataSet, Size, Task
+from .task import Batch, DataSet, Examples, Size, Task
 
 if TYPE_CHECKING:
     import torch
@@ -234,8 +235,23 @@ class HuggingFaceTask(Task):
     def batches(self, seed: int, name: str, incarnation: int) -> Iterator[Batch]:
         """Each batch holds all micro-batches of one step."""
         rows = self._rows.shuffled(generator("train", seed, name, incarnation))
-        size = self.settings.batch_sequences * self.settings.gradient_accumulation
-        return _Batches(rows, self.tokenizer, self.settings.sequence_length, size)
+        return _Batches(rows, self.tokenizer, self.settings.sequence_length, self.settings.sequences_per_step)
+
+    def check_countable(self) -> None:
+        """Raise SettingError if --data has no epochs. Unlike `examples`, this reads only the start of the data."""
+        if not self._rows.is_countable:
+            raise SettingError(
+                f"{self.path} is streamed from the Hub, so the length of an epoch is unknown; start the run with "
+                "--steps, or download the dataset and pass its folder as --data"
+            )
+
+    def examples(self, directory: Path) -> Examples:
+        """The examples are sequences, because a row may fill many of them, a part of one, or none."""
+        self.check_countable()
+        stored = SequenceFile(
+            sequences(self._rows.in_order(), self.tokenizer, self.settings.sequence_length), directory
+        )
+        return Examples(len(stored), lambda numbers: _padded(stored[number] for number in numbers))
 
     def held_out(self, part: Part, examples: int, seed: int) -> Batch:
         del part, seed

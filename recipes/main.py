@@ -5,13 +5,16 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
+from torch.utils.data import BatchSampler
 
 from ..common.config import LearnerConfig, RunSettings
 from ..common.errors import Orphaned, PeerLost
@@ -24,7 +27,7 @@ from .catalogue import task_of
 from .options import NO_OPTIONS, LocalOptions
 from .process_startup import StopFlag
 from .saved_state import SavedState
-from .task import BatchStream, Task, check_exists
+from .task import Batch, BatchStream, Examples, Task, check_exists
 
 log = get_logger("learner")
 
@@ -68,20 +71,20 @@ def main(
                 run=heartbeat.run,
                 message="the run started with a different dataset; it now trains on both",
             )
-        seed = RunSettings.from_map(heartbeat.settings).seed
-        model = work.model_on(seed, torch_device)
+        settings = RunSettings.from_map(heartbeat.settings)
+        examples = work.examples(config.directory or Path()) if settings.epochs else None
+        model = work.model_on(settings.seed, torch_device)
         optimizers = work.optimizers(model)
         if save_state:
             owner = config.name if is_named else f"data_{work.data.sha256[:8]}"
-            saved.open(config.directory or Path(), f"{heartbeat.run}.{owner}", work, seed)
+            saved.open(config.directory or Path(), f"{heartbeat.run}.{owner}", work, settings.seed)
         session = join(
             config.broker,
             model,
             optimizers,
             name=config.name,
             run=heartbeat.run,
-            # The default text differs slightly between versions of Python. Without a size, it still counts as shared.
-            dataset_size=work.data.tokens if data is not None and work.data.tokens else None,
+            **declared_length(settings, work, examples),
             data_hash=work.data.sha256,
             loss_should_fall=True,
             key=config.key,
@@ -100,7 +103,9 @@ def main(
         with session:
             batches = saved.restore(session, work, config.tape)
             try:
-                train(session, work, model, optimizers, batches, saved=saved, stop=stop_flag.requested)
+                train(
+                    session, work, model, optimizers, batches, examples=examples, saved=saved, stop=stop_flag.requested
+                )
             except (Orphaned, PeerLost):  # raised between two steps, so the state is consistent
                 saved.save(session, batches)
                 raise
@@ -111,6 +116,15 @@ def main(
     return 0 if session.finished else stop_exit_code()
 
 
+def declared_length(settings: RunSettings, task: Task, examples: Examples | None) -> dict[str, Any]:
+    """Return the arguments of join() that describe the run's length and this learner's data."""
+    if examples is not None:
+        steps_per_epoch = math.ceil(examples.count / task.settings.sequences_per_step)
+        return {"epochs": settings.epochs, "steps_per_epoch": steps_per_epoch, "dataset_size": examples.count}
+    # The default text differs slightly between versions of Python. Without a size, it still counts as shared.
+    return {"dataset_size": task.data.tokens if task.path is not None and task.data.tokens else None}
+
+
 def train(
     session: Session,
     task: Task,
@@ -118,18 +132,33 @@ def train(
     optimizers: Sequence[torch.optim.Optimizer],
     batches: BatchStream,
     *,
+    examples: Examples | None = None,
     saved: SavedState,
     stop: threading.Event,
 ) -> None:
-    """Train until the run finishes or `stop` is set. The session loads the final weights into the model."""
+    """Train until the run finishes or `stop` is set. The session loads the final weights into the model.
+
+    With `examples`, the run chooses each batch and remembers the position. `batches` then only identifies the task and
+    the data in the saved state.
+    """
     logged_at = time.monotonic()
-    for batch in batches:
-        loss = task.inner_step(
-            model, optimizers, batch, fraction=session.progress.fraction, local_step=session.total_steps
-        )
+    for batch in batches if examples is None else _assigned_batches(session, task, examples):
+        fraction = session.progress.fraction if examples is None else _decayed_fraction(session)
+        loss = task.inner_step(model, optimizers, batch, fraction=fraction, local_step=session.total_steps)
         if not session.step(tokens=task.tokens(batch), loss=loss) or stop.is_set():
             return
         saved.save_if_due(session, batches)
         if time.monotonic() - logged_at >= LOG_SECONDS:
             logged_at, run = time.monotonic(), session.progress
             log.info("training", step=run.step, steps=run.steps, loss=round(loss, 3), local_steps=session.local_steps)
+
+
+def _assigned_batches(session: Session, task: Task, examples: Examples) -> Iterator[Batch]:
+    epoch = BatchSampler(session.sampler(range(examples.count)), task.settings.sequences_per_step, drop_last=False)
+    while True:
+        yield from map(examples.batch, epoch)
+
+
+def _decayed_fraction(session: Session) -> float:
+    """Return how far the learning rate has decayed. The session's ramp is left out, since tasks warm up themselves."""
+    return 1 - session.learning_rate(lambda fraction: 1 - fraction) / session.ramp

@@ -107,6 +107,19 @@ class Rows:
         is_inside = other.exists() and other.is_relative_to(own)
         return own == other or (is_inside and not _is_dataset_repository(own))
 
+    @property
+    def is_countable(self) -> bool:
+        """Whether all rows can be read before training. A large dataset on the Hub may take days to download."""
+        return not (self.is_streamed and is_hub_dataset(self._path))
+
+    def in_order(self) -> Iterator[Row]:
+        """Yield each training row once, in the order of the source."""
+        for row in self._read():
+            with explained(row.place):  # beyond the head, a row's characters have not been checked yet
+                is_held_out = row.rank <= self._cut
+            if not is_held_out:
+                yield row
+
     def shuffled(self, random: np.random.Generator) -> Iterator[Row]:
         """Yield training rows forever."""
         while not self.is_streamed:

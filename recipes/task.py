@@ -7,7 +7,7 @@ hash.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
@@ -47,6 +47,19 @@ class DataSet:
     """False if the dataset is too small to split, in which case evaluation uses the training data."""
     warning: str = ""
     """A problem that does not prevent training."""
+
+
+@dataclass(frozen=True)
+class Examples:
+    """The training examples of one epoch, numbered from 0.
+
+    Attributes:
+        count: The number of examples.
+        batch: Returns the batch of the examples with the given numbers.
+    """
+
+    count: int
+    batch: Callable[[Sequence[int]], Batch]
 
 
 @dataclass(frozen=True)
@@ -149,6 +162,20 @@ class Task(ABC):
             incarnation: Identifies one start of the learner. Each incarnation must yield a different stream.
         """
 
+    def examples(self, directory: Path) -> Examples:
+        """Return the training examples for --epochs, which uses them instead of `batches`.
+
+        All learners with the same data must number them alike.
+
+        Args:
+            directory: A folder for temporary files.
+
+        Raises:
+            SettingError: The examples cannot be counted.
+        """
+        del directory
+        raise SettingError(f"task {self.settings.task} cannot count its examples; use --steps instead of --epochs")
+
     @abstractmethod
     def held_out(self, part: Part, examples: int, seed: int) -> Batch:
         """Return `examples` examples from a held-out part. The same arguments must return the same examples."""
@@ -186,7 +213,8 @@ class Task(ABC):
             model: The model to train.
             optimizers: The result of `optimizers`.
             batch: The step's batch, on the CPU.
-            fraction: The completed fraction of the run's global steps, from 0 to 1.
+            fraction: The completed fraction of the run's global steps, from 0 to 1. With --epochs, it is that of the
+                learning rate's decay, which the run may delay.
             local_step: The learner's own step count, from 0.
 
         Returns:

@@ -25,7 +25,7 @@ from ..common.errors import SettingError
 from ..common.numerics import generator
 from ..common.printable import printable
 from ..common.run.folder import Part
-from .task import Batch, DataSet, Task, unreadable
+from .task import Batch, DataSet, Examples, Task, unreadable
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -74,15 +74,27 @@ class TextTask(Task):
         random = generator("train", seed, name, incarnation)
         return _RandomBatches(random, lambda: self._windows(self.data.train, random, self.settings.batch_sequences))
 
+    def examples(self, directory: Path) -> Examples:
+        """Consecutive windows of the training text. The last one overlaps its predecessor, to end with the text."""
+        del directory
+        if self.path is None:  # the default text differs between machines
+            raise SettingError("a run with --epochs needs --data; pass a file or folder, or start a run with --steps")
+        text, length = self.data.train, self.settings.sequence_length
+        starts = np.minimum(np.arange(0, len(text) - 1, length), len(text) - 1 - length)
+        return Examples(len(starts), lambda numbers: self._windows_at(text, starts[list(numbers)]))
+
     def held_out(self, part: Part, examples: int, seed: int) -> Batch:
         return self._windows(self.data.held_out[part], generator("validation", seed, part), examples)
 
     def _windows(self, text: Bytes, random: np.random.Generator, count: int) -> Batch:
-        """Sample windows at random offsets in `text`. Each target is the byte after its input."""
+        """Sample windows at random offsets in `text`."""
+        return self._windows_at(text, random.integers(0, len(text) - self.settings.sequence_length, size=count))
+
+    def _windows_at(self, text: Bytes, starts: npt.NDArray[np.int64]) -> Batch:
+        """Each target is the byte after its input."""
         import torch
 
         length = self.settings.sequence_length
-        starts: npt.NDArray[np.int64] = random.integers(0, len(text) - length, size=count)
         rows = text[starts[:, None] + np.arange(length + 1)].astype(np.int64)
         return torch.from_numpy(rows[:, :-1].copy()), torch.from_numpy(rows[:, 1:].copy())
 

@@ -166,10 +166,7 @@ class Startup:
         if stored and not stored.open_length and (config.open_length or stored.settings.steps > config.settings.steps):
             folder = RunFolder(config.directory.parent)
             folder.write_setup(folder.setup().with_length(stored.settings))
-            settings = replace(
-                config.settings, steps=stored.settings.steps, shares_epochs=stored.settings.shares_epochs
-            )
-            self.config = replace(config, settings=settings, open_length=False)
+            self.config = replace(config, settings=config.settings.with_length(stored.settings), open_length=False)
 
     def _is_extended(self) -> bool:
         """Whether --steps was raised beyond the length with which the leader has finished."""

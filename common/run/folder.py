@@ -92,10 +92,14 @@ class Setup:
             "storage": self.storage,
         }
 
+    @property
+    def known_steps(self) -> int:
+        """The run's length in global steps, or 0 while it is open."""
+        return 0 if self.open_length else self.settings.steps
+
     def with_length(self, source: RunSettings) -> Setup:
         """Return this setup with the length of `source`, which no learner can change anymore."""
-        settings = replace(self.settings, steps=source.steps, shares_epochs=source.shares_epochs)
-        return replace(self, settings=settings, open_length=False)
+        return replace(self, settings=self.settings.with_length(source), open_length=False)
 
 
 @dataclass(frozen=True)

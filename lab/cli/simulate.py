@@ -129,7 +129,7 @@ def bandwidth(*, table: bool, as_json: bool, **options: Any) -> None:
 @_DATA
 @options_of(SyncerConfig, "tape")
 @AS_JSON
-@options_of(RunSettings)
+@options_of(RunSettings, leave_out=("epochs",))
 @options_of(TaskSettings)
 @options_of(LocalOptions, "eval_data")
 @options_of(FailureModel, leave_out=("step_seconds",))

@@ -70,6 +70,7 @@ _HASHED_IF_SET = (
     "compensation",
     "shares_epochs",
     "start_step",
+    "epochs",
     "machines",
     "storage_seconds",
     "kill_seconds",

@@ -123,6 +123,8 @@ class _Replay:
     ) -> None:
         self._tape, self._on_progress = tape, on_progress
         self._replayed = ReplayedRounds(tape.syncer)
+        if self._replayed.settings.epochs:
+            raise SettingError(f"{tape.syncer.path} does not record the rows of a run in epochs; use --decisions")
         settings, task = self._replayed.settings, make_task(_task(tape.syncer), data, local)
         if tape.syncer["data_hash"] not in ("", task.data.sha256):
             raise SettingError(

@@ -35,7 +35,7 @@ from decoupled_diloco.learner.model import base
 from decoupled_diloco.learner.model.layout import layout_of
 from decoupled_diloco.learner.model.local_model import LocalModel
 from decoupled_diloco.monitor.read_status import read_summary
-from decoupled_diloco.recipes import hub, rows
+from decoupled_diloco.recipes import hub, rows, sequence_file
 from decoupled_diloco.recipes.catalogue import make_task
 from decoupled_diloco.recipes.huggingface_task import HuggingFaceTask
 from decoupled_diloco.recipes.options import LocalOptions
@@ -346,6 +346,47 @@ def test_batches_continue_from_a_saved_position(
     for _ in range(8):
         resumed = BatchStream.resume(it, 0, json.loads(json.dumps(resumed.state_dict())))
         torch.testing.assert_close(next(resumed), next(original))
+
+
+@pytest.mark.parametrize("memory_bytes", [5_000, 2**25])
+def test_an_epoch_has_each_training_row_once(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, memory_bytes: int
+) -> None:
+    """Texts are packed, some over several sequences, and the chat without room for a reply is skipped."""
+    monkeypatch.setattr(rows, "MEMORY_BYTES", memory_bytes)
+    monkeypatch.setattr(sequence_file, "MEMORY_BYTES", memory_bytes)
+    texts = [{"text": f"t{n}" + " x" * n} for n in range(100)]
+    data = jsonl(tmp_path / "mixed", [*CHATS, {"messages": chat("x " * 99, "y")}, *texts])
+    it = task(folder, data=data)
+    examples = it.examples(tmp_path / "scratch")
+    inputs, targets, mask = examples.batch(range(examples.count))
+    found = re.findall(r"[qt]\d+", it.tokenizer.decode(inputs[mask.bool()]))
+    every_row = [row for record in (*CHATS, *texts) for row in rows.parse_row("", record, {})]
+    training = [row for row in every_row if row.rank > 0.05]
+    assert len(training) < len(every_row)
+    assert found == re.findall(r"[qt]\d+", "".join(row.content.decode() for row in training))
+    assert it.tokenizer.decode(targets[0][targets[0] != IGNORED]) == training[0].messages[1]["content"] + END
+    assert not list((tmp_path / "scratch").iterdir())
+
+
+def test_a_folder_is_needed_only_for_many_tokens(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    it, unusable = task(folder, data="chats.jsonl", hold_out=False), folder / "text" / "below-a-file"
+    assert it.examples(unusable).count == len(CHATS)
+    monkeypatch.setattr(sequence_file, "MEMORY_BYTES", 100)
+    with raises_with(SettingError, "--dir", "--steps"):
+        it.examples(unusable)
+
+
+def test_a_stream_needs_steps(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    jsonl(tmp_path / "train.jsonl", CHATS)
+    monkeypatch.setattr(rows, "is_hub_dataset", lambda _: True)
+    assert task(folder, data=tmp_path, hold_out=False).examples(tmp_path).count == len(CHATS)
+    monkeypatch.setattr(rows, "MEMORY_BYTES", 5_000)
+    given = {"model": str(folder / "llama"), "data": tmp_path, "directory": tmp_path / "run"}
+    with raises_with(SettingError, "streamed", "--steps"):
+        prepare(given)
+    assert not (tmp_path / "run").exists()
+    prepare({**given, "steps": 10}).lock.close()
 
 
 def test_eval_data_is_reported_per_token_and_remembered(folder: Path, tmp_path: Path) -> None:

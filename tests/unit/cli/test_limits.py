@@ -8,7 +8,7 @@ from decoupled_diloco.cli.commands import group, run_command
 from decoupled_diloco.common.config import TaskSettings
 from decoupled_diloco.recipes.options import LocalOptions
 
-RECIPE_OPTIONS = {*TaskSettings.types(), *LocalOptions.types(), "data", "evaluator", "eval_every"}
+RECIPE_OPTIONS = {*TaskSettings.types(), *LocalOptions.types(), "data", "epochs", "evaluator", "eval_every"}
 """The task, model, data and evaluation options of the built-in training."""
 
 

@@ -1,0 +1,61 @@
+"""How --steps and --epochs set the length of a new run, and change that of an existing one. No I/O.
+
+A length in epochs is *open* until the first learners have counted their data. The syncer then fixes the global steps,
+and from there on either option scales both numbers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from ..common.config import MAX_EPOCHS, check_bounds
+from ..common.epochs import round_up
+from ..common.errors import SettingError
+from ..common.run.folder import Setup
+
+
+def with_new_length(setup: Setup, given: Mapping[str, Any]) -> Setup:
+    """Apply the `given` options to a run whose length is not fixed yet. Raises SettingError."""
+    _check(setup, given)
+    if "steps" in given:
+        return replace(setup, settings=replace(setup.settings, steps=given["steps"], epochs=0.0), open_length=False)
+    if setup.task is None:
+        return replace(setup, open_length=True)
+    epochs = given.get("epochs") or setup.settings.epochs or (1.0 if setup.task.model else 0.0)
+    return replace(setup, settings=replace(setup.settings, epochs=epochs), open_length=epochs > 0)
+
+
+def with_changed_length(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup:
+    """Apply the `given` options to the existing run in `where`. Raises SettingError."""
+    if setup.open_length:
+        return with_new_length(setup, given)
+    _check(setup, given)
+    old = setup.settings
+    steps = given.get("steps", old.steps)
+    if "epochs" in given:
+        if not old.epochs:
+            raise SettingError(f"the length of {where} is {old.steps} steps; use --steps instead of --epochs")
+        steps = round_up(old.steps * given["epochs"] / old.epochs)
+    return replace(setup, settings=replace(old, steps=steps, epochs=old.epochs * (steps / old.steps)))
+
+
+def with_raised_length(where: str, setup: Setup, given: Mapping[str, Any]) -> Setup:
+    """Like `with_changed_length`, but a fixed length cannot be lowered, because the run may have passed the new one."""
+    changed = with_changed_length(where, setup, given)
+    if not setup.open_length and changed.settings.steps < setup.settings.steps:
+        name = "epochs" if "epochs" in given else "steps"
+        new, old = given[name], getattr(setup.settings, name)
+        raise SettingError(f"--{name} {new:.13g} is below the {old:.13g} of {where}; it can only be raised")
+    return changed
+
+
+def _check(setup: Setup, given: Mapping[str, Any]) -> None:
+    if "epochs" not in given:
+        return
+    check_bounds("epochs", given["epochs"], above=0, at_most=MAX_EPOCHS)
+    if "steps" in given:
+        raise SettingError("--steps and --epochs both set the run's length; omit one of them")
+    if setup.task is None:
+        raise SettingError("--epochs applies only to the built-in learner; set the epochs in your script")

@@ -1,0 +1,66 @@
+"""--steps and --epochs, for new and continued runs."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from decoupled_diloco.common.config import RunSettings, TaskSettings
+from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.common.run.folder import Setup
+from decoupled_diloco.launcher.length import with_new_length
+from decoupled_diloco.launcher.preflight import continued_setup, new_setup, syncer_config
+
+MODEL = Setup(settings=RunSettings(), task=TaskSettings(model="any"))
+STARTED = replace(MODEL, settings=RunSettings(steps=10, epochs=1.0, shares_epochs=True))
+
+
+def length(setup: Setup) -> tuple[int, float]:
+    return setup.known_steps, setup.settings.epochs
+
+
+def test_only_a_model_defaults_to_one_epoch() -> None:
+    assert length(with_new_length(MODEL, {})) == (0, 1)
+    assert length(with_new_length(MODEL, {"steps": 7})) == (7, 0)
+    assert length(with_new_length(replace(MODEL, task=TaskSettings()), {})) == (RunSettings.steps, 0)
+
+
+@pytest.mark.parametrize(
+    ("given", "message"),
+    [
+        *(({"epochs": epochs}, "--epochs must be") for epochs in (0.0, -1.0, 1e9, math.nan)),
+        ({"epochs": 1.0, "steps": 5}, "omit one"),
+        ({"epochs": 1.0, "own_model": True}, "in your script"),
+        ({"epochs": 1.0}, "needs --data"),
+    ],
+)
+def test_unusable_epochs_are_refused(given: dict[str, Any], message: str) -> None:
+    with pytest.raises(SettingError, match=message):
+        new_setup(given, 1)
+
+
+def test_the_length_can_be_replaced_until_learners_have_started(tmp_path: Path) -> None:
+    given = {"directory": tmp_path / "run", "storage": str(tmp_path / "storage"), "data": Path(__file__)}
+    starts: list[dict[str, Any]] = [{"epochs": 2.0}, {"epochs": 0.5}, {}, {"steps": 5}, {}]
+    configs = [syncer_config(given | options) for options in starts]
+    assert [config.settings.epochs for config in configs] == [2, 0.5, 0.5, 0, 0]
+    assert [config.open_length for config in configs] == [True, True, True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"), [({}, (10, 1)), ({"steps": 30}, (30, 3)), ({"epochs": 1.25}, (13, 1.3))]
+)
+def test_either_option_extends_a_run_once(given: dict[str, Any], expected: tuple[int, float]) -> None:
+    extended = continued_setup("it", STARTED, given)
+    assert length(extended) == expected
+    assert continued_setup("it", extended, given) == extended, "a restarted container repeats its options"
+
+
+def test_epochs_neither_shorten_a_run_nor_replace_its_steps() -> None:
+    with pytest.raises(SettingError, match=r"--epochs 0\.5 is below the 1 of it"):
+        continued_setup("it", STARTED, {"epochs": 0.5})
+    with pytest.raises(SettingError, match="use --steps"):
+        continued_setup("it", MODEL, {"epochs": 2.0})

@@ -1,0 +1,106 @@
+"""The built-in learner's loop with --epochs, on real sessions in virtual time."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from decoupled_diloco.common.config import RunSettings, TaskSettings
+from decoupled_diloco.common.errors import SettingError
+from decoupled_diloco.learner.length import script_length
+from decoupled_diloco.recipes.main import declared_length, train
+from decoupled_diloco.recipes.saved_state import SavedState
+from decoupled_diloco.recipes.task import Batch, BatchStream, Examples, Task
+from decoupled_diloco.recipes.text_task import TextTask
+from scripted_run import Learner, Run
+
+TASK = TaskSettings(model="any", batch_sequences=2, gradient_accumulation=2)
+
+
+@dataclass
+class Seen:
+    rows: list[int] = field(default_factory=list)
+    fractions: list[float] = field(default_factory=list)
+
+
+def add(run: Run, rows: int, epochs: float = 1.0, data: str = "a", at: float = 0.0) -> Seen:
+    seen, examples = Seen(), Examples(rows, lambda numbers: (torch.tensor(numbers),))
+
+    class Recording(TextTask):
+        def inner_step(self, _model: Any, _optimizers: Any, batch: Batch, *, fraction: float, **_: Any) -> float:
+            seen.rows += batch[0].tolist()
+            seen.fractions.append(fraction)
+            learner.spend(0.1)
+            return 1.0
+
+    def script(me: Learner) -> None:
+        stream = BatchStream(task, 0, "a", 1)
+        train(me.session, task, me.model, [], stream, examples=examples, saved=SavedState(), stop=threading.Event())
+
+    task = Recording(TASK)
+    length = script_length(None, shared_data=True, **declared_length(RunSettings(epochs=epochs), task, examples))
+    learner = run.add(f"learner-{len(run.learners)}", length, script, at, data_hash=64 * data)
+    return seen
+
+
+def test_a_lone_learner_visits_each_row_once_per_epoch_while_its_rate_decays() -> None:
+    seen = add(run := Run(1), 39, epochs=2)
+    run.finish()
+    assert sorted(seen.rows[:39]) == sorted(seen.rows[39:]) == list(range(39))
+    assert seen.fractions == pytest.approx([step / 20 for step in range(20)])
+
+
+@pytest.mark.parametrize(("rows", "epochs"), [(401, 1), (400, 0.5), (202, 1.5), (2, 1), (1, 3), (400, 1e-9)])
+def test_learners_share_the_rows(rows: int, epochs: float) -> None:
+    run = Run(3, scale_lr=False)
+    team = [add(run, rows, epochs) for _ in range(3)]
+    run.finish(*run.learners)
+    visits = Counter(row for seen in team for row in seen.rows)
+    assert len(visits) >= min(epochs, 1) * rows
+    assert epochs * rows <= visits.total() <= epochs * rows + len(team) * 2 * TASK.sequences_per_step
+
+
+def test_the_run_can_delay_the_decay() -> None:
+    run = Run(2, scale_lr=True)
+    seen, _ = add(run, 800), add(run, 800)
+    run.finish()
+    assert seen.fractions[40] == 0
+    assert seen.fractions[-1] > 0.9
+
+
+@pytest.mark.parametrize("rows", [40, 100])
+def test_starters_with_different_data_each_see_all_of_theirs(rows: int) -> None:
+    run = Run(2)
+    first, second = add(run, rows), add(run, 100, data="b")
+    run.finish()
+    assert run.rounds.settings.steps == 25
+    assert len(set(first.rows)) == rows
+    assert len(set(second.rows)) >= 100 - TASK.sequences_per_step  # only the pacer is sure to take the last step
+
+
+def test_a_late_learner_with_other_data_of_the_same_size_takes_no_rows() -> None:
+    run = Run(1)
+    first, late = add(run, 200), add(run, 200, data="b", at=1.0)
+    run.finish(*run.learners)
+    assert sorted(first.rows) == list(range(200))
+    assert len(set(late.rows)) == len(late.rows) > 100
+
+
+@pytest.mark.parametrize(("size", "trained", "count"), [(9, 9, 1), (17, 17, 2), (18, 18, 3), (200, 180, 23)])
+def test_an_epoch_of_text_predicts_all_training_bytes(tmp_path: Path, size: int, trained: int, count: int) -> None:
+    (tmp_path / "text").write_bytes(bytes(range(size)))
+    examples = TextTask(TaskSettings(sequence_length=8), tmp_path / "text").examples(tmp_path)
+    inputs, targets = examples.batch(range(examples.count))
+    assert examples.count == count
+    assert targets.unique().tolist() == list(range(1, trained))
+    assert torch.equal(inputs + 1, targets)
+
+
+def test_a_task_has_no_epochs_by_default(tmp_path: Path) -> None:
+    with pytest.raises(SettingError, match="use --steps instead of --epochs"):
+        Task.examples(TextTask(TaskSettings()), tmp_path)
