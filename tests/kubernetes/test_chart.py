@@ -77,6 +77,12 @@ def test_every_setting_of_a_run_reaches_the_syncer() -> None:
     assert options(render("settings.innerLr=0.001")["Deployment/syncer"])["inner_lr"] == 0.001
 
 
+def test_more_epochs_start_the_learners_again() -> None:
+    short, long = render("settings.epochs=0.5"), render("settings.epochs=2")
+    assert options(short["Deployment/syncer"])["epochs"] == 0.5
+    assert short["Job/learner"]["metadata"]["name"] != long["Job/learner"]["metadata"]["name"]
+
+
 def test_the_job_is_replaced_only_if_its_immutable_part_or_the_length_changes() -> None:
     def name(*settings: str) -> str:
         return str(render(*settings)["Job/learner"]["metadata"]["name"])

@@ -15,7 +15,7 @@ from decoupled_diloco.common.errors import SettingError
 from decoupled_diloco.learner.length import script_length
 from decoupled_diloco.recipes.main import declared_length, train
 from decoupled_diloco.recipes.saved_state import SavedState
-from decoupled_diloco.recipes.task import Batch, BatchStream, Examples, Task
+from decoupled_diloco.recipes.task import Batch, BatchStream, Examples, Task, schedule
 from decoupled_diloco.recipes.text_task import TextTask
 from scripted_run import Learner, Run
 
@@ -57,7 +57,7 @@ def test_a_lone_learner_visits_each_row_once_per_epoch_while_its_rate_decays() -
 
 @pytest.mark.parametrize(("rows", "epochs"), [(401, 1), (400, 0.5), (202, 1.5), (2, 1), (1, 3), (400, 1e-9)])
 def test_learners_share_the_rows(rows: int, epochs: float) -> None:
-    run = Run(3, scale_lr=False)
+    run = Run(3, compensation="off")
     team = [add(run, rows, epochs) for _ in range(3)]
     run.finish(*run.learners)
     visits = Counter(row for seen in team for row in seen.rows)
@@ -65,11 +65,12 @@ def test_learners_share_the_rows(rows: int, epochs: float) -> None:
     assert epochs * rows <= visits.total() <= epochs * rows + len(team) * 2 * TASK.sequences_per_step
 
 
-def test_the_run_can_delay_the_decay() -> None:
-    run = Run(2, scale_lr=True)
-    seen, _ = add(run, 800), add(run, 800)
+@pytest.mark.parametrize(("compensation", "peak"), [("passes", 1.0), ("lr", 1.23)])
+def test_the_rate_follows_the_runs_compensation(compensation: str, peak: float) -> None:
+    run = Run(2, compensation=compensation)
+    seen, _ = add(run, 1600), add(run, 1600)
     run.finish()
-    assert seen.fractions[40] == 0
+    assert schedule(seen.fractions[90], 90) == pytest.approx(peak, abs=0.01)
     assert seen.fractions[-1] > 0.9
 
 
