@@ -32,7 +32,8 @@ def add(run: Run, rows: int, epochs: float = 1.0, data: str = "a", at: float = 0
     seen, examples = Seen(), Examples(rows, lambda numbers: (torch.tensor(numbers),))
 
     class Recording(TextTask):
-        def inner_step(self, _model: Any, _optimizers: Any, batch: Batch, *, fraction: float, **_: Any) -> float:
+        def inner_step(self, model: Any, optimizers: Any, batch: Batch, *, fraction: float, **_: Any) -> float:
+            del model, optimizers
             seen.rows += batch[0].tolist()
             seen.fractions.append(fraction)
             learner.spend(0.1)
@@ -98,7 +99,7 @@ def test_an_epoch_of_text_predicts_all_training_bytes(tmp_path: Path, size: int,
     examples = TextTask(TaskSettings(sequence_length=8), tmp_path / "text").examples(tmp_path)
     inputs, targets = examples.batch(range(examples.count))
     assert examples.count == count
-    assert targets.unique().tolist() == list(range(1, trained))
+    assert set(targets.flatten().tolist()) == set(range(1, trained))
     assert torch.equal(inputs + 1, targets)
 
 
