@@ -67,18 +67,22 @@ def train(job: TrainingJob, trial: Trial, text: Path | None = None) -> Result:
     problem = job.problem(job.steps * job.batch_size, text)
     problem.model.train()
     steps = _train_alone(job, problem) if trial.method == "alone" else _train_together(job, problem, trial)
+    return Result(held_out_loss(problem), steps)
+
+
+def held_out_loss(problem: Problem) -> float:
     problem.model.eval()
     with torch.no_grad():
         batches = zip(*(torch.split(each, EVALUATION_BATCH) for each in problem.held_out), strict=True)
         total = sum(float(loss_of(problem.model, batch)) * len(batch[0]) for batch in batches)
-    return Result(round(total / len(problem.held_out[0]), 4), steps)
+    return round(total / len(problem.held_out[0]), 4)
 
 
-def _optimizer_for(job: TrainingJob, model: nn.Module) -> torch.optim.Optimizer:
+def optimizer_for(job: TrainingJob, model: nn.Module) -> torch.optim.Optimizer:
     return job.optimizer([parameter for parameter in model.parameters() if parameter.requires_grad])
 
 
-def _step(problem: Problem, optimizer: torch.optim.Optimizer, rows: list[int], lr: float) -> float:
+def train_step(problem: Problem, optimizer: torch.optim.Optimizer, rows: list[int], lr: float) -> float:
     loss = loss_of(problem.model, tuple(each[rows] for each in problem.train))
     torch.autograd.backward(loss)
     nn.utils.clip_grad_norm_(problem.model.parameters(), 1.0, foreach=True)
@@ -90,9 +94,9 @@ def _step(problem: Problem, optimizer: torch.optim.Optimizer, rows: list[int], l
 
 
 def _train_alone(job: TrainingJob, problem: Problem) -> int:
-    optimizer = _optimizer_for(job, problem.model)
+    optimizer = optimizer_for(job, problem.model)
     for step, rows in enumerate(BatchSampler(RandomSampler(problem.train[0]), job.batch_size, drop_last=False)):
-        _step(problem, optimizer, rows, job.rate(step / job.steps))
+        train_step(problem, optimizer, rows, job.rate(step / job.steps))
     return job.steps
 
 
@@ -104,7 +108,7 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> int:
         session, jitter = me.session, Random(me.session.data_seed)
         sampler = RandomSampler(dataset) if trial.method == "unscaled" else session.sampler(dataset)
         for rows in BatchSampler(sampler, job.batch_size, drop_last=False):
-            loss = _step(problem._replace(model=me.model), optimizer, rows, session.learning_rate(job.rate))
+            loss = train_step(problem._replace(model=me.model), optimizer, rows, session.learning_rate(job.rate))
             me.spend(STEP_SECONDS * (1 + jitter.uniform(-STEP_JITTER, STEP_JITTER)))
             if not session.step(tokens=len(rows), loss=loss):
                 break
@@ -122,7 +126,7 @@ def _train_together(job: TrainingJob, problem: Problem, trial: Trial) -> int:
     length, learners = script_length(None, 1, job.steps, shared_data=True, dataset_size=len(dataset)), []
     for number in range(trial.learners):
         name, model = f"learner-{number + 1}", copy.deepcopy(problem.model) if number else problem.model
-        incarnation, optimizer = incarnation_of(trial.seed, name, 1), _optimizer_for(job, model)
+        incarnation, optimizer = incarnation_of(trial.seed, name, 1), optimizer_for(job, model)
         me = Identity(run=settings.run, name=name, incarnation=incarnation, layout=layout, length=length)
         learners.append(ScriptedLearner(network, me, partial(script, optimizer), model, optimizer))
         network.at(0.0, learners[-1].link.start)
