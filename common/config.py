@@ -105,6 +105,7 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
         "max_lead": 0.0,
         "weighting": "paper",
         "flatten_gain": 0.0,
+        "adopt": "overwrite",
         "compensation": "off",
         "outer_lr": 0.7,
         "outer_momentum": 0.9,
@@ -114,6 +115,7 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
         "quorum": ALL_LEARNERS,
         "grace_seconds": 0.0,
         "codec_down": "bf16",
+        "adopt": "overwrite",
         "compensation": "off",
     },
     "diloco": {
@@ -124,12 +126,13 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
         "overlap": 1,
         "codec_up": "f32",
         "codec_down": "f32",
+        "adopt": "overwrite",
         "compensation": "off",
     },
 }
 """Overrides of the defaults. "paper" is the published schedule (arXiv 2604.21428) with Nesterov momentum; that paper
 gives no values, so they are DiLoCo's (arXiv 2311.08105). Streaming DiLoCo sends fragments and waits for all learners,
-and DiLoCo also sends the whole model at once. These two keep the default merge, outer step and adoption."""
+and DiLoCo also sends the whole model at once. These two keep the default merge and outer step."""
 ENV_PREFIX = "DILOCO_"
 COPY_VARIABLE = "DILOCO_COPY"
 """The variable that holds the 1-based index of a copy started by `diloco up -- COMMAND`."""
@@ -170,15 +173,6 @@ def preset(name: PresetName, learners: int | None) -> dict[str, Any]:
             raise SettingError(f"--preset {name} waits for all learners; pass their number as --quorum")
         changes["quorum"] = learners
     return changes
-
-
-def auto_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the defaults that --sync-every auto changes, if it is among the `given` options.
-
-    Overwriting loses at least one step in H, which would cancel half of the gain of a short interval.
-    """
-    applies = given.get("sync_every") == AUTO and given.get("preset", "decoupled") == "decoupled"
-    return {"adopt": "hybrid"} if applies and "adopt" not in given else {}
 
 
 _COMPARISONS = {"at_least": operator.ge, "above": operator.gt, "at_most": operator.le, "below": operator.lt}
@@ -309,13 +303,13 @@ class RunSettings(Settings):
     outer_momentum: float = setting(0.0, at_least=0, at_most=0.999)
     """Nesterov momentum of the outer optimizer. 0 = none; other values gained at most 0.2% in runs of up to 200 rounds.
     It lengthens the step, so lower --outer-lr with it, or pass --flatten-gain 0."""
-    adopt: AdoptName = "overwrite"
+    adopt: AdoptName = "hybrid"
     """How a learner adopts a merged fragment. overwrite: replace its parameters. rebase: replace them, but a
     contributor keeps its steps since the merged delta. hybrid: rebase if those are at most 4 steps, otherwise
     overwrite."""
     compensation: Compensation = "passes"
     """How learners that share epochs make up for the steps that each of them no longer takes. passes: hold the peak
-    learning rate for longer, and train extra passes (32% more with two learners, 74% with four). lr: hold the peak and
+    learning rate for longer, and train extra passes (none with two learners, 59% more with four). lr: hold the peak and
     raise it (by 23% and 52%), which is faster but can harm the model. off: keep the script's epochs and schedule."""
     checkpoint_every: int = setting(100, at_least=0, at_most=2**40)
     """Global steps between checkpoints. The syncer skips those that would write more than 2 MB per second on average,

@@ -19,16 +19,22 @@ LEASED_RANGES, REPORTED_RANGES = 8, 32
 """Maximum number of ranges in an announced lease, and in a learner's report."""
 NOMINAL_BATCH = 1024
 """Positions per step of a script that does not declare its number of rows."""
-STRETCH_EXPONENT = 0.4
-"""M learners train on M to this power times as many rows as the script alone. Below 0.5, no learner takes more steps
-than it would alone, however unequal their speeds are."""
+FREE_SPEEDUP, STRETCH_EXPONENT = 2, 2 / 3
+"""Holding the peak learning rate (learner/lr_scaling.py) makes up for half of the steps. Beyond that, the passes grow
+with this power of the speedup. It is below 1, so that every learner that joins still shortens the run."""
 MAX_LEARNERS = 8
 """More learners get the same compensation as this many."""
 
 
-def stretch_for(learners: float, compensation: Compensation) -> float:
-    """Return the passes over the data that this effective number of learners makes for each epoch of the script."""
-    return math.pow(min(learners, MAX_LEARNERS), STRETCH_EXPONENT) if compensation == "passes" else 1.0
+def stretch_for(speedup: float, compensation: Compensation) -> float:
+    """Return the passes for each epoch of the script, if all learners are `speedup` times as fast as the fastest one.
+
+    >>> [round(stretch_for(learners, "passes"), 2) for learners in (1, 2, 3, 4, 8, 16)]
+    [1.0, 1.0, 1.31, 1.59, 2.52, 2.52]
+    """
+    if compensation != "passes" or speedup <= FREE_SPEEDUP:
+        return 1.0
+    return math.pow(min(speedup, MAX_LEARNERS) / FREE_SPEEDUP, STRETCH_EXPONENT)
 
 
 class Job(NamedTuple):

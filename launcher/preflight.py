@@ -15,7 +15,6 @@ from ..common.config import (
     RunSettings,
     SyncerConfig,
     TaskSettings,
-    auto_defaults,
     check_name,
     flag,
     preset,
@@ -282,7 +281,7 @@ def new_setup(given: Mapping[str, Any], learners: int | None, local: Mapping[str
         SettingError: An option is invalid, a file or the data is unusable, or the model has too few tensors for
             --fragments.
     """
-    options = {**preset(given.get("preset", "decoupled"), learners), **auto_defaults(given), **given}
+    options = {**preset(given.get("preset", "decoupled"), learners), **given}
     if (origin := find_origin(given.get("init"), (given.get("directory"), given.get("storage")))) is not None:
         return _setup_from(origin, options, local)
     for name in ("init", "own_model"):

@@ -19,7 +19,6 @@ from decoupled_diloco.common.config import (
     Settings,
     SyncerConfig,
     TaskSettings,
-    auto_defaults,
     setting,
 )
 from decoupled_diloco.common.errors import DilocoError, SettingError
@@ -154,7 +153,7 @@ def run_cluster(*, data: Path | None, tape: Path | None, as_json: bool, **option
     failures = FailureModel.of({**options, "step_seconds": FailureModel.step_seconds})
     local = LocalOptions.of(options)
     given = explicit_options(click.get_current_context())
-    settings, task = RunSettings.of(options | auto_defaults(given)), new_task_settings(given)
+    settings, task = RunSettings.of(options), new_task_settings(given)
     result = virtual_run.run(
         plan,
         settings,

@@ -43,7 +43,7 @@ class SharingNotice:
         self._is_due = False
         compensation = self._settings.compensation
         if scales_lr:
-            detail = "is raised gradually" if compensation == "lr" else "the run makes extra passes over the data"
+            detail = "is raised gradually" if compensation == "lr" else "more than two learners make extra passes"
             log.info("lr_scaled", learner=self._learner, message=_SCALED.format(detail))
         else:
             detail = "--compensation is off" if compensation == "off" else _USE_SCHEDULE

@@ -13,7 +13,6 @@ from ...common.config import (
     LearnerConfig,
     RunSettings,
     SyncerConfig,
-    auto_defaults,
 )
 from ...common.errors import SettingError
 from ...common.net.capacity import (
@@ -167,7 +166,7 @@ class _Setup:
 
     def __init__(self, request: PlanRequest, parameters: int, tensors: int) -> None:
         self.parameters, self.tensors = parameters, tensors
-        self.settings = RunSettings.of(vars(request) | auto_defaults(vars(request)))
+        self.settings = RunSettings.of(vars(request))
         self.learners = [_Learner.of(request, number, each) for number, each in enumerate(request.all_machines(), 1)]
         self.step_seconds = weighted_quantile(((m.step_seconds, 1 / m.step_seconds) for m in self.learners), 0.5)
         """Length of a global step, as the syncer determines it."""

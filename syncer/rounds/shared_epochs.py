@@ -8,7 +8,7 @@ Example: 900 rows remain, all leased to a. Then b joins, which is twice as fast.
 are unleased, it takes them from the end of a's lease. If b leaves, its unfinished rows are leased to a again.
 
 With extra passes, the sequence of positions continues beyond the script's epochs, and its end moves as learners come
-and go. In the example, a and b count as 1.8 equal learners, so the 900 rows would first be *stretched* to 1,139.
+and go. If three learners as fast as a joined instead of b, the 900 rows would first be *stretched* to 1,429.
 
 Both sides repeat their whole state in each heartbeat. A lost message, or a restart from a log entry that is a few
 seconds old, therefore needs no handling of its own.
@@ -143,7 +143,7 @@ class SharedEpochs:
         expired_before = now - max(EXPIRY_SECONDS, EXPIRY_STEPS * step_seconds)
         active = prefer(workers, lambda m: m.state == "live" and self._holders[m.name].advanced_at >= expired_before)
         speeds = self._speeds(workers, step_seconds)
-        self._stretch_for(_effective_number([speeds[member.name] for member in active]))
+        self._update_stretch([speeds[member.name] for member in active])
         self._measure(active, speeds)
         self._refill(self._targets(active, speeds, step_seconds))
 
@@ -232,13 +232,13 @@ class SharedEpochs:
         total = math.fsum(timed)
         for name, speed in speeds.items():
             self._holders[name].speedup = min(max(1.0, total / speed), self.job.steps)
-        self._learners = _effective_number(timed)
+        self._learners = max(1.0, 1 / math.fsum((speed / total) ** 2 for speed in timed))
         self.steps_per_second = total / self._stretch / self._global_batch
 
     # --- extra passes ------------------------------------------------------------------------------------------------
-    def _stretch_for(self, learners: float) -> None:
-        """Give the rest of the job the extra passes of this many learners. The run's progress does not change."""
-        wanted = stretch_for(learners, self._compensation)
+    def _update_stretch(self, speeds: Sequence[float]) -> None:
+        """Give the rest of the job the extra passes that these learners need. The run's progress does not change."""
+        wanted = stretch_for(math.fsum(speeds) / max(speeds), self._compensation)
         if self._remaining and not math.isclose(wanted, self._stretch, rel_tol=STRETCH_TOLERANCE):
             work = self._remaining / self._stretch
             self._move_end(round_up(work * wanted) - self._remaining)
@@ -332,12 +332,6 @@ class SharedEpochs:
         for name, incarnation, steps, ranges, speedup in state["holders"]:
             epochs._holders[name] = _Holder(incarnation, steps, joined(ranges), now, speedup)
         return epochs
-
-
-def _effective_number(speeds: Sequence[float]) -> float:
-    """Return (sum w)^2 / sum w^2: the number of equal learners whose average has as little noise as that of these."""
-    total = math.fsum(speeds)
-    return max(1.0, 1 / math.fsum((speed / total) ** 2 for speed in speeds))
 
 
 def _advance(ranges: Sequence[Range], trained: Sequence[Range], limit: int) -> tuple[list[Range], int]:

@@ -55,7 +55,7 @@ def test_diloco_stop_finishes_a_run_with_keys(tmp_path: Path) -> None:
         with Process(tmp_path / "operator", "stop", str(tmp_path / "runs" / "it")) as stop:
             assert stop.wait(START_SECONDS) == 0, stop.output
         assert [row[:2] for row in results(tmp_path, up)] == [("learner-1", "True"), ("learner-2", "False")], up.output
-    assert re.search(r"finished\D+\d+\D+1319508\b", stop.output), "the step reached, and the planned length"
+    assert re.search(r"finished\D+\d+\D+1000000\b", stop.output), "the step reached, and the planned length"
 
 
 SITES = """
@@ -158,8 +158,7 @@ def test_both_callbacks_share_the_rows_and_scale_the_rate(tmp_path: Path, ranks:
     assert (len(logs), len(visits), min(visits.values())) == (2 * ranks, 1203, 2), up.output
     summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
     assert summary["passes"] == pytest.approx(visits.total() / 1203, abs=0.05)
-    assert 2.3 < summary["passes_total"] <= 2.7, "at most the extra passes of two equal learners"
-    assert summary["passes"] < summary["passes_total"] + 0.4
+    assert summary["passes"] < 2.4
     for rates in ([float(rate) for rate, *_ in log] for log in logs):
         assert max(rates) <= 1e-3
         assert sum(rates) / len(rates) > 0.55e-3, "the script's own decay has a mean of 0.5e-3"
@@ -169,4 +168,4 @@ def test_the_example_of_shared_epochs(tmp_path: Path) -> None:
     with start(tmp_path, "--", sys.executable, str(Path(__file__).parents[2] / "examples" / "epochs.py")) as up:
         assert up.wait(3 * START_SECONDS) == 0, up.output
     summary = json.loads((tmp_path / "runs" / "it" / "summary.json").read_text())
-    assert 3 <= summary["passes_total"] <= summary["passes"] < 5.5, "unshared epochs would make 6 passes"
+    assert summary["passes_total"] == 3 <= summary["passes"] < 5, "unshared epochs would make 6 passes"

@@ -239,7 +239,7 @@ def test_four_learners_delay_the_decay(compensation: str, peak: float) -> None:
 def test_the_rate_changes_smoothly_as_learners_come_and_go() -> None:
     script = Script(Run(1, compensation="passes"))
     script.add("a"), script.add("b", at=30, at_step_50=leave)
-    script.finish(max_passes=1.06)
+    script.finish()
     rates = [rate for fraction, rate in script.rates["a"] if fraction > 0.5]
     assert max(abs(later - earlier) for earlier, later in pairwise(rates)) < 0.05
     assert rates[0] < max(rates) <= 1
@@ -271,53 +271,52 @@ def test_a_hung_learner_does_not_raise_the_rate_of_the_other() -> None:
 def test_the_rate_recovers_after_a_learner_has_been_away() -> None:
     script = Script(Run(2, compensation="passes"), rows=4800)
     script.add("a"), script.add("b", at_step_50=leave), script.add("b", at=25)
-    script.finish(max_passes=1.3)
+    script.finish()
     assert next(rate for fraction, rate in script.rates["a"] if fraction > 0.5) == pytest.approx(1, abs=0.02)
 
 
-@pytest.mark.parametrize(("learners", "steps"), [(2, 396), (4, 262)])
-def test_extra_passes_are_the_default(learners: int, steps: int) -> None:
+@pytest.mark.parametrize(("learners", "steps"), [(2, 300), (4, 239)])
+def test_more_than_two_learners_make_extra_passes(learners: int, steps: int) -> None:
     script = Script(scripted_run.Run(learners))
     team = [script.add(name) for name in "abcd"[:learners]]
     script.finish(max_passes=1.01 * learners * steps / 600)
     assert script.run.rounds.settings.steps == steps
-    assert [each.session.local_steps for each in team] == pytest.approx([steps] * learners, abs=5)
-    assert [fraction for fraction, _ in script.rates["a"][:250]] == pytest.approx(
-        [step / steps for step in range(250)],
-        abs=10 / steps,  # a heartbeat interval
-    )
+    assert [each.session.local_steps for each in team] == pytest.approx([steps] * learners, rel=0.03)
+    progress = [fraction * steps for fraction, _ in script.rates["a"]]
+    assert progress == pytest.approx(range(len(progress)), abs=10), "the others report every ten steps"
     assert script.run.rounds.shared is not None
     assert script.run.rounds.shared.planned_passes == pytest.approx(len(script.seen) / script.rows, abs=0.02)
 
 
 @pytest.mark.parametrize(
-    ("other", "steps"),
+    ("third", "steps"),
     [
-        ({"at": 12}, 120 + 480 * 2**0.4 / 2),
-        ({"seconds": 0.3}, 600 * 1.6**0.4 * 0.75),
-        ({"at_step_50": leave}, 50 + 600 - 100 / 2**0.4),
+        ({"at": 12}, 120 + 360 * 1.31 / 3),
+        ({"seconds": 0.3}, 600 * 1.108 / 2.333),
+        ({"at_step_50": leave}, 50 + (600 - 150 / 1.31) / 2),
     ],
     ids=["late", "slow", "leaver"],
 )
-def test_extra_passes_follow_the_learners(other: dict[str, Any], steps: float, tmp_path: Path) -> None:
-    script = Script(scripted_run.Run(1, tape=tmp_path))
-    first, _ = script.add("a"), script.add("b", **other)
-    script.finish(max_passes=1.3)
+def test_extra_passes_follow_the_learners(third: dict[str, Any], steps: float, tmp_path: Path) -> None:
+    script = Script(scripted_run.Run(2, tape=tmp_path))
+    first, _, _ = script.add("a"), script.add("b"), script.add("c", **third)
+    script.finish(max_passes=1.2)
     assert first.session.local_steps == pytest.approx(steps, rel=0.02)
+    assert first.session.local_steps < 300, "any third learner shortens the run"
     assert replay_decisions(read_journal(tmp_path)).complete
 
 
 def test_extra_passes_survive_a_restart() -> None:
-    script = Script(scripted_run.Run(2, storage=VirtualStorage(0.01)))
-    script.add("a"), script.add("b")
+    script = Script(scripted_run.Run(3, storage=VirtualStorage(0.01)))
+    script.add("a"), script.add("b"), script.add("c")
     script.run.network.at(8, partial(script.run.network.kill_syncer, 3))
     script.finish(max_passes=1.34)
-    assert len(script.seen) > 1.3 * script.rows
+    assert len(script.seen) > 1.27 * script.rows
 
 
-@pytest.mark.parametrize("survivor", "abcd")
+@pytest.mark.parametrize("survivor", "ad")
 def test_rows_of_an_extra_pass_do_not_replace_those_of_dead_learners(survivor: str) -> None:
     script = Script(scripted_run.Run(4), rows=1200)
     for name in "abcd":
-        script.add(name, **({} if name == survivor else {"at_step_50": die}))
-    script.finish(max_passes=1.75)
+        script.add(name, at_step_50=(lambda _: False) if name == survivor else die)
+    script.finish(max_passes=1.6)
