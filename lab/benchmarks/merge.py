@@ -75,6 +75,8 @@ def _fragment(parameters: int, width: int = WIDTH, merge: MergeKind = "rda") -> 
     delta = torch.zeros(length)
     for span in fragments.fragments[0].spans:
         delta[span.offset : span.stop] = torch.randn(span.tensor.numel, generator=generator) * 1e-3
+        if merge == "hidden":
+            delta[span.offset : span.stop] += 1e-3  # a stiff direction, since pure noise is not flattened
     settings = RunSettings(fragments=1, overlap=1)
     model = GlobalModel.from_version_zero(fragments, settings, [delta * 1e3], b"")
     zero, int4 = torch.zeros(length), CODECS["int4"]

@@ -26,6 +26,9 @@ STRIP_ROWS = 512
 matrix of width 2048 would take ten times as long."""
 RIDGE = 1e-3
 """Added to each squared singular value, relative to their mean, so that rounding errors are not amplified."""
+FLAT_SPREAD = 1.3
+"""An update whose `_spread` is below this has no stiff directions, so flattening it would only multiply the learning
+rate. On small models, the spread was 0.5 to 1.4 with Muon, and at least 1.8 with Adam and SGD."""
 LORA_EXPONENT = 0.43
 """Each LoRA factor is lengthened by the gain to this power (1.4 for 2.2), because the adapter is a product of two."""
 REFERENCE_LEARNERS, MAX_LEARNERS, GAIN_EXPONENT = 4, 8, 0.4
@@ -81,8 +84,11 @@ def _flatten(strip: Tensor, gain: float) -> None:
     if not torch.finfo(torch.float32).tiny < largest < math.inf:  # the outer step reports values that are not finite
         return
     rows = (strip / largest).float()  # so that the squares neither overflow nor underflow
+    gram = rows @ rows.T
+    if _spread(gram, columns=rows.shape[1]) < FLAT_SPREAD:
+        return
     try:
-        squares, vectors = torch.linalg.eigh(rows @ rows.T)
+        squares, vectors = torch.linalg.eigh(gram)
     except torch.linalg.LinAlgError:  # type: ignore[attr-defined]
         return  # LAPACK may not converge if many eigenvalues are equal. RDA's result is still valid.
     mean_square = squares.mean()
@@ -91,3 +97,14 @@ def _flatten(strip: Tensor, gain: float) -> None:
     # common level made the loss of examples/quickstart.py five times as high.
     stretch.clamp_(min=1)
     torch.mul((vectors * stretch) @ vectors.T @ rows, largest, out=strip)
+
+
+def _spread(gram: Tensor, columns: int) -> float:
+    """Return how unequal the singular values of a matrix are, from its Gram matrix: 0 if equal, and about 1 for noise.
+
+    The variance of their squares is divided by the squared mean. For independent elements, that ratio is rows / columns
+    (the Marchenko-Pastur law), which is the unit of the result.
+    """
+    rows = len(gram)
+    relative_variance = rows * float(torch.linalg.matrix_norm(gram) / gram.trace()) ** 2 - 1
+    return relative_variance * columns / rows

@@ -59,6 +59,15 @@ def test_a_convolution_is_one_matrix_and_each_expert_is_its_own() -> None:
     assert not experts[2].any()
 
 
+@pytest.mark.parametrize("shape", [(32, 32), (32, 256), (128, 64)])
+@pytest.mark.parametrize("steps", [1, 24])
+def test_a_sum_of_orthogonal_steps_as_from_muon_is_kept(shape: tuple[int, int], steps: int) -> None:
+    gradients = torch.stack([with_spectrum(*shape, seed)[0] for seed in range(steps)])
+    left, _, right = torch.linalg.svd(gradients, full_matrices=False)
+    update = (left @ right).sum(0)
+    assert torch.equal(flattened(update), update)
+
+
 def test_other_tensors_are_not_flattened() -> None:
     update, _ = with_spectrum(32, 32)
     assert torch.equal(flattened(update, "rda"), update)
@@ -114,6 +123,6 @@ def test_a_clipped_delta_is_merged_like_a_shorter_one(codec: str) -> None:
 
 def test_a_step_beyond_the_range_of_f32_fails_the_merge_and_infinite_values_are_left_to_that_check() -> None:
     with pytest.raises(MergeFailed):
-        step_of([torch.eye(32) * 3e38] * 4)
+        step_of([torch.eye(32) * (torch.arange(32) < 12) * 3e38] * 4)
     assert flattened(torch.full((32, 32), math.inf)).isinf().all()
     assert flattened(torch.full((32, 32), math.nan)).isnan().all()
