@@ -35,7 +35,7 @@ OPTIONS = {
     "Synchronization": """--preset --sync-every --quorum --grace-seconds --codec-up --codec-down --fragments --overlap
         --max-lead --gamma""",
     "Merge, outer optimizer and adoption": """--weighting --flatten-gain --outer-lr --outer-momentum --outer-optimizer
-        --adopt --compensation""",
+        --adopt --compensation --exclude-outliers""",
     "Checkpoints and failures": """--dir --storage --checkpoint-every --keep-gb --save-state --lease-seconds
         --keep-serving --join-timeout --orphan-timeout --notice-seconds""",
     "Services and resources": "--broker-port --redis --redis-port --stop-redis --threads --memory-gb",

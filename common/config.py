@@ -102,6 +102,7 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
     "decoupled": {},
     "paper": {
         "sync_every": USUAL_SYNC_EVERY,
+        "exclude_outliers": False,
         "max_lead": 0.0,
         "weighting": "paper",
         "flatten_gain": 0.0,
@@ -112,6 +113,7 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
     },
     "streaming": {
         "sync_every": USUAL_SYNC_EVERY,
+        "exclude_outliers": False,
         "quorum": ALL_LEARNERS,
         "grace_seconds": 0.0,
         "codec_down": "bf16",
@@ -120,6 +122,7 @@ PRESETS: Mapping[PresetName, Mapping[str, Any]] = {
     },
     "diloco": {
         "sync_every": USUAL_SYNC_EVERY,
+        "exclude_outliers": False,
         "quorum": ALL_LEARNERS,
         "grace_seconds": 0.0,
         "fragments": 1,
@@ -292,6 +295,9 @@ class RunSettings(Settings):
     """How deltas are weighted in a merge. clipped: by tokens, or by dataset size if the data is private, and a delta
     that is far larger than its peers' is clipped, and the merge is rescaled if some deltas cover fewer steps. paper:
     by tokens squared over steps, without clipping or rescaling."""
+    exclude_outliers: bool = True
+    """Exclude a learner from the merges while its training loss is far above that of its peers on the same data. This
+    applies only if the loss is known to be supervised, and if the other learners form a quorum."""
     flatten_gain: float = setting(2.2, at_least=0, at_most=10)
     """When several deltas are merged, the singular values of each hidden weight matrix's update are raised to this
     multiple of their RMS, and LoRA updates are lengthened. The value is for four learners; it is scaled by 0.76 for

@@ -167,8 +167,9 @@ def join(
         data_hash: SHA-256 of the dataset, if the run checks it. With `dataset_size`, learners of different hashes are
             weighted like private sites, and do not share epochs.
         loss_should_fall: Whether a lower training loss means a better model, as with cross-entropy, but not with policy
-            gradients or GANs. If True, the run warns when the loss passed to step() rises, stays flat, or is far higher
-            on one learner. The run's first learner decides. An evaluation loss is always judged.
+            gradients or GANs. If True, the run warns when the loss passed to step() rises or stays flat, and excludes a
+            learner whose loss is far above its peers'. The run's first learner decides. An evaluation loss is always
+            judged.
         key: A key file's path or text, if the broker requires a key (see `diloco keys new`). Defaults to DILOCO_KEY.
         join_timeout_seconds: Seconds to wait without progress before raising PeerLost.
         orphan_timeout_seconds: Seconds to train without a syncer heartbeat before step() raises Orphaned.

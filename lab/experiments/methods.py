@@ -66,6 +66,7 @@ _HASHED_IF_SET = (
     "merge_ns",
     "max_lead",
     "weighting",
+    "exclude_outliers",
     "flatten_gain",
     "compensation",
     "shares_epochs",

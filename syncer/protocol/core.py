@@ -69,6 +69,7 @@ from .actions import (
 from .admission import Admission, Reply
 from .coordinator import Coordinator
 from .end_of_run import EndOfRun, describe_missing_work
+from .exclusion import LossScreen
 from .fragment_store import FragmentStore
 from .heartbeats import Heartbeats, News
 from .start_gate import run_length, site_of
@@ -124,6 +125,7 @@ class SyncerCore:
         """The run's length; 0 until the first learner has determined it."""
         self.loss_should_fall = False
         """Whether a lower training loss is known to mean a better model. The first learner declares it."""
+        self._screen = LossScreen(has_keys=config.key is not None)
         self._lowest_evaluation: Evaluation | None = None
         """It is in every log entry, because marking the best model may have to wait for a slow checkpoint."""
         self.actions = Actions()
@@ -194,6 +196,7 @@ class SyncerCore:
         assert self.coordinator is not None  # noqa: S101 `serve` comes first
         self.loss_should_fall = bookkeeping.get("loss_should_fall", False)
         self.store.weigher.load_json(bookkeeping["weigher"])
+        self._screen.load_json(bookkeeping["high_losses"])
         self.status.outliers.load_json(bookkeeping["outliers"])
         self.status.logged.restore(bookkeeping.get("logged", {}))
         if lowest := bookkeeping.get("lowest_evaluation"):
@@ -398,6 +401,8 @@ class SyncerCore:
             self.actions.event("returned", learner=member.name)
             if self.phase is Phase.FINISHED:
                 self.end_of_run.wait_for(member.who)
+        if self.loss_should_fall:
+            self._screen.report(member, coordinator.members.by_name, coordinator.rounds.clock.cycle_seconds, now)
         with self.optional("advice"):
             self.status.duplicates.record(heartbeat)
         if heartbeat.epoch == self.epoch and self.store.differs(heartbeat):
@@ -601,6 +606,7 @@ class SyncerCore:
         if is_broker_back:
             rounds.reconnected()
         self._lacked_broker = bool(self.health.broker_problem)
+        self._update_exclusions(now)
         for action in rounds.tick(now):
             match action:
                 case Called(call):
@@ -622,6 +628,17 @@ class SyncerCore:
                     assert_never(unknown)
         if self.wal.needs_checkpoint(sum(rounds.sizes), self.settings.checkpoint_every, now):
             self.save(now)
+
+    def _update_exclusions(self, now: float) -> None:
+        if not self.settings.exclude_outliers:
+            return
+        members = self._rounds.members
+        before, names = members.excluded(), self._screen.excluded(members.by_name, self.settings.quorum, now)
+        if names == before:
+            return
+        self._rounds.exclude(names, now)
+        for name in sorted({*before} ^ {*names}):
+            self.actions.event("excluded" if name in names else "readmitted", learner=name, step=self._rounds.clock.t)
 
     def _save_final_model(self, now: float) -> None:
         if reason := self._rounds.ending.ended_early:
@@ -702,6 +719,7 @@ class SyncerCore:
             "epoch": self.epoch,
             "loss_should_fall": self.loss_should_fall,
             "weigher": self.store.weigher.to_json(),
+            "high_losses": self._screen.to_json(),
             "outliers": self.status.outliers.to_json(),
             "logged": self.status.logged.to_json(),  # a learner that has left cannot repeat its values
             "lowest_evaluation": self._lowest_evaluation,
@@ -777,6 +795,7 @@ class SyncerCore:
         names = tuple(member.name for member in self._rounds.forget_oldest())
         for name in names:
             self.status.forget(name)
+            self._screen.forget(name)
         return names
 
     # --- status ------------------------------------------------------------------------------------------------------
@@ -790,6 +809,7 @@ class SyncerCore:
             model_hash=self.end_of_run.model_hash,
             sync_choice=self.wal.durable.sync_choice,
             loss_should_fall=self.loss_should_fall,
+            high_losses={name: (each.loss, each.peer_loss) for name, each in self._screen.findings.items()},
             seeder=seeding.who[0] if seeding else "",
             seed_progress_at=seeding.progress_at if seeding else 0.0,
             broker_problem=self.health.broker_problem,

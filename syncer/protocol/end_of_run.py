@@ -128,6 +128,8 @@ def describe_missing_work(rounds: Rounds) -> str:
     silent, P = rounds.ending.missing(rounds.members), rounds.clock.schedule.P
     tokens = {}
     for member in (*rounds.members.live(), *silent):
+        if member.is_excluded:
+            continue  # the model is better without its work, and it is reported as an outlier
         missed = [p for p in range(P) if p in rounds.ending.unmet or member.who not in rounds.accounts.contributors[p]]
         tokens[member.name] = rounds.accounts.ledger.unmerged(member.who, missed)
     total, reported = sum(tokens.values()), rounds.accounts.ledger.total().reported

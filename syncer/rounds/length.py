@@ -174,7 +174,7 @@ def _choose_pacer(members: Membership, current: Member | None, quorum: int, now:
 
 def is_out_of_data(members: Membership, quorum: int, now: float, *, is_restarted: bool) -> bool:
     """Whether a quorum of learners has no data left, and no other learner is training or likely to return."""
-    joined = [member for member in members.by_name.values() if not member.is_restored]
+    joined = [member for member in members.by_name.values() if not (member.is_restored or member.is_excluded)]
     idle = [member for member in joined if member.is_out_of_data]
     if sum(member.is_awaited for member in idle) < quorum:
         return False

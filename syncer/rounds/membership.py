@@ -155,6 +155,8 @@ class Member:
     """When it was last the best choice of pacer (length.py)."""
     is_too_fast: bool = False
     """It reports more steps than `PaceLimit` allows, so the clock ignores it."""
+    is_excluded: bool = False
+    """Its loss is far too high (protocol/exclusion.py), so its work is neither merged nor counted as progress."""
     leaving: bool = False
     """It has stopped training and is uploading its last deltas."""
     is_restored: bool = False
@@ -214,9 +216,9 @@ class Member:
 
     @property
     def is_training(self) -> bool:
-        """Whether further steps are expected of it. It may be stalled, or not have timed a step yet."""
+        """Whether further steps that count are expected of it. It may be stalled, or not have timed a step yet."""
         has_stopped = self.is_idle or self.leaving
-        return self.is_present and not has_stopped
+        return self.is_present and not (has_stopped or self.is_excluded)
 
     @property
     def is_out_of_data(self) -> bool:
@@ -226,7 +228,7 @@ class Member:
     @property
     def wants_rows(self) -> bool:
         """Whether it would train on the rows of a lease (shared_epochs.py)."""
-        return self.is_present and not (self.is_out_of_data or self.leaving)
+        return self.is_present and not (self.is_out_of_data or self.leaving or self.is_excluded)
 
     @property
     def has_begun(self) -> bool:
@@ -238,6 +240,8 @@ class Member:
         """Whether rounds wait for it."""
         if self.leaving:
             return False  # it sends its last deltas without a call
+        if self.is_excluded:
+            return False
         if not self.has_begun:
             return False  # without its step time, a round could not know how long to wait
         return self.state == "live"
@@ -331,12 +335,16 @@ class Membership:
         return sorted((member for member in self.by_name.values() if member.is_present), key=attrgetter("name"))
 
     def staying(self) -> list[Member]:
-        """Return the live members that are not leaving, sorted by name."""
-        return [member for member in self.live() if not member.leaving]
+        """Return the live members that are neither leaving nor excluded, sorted by name."""
+        return [member for member in self.live() if not (member.leaving or member.is_excluded)]
 
     def training(self) -> list[Member]:
-        """Return the live members that are neither leaving nor idle, sorted by name."""
+        """Return the live members that are not leaving, idle or excluded, sorted by name."""
         return [member for member in self.live() if member.is_training]
+
+    def excluded(self) -> list[str]:
+        """Return the sorted names of the members whose work does not count."""
+        return sorted(name for name, member in self.by_name.items() if member.is_excluded)
 
     def awaited(self) -> list[Member]:
         """Return the members that rounds wait for, sorted by name."""

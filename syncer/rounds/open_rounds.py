@@ -172,7 +172,7 @@ class OpenRounds:
     def settle(self, call: OpenCall, now: float) -> Iterator[Decision]:
         """Call the learners whose turn has come, and then close, repeat or abandon the round if it is time to."""
         called = {member.who for member in self._members.awaited()} - call.plan.skipped
-        if len(called | call.answers.keys()) < self._quorum:
+        if len(called | {answer.who for answer in self._included(call.answers.values())}) < self._quorum:
             # Learners that the plan relied on are gone, so call everyone else now.
             call.plan, call.deferred = RoundPlan(), dict.fromkeys(call.deferred, now)
         if call.release(now):
@@ -193,9 +193,18 @@ class OpenRounds:
             yield call.attempt_again(now, patience=2 * call.patience if has_enough_learners else 1.0)
 
     def _tally(self, call: OpenCall, called: set[Who]) -> _Tally:
-        deltas = [answer for _, answer in sorted(call.answers.items()) if self.is_credible(answer)]
+        deltas = self._included(answer for _, answer in sorted(call.answers.items()) if self.is_credible(answer))
         done = {member.who for member in self._members.awaited() if member.is_done_with(call.fragment)}
         return _Tally(called, deltas, done, answered={delta.who for delta in deltas} | done)
+
+    def _included(self, deltas: Iterable[Contribution]) -> list[Contribution]:
+        """Drop the deltas of excluded learners, whose work is then overwritten as if they had missed the round."""
+        excluded = self._members.excluded()
+        return [delta for delta in deltas if delta.who[0] not in excluded]
+
+    def _held(self, call: OpenCall) -> list[Contribution]:
+        """Return the last deltas that this round may merge."""
+        return self._included(self.last_deltas.of(call.fragment))
 
     def _is_quorum(self, learners: Iterable[Who]) -> bool:
         """Names are counted, so that a restarted learner does not count twice."""
@@ -279,7 +288,7 @@ class OpenRounds:
         )
 
     def _close(self, call: OpenCall, tally: _Tally) -> ClosedRound:
-        held = [delta for delta in self.last_deltas.of(call.fragment) if delta.who not in tally.answered]
+        held = [delta for delta in self._held(call) if delta.who not in tally.answered]
         unreported = [answer for _, answer in sorted(call.answers.items()) if not self.is_credible(answer)]
         return call.close([*tally.deltas, *held], unreported)
 
@@ -321,17 +330,18 @@ class OpenRounds:
         if self._ending.is_out_of_time(self.attempt_seconds(), call.plan.response, now) and not is_work_owed:
             return True
 
-        may_answer = {member.who for member in self._members.live()} | self._missing_with_work(call)
+        present = {member.who for member in self._members.live() if not member.is_excluded}
+        may_answer = present | self._missing_with_work(call)
         if may_answer - tally.answered:
             return False
         if tally.answered == tally.done:
             return True  # nobody has any work to send
         # Deltas that are too few even with the held ones are kept until the deadline, in case another learner joins.
-        return self._is_quorum(tally.answered | {delta.who for delta in self.last_deltas.of(call.fragment)})
+        return self._is_quorum(tally.answered | {delta.who for delta in self._held(call)})
 
     def _close_below_quorum(self, call: OpenCall, tally: _Tally) -> Iterator[Decision]:
         """No more answers will come, so held deltas now count toward the quorum."""
-        deltas = {delta.who: delta for delta in (*self.last_deltas.of(call.fragment), *tally.deltas)}
+        deltas = {delta.who: delta for delta in (*self._held(call), *tally.deltas)}
         is_met = self._is_quorum((*deltas, *tally.done))
         if is_met and deltas:
             yield call.close(deltas.values())

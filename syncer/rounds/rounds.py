@@ -236,6 +236,13 @@ class Rounds:
         self.clock.set_interval(sync_every, sync_choice)
 
     @recorded
+    def exclude(self, names: Sequence[str], now: float) -> None:
+        """From now on, ignore the deltas, steps and rows of exactly these learners."""
+        for member in self.members.by_name.values():
+            member.is_excluded = member.name in names
+        self._update_pacing(now)
+
+    @recorded
     def end_early(self, reason: str, now: float) -> None:
         """Start the last rounds now, unless they have already started."""
         self._end(now, reason)

@@ -149,7 +149,7 @@ class SharedEpochs:
 
     def _workers(self, members: Membership, now: float) -> list[Member]:
         """Return the learners that get leases, in the order of their first joins."""
-        eligible = [member for member in members.by_name.values() if self.has_same_data(member)]
+        eligible = [member for member in members.by_name.values() if self._takes_part(member)]
         if all(member.is_out_of_data or now - member.heard_at >= RETURN_SECONDS for member in eligible):
             # Nobody will train on the job's rows anymore. Steps on other data count instead, so that the run ends.
             eligible = list(members.by_name.values())
@@ -168,6 +168,9 @@ class SharedEpochs:
         has_other_size = self.job.rows and member.dataset_size not in (0, self.job.rows)
         has_other_hash = self._site != SHARED_SITE and member.site not in (SHARED_SITE, self._site)
         return not (has_other_size or has_other_hash or member.site.startswith(PRIVATE_SITE))
+
+    def _takes_part(self, member: Member) -> bool:
+        return self.has_same_data(member) and not member.is_excluded
 
     def _batch(self, member: Member) -> float:
         return self.job.batch(member.epochs_per_step)
@@ -195,7 +198,7 @@ class SharedEpochs:
             holder.batch = self._batch(member)
             if not holder.ranges and (new_steps or member.is_idle):
                 holder.advanced_at = now
-            if self.has_same_data(member):
+            if self._takes_part(member):
                 self.passes += new_steps * self._batch(member) * self.job.epochs / self.job.total
 
     def _count_reports(self, members: Membership, senior: Member | None, now: float) -> None:
@@ -205,13 +208,14 @@ class SharedEpochs:
         share one allowance, which grows with time at the senior's pace. Reports beyond it are counted later.
         """
         elapsed, self._updated_at = max(0.0, now - self._updated_at), now
+        reporters = [member for member in members.by_name.values() if not member.is_excluded]
         if senior is None or not self._limits_pace:
-            self._complete(members.by_name.values(), self._remaining, now)
+            self._complete(reporters, self._remaining, now)
             return
         senior_steps = elapsed / (senior.step_seconds or UNTIMED_STEP_SECONDS)
         self._allowance = min(self._allowance + (MAX_SPEEDUP - 1) * senior_steps * self._global_batch, self.job.total)
         self._complete([senior], self._remaining, now)
-        self._allowance -= self._complete(members.by_name.values(), int(self._allowance), now)
+        self._allowance -= self._complete(reporters, int(self._allowance), now)
 
     def _complete(self, reporters: Iterable[Member], limit: int, now: float) -> int:
         """Mark at most `limit` of the positions that these learners report as done, and return how many that were."""

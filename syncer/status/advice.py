@@ -247,6 +247,8 @@ def _why_lost(run: RunMetrics, learner: LearnerMetrics) -> str:
             else:
                 bottleneck = f"each of its steps takes {own_step:.1f} global steps; reduce its batch size"
             return f"{bottleneck}, or start the run with --sync-every {enough} or more"
+    if learner.outlier_reason:
+        return "its deltas are excluded or late; see the `outlier` warning about it"
     return (
         "its deltas are late or missing; see the syncer's `rejected` events, and check its uplink and load for pauses. "
         "If it restarts often, stop it with SIGTERM and enough notice"

@@ -118,4 +118,5 @@ def _fault(member: Member | None, losses: _Losses) -> str:
         return "down"
     if losses.who not in (None, member.who):
         return "left" if losses.cause == "left" else "down"
-    return "rejected" if member.rejected_in_a_row or member.reset_at > losses.seen_at else ""
+    was_reset = member.reset_at > losses.seen_at
+    return "rejected" if member.is_excluded or member.rejected_in_a_row or was_reset else ""

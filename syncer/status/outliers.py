@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from collections.abc import Sequence
-from dataclasses import dataclass, field
-from statistics import median, median_low
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import median_low
 from typing import Any
 
 from ..rounds.membership import Member
@@ -17,12 +17,6 @@ MIN_DELTAS = 8
 """Clipping is judged over a learner's deltas of one cycle, but over at least this many."""
 HEAVY_CLIP = 2 / 3
 """A learner is named if most of its deltas are shortened to less than this. Unequal batches cause milder clipping."""
-LOSS_REPORTS, PEER_REPORTS = 10, 5
-"""A learner is named after ten high losses in a row. Each is compared with the peak of a peer's last five losses, so
-noisy losses need a larger gap. Of several peers, the one with the median peak counts."""
-LOSS_MARGIN = 0.1
-"""A loss is high if it exceeds that peak by this fraction of the peak, or of the run's first loss if that is larger.
-The margin is small because a bad learner raises its peers' losses too."""
 _DIVERGED = "{} has diverged and left the run; check its learning rate and its data"
 
 
@@ -32,11 +26,6 @@ class _Record:
 
     incarnation: int
     clips: deque[float]
-    losses: deque[float] = field(default_factory=lambda: deque(maxlen=PEER_REPORTS))
-    was_high: deque[bool] = field(default_factory=lambda: deque(maxlen=LOSS_REPORTS))
-    """Whether each loss was far above the peers' at the time. A slow learner's old losses are higher anyway."""
-    peer_loss: float = 0.0
-    """The peers' loss at the last comparison."""
 
     def warning(self, name: str, clip_ratio: float) -> str:
         """Return what is wrong with this learner and what to do, or ''."""
@@ -46,19 +35,12 @@ class _Record:
                 "and count for less; check that it has the same learning rate and optimizer as the others, and similar "
                 "data"
             )
-        if sum(self.was_high) == LOSS_REPORTS:
-            return (
-                f"the training loss of {name} stays near {median(self.losses):.3g}, while its peers' is below "
-                f"{self.peer_loss:.3g}; its deltas are still merged and can ruin the model, so stop it and check its "
-                "data and learning rate, or pass shared_data=False if its data is meant to differ"
-            )
         return ""
 
     @property
     def is_sound(self) -> bool:
         """Stricter than having no warning, so that a borderline learner is not named again and again."""
-        is_unclipped = len(self.clips) == self.clips.maxlen and median_low(self.clips) == 1
-        return is_unclipped and sum(self.was_high) < LOSS_REPORTS / 2
+        return len(self.clips) == self.clips.maxlen and median_low(self.clips) == 1
 
 
 class OutlierMonitor:
@@ -75,7 +57,6 @@ class OutlierMonitor:
         """The learners whose warning is about their divergence."""
         self._fragments, self._merges = fragments, 0
         self._records: dict[str, _Record] = {}
-        self._first_loss: float | None = None
 
     def record_merge(self, answers: Sequence[Contribution], shares: Sequence[float], clips: Sequence[float]) -> None:
         """Record the weights and clipping of one merge of trained parameters."""
@@ -86,18 +67,14 @@ class OutlierMonitor:
             self.shares[answer.who[0]] = self.shares.get(answer.who[0], 0.0) + share * newest
             self._record(*answer.who).clips.append(clip)
 
-    def update(self, live: Sequence[Member], *, loss_should_fall: bool) -> None:
-        """Judge the live learners, once per heartbeat. A high loss is a fault only if the loss should fall."""
-        training = [member for member in live if member.state == "live" and not member.is_idle]
-        sites = defaultdict[str, list[Member]](list)
-        for member in training:
-            sites[member.site].append(member)
-        if loss_should_fall:
-            for members in sites.values():
-                self._compare_losses(members)
-        for member in training:
-            record = self._record(*member.who)
-            if warning := record.warning(member.name, self._clip_ratio):
+    def update(self, live: Sequence[Member], high_losses: Mapping[str, tuple[float, float]]) -> None:
+        """Update the warnings, once per heartbeat. `high_losses` maps a name to its loss and its peers'."""
+        for member in live:
+            if member.state != "live" or member.is_idle:
+                continue
+            record, losses = self._record(*member.who), high_losses.get(member.name)
+            warning = _loss_warning(member, *losses) if losses else record.warning(member.name, self._clip_ratio)
+            if warning:
                 self.warnings[member.name] = warning
                 self._diverged.discard(member.name)
             elif record.is_sound:
@@ -122,11 +99,11 @@ class OutlierMonitor:
         self._diverged.discard(name)
 
     def to_json(self) -> list[Any]:
-        return [dict(self.shares), dict(self.warnings), sorted(self._diverged), self._merges, self._first_loss]
+        return [dict(self.shares), dict(self.warnings), sorted(self._diverged), self._merges]
 
     def load_json(self, rows: Sequence[Any]) -> None:
         """Continue from `to_json`."""
-        shares, warnings, diverged, self._merges, self._first_loss = rows
+        shares, warnings, diverged, self._merges = rows
         self.shares, self.warnings, self._diverged = dict(shares), dict(warnings), set(diverged)
 
     def _record(self, name: str, incarnation: int) -> _Record:
@@ -135,19 +112,13 @@ class OutlierMonitor:
             record = self._records[name] = _Record(incarnation, deque(maxlen=max(MIN_DELTAS, self._fragments)))
         return record
 
-    def _compare_losses(self, members: Sequence[Member]) -> None:
-        """Compare each new loss with those of the median peer. All of `members` train on the same data."""
-        records = {member.name: self._record(*member.who) for member in members}
-        peaks = sorted((max(each.losses), name) for name, each in records.items() if len(each.losses) == PEER_REPORTS)
-        for member in members:
-            record, loss = records[member.name], member.heartbeat.loss if member.heartbeat else None
-            # Heartbeats repeat the latest loss, which may be old. So a loss counts only when it has changed.
-            if loss is None or (record.losses and loss == record.losses[-1]):
-                continue
-            record.losses.append(loss)
-            if self._first_loss is None:
-                self._first_loss = loss
-            if peers := [peak for peak, name in peaks if name != member.name]:
-                record.peer_loss = peers[(len(peers) - 1) // 2]
-                margin = LOSS_MARGIN * max(abs(record.peer_loss), abs(self._first_loss))
-                record.was_high.append(loss > record.peer_loss + margin)
+
+def _loss_warning(member: Member, loss: float, peer_loss: float) -> str:
+    if member.is_excluded:
+        effect = "it is excluded from the merges until its loss recovers (--no-exclude-outliers turns this off), so"
+    else:
+        effect = "its deltas are still merged and can ruin the model, so stop it and"
+    return (
+        f"the training loss of {member.name} stays near {loss:.3g}, while its peers' is below {peer_loss:.3g}; "
+        f"{effect} check its data and learning rate, or pass shared_data=False if its data is meant to differ"
+    )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -35,6 +35,8 @@ class SyncerState(NamedTuple):
     model_hash: str = ""
     sync_choice: str = ""
     loss_should_fall: bool = False
+    high_losses: Mapping[str, tuple[float, float]] = {}
+    """The learners whose training loss is far too high, each with its own loss and its peers'."""
     seeder: str = ""
     """The learner that is sending version 0."""
     seed_progress_at: float = 0.0
@@ -103,7 +105,7 @@ class StatusTracker:
         else:
             progress = sum(rounds.accounts.versions)
             if syncer.phase in ("running", "draining"):
-                self.outliers.update(rounds.members.live(), loss_should_fall=syncer.loss_should_fall)
+                self.outliers.update(rounds.members.live(), syncer.high_losses)
                 self._measure(rounds, sums, now, is_outage=waiting_for in ("broker", "storage"))
             run = run_metrics(rounds, sums, syncer.phase, now)
             awaited = {member.name for member in rounds.members.awaited()}

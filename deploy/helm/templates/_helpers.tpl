@@ -101,7 +101,7 @@ secret:
 {{- range $name, $value := . }}
 {{- if not (kindIs "bool" $value) }}
 - {{ printf "--%s=%s" (kebabcase $name) (include "diloco.word" $value) | quote }}
-{{- else if eq $name "holdOut" }}
+{{- else if has $name (list "excludeOutliers" "holdOut") }}
 - --{{ ternary "" "no-" $value }}{{ kebabcase $name }}
 {{- else if $value }}
 - --{{ kebabcase $name }}

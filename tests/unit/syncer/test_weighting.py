@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Sequence
-from random import Random
 from typing import Any
 
 import pytest
 from decoupled_diloco.common.config import RunSettings, preset
-from decoupled_diloco.common.net.messages import LearnerHeartbeat
 from decoupled_diloco.common.tensors.fragmentation import balanced_plan
 from decoupled_diloco.common.tensors.fragments import Layout, TensorSpec
 from decoupled_diloco.syncer.protocol.weighting import CLIP_RATIO, Weigher, Weighting
@@ -36,7 +33,6 @@ class Run:
 
     def __init__(self, learners: int, **settings: Any) -> None:
         self.members = {name: Member(name, 1, 0.0, 0.0) for name in "abcdefgh"[:learners]}
-        self.loss_should_fall = True
         self.weigher, self.monitor = Weigher(PLAN, RunSettings(**settings)), OutlierMonitor(PLAN.P, CLIP_RATIO)
         self.named: list[str] = []
 
@@ -58,15 +54,6 @@ class Run:
     def cycles(self, count: int, *norms: float | None, **options: Any) -> Weighting:
         return [self.round(*norms, fragment=p, **options) for _ in range(count) for p in range(TRAINED)][-1]
 
-    def report(self, *losses: float) -> None:
-        times = dict.fromkeys(("last_step_age_seconds", "inner_seconds", "session_seconds"), 0.0)
-        counters: dict[str, Any] = {"local_steps": 1, "tokens": 1, "step_seconds": 1.0, "since_first_step_seconds": 1.0}
-        for member, loss in zip(self.members.values(), losses, strict=True):
-            member.heartbeat = LearnerHeartbeat(
-                run="run", name=member.name, incarnation=1, epoch=1, loss=loss, **counters | times
-            )
-        self._judge()
-
     def with_sizes(self, *sizes: int, shared: str = "") -> Run:
         for member, size in zip(self.members.values(), sizes, strict=True):
             member.site, member.dataset_size = (
@@ -77,7 +64,7 @@ class Run:
 
     def _judge(self) -> None:
         before = set(self.monitor.warnings)
-        self.monitor.update(list(self.members.values()), loss_should_fall=self.loss_should_fall)
+        self.monitor.update(list(self.members.values()), {})
         self.named += sorted(self.monitor.warnings.keys() - before)
 
 
@@ -284,36 +271,3 @@ def test_a_spike_names_nobody_and_a_warning_ends_with_its_cause() -> None:
     assert "10" in run.monitor.metrics("c")["outlier_reason"]
     run.cycles(3, 1, 1, 1)
     assert (run.named, run.monitor.warnings) == (["c"], {})
-
-
-@pytest.mark.parametrize(("shared", "named"), [("abcd", ["d"]), ("", []), ("abc", [])])
-def test_a_loss_far_above_the_peers_is_named_only_on_shared_data(shared: str, named: list[str]) -> None:
-    run, noise = Run(4).with_sizes(0, 0, 0, 0, shared=shared), Random(0)
-    for second in range(40):
-        sound = 4 + 1.5 * math.exp(-second / 3)
-        run.report(*(noise.gauss(loss, 0.05) for loss in (sound, sound, sound, 5.55)))
-    assert run.named == named
-
-
-@pytest.mark.parametrize(("mean", "spreads"), [(2.5, (0.02, 0.02, 0.5)), (0.01, (1e-3, 1e-3, 0.05)), (-3, (0.3,) * 3)])
-def test_noisy_losses_name_nobody(mean: float, spreads: tuple[float, ...]) -> None:
-    run, noise = Run(3), Random(0)
-    run.report(2.5, 2.5, 2.5)
-    for _ in range(5000):
-        run.report(*(noise.gauss(mean, spread) for spread in spreads))
-    assert run.named == []
-
-
-def test_an_old_loss_that_heartbeats_repeat_names_nobody() -> None:
-    run = Run(2)
-    for second in range(100):
-        run.report(5 / (1 + second), 5)
-    assert run.named == []
-
-
-def test_a_loss_that_need_not_fall_names_nobody() -> None:
-    run = Run(2)
-    run.loss_should_fall = False
-    for second in range(40):
-        run.report(1.2**second, 1.2**second)
-    assert run.named == []

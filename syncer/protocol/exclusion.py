@@ -1,0 +1,180 @@
+"""Decides which learners are excluded from the merges, because their training loss is far above their peers'. No I/O.
+
+Clipping (weighting.py) cannot catch a learner that trains on corrupt data, because its deltas have the usual size.
+docs/concepts/merge.md explains the rule, which is not part of arXiv 2604.21428.
+
+Example: all losses start at 5.5. Over the last cycle, those of a and b were at most 4.0, so they accept up to 4.55,
+plus an allowance for noise. The last three losses of c are near 5.6, so c is excluded until three in a row are normal.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import dropwhile, islice
+from statistics import median
+from typing import Any, NamedTuple
+
+from ..rounds.membership import PRIVATE_SITE, Member
+from .weighting import PEER_SECONDS
+
+MARGIN = 0.1
+"""A loss is high if it exceeds a peer's by this fraction of it, or of that peer's first loss if that is larger. The
+margin is small because a bad learner raises its peers' losses too."""
+REPORTS = 3
+"""Consecutive losses that exclude or readmit a learner. Until it is excluded, a bad learner can stop all progress."""
+WARNING_REPORTS = 10
+"""A learner that cannot be excluded is named after this many high losses, since the evidence may be a single peer."""
+HISTORY, REPORTS_PER_CYCLE = 64, 16
+"""Losses kept for each learner, and the most from one cycle, so that the history covers several cycles."""
+MAX_PEERS = 8
+"""Only this many learners, those that joined first, serve as references. This bounds the cost of a heartbeat."""
+ABSENCE_SECONDS = 10.0
+"""An exclusion outlasts the quorum by this long. Otherwise bad deltas would be merged whenever a run is stopped or
+restarted, because learners leave and return one by one."""
+
+
+class HighLoss(NamedTuple):
+    """The finding that a learner's loss is far above its peers'."""
+
+    loss: float
+    peer_loss: float
+    is_confirmed: bool
+    """Whether enough independent peers agree to exclude the learner."""
+
+
+@dataclass
+class _History:
+    """The recent training losses of one learner process."""
+
+    incarnation: int
+    first: float
+    losses: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY))
+    times: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY))
+    high_in_a_row: int = 0
+
+    @property
+    def latest(self) -> list[float]:
+        return list(self.losses)[-REPORTS:]
+
+    def peak_since(self, start: float) -> float | None:
+        """Return the highest loss from the one that was current at `start`, or None if the history begins later."""
+        earlier = sum(time <= start for time in self.times)
+        return max(islice(self.losses, earlier - 1, None)) if earlier else None
+
+    def limit(self, peak: float) -> float:
+        """Return the highest loss that is consistent with this learner's `peak`, apart from noise."""
+        return peak + MARGIN * max(abs(peak), abs(self.first))
+
+    def is_clearly_above(self, limit: float, peer: _History) -> bool:
+        """Whether the last losses exceed `limit` by more than the noise of both learners could explain."""
+        latest = self.latest
+        if min(latest) <= limit:
+            return False
+        # The jump at the start of a fault is not noise.
+        before = list(dropwhile(lambda loss: loss > limit, reversed(self.losses)))
+        own_noise = max(_largest_spike(before), 2 * (max(latest) - min(latest)))
+        return min(latest) > limit + own_noise + _largest_spike(list(peer.losses))
+
+
+class LossScreen:
+    """Compares the training losses of learners on the same data.
+
+    Args:
+        has_keys: Whether the broker ties names to keys. Without keys, anyone can disrupt the run anyway.
+
+    Attributes:
+        findings: The learners whose loss is too high, by name.
+    """
+
+    def __init__(self, *, has_keys: bool) -> None:
+        self._has_keys = has_keys
+        self.findings: dict[str, HighLoss] = {}
+        self._histories: dict[str, _History] = {}
+
+    def report(self, member: Member, members: Mapping[str, Member], cycle_seconds: float, now: float) -> None:
+        """Judge the loss in a learner's latest heartbeat. Call this only if a lower loss means a better model."""
+        if member.loss is None or member.site.startswith(PRIVATE_SITE):
+            self.forget(member.name)  # a finding may be left from an earlier process of this name
+            return
+        own = self._histories.get(member.name)
+        if own is None or own.incarnation != member.incarnation:
+            own = self._histories[member.name] = _History(member.incarnation, first=member.loss)
+        elif member.loss == own.losses[-1] or now - own.times[-1] < cycle_seconds / REPORTS_PER_CYCLE:
+            return  # heartbeats repeat the latest loss, however old it is
+        own.losses.append(member.loss)
+        own.times.append(now)
+        if len(own.losses) >= REPORTS:
+            recent = (each for each in members.values() if each.state != "left" and now - each.heard_at < PEER_SECONDS)
+            site = (each for each in recent if each.site == member.site)
+            # A slow learner's loss may date from its previous report, and the weights behind it from a cycle earlier.
+            self._judge(member.name, list(islice(site, MAX_PEERS)), since=own.times[-2] - cycle_seconds)
+
+    def _judge(self, name: str, site: Sequence[Member], since: float) -> None:
+        """Update the finding about `name`. `site` has the first learners on its data, in the order of their joins."""
+        own = self._histories[name]
+        others = [member.name for member in site if member.name != name and member.is_present]
+        peers = {peer: self._histories[peer] for peer in others if peer in self._histories}
+        peaks = {peer: peak for peer, history in peers.items() if (peak := history.peak_since(since)) is not None}
+        if not peaks:
+            return
+        limits = {peer: peers[peer].limit(peak) for peer, peak in peaks.items()}
+        accusers = [peer for peer, limit in limits.items() if own.is_clearly_above(limit, peers[peer])]
+        is_high = 2 * len(accusers) > len(limits)
+        own.high_in_a_row = max(REPORTS, own.high_in_a_row + 1) if is_high else 0
+        is_trusted = not self._has_keys or _is_trusted(accusers, others, senior=site[0].name)
+        is_confirmed = is_high and is_trusted and len(accusers) > 1  # of two learners, either may be the wrong one
+
+        # Noise does not end a finding: a bad learner's loss becomes erratic once its work is overwritten.
+        earlier = self.findings.pop(name, None)
+        if earlier is not None and max(own.latest) > median(limits.values()):
+            is_confirmed |= earlier.is_confirmed
+        elif not is_confirmed and own.high_in_a_row < WARNING_REPORTS:
+            return
+        self.findings[name] = HighLoss(own.losses[-1], median(peaks.values()), is_confirmed)
+
+    def excluded(self, members: Mapping[str, Member], quorum: int, now: float) -> list[str]:
+        """Return the sorted names of the learners to exclude: none, if the others would not form a quorum."""
+        names = sorted(name for name, finding in self.findings.items() if finding.is_confirmed and name in members)
+        if not names:
+            return []
+        others = sum(name not in names and _may_answer_soon(member, now) for name, member in members.items())
+        return names if others >= quorum else []
+
+    def forget(self, name: str) -> None:
+        self.findings.pop(name, None)
+        self._histories.pop(name, None)
+
+    def to_json(self) -> dict[str, Any]:
+        return dict(self.findings)
+
+    def load_json(self, rows: Mapping[str, Any]) -> None:
+        """Continue from `to_json`. The findings stand until there are enough new losses to revise them."""
+        self.findings = {name: HighLoss(*row) for name, row in rows.items()}
+
+
+def _may_answer_soon(member: Member, now: float) -> bool:
+    """Whether the quorum can rely on this learner. It may pause to evaluate, but not hang forever."""
+    step_age_seconds = member.heartbeat.last_step_age_seconds if member.heartbeat else 0.0
+    is_hung = not member.is_awaited and step_age_seconds >= PEER_SECONDS
+    return now - member.heard_at < ABSENCE_SECONDS and not is_hung
+
+
+def _is_trusted(accusers: Collection[str], peers: Collection[str], senior: str) -> bool:
+    """Whether the accusers are more than a majority of invented names.
+
+    The syncer does not see keys. But a key permits only NAME and NAME-*, so names with different first words have
+    different keys. If all peers could have the same key, only seniority cannot be forged, as in `PaceLimit`.
+    """
+
+    def has_several_keys(names: Collection[str]) -> bool:
+        return len({name.partition("-")[0] for name in names}) > 1
+
+    return has_several_keys(accusers) if has_several_keys(peers) else senior in accusers
+
+
+def _largest_spike(losses: Sequence[float]) -> float:
+    """Return the most by which a loss exceeds both of its neighbors. Unlike a variance, this ignores trends."""
+    triples = zip(losses, losses[1:], losses[2:], strict=False)
+    return max([0.0, *(loss - max(before, after) for before, loss, after in triples)])
