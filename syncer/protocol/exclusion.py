@@ -3,16 +3,17 @@
 Clipping (weighting.py) cannot catch a learner that trains on corrupt data, because its deltas have the usual size.
 docs/concepts/merge.md explains the rule, which is not part of arXiv 2604.21428.
 
-Example: all losses start at 5.5. Over the last cycle, those of a and b were at most 4.0, so they accept up to 4.55,
+Example: all losses start at 5.5. A cycle ago, those of a and b had fallen to 4.0, so they accept up to 4.55,
 plus an allowance for noise. The last three losses of c are near 5.6, so c is excluded until three in a row are normal.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import dropwhile, islice
+from itertools import islice
 from statistics import median
 from typing import Any, NamedTuple
 
@@ -23,7 +24,9 @@ MARGIN = 0.1
 """A loss is high if it exceeds a peer's by this fraction of it, or of that peer's first loss if that is larger. The
 margin is small because a bad learner raises its peers' losses too."""
 REPORTS = 3
-"""Consecutive losses that exclude or readmit a learner. Until it is excluded, a bad learner can stop all progress."""
+"""The fewest losses that exclude or readmit a learner. Until it is excluded, a bad learner can stop all progress."""
+NOISE_FACTOR = 3.0
+"""The excess of those losses must add up to this multiple of the noise."""
 WARNING_REPORTS = 10
 """A learner that cannot be excluded is named after this many high losses, since the evidence may be a single peer."""
 HISTORY, REPORTS_PER_CYCLE = 64, 16
@@ -44,6 +47,19 @@ class HighLoss(NamedTuple):
     """Whether enough independent peers agree to exclude the learner."""
 
 
+class _Streak(NamedTuple):
+    """Consecutive losses above one peer's, and the sum by which they exceeded its limit.
+
+    A bad learner makes its peers' losses erratic, so no single loss may stand out from their noise. The sum does.
+    """
+
+    reports: int = 0
+    excess: float = 0.0
+
+    def extended(self, excess: float) -> _Streak:
+        return _Streak(self.reports + 1, max(0.0, self.excess + excess))
+
+
 @dataclass
 class _History:
     """The recent training losses of one learner process."""
@@ -52,30 +68,29 @@ class _History:
     first: float
     losses: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY))
     times: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY))
-    high_in_a_row: int = 0
+    streaks: dict[str, _Streak] = field(default_factory=dict)
+    """By the peer's name."""
 
     @property
     def latest(self) -> list[float]:
         return list(self.losses)[-REPORTS:]
 
-    def peak_since(self, start: float) -> float | None:
-        """Return the highest loss from the one that was current at `start`, or None if the history begins later."""
-        earlier = sum(time <= start for time in self.times)
-        return max(islice(self.losses, earlier - 1, None)) if earlier else None
+    def level_since(self, start: float) -> float | None:
+        """Return the higher of its losses at `start` and now, or None if the history begins later."""
+        earlier = bisect_right(self.times, start)
+        return max(self.losses[earlier - 1], self.losses[-1]) if earlier else None
 
-    def limit(self, peak: float) -> float:
-        """Return the highest loss that is consistent with this learner's `peak`, apart from noise."""
-        return peak + MARGIN * max(abs(peak), abs(self.first))
+    def limit(self, level: float) -> float:
+        """Return the highest loss that is consistent with this learner's `level`, apart from noise."""
+        return level + MARGIN * max(abs(level), abs(self.first))
 
-    def is_clearly_above(self, limit: float, peer: _History) -> bool:
-        """Whether the last losses exceed `limit` by more than the noise of both learners could explain."""
-        latest = self.latest
-        if min(latest) <= limit:
+    def is_beyond_noise(self, streak: _Streak, peer: _History) -> bool:
+        """Whether its streak above `peer` is more than the noise of both learners could explain."""
+        if streak.reports < REPORTS:
             return False
-        # The jump at the start of a fault is not noise.
-        before = list(dropwhile(lambda loss: loss > limit, reversed(self.losses)))
-        own_noise = max(_largest_spike(before), 2 * (max(latest) - min(latest)))
-        return min(latest) > limit + own_noise + _largest_spike(list(peer.losses))
+        before = list(self.losses)[: -streak.reports]  # the jump at the start of a fault is not noise
+        own_noise = max(_largest_spike(before), 2 * (max(self.latest) - min(self.latest)))
+        return streak.excess > NOISE_FACTOR * (own_noise + _largest_spike(list(peer.losses)))
 
 
 class LossScreen:
@@ -116,23 +131,28 @@ class LossScreen:
         own = self._histories[name]
         others = [member.name for member in site if member.name != name and member.is_present]
         peers = {peer: self._histories[peer] for peer in others if peer in self._histories}
-        peaks = {peer: peak for peer, history in peers.items() if (peak := history.peak_since(since)) is not None}
-        if not peaks:
+        levels = {peer: level for peer, history in peers.items() if (level := history.level_since(since)) is not None}
+        if not levels:
             return
-        limits = {peer: peers[peer].limit(peak) for peer, peak in peaks.items()}
-        accusers = [peer for peer, limit in limits.items() if own.is_clearly_above(limit, peers[peer])]
+        loss, limits = own.losses[-1], {peer: peers[peer].limit(level) for peer, level in levels.items()}
+        lower = [peer for peer, level in levels.items() if level < loss]
+        own.streaks = {peer: own.streaks.get(peer, _Streak()).extended(loss - limits[peer]) for peer in lower}
+        accusers = [peer for peer in lower if own.is_beyond_noise(own.streaks[peer], peers[peer])]
         is_high = 2 * len(accusers) > len(limits)
-        own.high_in_a_row = max(REPORTS, own.high_in_a_row + 1) if is_high else 0
+        is_lasting = is_high and any(own.streaks[peer].reports >= WARNING_REPORTS for peer in accusers)
         is_trusted = not self._has_keys or _is_trusted(accusers, others, senior=site[0].name)
         is_confirmed = is_high and is_trusted and len(accusers) > 1  # of two learners, either may be the wrong one
 
         # Noise does not end a finding: a bad learner's loss becomes erratic once its work is overwritten.
         earlier = self.findings.pop(name, None)
-        if earlier is not None and max(own.latest) > median(limits.values()):
+        if earlier is not None:
+            if max(own.latest) <= median(limits.values()):
+                own.streaks.clear()
+                return
             is_confirmed |= earlier.is_confirmed
-        elif not is_confirmed and own.high_in_a_row < WARNING_REPORTS:
+        elif not is_confirmed and not is_lasting:
             return
-        self.findings[name] = HighLoss(own.losses[-1], median(peaks.values()), is_confirmed)
+        self.findings[name] = HighLoss(loss, median(levels.values()), is_confirmed)
 
     def excluded(self, members: Mapping[str, Member], quorum: int, now: float) -> list[str]:
         """Return the sorted names of the learners to exclude: none, if the others would not form a quorum."""

@@ -119,6 +119,6 @@ def _loss_warning(member: Member, loss: float, peer_loss: float) -> str:
     else:
         effect = "its deltas are still merged and can ruin the model, so stop it and"
     return (
-        f"the training loss of {member.name} stays near {loss:.3g}, while its peers' is below {peer_loss:.3g}; "
+        f"the training loss of {member.name} stays near {loss:.3g}, while its peers' is near {peer_loss:.3g}; "
         f"{effect} check its data and learning rate, or pass shared_data=False if its data is meant to differ"
     )

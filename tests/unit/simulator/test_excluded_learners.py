@@ -18,6 +18,8 @@ from diloco_lab.simulator.replay import replay_decisions
 from scripted_run import Learner, Run
 
 STEPS = 100
+UNNOTICED_STEPS = 30
+"""The steps of `bad` in 6 s: three heartbeats until its peers have a history, and three high losses."""
 
 
 class Team:
@@ -53,9 +55,9 @@ class Team:
 def test_it_is_not_merged_does_not_set_the_pace_and_is_reported(tmp_path: Path) -> None:
     team = Team(tape=tmp_path)
     final = team.run.finish(*team.run.learners)
-    assert team.merged_steps_of_bad() <= 25  # its first 5 s
-    assert len(team.rows["a"]) >= STEPS - 25
-    assert min(final) >= STEPS - 2 * 25
+    assert team.merged_steps_of_bad() <= UNNOTICED_STEPS
+    assert len(team.rows["a"]) >= STEPS - UNNOTICED_STEPS
+    assert min(final) >= STEPS - 2 * UNNOTICED_STEPS
     syncer = team.run.network.syncer
     assert "is excluded" in syncer.status.outliers.warnings["bad"]
     assert not syncer.end_of_run.missing_work
@@ -65,7 +67,7 @@ def test_it_is_not_merged_does_not_set_the_pace_and_is_reported(tmp_path: Path) 
 def test_the_others_train_on_its_rows() -> None:
     team = Team(in_epochs=True)
     team.run.finish(*team.run.learners)
-    assert len({*team.rows["a"], *team.rows["b"], *team.rows["bad"][:25]}) == 3 * STEPS
+    assert len({*team.rows["a"], *team.rows["b"], *team.rows["bad"][:UNNOTICED_STEPS]}) == 3 * STEPS
     assert team.run.rounds.shared is not None
     assert team.run.rounds.shared.passes == pytest.approx(1, abs=0.03)
 
@@ -74,7 +76,7 @@ def test_it_stays_excluded_after_a_restart_of_the_syncer() -> None:
     team = Team(storage=VirtualStorage())
     team.run.network.at(12, partial(team.run.network.kill_syncer, 2))
     team.run.finish(*team.run.learners)
-    assert team.merged_steps_of_bad() <= 25
+    assert team.merged_steps_of_bad() <= UNNOTICED_STEPS
 
 
 @pytest.mark.parametrize("in_epochs", [False, True])

@@ -50,9 +50,16 @@ class Run:
 def test_a_high_loss_is_excluded_within_seconds_until_it_recovers(onset: int) -> None:
     run = Run("a b c")
     run.train(onset, sound, sound, sound)
-    assert run.train(5, garbage, sound, sound) == ["a"]
+    assert run.train(6, garbage, sound, sound) == ["a"]
     assert run.train(2, sound, sound, sound) == ["a"]
     assert run.train(1, sound, sound, sound) == []
+
+
+def test_a_learner_cannot_hide_in_the_noise_that_it_causes() -> None:
+    def disturbed(second: float) -> float:
+        return (5.2, 3.2, 3.1, 4.7, 2.9, 3.2, 4.4, 3.6)[int(second) % 8]
+
+    assert Run("a b c").train(15, disturbed, disturbed, garbage) == ["c"]
 
 
 @pytest.mark.parametrize(
