@@ -40,7 +40,7 @@ SYNC_EVERY_NAMES = {ADAPTIVE: "adaptive", AUTO: "auto"}
 USUAL_SYNC_EVERY = 24
 """The paper's H. An adaptive run starts with it unless the run is short, and has this many fragments."""
 SHORT_RUN_CYCLES, SHORT_RUN_SYNC_EVERY = 40, 12
-"""A short run lowers H to get 40 cycles, but not below 12 steps, because each merge overwrites a step of work."""
+"""A short run lowers H to get 40 cycles, but not below 12 steps, because each merge delays or loses some work."""
 AUTO_SYNC_EVERY, AUTO_FRAGMENTS = 3, 12
 """The shortest H of --sync-every auto, and its default P. A learner needs a step to answer a call, a step to adopt the
 merge, and a step of new work. More fragments would cost too many rounds per step."""

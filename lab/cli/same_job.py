@@ -17,7 +17,7 @@ from decoupled_diloco.common.process.stdio import echo
     "--learners", type=click.IntRange(2), multiple=True, default=(2, 4), show_default=True, help="Repeatable."
 )
 @click.option(
-    "--seed", "seeds", type=click.IntRange(0), multiple=True, default=(1, 2, 3), show_default=True, help="Repeatable."
+    "--seed", "seeds", type=click.IntRange(0), multiple=True, default=(2, 3, 4), show_default=True, help="Repeatable."
 )
 @click.option("--data", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Text for the GPT jobs.")
 @click.option(
@@ -32,11 +32,11 @@ def same_job(
 ) -> None:
     """Compare the final loss of one epoch on one machine, and shared by several learners.
 
-    Each JOB (by default, all of them) is trained alone, with default settings, and with --no-scale-lr and independent
-    shuffling. Results are appended to OUT/same-job.jsonl, so the same command resumes after an interruption. It uses
+    Each JOB (by default, all of them) is trained alone, with default settings, and as version 0.3.0 would have
+    done. Results are appended to OUT/same-job.jsonl, so the same command resumes after an interruption. It uses
     one core, and needs the huggingface and test-extras extras.
 
-    Example: diloco-lab same-job minilm resnet --learners 4 --seed 1
+    Example: diloco-lab same-job minilm resnet --learners 4 --seed 2
     """
     import torch
 

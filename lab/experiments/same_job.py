@@ -34,11 +34,10 @@ from ..simulator.network import EPOCH, NetworkPath, VirtualNetwork
 from ..simulator.scripts import ScriptedLearner
 from .jobs import Problem, TrainingJob, loss_of
 
-Method = Literal["alone", "default", "lr", "unscaled"]
+Method = Literal["alone", "default", "unscaled"]
 """alone: the script without a run. unscaled: as in version 0.3.0, where each learner shuffled all rows by itself."""
 SETTINGS: Mapping[Method, Mapping[str, Any]] = {
     "default": {},
-    "lr": {"compensation": "lr"},
     "unscaled": {"compensation": "off", "adopt": "overwrite"},
 }
 STEP_SECONDS, STEP_JITTER = 0.5, 0.05
